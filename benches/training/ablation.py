@@ -45,6 +45,10 @@ def methods() -> dict[str, Method]:
     return {
         LORA: Method({"aggregation_mode": "synchronous", "wire_dtype": "float32"}, together=True),
         "one adapter, in parts": Method({"all_learn": True}),
+        "one adapter, in parts, its own rate": Method({"all_learn": True, "lr_scaling": "none"}),
+        "one adapter, all parts in each step": Method({"all_learn": True, "k_active": small_gpt.PARTS}),
+        # DDP for the same bytes: gradients are accumulated.
+        f"{LORA} every 30": Method({**every(30), "stagger": False, "wire_dtype": "float32"}, together=True),
         "synchronous": Method({"aggregation_mode": "synchronous"}),
         **{name: Method(fields) for name, fields in same.items()},
         **{f"{name}, local": Method(fields, outer=LOCAL) for name, fields in same.items()},
@@ -117,14 +121,15 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=list(range(8)))
     parser.add_argument("--lrs", type=float, nargs="+", default=[5.6e-3, 8e-3, 1.12e-2])
     parser.add_argument("--beta1", type=float, default=0.8, help="of Adam; a file of results has one")
-    parser.add_argument("--ranks", type=int, default=2, choices=range(2, FEW_RANKS + 1), help="the same")
-    parser.add_argument("--adapters", type=int, default=4, help="N, of r = 16; the same")
+    parser.add_argument("--ranks", type=int, default=2, choices=range(1, FEW_RANKS + 1), help="the same")
+    parser.add_argument("--adapters", type=int, default=4, help="N; the same")
+    parser.add_argument("--r", type=int, default=small_gpt.R, help="the LoRA rank of each; the same")
     parser.add_argument("--judged", type=int, default=16, help="sequences in each batch that the loss is of; the same")
     parser.add_argument("--methods", nargs="+", default=list(methods()), choices=list(methods()), metavar="METHOD")
     parser.add_argument("--wires", nargs="+", default=["int4"], choices=WIRES)
     parser.add_argument("--json", type=Path, help="a line a run; runs that stand there already are not repeated")
     options = parser.parse_args(arguments)
-    size = small_gpt.Size(steps=options.steps, adapters=options.adapters, judged=options.judged)
+    size = small_gpt.Size(steps=options.steps, adapters=options.adapters, r=options.r, judged=options.judged)
     small_gpt.pretrained(size, BASE)
     rows = kept(options.json)
     pairs = {name_of(m, wire, options.wires): (m, wire) for m in options.methods for wire in options.wires}

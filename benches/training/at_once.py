@@ -7,6 +7,7 @@ compares the result with that of real ranks.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,12 +20,14 @@ import torch
 from torch import Tensor
 
 from benches.training import small_gpt
-from benches.training.small_gpt import PARTS, K, LoraLinear, R, SmallGPT, batch, config_of, texts
+from benches.training.small_gpt import K, LoraLinear, SmallGPT, batch, config_of, texts
 from tsugi_kpool import ops
+from tsugi_kpool.distributed.averager import AHEAD
 from tsugi_kpool.distributed.buffers import Decision, Trend, WindowStats
+from tsugi_kpool.distributed.rate import Shares, factor_of
 from tsugi_kpool.distributed.stepping import SCALINGS
 from tsugi_kpool.distributed.windows import Planned, Synchronous, Windows, rule_of
-from tsugi_kpool.distributed.wire import wire_of
+from tsugi_kpool.distributed.wire import wire_of, wire_of_changes
 from tsugi_kpool.pool.parts import divided
 
 EPS, BETA2 = 1e-8, 0.999
@@ -167,7 +170,7 @@ class Training:
         self.seeds, self.ranks = seeds, ranks
         self.config = config_of(method.fields, size.adapters)
         self.model = SmallGPT(size).requires_grad_(False)
-        self.model.load_state_dict(torch.load(base, weights_only=True), strict=False)
+        self.model.load_base(base)
         self.layers = self.model.lora()
         sizes = [(m.A[0].numel(), m.B[0].numel()) for m in self.layers]
         self.factor = torch.cat([torch.arange(2).repeat_interleave(torch.tensor(pair)) for pair in sizes])  # 0: A, 1: B
@@ -215,10 +218,10 @@ class Training:
         parts = [values.split(sizes, 1) for values in adapters]
 
         def linear(m: LoraLinear, index: int, h: Tensor) -> Tensor:
-            A = torch.cat([part[2 * index].view(runs, R, -1) for part in parts], 1)
-            B = torch.cat([part[2 * index + 1].view(runs, -1, R) for part in parts], 2)
-            flat = h.reshape(runs, sequences * length, -1)
-            return torch.baddbmm(m.base(flat), flat @ A.mT, B.mT, alpha=2.0).view(*h.shape[:-1], -1)
+            A = torch.cat([part[2 * index].view(runs, self.size.r, -1) for part in parts], 1)
+            B = torch.cat([part[2 * index + 1].view(runs, -1, self.size.r) for part in parts], 2)
+            merged = torch.baddbmm(m.base.weight, B, A, alpha=2.0)  # of such small layers, that is less work
+            return (h.reshape(runs, sequences * length, -1) @ merged.mT).view(*h.shape[:-1], -1)
 
         for index, m in enumerate(self.layers):
             m.forward = partial(linear, m, index)
@@ -374,40 +377,57 @@ class InParts(Training):
         super().__init__(*args, **kwargs)
         #: Elements of each adapter that travel together.
         self.parts, first = [], 0
-        for part in divided(self.model.adapters()[0], PARTS):
+        for part in divided(self.model.adapters()[0], self.config.n_adapters):
             self.parts.append(slice(first, first := first + sum(p.numel() for p in part)))
         self.left_at = [0] * len(self.parts)  # steps
-        self.on_their_way: list[tuple[slice, Tensor, Tensor]] = []  # with what each rank sent, and the mean
+        self.carried: list[Any] = [0.0] * len(self.parts)
+        self.on_their_way: list[tuple[slice, int, Tensor, Tensor]] = []  # with its steps, what each rank sent, the mean
         self.turn = 0
+        self.factors = torch.ones(len(self.seeds), self.ranks, 1)  # of the rate
+        self.last_steps: dict[int, Tensor] = {}  # of each adapter, by its id
 
     @torch.no_grad()
     def land(self, chosen: Sequence[Adapter]) -> None:
-        for part, own, mean in self.on_their_way:
+        for part, steps, own, mean in self.on_their_way:
             for a, sent, change in zip(self.adapters, *(each.chunk(len(self.adapters), -1) for each in (own, mean))):
                 a.anchor[..., part] += change
                 a.values[..., part] += change - sent
+            shares = Shares(1 / self.ranks, 1 - 1 / self.ranks, 1 / self.ranks)
+            for seed, rank in itertools.product(range(len(self.seeds)), range(self.ranks)):
+                factor = factor_of(own[seed, rank], mean[seed, 0], shares, steps)
+                if factor is not None and self.config.lr_scaling != "none":
+                    self.factors[seed, rank].lerp_(torch.tensor(factor), (part.stop - part.start) / self.parts[-1].stop)
         self.on_their_way = []
-        if self.step:
-            first, self.turn = K * self.turn, self.turn + 1
-            self.on_their_way = [self.sent_of((first + j) % len(self.parts)) for j in range(K)]
+        if self.step and self.ranks > 1:
+            count = self.config.k_active
+            first, self.turn = count * self.turn, self.turn + 1
+            self.on_their_way = [self.sent_of((first + j) % len(self.parts)) for j in range(count)]
 
-    def sent_of(self, part: int) -> tuple[slice, Tensor, Tensor]:
+    def sent_of(self, part: int) -> tuple[slice, int, Tensor, Tensor]:
         where, wire = self.parts[part], self.config.wire_dtype or "int4"
-        change = torch.cat([a.values[..., where] - a.anchor[..., where] for a in self.adapters], -1)
-        own = change
-        if bits := BITS.get(wire):
-            lost = [ops.wire_pack(row, torch.zeros_like(row), bits)[1] for row in change.flatten(0, 1)]
-            own = change - torch.stack(lost).view_as(change)
+        changes = [
+            (a.values - a.anchor)[..., where] + AHEAD * self.last_steps[id(a)][..., where] for a in self.adapters
+        ]
+        own = torch.cat(changes, -1)
+        own = own - rounded_off(own, wire)
+        mean = own.mean(1, keepdim=True)
+        if self.ranks > 2:  # it is rounded once more
+            mean = mean + self.carried[part]
+            self.carried[part] = rounded_off(mean, wire)
+            mean = mean - self.carried[part]
         steps, self.left_at[part] = self.step - self.left_at[part], self.step
         for result in self.results:
-            result["megabytes"] += wire_of(wire, own.shape[-1], self.ranks, 0).bytes / 1e6
+            result["megabytes"] += wire_of_changes(wire, own.shape[-1], self.ranks, 0).bytes / 1e6
             result["fires"] += 1
             result["windows"][steps] = result["windows"].get(steps, 0) + 1
-        return where, own, own.mean(1, keepdim=True)
+        return where, steps, own, mean
 
     @torch.no_grad()
     def take(self, a: Adapter, grads: Tensor) -> None:
+        before = a.values.clone()
         a.adam(list(range(len(grads))), grads, self.rate(), self.beta1)
+        self.last_steps[id(a)] = (a.values - before) * self.factors
+        a.values = before + self.last_steps[id(a)]
 
     def decide(self, a: Adapter) -> None:
         """Nothing is held."""
@@ -418,3 +438,11 @@ class InParts(Training):
         self.land(self.adapters)
         for a in self.adapters:
             a.values = a.values.mean(1, keepdim=True).expand_as(a.values)
+
+
+def rounded_off(values: Tensor, wire: str) -> Tensor:
+    """What the codes of a wire do not say of each row."""
+    if wire not in BITS:
+        return torch.zeros_like(values)
+    rows = [ops.wire_pack(row, torch.zeros_like(row), BITS[wire])[1] for row in values.flatten(0, -2)]
+    return torch.stack(rows).view_as(values)

@@ -37,6 +37,7 @@ class Size:
     base_steps: int = 300
     steps: int = 300
     adapters: int = 4  # N
+    r: int = R  # of each
     judged: int = 16  # sequences in each of the 16 batches that the loss is of
 
 
@@ -51,7 +52,7 @@ def config_of(fields: dict, adapters: int) -> KPoolLoraConfig:
     }
     if fields.get("all_learn"):
         defaults, adapters = {"sync_timeout_s": 120.0}, PARTS
-    return KPoolLoraConfig(r=R, n_adapters=adapters, k_active=K, **{**defaults, **fields})
+    return KPoolLoraConfig(r=R, n_adapters=adapters, **{"k_active": K, **defaults, **fields})
 
 
 def noise_scale(cost: float) -> dict:
@@ -78,11 +79,11 @@ def in_parts(adapters: Sequence[Sequence[nn.Parameter]]) -> list[list[nn.Paramet
 
 
 class LoraLinear(nn.Module):
-    def __init__(self, inputs: int, outputs: int, adapters: int):
+    def __init__(self, inputs: int, outputs: int, size: Size):
         super().__init__()
         self.base = nn.Linear(inputs, outputs, bias=False)
-        self.A = nn.ParameterList(nn.Parameter(torch.randn(R, inputs) / inputs**0.5) for _ in range(adapters))
-        self.B = nn.ParameterList(nn.Parameter(torch.zeros(outputs, R)) for _ in range(adapters))
+        self.A = nn.ParameterList(nn.Parameter(torch.randn(size.r, inputs) / inputs**0.5) for _ in range(size.adapters))
+        self.B = nn.ParameterList(nn.Parameter(torch.zeros(outputs, size.r)) for _ in range(size.adapters))
         self.active: tuple[int, ...] = ()
 
     def forward(self, x: Tensor) -> Tensor:
@@ -93,12 +94,12 @@ class LoraLinear(nn.Module):
 
 
 class Block(nn.Module):
-    def __init__(self, width: int, heads: int, adapters: int):
+    def __init__(self, width: int, heads: int, size: Size):
         super().__init__()
         self.heads = heads
         self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
-        self.qkv, self.out = LoraLinear(width, 3 * width, adapters), LoraLinear(width, width, adapters)
-        self.up, self.down = LoraLinear(width, 4 * width, adapters), LoraLinear(4 * width, width, adapters)
+        self.qkv, self.out = LoraLinear(width, 3 * width, size), LoraLinear(width, width, size)
+        self.up, self.down = LoraLinear(width, 4 * width, size), LoraLinear(4 * width, width, size)
 
     def forward(self, x: Tensor) -> Tensor:
         batch, length, width = x.shape
@@ -113,7 +114,7 @@ class SmallGPT(nn.Module):
         super().__init__()
         width, self.count = size.width, size.adapters
         self.bytes, self.places = nn.Embedding(256, width), nn.Embedding(size.length, width)
-        self.blocks = nn.ModuleList(Block(width, 4, size.adapters) for _ in range(size.layers))
+        self.blocks = nn.ModuleList(Block(width, 4, size) for _ in range(size.layers))
         self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 256, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -121,6 +122,11 @@ class SmallGPT(nn.Module):
         for block in self.blocks:
             h = block(h)
         return self.head(self.norm(h))
+
+    def load_base(self, path: Path) -> None:
+        """What :func:`pretrained` wrote, without its adapters, which may be others."""
+        weights = torch.load(path, weights_only=True)
+        self.load_state_dict({k: v for k, v in weights.items() if ".A." not in k and ".B." not in k}, strict=False)
 
     def lora(self) -> list[LoraLinear]:
         return [m for m in self.modules() if isinstance(m, LoraLinear)]
@@ -193,7 +199,7 @@ class Fires:
 def learner(size: Size, path: Path, seed: int) -> tuple[SmallGPT, Tensor, Tensor]:
     """The model with fresh adapters, the text that they learn, and the tenth of it that is held out."""
     model = SmallGPT(size)
-    model.load_state_dict(torch.load(path, weights_only=True), strict=False)  # it may have other adapters
+    model.load_base(path)
     torch.manual_seed(seed)
     for layer in model.lora():  # a new draw of A, B = 0
         for A, B in zip(layer.A, layer.B):

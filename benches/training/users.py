@@ -1,7 +1,8 @@
-"""What a user would do without this package: pretrained models with PEFT's LoRA under DDP, beside the same adapter in parts.
+"""What a user would do without this package: pretrained models with PEFT's LoRA under DDP, beside the same adapter in parts, and pools.
 
 Each process is a rank on this machine, with one thread, and trains by the loop that docs/machines.md has. "text" is SmolLM2-135M on an
-encyclopedia; "images" is DINOv2-small on the handwritten digits that come with scikit-learn.
+encyclopedia; "images" is DINOv2-small on the handwritten digits that come with scikit-learn. A pool has eight adapters, which together
+have the LoRA rank of the one, and is judged as it is exported. The table has each method at its best rate.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ import argparse
 import itertools
 import statistics
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,13 +29,22 @@ from torch.nn.parallel import DistributedDataParallel
 import tsugi_kpool
 from benches.measure import missing
 from benches.training import small_gpt
+from benches.training.ablation import tuned
 from tsugi_kpool.cli.workload import silence_transformers
 
-METHODS = "DDP", "in parts"
+ADAPTERS = 8  # of a pool
+#: The fields of each method's pool; None for one adapter.
+METHODS: dict[str, dict[str, Any] | None] = {
+    "DDP": None,
+    "in parts": None,
+    "pool, all learn": {"all_learn": True},
+    "pool, in turns": {"wire_dtype": "int4"},
+}
 Draw = Callable[[torch.Generator], dict[str, Tensor]]  # a batch
+Configure = Callable[..., LoraConfig]  # from the fields that a task has to say
 
 
-def text(r: int) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
+def text(configure: Configure) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     name = "HuggingFaceTB/SmolLM2-135M"
@@ -50,12 +62,12 @@ def text(r: int) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
     def draw(generator: torch.Generator) -> dict[str, Tensor]:
         return window(train, int(torch.randint(len(train) - 64, (), generator=generator)))
 
-    config = LoraConfig(r=r, lora_alpha=2 * r, target_modules="all-linear")
+    config = configure(target_modules="all-linear")
     windows = [window(held, start) for start in range(0, len(held) - 64, len(held) // 100)]
     return get_peft_model(base, config), draw, windows
 
 
-def images(r: int) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
+def images(configure: Configure) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
     from sklearn.datasets import load_digits
     from transformers import AutoModelForImageClassification
 
@@ -70,7 +82,7 @@ def images(r: int) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
         return {"pixel_values": pixels[chosen], "labels": labels[chosen]}
 
     layers = ["query", "key", "value", "dense", "fc1", "fc2"]
-    config = LoraConfig(r=r, lora_alpha=2 * r, target_modules=layers, modules_to_save=["classifier"])
+    config = configure(target_modules=layers, modules_to_save=["classifier"])
     held = [{"pixel_values": p, "labels": y} for p, y in zip(pixels[cut:].split(100), labels[cut:].split(100))]
     return get_peft_model(base, config), draw, held
 
@@ -78,26 +90,39 @@ def images(r: int) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
 TASKS = {"text": (text, 5e-4), "images": (images, 1e-3)}  # with a learning rate
 
 
-def rank(number: int, ranks: int, folder: str, task: str, method: str, seed: int, steps: int, r: int) -> None:
+def configured(method: str, r: int, **fields: Any) -> LoraConfig:
+    pool = METHODS[method]
+    if pool is None:
+        return LoraConfig(r=r, lora_alpha=2 * r, **fields)
+    return tsugi_kpool.KPoolLoraConfig(r=r // ADAPTERS, lora_alpha=2 * r // ADAPTERS, **pool, **fields)
+
+
+def rank(
+    number: int, folder: str, steps: int, r: int, task: str, ranks: int, method: str, lr: float, seed: int
+) -> None:
     torch.set_num_threads(1)
     silence_transformers()
     where = f"file://{folder}/store"
     dist.init_process_group("gloo", init_method=where, rank=number, world_size=ranks, timeout=timedelta(minutes=10))
-    make, lr = TASKS[task]
     torch.manual_seed(seed)
-    model, draw, held = make(r)
+    model, draw, held = TASKS[task][0](partial(configured, method, r))
+    tsugi_kpool.use_backend(model)
     parameters = [p for p in model.parameters() if p.requires_grad]
     opt = torch.optim.AdamW(parameters, lr=lr)
     schedule = torch.optim.lr_scheduler.LambdaLR(opt, lambda step: min(1.0, (step + 1) / 20) * (1 - step / steps))
     generator = torch.Generator().manual_seed(1000 * seed + number)
     pool = None if method == "DDP" else tsugi_kpool.attach(model, optimizer=opt)
-    trained = DistributedDataParallel(model) if pool is None else model
+    # Beside adapters that take turns, DDP keeps a new head the same on all ranks.
+    is_wrapped = pool is None or (method == "pool, in turns" and task == "images")
+    trained = DistributedDataParallel(model) if is_wrapped and ranks > 1 else model
+    started = time.perf_counter()
     for _ in range(steps):
         with nullcontext() if pool is None else pool.step():
             trained(**draw(generator)).loss.backward()
         opt.step()
         opt.zero_grad()
         schedule.step()
+    seconds = time.perf_counter() - started
     if pool is None:
         sent = steps * 2 * (ranks - 1) / ranks * 4 * sum(p.numel() for p in parameters)
     else:
@@ -105,37 +130,48 @@ def rank(number: int, ranks: int, folder: str, task: str, method: str, seed: int
         pool.close()
     if number == 0:
         model.eval()
-        with torch.no_grad():
-            losses = [model(**batch).loss.item() for batch in held]
-        torch.save({"loss": statistics.fmean(losses), "megabytes": sent / 1e6}, f"{folder}/result")
+        with torch.no_grad(), nullcontext() if METHODS[method] is None else tsugi_kpool.whole_pool(model):
+            loss = statistics.fmean(model(**batch).loss.item() for batch in held)
+        torch.save({"loss": loss, "megabytes": sent / 1e6, "seconds": seconds}, f"{folder}/result")
     dist.destroy_process_group()
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches users", description=__doc__)
     parser.add_argument("--tasks", nargs="+", default=list(TASKS), choices=list(TASKS), metavar="TASK")
+    parser.add_argument("--methods", nargs="+", default=list(METHODS), choices=list(METHODS), metavar="METHOD")
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
     parser.add_argument("--ranks", type=int, default=2)
-    parser.add_argument("--r", type=int, default=32, help="the LoRA rank")
+    parser.add_argument("--lrs", type=float, nargs="+", help="without it, one for each task")
+    parser.add_argument("--r", type=int, default=32, help="the LoRA rank, of all adapters together")
     parser.add_argument("--json", type=Path, help="a line a run; runs that stand there already are not repeated")
     options = parser.parse_args(arguments)
+    if options.r % ADAPTERS and any(METHODS[method] for method in options.methods):
+        parser.error(f"--r is {options.r}, which the {ADAPTERS} adapters of a pool cannot share equally")
 
-    def run(task: str, method: str, seed: int) -> dict:
+    def run(*job: Any) -> dict:
         with tempfile.TemporaryDirectory() as folder:
-            spawn(rank, (options.ranks, folder, task, method, seed, options.steps, options.r), options.ranks)
+            spawn(rank, (folder, options.steps, options.r, *job), options.ranks)
             return torch.load(f"{folder}/result")
 
-    show(missing(options.json, itertools.product(options.tasks, METHODS, options.seeds), run))
+    jobs = [
+        (task, options.ranks, *job)
+        for task in options.tasks
+        for job in itertools.product(options.methods, options.lrs or [TASKS[task][1]], options.seeds)
+    ]
+    show(missing(options.json, jobs, run))
 
 
 def show(rows: Sequence[list]) -> None:
-    print("| | DDP | in parts | difference, by seed | bytes |\n| --- | ---: | ---: | --- | ---: |")
-    for task in dict.fromkeys(row[0] for row in rows):
-        of = {method: {row[2]: row[3] for row in rows if row[:2] == [task, method]} for method in METHODS}
-        losses = [statistics.fmean(result["loss"] for result in of[method].values()) for method in METHODS]
-        gaps = [of["in parts"][seed]["loss"] - of["DDP"][seed]["loss"] for seed in of["DDP"] if seed in of["in parts"]]
-        less = next(iter(of["DDP"].values()))["megabytes"] / next(iter(of["in parts"].values()))["megabytes"]
-        print(
-            f"| {task} | {losses[0]:.4f} | {losses[1]:.4f} | {', '.join(f'{gap:+.4f}' for gap in gaps)} | 1/{less:.0f} |"
-        )
+    print("| task | ranks | method | lr | loss, by seed | MB sent | seconds |")
+    print("| --- | ---: | --- | ---: | --- | ---: | ---: |")
+    for task, ranks in sorted({(row[0], row[1]) for row in rows}):
+        runs = [row[2:] for row in rows if row[:2] == [task, ranks]]
+        for method in (name for name in METHODS if any(run[0] == name for run in runs)):
+            lr, edge, by_seed = tuned(runs, method)
+            results = [by_seed[seed] for seed in sorted(by_seed)]
+            losses = ", ".join(f"{result['loss']:.3f}" for result in results)
+            megabytes, seconds = (statistics.fmean(each[name] for each in results) for name in ("megabytes", "seconds"))
+            rate = f"{lr:g}{' (edge)' if edge else ''}"
+            print(f"| {task} | {ranks} | {method} | {rate} | {losses} | {megabytes:.0f} | {seconds:.0f} |")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from pool_models import pool_model, two_linears
 from sines import STEPS, adamw, batch, loss_of, train, trained
 from sync_worker import launch, together
 from tsugi_kpool import KPoolLoraConfig, NonFiniteError, SyncError, attach, export, whole_pool
+from tsugi_kpool.distributed.averager import Averager
 
 LIMIT = 300.0
 
@@ -76,6 +78,7 @@ def test_any_loop_will_do():
     [
         (dict(aggregation_mode="buffer_convergence"), "aggregation_mode is 'buffer_convergence' with all_learn=True"),
         (dict(routing_strategy="loss_aware"), "routing_strategy is 'loss_aware' with all_learn=True"),
+        (dict(lr_scaling="linear"), "lr_scaling is 'linear' with all_learn=True"),
         (dict(all_learn=1), "all_learn is 1, expected True or False"),
         (dict(max_mbit_s=0), "max_mbit_s is 0, expected"),
     ],
@@ -131,7 +134,7 @@ def one_to_three(rank: int) -> float:
 
 
 def run(rank, settings, weights):
-    model = model_of(**settings)
+    model = model_of(lr_scaling="none", **settings)
     optimizer = adamw(model)
     with attach(model, optimizer=optimizer) as pool:
         train(pool, model, optimizer, STEPS, rank, weight=lambda _: weights(rank))
@@ -147,7 +150,8 @@ def by_ranks():
     late = {weights.__name__: (run, {}, weights) for weights in (equally, only_the_first)}
     waited = run, dict(wire_dtype="float32", overlap=False), one_to_three
     on_two = {**late, "waited": waited, "diverges": (diverges,), "never finite": (never_finite,)}
-    five = together(5, {"equally": late["equally"]})
+    on_two |= {f"momentum {momentum}": (with_momentum, momentum) for momentum in (0.0, 0.9)}
+    five = together(5, late)
     return {2: together(2, on_two), 5: five}
 
 
@@ -166,7 +170,7 @@ def only_the_first(rank: int) -> float:
     return float(rank == 0)
 
 
-@pytest.mark.parametrize("ranks, weights", [(2, equally), (5, equally), (2, only_the_first)])
+@pytest.mark.parametrize("ranks, weights", [(2, equally), (5, equally), (2, only_the_first), (5, only_the_first)])
 def test_in_4_bits_and_a_step_late_it_is_nearly_that(by_ranks, ranks, weights):
     results = by_ranks[ranks][weights.__name__]
     exact, start = averaged(ranks, STEPS, weights), trained(model_of())
@@ -174,6 +178,32 @@ def test_in_4_bits_and_a_step_late_it_is_nearly_that(by_ranks, ranks, weights):
     assert (results[0][0] - exact).norm() < 0.2 * (exact - start).norm()
     sent = results[0][1]["kpool/bytes_sent"]
     assert 0 < sent
+
+
+def with_momentum(rank, momentum):
+    """Rank 0's gradients are 1 and rank 1's are 0, in all that trains. Returns how far each step has found adapter 0 moved."""
+    model = model_of(wire_dtype="float32")
+    optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1.0, momentum=momentum)
+    with attach(model, optimizer=optimizer) as pool, mock.patch.object(Averager, "_plan"):  # a trip takes one step
+        watched = pool.adapter_params[0][0].view(-1)
+        start, moved = watched[0].item(), []
+        for _ in range(8):
+            with pool.step():
+                moved.append(start - watched[0].item())
+                for p in optimizer.param_groups[0]["params"]:
+                    p.grad = torch.full_like(p, 1.0 - rank)
+            optimizer.step()
+    return moved, start - watched[0].item()
+
+
+@pytest.mark.parametrize("momentum, ahead", [(0.0, 0), (0.9, 2)])
+def test_a_rank_tells_where_its_momentum_leads_and_nothing_of_that_stays(by_ranks, momentum, ahead):
+    (_, end), (moved, other_end) = by_ranks[2][f"momentum {momentum}"]
+    steps = [sum(momentum**k for k in range(t + 1)) for t in range(8)]  # of rank 0
+    # Adapter 0 leaves before steps 1 and 5, and lands a step later.
+    first, second = ((sum(steps[:t]) + ahead * steps[t - 1]) / 2 for t in (1, 5))
+    assert moved == pytest.approx([0, 0, first, first, first, first, second, second], abs=1e-4)
+    assert end == other_end == pytest.approx(sum(steps) / 2, abs=1e-4)
 
 
 def diverges(rank):
@@ -251,6 +281,32 @@ def test_a_run_goes_on_from_its_checkpoint(tmp_path):
     for ranks in (2, 3):
         after = launch(ranks, resumed, tmp_path, first, timeout=LIMIT)
         assert all(torch.equal(after[0], other) for other in after)
+
+
+def with_and_without_a_stop(rank):
+    ends = []
+    for stops in (False, True):
+        model = model_of(overlap=False)
+        optimizer = adamw(model)
+        pool = attach(model, optimizer=optimizer)
+        train(pool, model, optimizer, 9, rank)
+        state, factor = pool.state_dict(), pool.lr_factors[0]
+        if stops:
+            pool.close()
+            states, optimizer = optimizer.state_dict(), adamw(model)
+            pool = attach(model, optimizer=optimizer)
+            optimizer.load_state_dict(states)
+            pool.load_state_dict(state)
+        assert pool.scalars()["kpool/lr_factor"] == factor > 1
+        train(pool, model, optimizer, 9, rank)
+        pool.close()
+        ends.append(trained(model))
+    return ends
+
+
+def test_where_trips_are_waited_for_it_goes_on_to_the_bit():
+    for straight, stopped in launch(3, with_and_without_a_stop, timeout=LIMIT):
+        assert torch.equal(straight, stopped)
 
 
 def killed(rank, folder):

@@ -2,6 +2,7 @@
 
 import math
 from functools import partial
+from unittest import mock
 
 import pytest
 from benches.training import small_gpt
@@ -9,6 +10,7 @@ from benches.training.at_once import InParts, Method, Training
 from benches.training.small_gpt import every, noise_scale
 
 from sync_worker import launch
+from tsugi_kpool.distributed.averager import Averager
 
 pytestmark = pytest.mark.long("the simulated ranks of `benches ablation` against processes")
 
@@ -17,8 +19,9 @@ LR, SEED = 8e-3, 5
 SAME = ("fires", "holds", "megabytes", "windows")
 
 
-def run(rank, base, fields):
-    return small_gpt.run(rank, 2, SIZE, partial(small_gpt.learner, SIZE, base), fields, LR, SEED, decay=True)
+def run(rank, base, fields, ranks=2):
+    with mock.patch.object(Averager, "_plan"):  # a trip takes one step, however busy the machine is
+        return small_gpt.run(rank, ranks, SIZE, partial(small_gpt.learner, SIZE, base), fields, LR, SEED, decay=True)
 
 
 @pytest.mark.parametrize(
@@ -62,15 +65,18 @@ def test_alternating_training_moves_one_factor_at_a_time(tmp_path):
     assert seen == {"A", "B"} and math.isfinite(result["loss"])
 
 
-@pytest.mark.parametrize("fields", [{"all_learn": True}, {"aggregation_mode": "synchronous", "together": True}])
-def test_so_is_one_adapter(tmp_path, fields):
+@pytest.mark.parametrize(
+    "fields, ranks",
+    [({"all_learn": True}, 2), ({"all_learn": True}, 4), ({"aggregation_mode": "synchronous", "together": True}, 2)],
+)
+def test_so_is_one_adapter(tmp_path, fields, ranks):
     base = tmp_path / "base.pt"
     small_gpt.pretrained(SIZE, base)
-    real = launch(2, run, base, fields)[0]
+    real = launch(ranks, run, base, fields, ranks)[0]
     together = fields.get("together", False)
     kind = Training if together else InParts
     fields = {name: value for name, value in fields.items() if name != "together"}
-    ours = kind(Method(fields, together=together), SIZE, base, LR, 0.9, [SEED - 1, SEED], ranks=2).train()[1]
+    ours = kind(Method(fields, together=together), SIZE, base, LR, 0.9, [SEED - 1, SEED], ranks).train()[1]
     assert ours["loss"] == pytest.approx(real["loss"], abs=2e-3)
     if not together:  # the last step's parts leave no more, and a flush is counted on one side
         assert ours["fires"] == 2 * (SIZE.steps - 1)

@@ -89,3 +89,45 @@ def test_bytes_are_those_of_codes():
     """4 bits an element and a scale for each 64, not the numbers themselves."""
     payload = wire.wire_of("int4", 64_000, 2, 0).pack(torch.randn(64_000), None)
     assert payload.memory.nbytes - FIRE_BYTES == wire.message_bytes(64_000, 4) < 0.6 * 64_000
+
+
+def relayed(changes, weights, carried, dtype):
+    """The mean that arrives on each rank, what has left the ranks of their changes in all, and what each carries on."""
+    ranks, numel = changes.shape
+    everyone: list[Together] = []
+    exchanges = [Together(everyone) for _ in range(ranks)]
+    wires = [wire.wire_of_changes(dtype, numel, ranks, rank, carried[rank]) for rank in range(ranks)]
+    payloads = [w.pack(change * weight, None) for w, change, weight in zip(wires, changes, weights)]
+    records = torch.zeros(ranks, FIRE_BYTES // 8, dtype=torch.float64)
+    records[:, len(wire.Header._fields)] = weights
+    for payload, record, to in zip(payloads, records, exchanges):
+        payload.enclose(record)
+        payload.send(to)
+    for payload, to in 2 * list(zip(payloads, exchanges)):
+        payload.go_on(to)
+    told, totals = zip(*(payload.receive(to) for payload, to in zip(payloads, exchanges)))
+    assert all(torch.equal(each, records.view(torch.uint8).flatten()) for each in told)
+    assert all(torch.equal(each, totals[0]) for each in totals)
+    assert all(payload.bytes == wires[0].bytes for payload in payloads)
+    left = sum(change * weight - payload.rest for change, weight, payload in zip(changes, weights, payloads))
+    whole = weights.sum() or 1.0
+    return totals[0] / whole, left / whole, [payload.carried for payload in payloads]
+
+
+@pytest.mark.parametrize("dtype", ["int4", "int8"])
+@pytest.mark.parametrize("ranks, numel", [(3, 1), (4, 700), (7, 5000)])
+def test_sums_that_are_passed_on_lose_nothing_however_weights_change(ranks, numel, dtype):
+    generator = torch.Generator().manual_seed(0)
+    carried, lost = [None] * ranks, torch.zeros(numel)
+    for scale in (1000.0, 0.01, 0.0, 1.0, 50.0):
+        weights = scale * torch.arange(float(ranks))  # the first rank has no data, and adds up a part all the same
+        mean, wanted, carried = relayed(torch.randn(ranks, numel, generator=generator), weights, carried, dtype)
+        lost += wanted - mean
+        assert lost.abs().max() < 0.4
+        torch.testing.assert_close(lost, torch.cat(carried)[:numel], rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("ranks", [2, 3, 4, 8, 16])
+def test_a_quarter_of_the_changes_is_a_thirtieth_of_all_gradients(ranks):
+    numel = 2**24
+    assert 30 * wire.wire_of_changes("int4", numel // 4, ranks, 0).bytes < ring_bytes(4 * numel, ranks)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import subprocess
@@ -15,6 +16,7 @@ import torch
 from torch import nn
 
 from tsugi_kpool import KPoolLoraConfig, SyncError
+from tsugi_kpool.distributed.windows import Limit
 from tsugi_kpool.machines import link as link_
 from tsugi_kpool.machines import place as place_
 from tsugi_kpool.machines.line import Address, address_of
@@ -188,6 +190,42 @@ def test_machines_count_by_their_speed():
     assert sum(place._factor(machine)[1] for machine in place.machines.values()) == pytest.approx(1)
     place.machines["slow"].seen -= 60  # asleep: the others go on as if it were not there
     assert place._factor(place.machines["fast"])[0] == pytest.approx(10 / 15)
+
+
+@pytest.mark.parametrize("noise", [0.0, 30.0])
+@pytest.mark.parametrize("paces", [[1], [1, 1], [1, 1, 2, 4]])
+def test_adam_steps_as_far_as_with_the_gradients_of_all_machines(monkeypatch, paces, noise):
+    """Its rate is raised by the root of the machines' speed together, as far as their gradients differ."""
+    monkeypatch.setattr(place_, "GATHER_S", 0.0)
+    monkeypatch.setattr(Limit, "step_s", math.nan)  # each machine is told below how fast it is
+    world, machines = in_world(monkeypatch), []
+    for pace in paces:
+        model = nn.ParameterList(nn.Parameter(torch.zeros(4096)) for _ in range(PARTS))
+        optimizer = torch.optim.AdamW(model, weight_decay=0.0)
+        config = KPoolLoraConfig(all_learn=True, k_active=1, overlap=False, sync_timeout_s=20.0)
+        trader = Trader([[p] for p in model], config, NOWHERE, model=model, optimizer=optimizer)
+        trader._limit.step_s = 0.1 * pace
+        machines.append((pace, trader, optimizer, model))
+    generator = torch.Generator().manual_seed(0)
+    for tick in range(60):
+        for _, trader, optimizer, model in (each for each in machines if tick % each[0] == 0):
+            trader.before_step(tick, ())
+            for p in model:
+                p.grad = 1 + noise * torch.randn(p.shape, generator=generator)
+            trader.after_backward(tick, ())
+            optimizer.step()
+    wanted = math.sqrt(sum(1 / pace for pace in paces)) if noise else 1.0
+    assert [trader.lr_factors[0] for _, trader, _, _ in machines] == pytest.approx([wanted] * len(paces), rel=0.12)
+    _, first, _, _ = machines[0]
+    world.is_up = False
+    world.restart()
+    first._timeout_s, until = 0.05, time.monotonic() + 30
+    while first.lr_factors[0] != 1.0 and time.monotonic() < until:  # cut off, it learns alone
+        first.before_step(first.step + 1, ())
+        first.after_backward(first.step + 1, ())
+    assert first.lr_factors[0] == 1.0
+    for _, trader, _, _ in machines:
+        trader._link.close(leave=False, seconds=0)
 
 
 # ---- over real connections -------------------------------------------------------------------------------------------

@@ -107,7 +107,7 @@ def run(rank, kind, settings, folder):
     return start, trained(model)
 
 
-EVERY_STEP = dict(n_adapters=1, k_active=1, wire_dtype="float32", overlap=False)
+EVERY_STEP = dict(n_adapters=1, k_active=1, wire_dtype="float32", overlap=False, lr_scaling="none")
 
 
 @pytest.fixture(scope="module")

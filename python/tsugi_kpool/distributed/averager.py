@@ -3,7 +3,7 @@
 What all ranks have in common of an adapter is c. From there a rank's own parameters x go on by its own optimizer, as in any
 training loop. When the adapter's turn comes, the rank sends what it has learned since, in a few bits an element, and trains on:
 
-    sent = codes(n (x - c))                n: the weight of its steps since the last trip
+    sent = codes(n (x + 2 d - c))          n: the weight of its steps since the last trip; d: the last of them
     mean = sum of all ranks' sent / sum of their n
 
 When that has arrived, the common parameters move by the mean, and the own ones by the mean less what this rank had sent itself:
@@ -11,6 +11,10 @@ When that has arrived, the common parameters move by the mean, and the own ones 
     c += mean        x += mean - sent / n
 
 So nobody waits for the network, c is alike on all ranks to the bit, and what the codes round off stays in x until the next trip.
+
+Momentum will carry x on along d, so with 2 d the others hear early where this rank is going; the next trip makes up for what has not
+come true. Ranks then drift apart less. More than two steps make them swing against each other. An optimizer with little momentum, or
+a trip that is waited for, has no such term. :mod:`.rate` makes the mean go as far as a step of DDP.
 
 K adapters are on their way at a time. When they land, after as many steps as the link needs, the next K leave. Ranks agree on that
 number from what each has told in earlier trips.
@@ -32,32 +36,36 @@ from ..warn import warn_user
 from . import checkpoint
 from .aggregator import AggregationDecision
 from .buffers import Moment, all_or_nothing, plainly, restorer_of_values
-from .comparison import adapter_fingerprint, as_record_field, copy_from_lowest, make_alike
+from .comparison import adapter_fingerprint, as_record_field, copy_from_lowest, fingerprint, make_alike
 from .departures import named
 from .learning import Learner, Learning, Trip, fire, with_beside
 from .overflow import NonFiniteError
 from .ranks import Exchanging, Ranks
+from .rate import Shares
 from .wire import (
     FIRE_BYTES,
     Header,
     Payload,
+    all_finite,
     check_fingerprints,
     check_headers,
     header_at,
     largest,
     read_records,
-    wire_of,
+    wire_of_changes,
 )
 
 #: Trips by whose time the next ones are planned: one that a busy machine held up changes nothing.
 _LATELY = 5
+#: Steps that a rank looks ahead in what it sends, where its momentum carries it at least as far.
+AHEAD = 2
 
 
 class Note(NamedTuple):
     """What a rank tells with each adapter that it sends, behind a header."""
 
-    fingerprint: float  # of what ranks have in common of the adapter
     weight: float  # of the steps behind what is sent; 0: there is nothing
+    fingerprint: float  # of what ranks have in common of the adapter
     left_out: float  # 1: this rank's parameters are not finite, and are not sent
     took: float  # steps until the adapters before had arrived here
     asked: float  # steps that max_mbit_s asks for; NaN: no limit, or the time of a step is not known yet
@@ -71,8 +79,7 @@ _TOLD = _HEADER + len(Note._fields)
 class Exchanged(Trip):
     """A trip to the other ranks."""
 
-    change: Tensor  # n (x - c) of this rank, float32 [numel]
-    weight: float  # n
+    own: Tensor  # sent / n of this rank, float32 [numel]
     payload: Payload
     took: int | None = None  # steps, once it has arrived
 
@@ -125,6 +132,7 @@ class Averager(Learning, Exchanging):
         super().__init__(adapters, count, config, optimizer, diagnostics)
         #: Of each adapter and rank, steps whose result was not finite, since the rank last sent some that were.
         self._left_out = [[0] * ranks.size for _ in self._learners]
+        self._looks_ahead = self._overlap and _momentum(optimizer) >= AHEAD / (AHEAD + 1)
         self._turn = 0  # how many groups have left
         self._next = 1  # the step at whose beginning the next one leaves, and the one on its way lands
         self._pace = 1  # steps from one group to the next
@@ -151,13 +159,17 @@ class Averager(Learning, Exchanging):
         self._ranks.check_usable()
         for trip in self._trips:
             trip.look(step - trip.step)
-        if self.world_size == 1 or step < self._next:
+        if self.world_size == 1:
             return
-        self._land(step)
-        self._send(self._travelling(self._turn), step, self.wire_dtype)
-        self._turn, self._next = self._turn + 1, step + self._pace
-        if not self._overlap:
+        if step >= self._next:
             self._land(step)
+            self._send(self._travelling(self._turn), step, self.wire_dtype)
+            self._turn, self._next = self._turn + 1, step + self._pace
+            if not self._overlap:
+                self._land(step)
+        if self._looks_ahead and step + 1 == self._next:
+            for a in self._travelling(self._turn):
+                a.earlier = a.values()
 
     @plainly
     def after_backward(
@@ -185,9 +197,11 @@ class Averager(Learning, Exchanging):
         weights = [a.weight for a in apart]
         for _ in range(2):  # what 8 bits round off of the first is sent in 8 more
             for a, weight in zip(apart, weights):
-                a.weight = weight
+                a.weight, a.earlier = weight, None
             self._send(apart, self._step + 1, "int8")
             self._land(self._step + 1, planned=False)
+        for a in apart:
+            a.carried = None  # it is next to nothing now, and a run that is resumed from here has none
         return self._come_back(apart)
 
     @plainly
@@ -195,6 +209,11 @@ class Averager(Learning, Exchanging):
         """Land what is on its way, and nothing else."""
         self._ranks.check_usable()
         self._land(self._step + 1)
+
+    def close(self, error: BaseException | None = None) -> None:
+        """As of all that exchange; the optimizer has its own rate again."""
+        self._rate.close()
+        super().close(error)
 
     # ---- checkpoints -----------------------------------------------------------------------------------------------------
 
@@ -208,6 +227,9 @@ class Averager(Learning, Exchanging):
         self._ranks.broken = None
         self._epoch, self._step = resumed.head["epoch"] + 1, resumed.head["step"]
         self._trips, self._turn, self._next = [], self._step + 1, self._step + 2
+        self._rate.close()
+        if resumed.head["world_size"] == self.world_size:
+            self._rate.follow(resumed.head.get("lr_factor"), 1.0)
         values = [int(adapter_fingerprint(a.params)) for a in self._learners]
         everyone = self.gather_objects("compare the adapters", values)
         apart = [a for a in self._learners if len({each[a.index] for each in everyone}) > 1]
@@ -217,7 +239,7 @@ class Averager(Learning, Exchanging):
             )
             copy_from_lowest(self._ranks, [a.params for a in apart])
         for a in self._learners:
-            a.common, a.weight, a.steps = a.values(), 0.0, 0
+            a.common, a.weight, a.steps, a.earlier, a.carried = a.values(), 0.0, 0, None, None
 
     # ---- a trip --------------------------------------------------------------------------------------------------------
 
@@ -232,26 +254,29 @@ class Averager(Learning, Exchanging):
 
     def _send(self, going: Sequence[Learner], step: int, dtype: str) -> None:
         """Begin to send what these adapters have learned on this rank."""
-        wires = [wire_of(dtype, a.common.numel(), self.world_size, self.rank) for a in going]
+        wires = [wire_of_changes(dtype, a.common.numel(), self.world_size, self.rank, a.carried) for a in going]
         active = tuple(a.index for a in going)
         header = header_at(Moment(self._epoch, step, active, self._digest(self._turn), math.nan, math.nan))
         asked = self._limit.link_s(sum(wire.bytes for wire in wires)) / self._limit.step_s
         for a, wire in zip(going, wires):
-            change = (a.values() - a.common) * a.weight
-            finite = change.isfinite().all()
-            change = torch.where(finite, change, 0.0)
+            change = a.values() if a.earlier is None else a.values().lerp_(a.earlier, -AHEAD)
+            finite = all_finite(change.sub_(a.common).mul_(a.weight))
+            change.nan_to_num_().mul_(finite.float())
             record = torch.zeros(FIRE_BYTES // 8, dtype=torch.float64)
-            record[:_TOLD] = torch.tensor([*header, 0.0, a.weight, 1.0, self._took_here, asked], dtype=torch.float64)
+            record[:_TOLD] = torch.tensor([*header, a.weight, 0.0, 1.0, self._took_here, asked], dtype=torch.float64)
             record = record.to(change.device)
-            record[_HEADER] = as_record_field(adapter_fingerprint([a.common]))
-            record[_HEADER + 1] *= finite
+            record[_HEADER] *= finite
+            record[_HEADER + 1] = as_record_field(fingerprint(a.common))
             record[_HEADER + 2] *= ~finite
             payload = wire.pack(change, None)
             payload.enclose(record)
+            if payload.rest is not None:
+                change -= payload.rest
+            own = change.div_(a.weight or 1.0)
             with all_or_nothing(self, a):
                 # Before it is sent, so that an exchange that was begun is never forgotten.
-                self._trips = [*self._trips, Exchanged(a, step, a.steps, change, a.weight, payload)]
-                a.weight, a.steps = 0.0, 0
+                self._trips = [*self._trips, Exchanged(a, step, a.steps, own, payload)]
+                a.weight, a.steps, a.earlier = 0.0, 0, None
             payload.send(self._ranks)
 
     def _land(self, step: int, planned: bool = True) -> None:
@@ -279,17 +304,21 @@ class Averager(Learning, Exchanging):
             trip.took = step - trip.step + (math.ceil(late) if math.isfinite(late) else 0)
         self._limit.arrived(self._ranks.waited_s)
         weight = math.fsum(note.weight for note in told)
-        mean = total / weight if weight > 0 and finite else torch.zeros_like(total)
-        own = trip.change if trip.payload.rest is None else trip.change - trip.payload.rest
+        mean = total.div_(weight) if weight > 0 and finite else total.zero_()
         undo = [restorer_of_values(a.params, self)]
         with all_or_nothing(self, a, undo=undo):
             a.common = a.common + mean
-            a.move(mean - own / trip.weight if trip.weight > 0 else mean)
+            a.move(mean - trip.own)
+            a.carried = trip.payload.carried if finite else None
             before = zip(self._left_out[a.index], told)
             rows = [0 if note.weight > 0 else row + trip.steps * bool(note.left_out) for row, note in before]
             self._left_out = [rows if i == a.index else each for i, each in enumerate(self._left_out)]
             self._trips = [each for each in self._trips if each is not trip]
             self._took_here = max(trip.took, 1)
+        if weight > 0 and finite:
+            shares = [note.weight / weight for note in told]
+            mine = shares[self.rank]
+            self._follow(trip, trip.own, mean, Shares(mine, 1 - mine, sum(share**2 for share in shares)))
         left_out = int(sum(note.left_out for note in told))
         self._write(trip, planned=self._pace, nonfinite=left_out, bytes=trip.payload.bytes, waited_ms=waited * 1e3)
         return told
@@ -311,3 +340,9 @@ class Averager(Learning, Exchanging):
                     f"adapter {i}: {named(ranks)} had no finite parameters in the last {max(rows)} steps (nonfinite_limit "
                     f"is {limit}): look at the data and the learning rate there"
                 )
+
+
+def _momentum(optimizer: torch.optim.Optimizer | None) -> float:
+    """The least of its groups; 0 where it is not known."""
+    groups = [] if optimizer is None else optimizer.param_groups
+    return min((float(g["betas"][0] if "betas" in g else g.get("momentum") or 0.0) for g in groups), default=0.0)

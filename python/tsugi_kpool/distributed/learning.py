@@ -17,6 +17,7 @@ from . import state as state_
 from .aggregator import AggregationDecision
 from .buffers import Buffered, all_or_nothing, joined, parted, plainly, restorer_of_values
 from .departures import SyncError
+from .rate import Rate, Shares, factor_of
 from .stepping import restorer
 from .windows import Limit
 
@@ -33,6 +34,8 @@ class Learner:
     common: Tensor  # float32 [numel]: what all have in common
     weight: float = 0.0  # of the steps since it last left
     steps: int = 0  # their number
+    earlier: Tensor | None = None  # the values before its last step, where the next trip needs them
+    carried: Tensor | None = None  # of its last trip, see wire.Relayed
 
     def values(self) -> Tensor:
         """The parameters' values, float32 [numel]."""
@@ -40,13 +43,15 @@ class Learner:
 
     def move(self, by: Tensor) -> None:
         """Add these, float32 [numel], to the parameters."""
-        for p, part in zip(self.params, parted(by, self.params)):
-            p.add_(part)
+        torch._foreach_add_(list(self.params), parted(by, self.params))
+        if self.earlier is not None:
+            self.earlier = self.earlier + by
 
     def come_back(self) -> None:
         """Take the parameters that all have in common."""
         for p, part in zip(self.params, parted(self.common, self.params)):
             p.copy_(part)
+        self.earlier = None
 
 
 @dataclass
@@ -94,6 +99,7 @@ class Learning:
             self._learners = [Learner(i, list(params), joined(params).float()) for i, params in enumerate(parts)]
         self._adapters, self._optimizer, self._diagnostics = adapters, optimizer, diagnostics
         self._overlap, self._limit = config.overlap, Limit(config.max_mbit_s)
+        self._rate = Rate(None if config.lr_scaling == "none" else optimizer)
         self.wire_dtype: Any = config.wire_dtype or "int4"
         self._trips: list[Any] = []
         self._epoch, self._step = 0, -1
@@ -105,7 +111,7 @@ class Learning:
 
     @property
     def lr_factors(self) -> list[float]:
-        return [1.0] * len(self._learners)
+        return [self._rate.factor] * len(self._learners)
 
     @property
     def held(self) -> list[int]:
@@ -116,6 +122,12 @@ class Learning:
     def flush(self) -> list[AggregationDecision]:
         """Bring all to what they have learned together."""
         raise NotImplementedError
+
+    def _follow(self, trip: Trip, own: Tensor, moved: Tensor, shares: Shares) -> None:
+        """Let the learning rate follow what a trip has brought."""
+        if trip.steps:
+            part = own.numel() / sum(a.common.numel() for a in self._learners)
+            self._rate.follow(factor_of(own, moved, shares, trip.steps), part)
 
     def _end_step(self, step: int, weight: float) -> None:
         if step <= self._step:
@@ -170,6 +182,7 @@ class Learning:
             "capacity": None,
             "epoch": self._epoch,
             "step": self._step,
+            "lr_factor": self._rate.factor,
             "drift_ms": None,
             "agreed_losses": [None] * self._adapters,
             "pending": None,
@@ -178,7 +191,8 @@ class Learning:
 
     def _fitting(self, read: Callable[[], list[dict[str, Any]]]) -> checkpoint.Resumed:
         """What to go on from; ValueError where it is of another pool."""
-        head = read()[0]
+        heads = read()
+        head = next((each for each in heads if each["rank"] == self.rank), heads[0])
         numels, own = [e["numel"] for e in head["adapters"]], [a.common.numel() for a in self._learners]
         if head["hold_action"] != _NAME:
             raise ValueError(f"state was made without all_learn=True, which this pool has: {state_.OTHER_POOL}")

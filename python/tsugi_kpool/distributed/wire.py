@@ -5,6 +5,7 @@
 | :class:`Summed` | the share in float32 or bfloat16, added up by a reduce |
 | :class:`Coded`, few ranks | the share in codes of 4 or 8 bits, to every rank, which adds them up |
 | :class:`Coded`, more ranks | a part of the codes to each rank, which adds up its part; then the sums, in 8 bits, to every rank |
+| :class:`Relayed` | the same, and the sums have as few bits as the shares: the same part of DDP's bytes for any number of ranks |
 
 A wire packs a share into a :class:`Payload`, which is the FIRE on its way. Payloads of one wire have one length, whatever
 fires. What codes cannot say of a share, :attr:`Payload.rest`, is kept for the adapter's next FIRE: nothing is lost.
@@ -24,6 +25,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from .. import ops
 from ..ops.messages import GROUP, message_bytes
@@ -145,15 +147,18 @@ def pack_fire(
     return torch.cat((row, part, fingerprint.reshape(1), added.reshape(1), known))
 
 
+def all_finite(values: Tensor) -> Tensor:
+    """A bool scalar, by the smallest and largest element: a NaN is both. A look at each element would take 15 times as long."""
+    return torch.stack(torch.aminmax(values)).isfinite().all()
+
+
 def read_records(codes: Tensor, body: Tensor) -> tuple[list[list[float]], bool]:
     """Each rank's record, and whether ``body`` is finite; read from the device in one go.
 
     Args:
         codes: the bytes of all ranks' records, uint8.
     """
-    # By its smallest and largest element: a NaN is both. A look at each element would take 15 times as long.
-    finite = torch.stack(torch.aminmax(body)).isfinite().all().to(torch.uint8).reshape(1)
-    read = torch.cat((codes, finite)).cpu()
+    read = torch.cat((codes, all_finite(body).to(torch.uint8).reshape(1))).cpu()
     return read[:-1].clone().view(torch.float64).view(-1, _FIRE).tolist(), bool(read[-1])
 
 
@@ -246,6 +251,7 @@ class Payload:
     numel: int
     memory: Tensor
     rest: Any = None
+    carried: Any = None  # see Relayed
     rows: Any = None  # of codes: what has come of each rank, [ranks, bytes]
     exchanges: list[Exchange] = field(default_factory=list)
 
@@ -303,6 +309,13 @@ def wire_of(dtype: str, longest: int, ranks: int, rank: int) -> Wire:
     if dtype in _BITS:
         return Coded(longest, ranks, rank, _BITS[dtype])
     return Summed(longest, ranks, rank, getattr(torch, dtype))
+
+
+def wire_of_changes(dtype: str, numel: int, ranks: int, rank: int, carried: Tensor | None = None) -> Wire:
+    """The wire of parameters' changes. ``carried`` is that of the last payload of the same parameters."""
+    if ranks > 2 and dtype in _BITS:
+        return Relayed(numel, ranks, rank, _BITS[dtype], carried)
+    return wire_of(dtype, numel, ranks, rank)
 
 
 # ---- sums ------------------------------------------------------------------------------------------------------------
@@ -423,6 +436,59 @@ class _InParts(Payload):
         to.wait(self.exchanges[-1])
         parts = [ops.wire_unpack(row, self.wire.part, _BITS_OF_SUMS) for row in self.rows.split(1)]
         return _records(self.rows), torch.cat(parts)[: self.numel]
+
+
+class Relayed(Coded):
+    """Each rank adds up a part of all codes, and passes the sum on in as few bits. A record has its share's weight behind the header.
+
+    Args:
+        carried: what those bits could not say of the last sum, over its weight: float32 [part]. It goes with this one. Kept in this
+            rank's own parameters, it would move them as many times further as there are ranks.
+    """
+
+    def __init__(self, longest: int, ranks: int, rank: int, bits: int, carried: Tensor | None):
+        super().__init__(longest, ranks, rank, bits)
+        self.carried = carried
+
+    @property
+    def bytes(self) -> int:
+        return (self.ranks - 1) * (2 * message_bytes(self.part, self.bits) + FIRE_BYTES)
+
+    def pack(self, share: Tensor, before: Tensor | None) -> Payload:
+        codes, rest = ops.wire_pack(share, torch.zeros_like(share) if before is None else before, self.bits)
+        length = message_bytes(self.part, self.bits)
+        rows = pad(codes, (0, self.ranks * length - codes.numel())).view(self.ranks, length)
+        carried = share.new_zeros(self.part) if self.carried is None else self.carried
+        return _Relay(self, share.numel(), pad(rows, (0, FIRE_BYTES)), rest, carried)
+
+
+class _Relay(Payload):
+    """A row for each rank: its part of the codes, and the record."""
+
+    in_parts = True
+
+    def enclose(self, record: Tensor) -> None:
+        self.memory[:, -FIRE_BYTES:] = record.view(torch.uint8)
+
+    def send(self, to: Ranks) -> None:
+        self.rows, exchange = to.swap(self.memory.flatten())
+        self.exchanges.append(exchange)
+
+    def go_on(self, to: Ranks) -> None:
+        if len(self.exchanges) != 1:
+            return
+        to.wait(self.exchanges[0])
+        weight = _records(self.rows).view(torch.float64)[_HEADER::_FIRE].sum().float()
+        total = ops.wire_unpack(self.rows, self.wire.part, self.wire.bits)
+        codes, left = ops.wire_pack(total, self.carried * weight, self.wire.bits)
+        self.sums, exchange = to.collect(codes)
+        self.exchanges.append(exchange)
+        self.carried = torch.where(weight > 0, left / weight, self.carried)
+
+    def receive(self, to: Ranks) -> tuple[Tensor, Tensor]:
+        self.go_on(to)
+        to.wait(self.exchanges[-1])
+        return _records(self.rows), ops.wire_unpack(self.sums.view(1, -1), self.numel, self.wire.bits)
 
 
 def _records(rows: Tensor) -> Tensor:

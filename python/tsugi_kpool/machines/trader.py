@@ -28,6 +28,8 @@ from ..distributed.buffers import all_or_nothing, plainly, restorer_of_values
 from ..distributed.comparison import adapter_fingerprint
 from ..distributed.departures import SyncError
 from ..distributed.learning import Learner, Learning, Trip, fire, with_beside
+from ..distributed.rate import Shares
+from ..distributed.wire import all_finite
 from ..warn import warn_user
 from .line import Address
 from .link import Arrival, Link
@@ -135,6 +137,8 @@ class Trader(Learning):
     def before_step(self, step: int, active: Sequence[int]) -> None:
         """Take what has arrived, and let the next parts leave."""
         self._take(0.0)
+        if self._link.is_away:  # it learns alone
+            self._rate.close()
         if not self._trips and self._is_time():
             self._leave(step, self._next(), self._bits)
             if not self._overlap:
@@ -176,6 +180,7 @@ class Trader(Learning):
 
     def close(self, error: BaseException | None = None) -> None:
         """Leave. Without :meth:`flush` before, the others do not get what this machine has learned last."""
+        self._rate.close()
         self._link.close(leave=True, seconds=10.0)
         if self._diagnostics is not None:
             self._diagnostics.close()
@@ -222,7 +227,7 @@ class Trader(Learning):
         trips, codes, heads = [], [], []
         for a in going:
             change = a.values() - a.common
-            if not bool(change.isfinite().all()):
+            if not bool(all_finite(change)):
                 self._begin_anew("this machine")
                 return
             sent, rest = encoded(change, bits)
@@ -268,13 +273,15 @@ class Trader(Learning):
         """What an answer brings to the parts that were on their way."""
         undo = [restorer_of_values([p for trip in self._trips for p in trip.learner.params], self)]
         data = torch.frombuffer(arrival.body, dtype=torch.uint8)
+        moves = []
         with all_or_nothing(self, *(trip.learner for trip in self._trips), undo=undo):
             for trip, told in zip(self._trips, arrival.head["parts"]):
                 a, bits = trip.learner, 32 if told["whole"] else trip.bits
                 codes, data = data.tensor_split([length(a.common.numel(), bits)])
                 values = decoded(codes, a.common.numel(), bits).to(a.common.device)
                 common = values if told["whole"] else a.common + values
-                a.move(common - a.common - (trip.sent if told["used"] else 0.0))
+                moves.append(common - a.common)
+                a.move(moves[-1] - (trip.sent if told["used"] else 0.0))
                 a.common = common
                 self._note(a, told["version"], told["taken"])
             trips, self._trips = self._trips, []
@@ -287,6 +294,9 @@ class Trader(Learning):
         self._took_s, self._trades = arrival.took_s, self._trades + 1
         self._pace = max(step_s / fastest, 1.0) if fastest and step_s > 0 else 1.0
         share = arrival.head["share"]
+        counts = min(share * self._pace, 1.0)  # what the place multiplies a change by
+        for trip, moved in zip(trips, moves):
+            self._follow(trip, trip.sent, moved, Shares(counts, counts * (1 - share) / share, counts))
         if share < _LITTLE and self._trades > 20 and not self._told_of_little:
             self._told_of_little = True
             warn_user(

@@ -47,7 +47,8 @@ def attach(
     Args:
         model: a PEFT model with an adapter, or with a pool from ``KPoolLoraConfig`` or by hand; wrapped by torch.compile or not.
         optimizer: holds all adapters, but for what is frozen. If given, the pool steps it for an adapter when that adapter's
-            exchange has arrived, so exchanges may run past the end of a step.
+            exchange has arrived, so exchanges may run past the end of a step. Where all learn, you step it; an Adam's rate is
+            raised in its steps, so that they lead as far as under DDP.
         group: the ranks that train together; None for all.
         max_grad_norm: clip each adapter's aggregated gradient to this norm.
         config: of an ordinary adapter, one with ``all_learn=True``, whose other fields say how it travels; or of a pool that was

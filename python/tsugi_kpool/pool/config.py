@@ -101,6 +101,7 @@ class KPoolLoraConfig(LoraConfig):
         lr_scaling: how one optimizer step stands for the m that were held: ``"adam"`` (rate, betas and decay as m steps
             of Adam add up), ``"linear"`` (m times the rate), ``"sqrt"``, ``"none"``; None for ``"adam"`` where ``attach``
             is given a ``torch.optim.Adam`` or ``AdamW`` to step, else ``"linear"``. docs/holding.md has the formulas.
+            With ``all_learn``, ``"none"`` leaves Adam's rate as it is, which else is raised to make steps as long as DDP's.
         max_hold_steps: steps after which a held gradient fires in any case; None for no limit but the capacity.
         wire_dtype: of gradients on the network: ``"float32"``, ``"bfloat16"``, ``"int8"`` or ``"int4"``. What the last two
             round off travels with the adapter's next FIRE. None: int4 where gradients are held by ``trigger="steps"`` or for
@@ -238,6 +239,11 @@ class KPoolLoraConfig(LoraConfig):
         if self.aggregation_mode != "synchronous":
             raise ValueError(
                 f"aggregation_mode is {self.aggregation_mode!r} with all_learn=True, where no gradient is held back: leave it out"
+            )
+        if self.lr_scaling in ("linear", "sqrt"):
+            raise ValueError(
+                f"lr_scaling is {self.lr_scaling!r} with all_learn=True, where no gradient is held back: leave it out, or "
+                "choose 'none'"
             )
         if self.routing_strategy == "loss_aware":
             raise ValueError(

@@ -405,7 +405,7 @@ class Pool:
     def lr_factors(self) -> list[float]:
         """For each adapter, the factor by which ``lr_scaling`` multiplies the learning rate of its last FIRE.
 
-        Where the optimizer was handed to ``attach`` it has been applied already.
+        Where the optimizer was handed to ``attach`` it has been applied already. Where all learn, it is that of the next step.
         """
         return self._aggregator.lr_factors
 
@@ -425,13 +425,16 @@ class Pool:
 
         Where they are known: ``kpool/over_threshold``, the trigger's statistic over its threshold, in the mean over
         adapters; ``kpool/drift_ms`` to the node that is furthest away; ``kpool/accelerated``, the share of calls of the
-        pool's layers that PEFT did not compute; ``kpool/dropped_lines`` of the file in ``diagnostics_dir``.
+        pool's layers that PEFT did not compute; ``kpool/dropped_lines`` of the file in ``diagnostics_dir``;
+        ``kpool/lr_factor``, by which Adam's rate is raised where several processes all learn.
         """
         scalars = self.diagnostics.scalars() | {"kpool/held": float(sum(self.held))}
         scalars |= {f"kpool/{kind}": float(count) for kind, count in self.counts.items()}  # those in flight too
         drift = None if self.sideband is None else self.sideband.max_drift_ms_across_peers()
         if drift is not None:
             scalars["kpool/drift_ms"] = drift
+        if self.config.all_learn and (factor := self.lr_factors[0]) != 1.0:
+            scalars["kpool/lr_factor"] = factor
         fast, by_peft = count_calls(self.members.layers)
         if calls := fast + by_peft.total():
             scalars["kpool/accelerated"] = fast / calls
