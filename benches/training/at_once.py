@@ -22,7 +22,7 @@ from torch import Tensor
 from benches.training import small_gpt
 from benches.training.small_gpt import K, LoraLinear, SmallGPT, batch, config_of, texts
 from tsugi_kpool import ops
-from tsugi_kpool.distributed.averager import AHEAD
+from tsugi_kpool.distributed.averager import ahead_of
 from tsugi_kpool.distributed.buffers import Decision, Trend, WindowStats
 from tsugi_kpool.distributed.rate import Shares, factor_of
 from tsugi_kpool.distributed.stepping import SCALINGS
@@ -405,8 +405,10 @@ class InParts(Training):
 
     def sent_of(self, part: int) -> tuple[slice, int, Tensor, Tensor]:
         where, wire = self.parts[part], self.config.wire_dtype or "int4"
+        steps, self.left_at[part] = self.step - self.left_at[part], self.step
         changes = [
-            (a.values - a.anchor)[..., where] + AHEAD * self.last_steps[id(a)][..., where] for a in self.adapters
+            (a.values - a.anchor)[..., where] + ahead_of(steps) * self.last_steps[id(a)][..., where]
+            for a in self.adapters
         ]
         own = torch.cat(changes, -1)
         own = own - rounded_off(own, wire)
@@ -415,7 +417,6 @@ class InParts(Training):
             mean = mean + self.carried[part]
             self.carried[part] = rounded_off(mean, wire)
             mean = mean - self.carried[part]
-        steps, self.left_at[part] = self.step - self.left_at[part], self.step
         for result in self.results:
             result["megabytes"] += wire_of_changes(wire, own.shape[-1], self.ranks, 0).bytes / 1e6
             result["fires"] += 1

@@ -201,7 +201,7 @@ def test_a_rank_tells_where_its_momentum_leads_and_nothing_of_that_stays(by_rank
     (_, end), (moved, other_end) = by_ranks[2][f"momentum {momentum}"]
     steps = [sum(momentum**k for k in range(t + 1)) for t in range(8)]  # of rank 0
     # Adapter 0 leaves before steps 1 and 5, and lands a step later.
-    first, second = ((sum(steps[:t]) + ahead * steps[t - 1]) / 2 for t in (1, 5))
+    first, second = ((sum(steps[:t]) + min(ahead, t / 2) * steps[t - 1]) / 2 for t in (1, 5))
     assert moved == pytest.approx([0, 0, first, first, first, first, second, second], abs=1e-4)
     assert end == other_end == pytest.approx(sum(steps) / 2, abs=1e-4)
 

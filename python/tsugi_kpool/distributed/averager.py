@@ -13,8 +13,8 @@ When that has arrived, the common parameters move by the mean, and the own ones 
 So nobody waits for the network, c is alike on all ranks to the bit, and what the codes round off stays in x until the next trip.
 
 Momentum will carry x on along d, so with 2 d the others hear early where this rank is going; the next trip makes up for what has not
-come true. Ranks then drift apart less. More than two steps make them swing against each other. An optimizer with little momentum, or
-a trip that is waited for, has no such term. :mod:`.rate` makes the mean go as far as a step of DDP.
+come true. Ranks then drift apart less. The term is smaller after fewer than four steps, and absent where the optimizer has little
+momentum or trips are waited for. :mod:`.rate` makes the mean go as far as a step of DDP.
 
 K adapters are on their way at a time. When they land, after as many steps as the link needs, the next K leave. Ranks agree on that
 number from what each has told in earlier trips.
@@ -57,8 +57,8 @@ from .wire import (
 
 #: Trips by whose time the next ones are planned: one that a busy machine held up changes nothing.
 _LATELY = 5
-#: Steps that a rank looks ahead in what it sends, where its momentum carries it at least as far.
-AHEAD = 2
+#: Steps that a rank looks ahead at most in what it sends, where its momentum carries it as far.
+_AHEAD = 2.0
 
 
 class Note(NamedTuple):
@@ -132,7 +132,7 @@ class Averager(Learning, Exchanging):
         super().__init__(adapters, count, config, optimizer, diagnostics)
         #: Of each adapter and rank, steps whose result was not finite, since the rank last sent some that were.
         self._left_out = [[0] * ranks.size for _ in self._learners]
-        self._looks_ahead = self._overlap and _momentum(optimizer) >= AHEAD / (AHEAD + 1)
+        self._looks_ahead = self._overlap and _momentum(optimizer) >= _AHEAD / (_AHEAD + 1)
         self._turn = 0  # how many groups have left
         self._next = 1  # the step at whose beginning the next one leaves, and the one on its way lands
         self._pace = 1  # steps from one group to the next
@@ -259,7 +259,7 @@ class Averager(Learning, Exchanging):
         header = header_at(Moment(self._epoch, step, active, self._digest(self._turn), math.nan, math.nan))
         asked = self._limit.link_s(sum(wire.bytes for wire in wires)) / self._limit.step_s
         for a, wire in zip(going, wires):
-            change = a.values() if a.earlier is None else a.values().lerp_(a.earlier, -AHEAD)
+            change = a.values() if a.earlier is None else a.values().lerp_(a.earlier, -ahead_of(a.steps))
             finite = all_finite(change.sub_(a.common).mul_(a.weight))
             change.nan_to_num_().mul_(finite.float())
             record = torch.zeros(FIRE_BYTES // 8, dtype=torch.float64)
@@ -340,6 +340,11 @@ class Averager(Learning, Exchanging):
                     f"adapter {i}: {named(ranks)} had no finite parameters in the last {max(rows)} steps (nonfinite_limit "
                     f"is {limit}): look at the data and the learning rate there"
                 )
+
+
+def ahead_of(steps: int) -> float:
+    """How many steps a rank looks ahead after so many of its own. Beyond half of them, ranks begin to swing against each other."""
+    return min(_AHEAD, steps / 2)
 
 
 def _momentum(optimizer: torch.optim.Optimizer | None) -> float:
