@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import math
 import statistics
 import tempfile
 import time
@@ -172,6 +173,8 @@ def show(rows: Sequence[list]) -> None:
             lr, edge, by_seed = tuned(runs, method)
             results = [by_seed[seed] for seed in sorted(by_seed)]
             losses = ", ".join(f"{result['loss']:.3f}" for result in results)
-            megabytes, seconds = (statistics.fmean(each[name] for each in results) for name in ("megabytes", "seconds"))
+            megabytes, seconds = (
+                statistics.fmean(each.get(name, math.nan) for each in results) for name in ("megabytes", "seconds")
+            )
             rate = f"{lr:g}{' (edge)' if edge else ''}"
             print(f"| {task} | {ranks} | {method} | {rate} | {losses} | {megabytes:.0f} | {seconds:.0f} |")
