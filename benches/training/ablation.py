@@ -46,7 +46,6 @@ def methods() -> dict[str, Method]:
         LORA: Method({"aggregation_mode": "synchronous", "wire_dtype": "float32"}, together=True),
         "one adapter, in parts": Method({"all_learn": True}),
         "one adapter, in parts, its own rate": Method({"all_learn": True, "lr_scaling": "none"}),
-        "one adapter, all parts in each step": Method({"all_learn": True, "k_active": small_gpt.PARTS}),
         # DDP for the same bytes: gradients are accumulated.
         f"{LORA} every 30": Method({**every(30), "stagger": False, "wire_dtype": "float32"}, together=True),
         "synchronous": Method({"aggregation_mode": "synchronous"}),

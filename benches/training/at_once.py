@@ -399,9 +399,8 @@ class InParts(Training):
                     self.factors[seed, rank].lerp_(torch.tensor(factor), (part.stop - part.start) / self.parts[-1].stop)
         self.on_their_way = []
         if self.step and self.ranks > 1:
-            count = self.config.k_active
-            first, self.turn = count * self.turn, self.turn + 1
-            self.on_their_way = [self.sent_of((first + j) % len(self.parts)) for j in range(count)]
+            first, self.turn = K * self.turn, self.turn + 1
+            self.on_their_way = [self.sent_of((first + j) % len(self.parts)) for j in range(K)]
 
     def sent_of(self, part: int) -> tuple[slice, int, Tensor, Tensor]:
         where, wire = self.parts[part], self.config.wire_dtype or "int4"

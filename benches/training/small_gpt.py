@@ -52,7 +52,7 @@ def config_of(fields: dict, adapters: int) -> KPoolLoraConfig:
     }
     if fields.get("all_learn"):
         defaults, adapters = {"sync_timeout_s": 120.0}, PARTS
-    return KPoolLoraConfig(r=R, n_adapters=adapters, **{"k_active": K, **defaults, **fields})
+    return KPoolLoraConfig(r=R, n_adapters=adapters, k_active=K, **{**defaults, **fields})
 
 
 def noise_scale(cost: float) -> dict:

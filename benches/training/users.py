@@ -82,8 +82,7 @@ def images(configure: Configure) -> tuple[Any, Draw, list[dict[str, Tensor]]]:
         chosen = torch.randint(cut, (8,), generator=generator)
         return {"pixel_values": pixels[chosen], "labels": labels[chosen]}
 
-    layers = ["query", "key", "value", "dense", "fc1", "fc2"]
-    config = configure(target_modules=layers, modules_to_save=["classifier"])
+    config = configure(target_modules=["fc1", "fc2"], modules_to_save=["classifier"])
     held = [{"pixel_values": p, "labels": y} for p, y in zip(pixels[cut:].split(100), labels[cut:].split(100))]
     return get_peft_model(base, config), draw, held
 
@@ -115,7 +114,9 @@ def rank(
     pool = None if method == "DDP" else tsugi_kpool.attach(model, optimizer=opt)
     # Beside adapters that take turns, DDP keeps a new head the same on all ranks.
     is_wrapped = pool is None or (method == "pool, in turns" and task == "images")
-    trained = DistributedDataParallel(model) if is_wrapped and ranks > 1 else model
+    trained = (
+        DistributedDataParallel(model, find_unused_parameters=pool is not None) if is_wrapped and ranks > 1 else model
+    )
     started = time.perf_counter()
     for _ in range(steps):
         with nullcontext() if pool is None else pool.step():
