@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import math
 import statistics
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
@@ -117,14 +115,12 @@ def rank(
     trained = (
         DistributedDataParallel(model, find_unused_parameters=pool is not None) if is_wrapped and ranks > 1 else model
     )
-    started = time.perf_counter()
     for _ in range(steps):
         with nullcontext() if pool is None else pool.step():
             trained(**draw(generator)).loss.backward()
         opt.step()
         opt.zero_grad()
         schedule.step()
-    seconds = time.perf_counter() - started
     if pool is None:
         sent = steps * 2 * (ranks - 1) / ranks * 4 * sum(p.numel() for p in parameters)
     else:
@@ -134,7 +130,7 @@ def rank(
         model.eval()
         with torch.no_grad(), nullcontext() if METHODS[method] is None else tsugi_kpool.whole_pool(model):
             loss = statistics.fmean(model(**batch).loss.item() for batch in held)
-        torch.save({"loss": loss, "megabytes": sent / 1e6, "seconds": seconds}, f"{folder}/result")
+        torch.save({"loss": loss, "megabytes": sent / 1e6}, f"{folder}/result")
     dist.destroy_process_group()
 
 
@@ -166,16 +162,14 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def show(rows: Sequence[list]) -> None:
-    print("| task | ranks | method | lr | loss, by seed | MB sent | seconds |")
-    print("| --- | ---: | --- | ---: | --- | ---: | ---: |")
+    print("| task | ranks | method | lr | loss, by seed | MB sent |")
+    print("| --- | ---: | --- | ---: | --- | ---: |")
     for task, ranks in sorted({(row[0], row[1]) for row in rows}):
         runs = [row[2:] for row in rows if row[:2] == [task, ranks]]
         for method in (name for name in METHODS if any(run[0] == name for run in runs)):
             lr, edge, by_seed = tuned(runs, method)
             results = [by_seed[seed] for seed in sorted(by_seed)]
             losses = ", ".join(f"{result['loss']:.3f}" for result in results)
-            megabytes, seconds = (
-                statistics.fmean(each.get(name, math.nan) for each in results) for name in ("megabytes", "seconds")
-            )
+            megabytes = statistics.fmean(result["megabytes"] for result in results)
             rate = f"{lr:g}{' (edge)' if edge else ''}"
-            print(f"| {task} | {ranks} | {method} | {rate} | {losses} | {megabytes:.0f} | {seconds:.0f} |")
+            print(f"| {task} | {ranks} | {method} | {rate} | {losses} | {megabytes:.0f} |")

@@ -19,9 +19,9 @@ LR, SEED = 8e-3, 5
 SAME = ("fires", "holds", "megabytes", "windows")
 
 
-def run(rank, base, fields, ranks=2):
+def run(rank, base, fields, ranks=2, lr=LR):
     with mock.patch.object(Averager, "_plan"):  # a trip takes one step, however busy the machine is
-        return small_gpt.run(rank, ranks, SIZE, partial(small_gpt.learner, SIZE, base), fields, LR, SEED, decay=True)
+        return small_gpt.run(rank, ranks, SIZE, partial(small_gpt.learner, SIZE, base), fields, lr, SEED, decay=True)
 
 
 @pytest.mark.parametrize(
@@ -72,11 +72,12 @@ def test_alternating_training_moves_one_factor_at_a_time(tmp_path):
 def test_so_is_one_adapter(tmp_path, fields, ranks):
     base = tmp_path / "base.pt"
     small_gpt.pretrained(SIZE, base)
-    real = launch(ranks, run, base, fields, ranks)[0]
+    lr = LR * (2 / ranks) ** 2  # at LR four ranks of so narrow a model swing, and make much of what codes round off
+    real = launch(ranks, run, base, fields, ranks, lr)[0]
     together = fields.get("together", False)
     kind = Training if together else InParts
     fields = {name: value for name, value in fields.items() if name != "together"}
-    ours = kind(Method(fields, together=together), SIZE, base, LR, 0.9, [SEED - 1, SEED], ranks).train()[1]
+    ours = kind(Method(fields, together=together), SIZE, base, lr, 0.9, [SEED - 1, SEED], ranks).train()[1]
     assert ours["loss"] == pytest.approx(real["loss"], abs=2e-3)
     if not together:  # the last step's parts leave no more, and a flush is counted on one side
         assert ours["fires"] == 2 * (SIZE.steps - 1)
