@@ -1,13 +1,14 @@
-"""Errors and terminal colors shared by the commands. Does not import torch."""
+"""Errors and terminal output shared by the commands. Does not import torch."""
 
 from __future__ import annotations
 
 import os
 import sys
+from pathlib import PureWindowsPath
 
 from ..texts import first_line
 
-__all__ = ["CommandError", "colored", "first_line"]
+__all__ = ["CommandError", "colored", "first_line", "shell_assignment"]
 
 _COLORS = {"red": 31, "green": 32, "yellow": 33}
 
@@ -21,3 +22,18 @@ def colored(text: str, color: str) -> str:
     if not sys.stdout.isatty() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m"
+
+
+def shell_assignment(name: str, value: str) -> str:
+    """Return the command that sets an environment variable in the user's shell."""
+    shell = PureWindowsPath(os.environ.get("SHELL", "")).stem  # accepts both path separators
+    if not shell and sys.platform == "win32":
+        shell = "cmd" if "PROMPT" in os.environ else "pwsh"  # only cmd exports its prompt
+    if shell == "cmd":
+        return f'set "{name}={value}"'
+    if shell in ("pwsh", "powershell"):
+        return "$env:{} = '{}'".format(name, value.replace("'", "''"))
+    template = {"fish": "set -gx {} '{}'", "csh": "setenv {} '{}'", "tcsh": "setenv {} '{}'"}.get(
+        shell, "export {}='{}'"
+    )
+    return template.format(name, value.replace("'", "'\\''"))
