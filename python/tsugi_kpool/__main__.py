@@ -16,7 +16,7 @@ from .cli.common import CommandError
 from .cli.options import read_options
 
 INTERRUPTED = 128 + signal.SIGINT
-OUTPUT_CLOSED = 128 + signal.SIGPIPE
+OUTPUT_CLOSED = 128 + 13  # SIGPIPE, which Windows lacks
 
 
 def main(arguments: list[str] | None = None) -> int:

@@ -16,14 +16,17 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch.distributed as dist
 
-from ._native import SidebandAgent, read_sideband_key, sideband_constants
+from . import ops
 from .comm.errors import SyncError, format_ranks
 from .comm.rendezvous import Rendezvous, RendezvousError, own_address, restarts
+
+if TYPE_CHECKING or ops.available():
+    from ._native import SidebandAgent, read_sideband_key, sideband_constants
 
 __all__ = ["PHI_SUSPECT", "STATES", "Sideband"]
 
@@ -31,7 +34,7 @@ __all__ = ["PHI_SUSPECT", "STATES", "Sideband"]
 #: State names, indexed by ``snapshot()["state"]``.
 STATES = ("unknown", "alive", "suspect", "dead")
 #: A live node becomes suspect when its ``snapshot()["phi"]`` exceeds this threshold.
-PHI_SUSPECT: float = float(sideband_constants()["phi_suspect"])
+PHI_SUSPECT: float = float(sideband_constants()["phi_suspect"]) if ops.available() else float("nan")
 _COLUMNS = {
     "node": np.uint16,
     "state": np.uint8,
@@ -95,6 +98,7 @@ class Sideband:
         job: str = "",
         timeout_s: float = 600.0,
     ) -> None:
+        ops.require_native("Sideband")
         self._address = _parse_address("address", address)
         if isinstance(peers, str):
             raise ValueError(f"peers is {peers!r}, but must be a list of addresses: [{peers!r}]")

@@ -59,7 +59,7 @@ def attach(
         The handle. Call its ``close()`` after training, or use it as a context manager.
 
     Raises:
-        RuntimeError: If the model is already attached, or the native library is missing.
+        RuntimeError: If the model is already attached, or is a K-of-N pool and the native library is missing.
         TypeError: If an argument has the wrong type, or the model is wrapped in FSDP1.
         ValueError: If the model has no adapter, the arguments do not match it, or they differ between ranks.
 
@@ -86,10 +86,10 @@ def attach(
             "attach: this model has a pool attached already; call its close() first, for example "
             "tsugi_kpool.get_runtime(model).close(). close(flush=False) drops unsynchronized steps"
         )
-    if not ops.available():
-        raise RuntimeError(f"attach: {ops.unavailable_reason}")
     check_not_fsdp1(model)
     is_local_sgd = uses_local_sgd(inner, config)
+    if not is_local_sgd:
+        ops.require_native("attach: a K-of-N pool")
     if is_local_sgd and max_grad_norm is not None:
         raise ValueError(
             f"attach: max_grad_norm is {max_grad_norm}, but local SGD does not touch gradients: clip them before opt.step()"

@@ -20,7 +20,7 @@ BELOW = {
     "legacy": {"training", "comm"},
     "training": {"pool", "sync", "comm", "ops"},
     "pool": {"sideband", "sync", "comm", "adapters", "backend", "ops"},
-    "sideband": {"comm"},
+    "sideband": {"comm", "ops"},
     "sync": {"comm", "ops"},
     "comm": {"backend", "ops"},
     "adapters": {"backend"},

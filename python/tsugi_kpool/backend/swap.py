@@ -253,7 +253,7 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
             _swap_frozen_layers(tuner.model, None if default is None else default.frozen_calls)
     elif backend == "tsugi":
         raise RuntimeError(f'use_backend(model, "tsugi"): the new layer {name!r} cannot be accelerated: {reason}')
-    elif reason not in warned:
+    elif reason not in warned and not ops.is_pure_python():
         warned.add(reason)
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {reason} (first: {name!r})")
 
@@ -361,7 +361,7 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
     _set_mark(model, backend)
     if not layers:
         warn_user(_no_lora_warning(model, tuner_layers))
-    for message in messages:
+    for message in () if ops.is_pure_python() else messages:
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if accelerated:
         _swap_frozen_layers(model)
@@ -438,7 +438,8 @@ def _set_default(backend: str) -> BackendReport:
         if not ops.available():
             if backend == "tsugi":
                 raise RuntimeError(f'use_backend(None, "tsugi"): {ops.unavailable_reason}')
-            warn_user(f"tsugi_kpool leaves all LoRA layers to PEFT: {ops.unavailable_reason}")
+            if not ops.is_pure_python():
+                warn_user(f"tsugi_kpool leaves all LoRA layers to PEFT: {ops.unavailable_reason}")
         _patch_replace_module()
         _default, before = _Default(backend, calls, frozen_calls), _default
 

@@ -27,7 +27,7 @@ from .machine import cpu_flags, gpus, libc, processor, threads, version
 from .outline import outline
 
 PACKAGES = (("peft", "0.20"), ("transformers", None), ("accelerate", None), ("numpy", None))
-FLAGS = ("avx2", "f16c", "avx512f", "avx512_bf16", "avx512_fp16", "avx512_vnni", "amx_tile", "amx_bf16", "amx_fp16")
+FLAGS = "avx2 f16c avx512f avx512_bf16 avx512_fp16 avx512_vnni amx_tile amx_bf16 amx_fp16 asimd bf16 sve".split()
 TIME_LIMIT_S = 300  # per device; the first call on a GPU can take a minute
 
 
@@ -87,6 +87,13 @@ def facts() -> Iterator[tuple[str, str]]:
         fix = "; run `make setup` to build them" if checkout() else ""
         missing = f"not in this build, so GPU layers fall back to PEFT{fix}"
         yield "CUDA kernels", "in this build" if info["cuda_kernels"] else missing
+    elif ops.is_pure_python():
+        yield (
+            "native",
+            f"not included: {ops.unavailable_reason}{'; run `make setup` to build it' if checkout() else ''}",
+        )
+        yield "available", "local SGD, the coordinator, train, merge and export, on PEFT's layers"
+        yield "unavailable", "accelerated layers, K-of-N pools and the sideband"
     else:
         yield "native", f"NOT LOADED, so all layers fall back to PEFT: {ops.unavailable_reason}"
     yield "python", f"{platform.python_version()} on {platform.system()} {platform.machine()}, {libc()}"
@@ -94,7 +101,8 @@ def facts() -> Iterator[tuple[str, str]]:
     for package, minimum in PACKAGES:
         yield package, version(package) + (f" ({minimum} or later required)" if minimum else "")
     yield "processor", processor()
-    yield "features", " ".join(flag for flag in FLAGS if flag in cpu_flags()) or "no relevant extensions"
+    if flags := cpu_flags():  # known on Linux only
+        yield "features", " ".join(flag for flag in FLAGS if flag in flags) or "no relevant extensions"
     if ops.available():
         for name in ("bfloat16", "float16"):
             fast = info[f"torch_{name}_product_is_fast"]
@@ -138,7 +146,8 @@ def run_checks(device: str) -> Iterator[CheckResult]:
 
 def check_layer(device: str, dtype: torch.dtype, adapter_dtype: torch.dtype) -> tuple[bool, bool, str]:
     if reason := fallback_reason(device, dtype, adapter_dtype):
-        return False, ops.available() and not fails_self_test(device), f"falls back to PEFT: {reason}"
+        good = ops.is_pure_python() or (ops.available() and not fails_self_test(device))
+        return False, good, f"falls back to PEFT: {reason}"
     model, x = small_model(device, dtype, adapter_dtype)
     with use_backend(model, "peft"):  # our backend may be enabled process-wide
         expected = model(x)

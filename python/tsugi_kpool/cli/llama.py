@@ -68,7 +68,7 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
 def _unwind_on_termination() -> Iterator[None]:
     """Turn SIGTERM and SIGHUP into ``SystemExit``. Their default action would leave child processes running."""
     with contextlib.ExitStack() as stack:
-        for number in (signal.SIGTERM, signal.SIGHUP):
+        for number in (signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)):  # Windows has no SIGHUP
             if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is signal.SIG_DFL:
                 signal.signal(number, lambda received, _: sys.exit(128 + received))
                 stack.callback(signal.signal, number, signal.SIG_DFL)

@@ -11,10 +11,11 @@ import torch
 
 
 def libc() -> str:
+    """Return the version of glibc, or else that of the operating system."""
     try:
-        return os.confstr("CS_GNU_LIBC_VERSION") or "unknown C library"
-    except (OSError, ValueError):
-        return "unknown C library"
+        return os.confstr("CS_GNU_LIBC_VERSION") or platform.release()
+    except (AttributeError, OSError, ValueError):  # not glibc
+        return platform.release()
 
 
 def version(package: str) -> str:
@@ -37,15 +38,17 @@ def processor() -> str:
 
 
 def cpu_flags() -> list[str]:
-    return cpu_info("flags").split()
+    return (cpu_info("flags") or cpu_info("Features")).split()  # x86-64, aarch64
 
 
 def threads() -> str:
-    cores, used = len(os.sched_getaffinity(0)), torch.get_num_threads()
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    used = torch.get_num_threads()
     text = f"torch uses {used} on {cores} available CPUs"
     if "OMP_NUM_THREADS" in os.environ:
         text += f" (OMP_NUM_THREADS={os.environ['OMP_NUM_THREADS']})"
-    others = os.getloadavg()[0]  # this process has just started, so the load is from others
+    # This process has just started, so the load is from others.
+    others = os.getloadavg()[0] if hasattr(os, "getloadavg") else 0.0
     if used > 1 and others + used > cores + 1:
         free = max(1, round(cores - others))
         text += f"; other processes keep {others:.0f} busy, so avoid oversubscription with OMP_NUM_THREADS={free}"
@@ -55,6 +58,8 @@ def threads() -> str:
 def gpus() -> str:
     if torch.cuda.is_available():
         return ", ".join(torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count()))
+    if torch.backends.mps.is_available():
+        return "Apple GPU (mps)"
     built = f"built for CUDA {torch.version.cuda}" if torch.version.cuda else "built without CUDA"
     return f"none available (torch is {built})"
 

@@ -19,7 +19,6 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedTensorMixin  # type: ignore[attr-defined]
 
-from .. import ops
 from .._version import __version__
 from ..warn import warn_user
 from .errors import format_ranks
@@ -180,8 +179,6 @@ def _digest(part: Mapping[str, str]) -> bytes:
 
 def check_parameters(adapters: Sequence[Sequence[nn.Parameter]], optimizer: torch.optim.Optimizer | None) -> None:
     """Raise, on this rank only, for adapters that cannot be synchronized."""
-    if not ops.available():
-        raise RuntimeError(ops.unavailable_reason)
     if not adapters:
         raise ValueError("adapters is empty: there is nothing to synchronize")
     known = None if optimizer is None else {id(p) for group in optimizer.param_groups for p in group["params"]}

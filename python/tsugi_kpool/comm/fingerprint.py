@@ -66,7 +66,7 @@ def _words(flat: Tensor, size: int) -> Tensor:
 
 
 def _weighted_sum(words: Tensor, first_row: int) -> Tensor:
-    if words.is_cpu:
+    if words.is_cpu and ops.available():
         return torch.tensor(ops._native.sum_of_words(array_of(words).astype("int32", copy=False), first_row))
     return _sum_on_device(words, first_row)
 

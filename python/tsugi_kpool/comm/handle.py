@@ -17,7 +17,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from .. import ops
 from .._version import __version__
 from ..backend.calls import CALLS, count_calls
 from ..warn import warn_user
@@ -27,6 +26,7 @@ from .checkpoint import Resumed, check_same_pool
 from .ddp import DDPWatcher
 from .diagnostics import Diagnostics
 from .errors import SyncError
+from .router import make_router
 
 Loss = float | Tensor | Callable[[], float | Tensor]
 State = dict[str, Any]
@@ -86,7 +86,7 @@ class Pool(ABC):
         self._layout = _layout_of(model, adapters, names)
         strategy, k, seed = routing
         self._routing = {"strategy": strategy, "n": len(adapters), "k": k, "seed": seed}
-        self._router = ops._native.Router(strategy, len(adapters), k, seed)
+        self._router = make_router(strategy, len(adapters), k, seed)
         self._open_step: int | None = None
         self._active: tuple[int, ...] = ()
         self._losses: list[float | Tensor] = []  # from record_loss

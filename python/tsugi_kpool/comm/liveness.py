@@ -247,7 +247,8 @@ def _close_in_child() -> None:
                 s.close()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    os.register_at_fork(after_in_child=_close_in_child)
 
 
 # ---- Connection setup ------------------------------------------------------------------------------------------------

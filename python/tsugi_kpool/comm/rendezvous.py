@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import socket
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -168,9 +168,9 @@ def restarts() -> int:
 
 
 def own_address(store: Any) -> str:
-    """Return this host's address on GLOO_SOCKET_IFNAME, or else on the interface that routes to the store."""
+    """Return this host's address on GLOO_SOCKET_IFNAME (Linux only), or else on the interface that routes to the store."""
     name = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
-    if name and (address := _address_of(name)):
+    if name and sys.platform == "linux" and (address := _address_of(name)):
         return address
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
@@ -186,7 +186,9 @@ def own_address(store: Any) -> str:
 
 def _address_of(interface: str) -> str | None:
     """Return the interface's IPv4 address, else its IPv6 address, else None."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError):
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError, ImportError):
+        import fcntl
+
         request = struct.pack("256s", interface.encode()[:15])
         return socket.inet_ntoa(fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, request)[20:24])
     addresses = []

@@ -12,6 +12,9 @@ The dropout mask is a pure function of ``rng`` = (seed, offset), so backward reg
 :func:`draw_rng` uses torch's generator, so ``torch.manual_seed`` and gradient checkpointing reproduce the masks. Each
 adapter has its own mask, as in PEFT. The rate is rounded to a multiple of 1/65536, and kept elements are divided by the
 exact keep probability.
+
+The operators that local SGD uses, such as :func:`wire_pack`, also run without the native library and on any device, with
+the same results. The others need the library, and CPU or CUDA tensors.
 """
 
 from __future__ import annotations
@@ -19,12 +22,14 @@ from __future__ import annotations
 import functools
 import importlib
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
-from . import autograd, experts, fakes, linears
+from . import autograd, experts, fakes, linears, reference
 
 __all__ = [
     "available",
@@ -47,6 +52,7 @@ __all__ = [
 OPERATIONS = sorted(set(__all__) - {"available", "draw_rng", "unavailable_reason"})
 #: Operators that are not differentiable.
 MEASUREMENTS = ("sideband_stats", "buffer_variance", "wire_pack", "wire_unpack")
+_PURE_PYTHON = "this is the pure Python build of tsugi-kpool"
 
 try:
     # Importing registers torch.ops.tsugi. `from .. import _native` would hide the loader's error message.
@@ -55,11 +61,56 @@ try:
 except ImportError as error:
     _native = None
     unavailable_reason = f"the native library of tsugi-kpool could not be loaded: {error}"
+    if not any(Path(__file__).parents[1].glob("_native*.so")):
+        unavailable_reason = _PURE_PYTHON
 
 
 def available() -> bool:
     """Return whether the native operators are loaded. If not, :data:`unavailable_reason` says why."""
     return unavailable_reason is None
+
+
+def is_pure_python() -> bool:
+    """Return whether the package was installed without its native library, which is not a fault."""
+    return unavailable_reason == _PURE_PYTHON
+
+
+def require_native(what: str) -> None:
+    """Raise a ``RuntimeError`` that names ``what`` unless the native library is loaded."""
+    if is_pure_python():
+        raise RuntimeError(
+            f"{what} needs the native library, but {_PURE_PYTHON}. Use a wheel for Linux on x86-64 or aarch64, or "
+            "build from source there"
+        )
+    if not available():
+        raise RuntimeError(f"{what}: {unavailable_reason}")
+
+
+_Function = TypeVar("_Function", bound=Callable)
+_PORTABLE: set[str] = set()
+
+
+def _portable(function: _Function) -> _Function:
+    """Make an operator that does not mutate its arguments work in every build and on every device.
+
+    Without the native library, the reference implementation runs. On a device without a kernel, the operator runs on CPU
+    copies, so that the result does not depend on that device's rounding.
+    """
+    name = function.__name__
+    _PORTABLE.add(name)
+    has_cuda = available() and torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA")
+    direct = {"cpu", "meta", "cuda"} if has_cuda else {"cpu", "meta"}
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        kernel = function if available() else torch.no_grad()(getattr(reference, name))
+        devices = [value.device for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
+        if not devices or devices[0].type in direct:
+            return kernel(*args, **kwargs)
+        args, kwargs = tree_map_only(Tensor, Tensor.cpu, (args, kwargs))
+        return tree_map_only(Tensor, lambda result: result.to(devices[0]), kernel(*args, **kwargs))
+
+    return cast(_Function, call)
 
 
 def draw_rng(device: torch.device | str = "cpu") -> Tensor:
@@ -261,6 +312,7 @@ def buffer_variance(ring: Tensor, filled: int) -> Tensor:
     return torch.ops.tsugi.buffer_variance.default(ring, filled)
 
 
+@_portable
 def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     """Quantize ``sum`` + ``rest`` for communication, with error feedback.
 
@@ -280,6 +332,7 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     return torch.ops.tsugi.wire_pack.default(sum, rest, bits)
 
 
+@_portable
 def wire_unpack(codes: Tensor, numel: int, bits: int) -> Tensor:
     """Dequantize one message per rank and return their sum, float32 [numel], bitwise identical on every processor.
 
@@ -323,7 +376,7 @@ def _unavailable(function: Callable) -> Callable:
 
     @functools.wraps(function)
     def refuse(*args: Any, **kwargs: Any) -> None:
-        raise RuntimeError(f"{function.__name__}: {unavailable_reason}")
+        require_native(function.__name__)
 
     return refuse
 
@@ -331,5 +384,5 @@ def _unavailable(function: Callable) -> Callable:
 if available():
     _library = _register()
 else:
-    for _name in OPERATIONS:
+    for _name in set(OPERATIONS) - _PORTABLE:
         globals()[_name] = _unavailable(globals()[_name])

@@ -8,7 +8,6 @@ device, driver, torch version and build.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import json
 import os
@@ -30,7 +29,7 @@ DRIVER = Path("/proc/driver/nvidia/version")
 TIME_LIMIT_S = 300.0  # the first call on a device can take a minute
 
 #: Signals that mean a crash. Others, such as SIGKILL and SIGTERM, come from outside and say nothing about the device.
-CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
+CRASHES = [each for each in signal.Signals if each.name in ("SIGSEGV", "SIGABRT", "SIGBUS", "SIGILL", "SIGFPE")]
 
 #: In-process cache by file, which also covers files that cannot be written.
 _known: dict[Path, Verdict] = {}
@@ -80,6 +79,8 @@ def cache_folder() -> Path:
 @contextlib.contextmanager
 def _locked(path: Path) -> Iterator[IO[str] | None]:
     """Open and lock the file, so that only one of many ranks runs the test. Yield None if it cannot be created."""
+    import fcntl  # not on Windows, which has no kernels to test
+
     with contextlib.ExitStack() as stack:
         file: IO[str] | None = None
         with contextlib.suppress(OSError):

@@ -419,6 +419,11 @@ def buffer_variance(ring: Tensor, filled: int) -> Tensor:
     return ring[:filled].double().var(dim=0, unbiased=True).mean()
 
 
+def _check_bits(op: str, bits: int) -> None:
+    if bits not in (4, 8):
+        raise RuntimeError(f"{op}: bits is {bits}; it must be 4 or 8")
+
+
 def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     """Quantize sum + rest to ``bits``-bit integers with one bfloat16 scale per block of 64 elements:
 
@@ -430,6 +435,12 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     Returns:
         (message, left), the message in the format of src/ops/wire_pack.rs.
     """
+    _check_bits("wire_pack", bits)
+    for name, tensor in (("sum", sum), ("rest", rest)):
+        if tensor.dtype != torch.float32:
+            raise RuntimeError(f"wire_pack: {name} is {tensor.dtype}; it must be float32")
+    if sum.shape != rest.shape:
+        raise RuntimeError(f"wire_pack: sum is {[*sum.shape]} but rest is {[*rest.shape]}; they must have one shape")
     half = 2.0 ** (bits - 1)
     v = sum + rest
     blocks = F.pad(v.flatten(), (0, -v.numel() % GROUP)).view(-1, BLOCK)
@@ -454,6 +465,14 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
 
 def wire_unpack(codes: Tensor, numel: int, bits: int) -> Tensor:
     """Dequantize each row of ``codes`` and sum the rows in order, to float32 [numel]."""
+    _check_bits("wire_unpack", bits)
+    if numel < 0:
+        raise RuntimeError(f"wire_unpack: numel is {numel}; it must be a number of elements")
+    if codes.dtype != torch.uint8 or codes.dim() != 2 or codes.shape[1] < message_bytes(numel, bits):
+        raise RuntimeError(
+            f"wire_unpack: codes is {codes.dtype} {[*codes.shape]}, but {numel} elements of {bits} bits take uint8 rows of "
+            f"{message_bytes(numel, bits)} bytes"
+        )
     total = torch.zeros(int(numel), dtype=torch.float32, device=codes.device)
     for row in codes[:, : message_bytes(numel, bits)]:
         groups = row.clone().view(-1, message_bytes(GROUP, bits))  # clone() aligns the bfloat16 scales

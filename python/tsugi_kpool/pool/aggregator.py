@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .. import ops
 from ..comm import state as state_
 from ..comm.bandwidth import BandwidthLimit
 from ..comm.checkpoint import Resumed, validate_across_ranks
@@ -104,6 +105,7 @@ class Aggregator(CollectiveEngine):
         drift_ms: Callable[[], float | None] = lambda: None,
         diagnostics: Any = None,
     ):
+        ops.require_native("a K-of-N pool")
         self._config, self._optimizer, self._max_grad_norm = config, optimizer, max_grad_norm
         self._router_digest, self._drift_ms, self._diagnostics = router_digest, drift_ms, diagnostics
         self._ranks = ranks = Ranks(

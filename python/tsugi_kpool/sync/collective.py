@@ -28,7 +28,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from .. import ops
 from ..comm import records
 from ..comm.checkpoint import Resumed, validate_across_ranks
 from ..comm.consistency import broadcast_from_first, check_ranks_match
@@ -37,6 +36,7 @@ from ..comm.fingerprint import adapter_fingerprint, as_record_field, fingerprint
 from ..comm.ranks import CollectiveEngine, Ranks
 from ..comm.records import HEADER_LENGTH, Header, StepInfo
 from ..comm.rollback import atomic, backup_tensors
+from ..comm.router import make_router
 from ..comm.tensors import all_finite, outside_autograd
 from ..comm.wire import Payload, make_delta_wire
 from ..warn import warn_user
@@ -81,7 +81,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
     """Synchronizes fragments between the ranks of ``group``. See :class:`.engine.LocalSGD` for the other arguments.
 
     Args:
-        schedule: A native ``Router`` that selects the fragments of each round; round-robin by default.
+        schedule: A router that selects the fragments of each round; round-robin by default.
         model: If given, its structure and frozen weights must be equal on all ranks.
         user_config: The settings that must be equal on all ranks, if the user wrote them differently from ``config``.
     """
@@ -99,7 +99,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         model: nn.Module | None = None,
         user_config: Any = None,
     ):
-        self._schedule = schedule or ops._native.Router("round_robin", len(fragments), config.fragments_per_sync, 0)
+        self._schedule = schedule or make_router("round_robin", len(fragments), config.fragments_per_sync, 0)
         self._ranks = ranks = Ranks(group, float(config.sync_timeout_s), fragments[0][0].device)
         self.world_size, self.rank = ranks.size, ranks.rank
         groups, settings = with_extra(fragments, extra), {"the router's choice": self._schedule.digest(0)}
