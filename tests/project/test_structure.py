@@ -15,7 +15,7 @@ spec.loader.exec_module(imports)
 
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
-    "cli": {"training", "pool", "sync", "comm", "adapters", "backend", "ops"},
+    "cli": {"data", "trainer", "training", "pool", "sync", "comm", "adapters", "backend", "ops"},
     "trainer": {"training", "pool", "comm"},
     "legacy": {"training", "comm"},
     "training": {"pool", "sync", "comm", "ops"},
@@ -26,6 +26,7 @@ BELOW = {
     "adapters": {"backend"},
     "backend": {"ops"},
     "ops": set(),
+    "data": set(),
 }
 UTILITIES = {"warn", "texts", "_version", "moved"}
 #: Modules that nothing in the package imports.

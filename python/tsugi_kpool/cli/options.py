@@ -1,8 +1,9 @@
-"""Command-line options. Imports only argparse, so that ``--help`` and usage errors do not wait for torch."""
+"""Command-line options. Imports only the standard library, so that ``--help`` and usage errors do not wait for torch."""
 
 from __future__ import annotations
 
 import argparse
+import io
 import math
 import sys
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M"  # the demo's default
 DTYPES = ("float32", "bfloat16", "float16")
 ROUTING_STRATEGIES = ("round_robin", "random", "loss_aware")
 EXPORT_MODES = ("concat", "svd", "per_adapter")
+FIELDS = ("messages", "question", "answer", "context", "system", "history", "text")
 EXAMPLES = "examples:"
 
 
@@ -42,6 +44,23 @@ weight = read_number("number other than 0", lambda value: value != 0)
 factor = read_number("number of at least 1", lambda value: value >= 1)
 share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
 fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
+seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
+length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
+
+
+def column_names(text: str) -> dict[str, str]:
+    pairs = [[part.strip() for part in pair.split("=", 1)] for pair in text.split(",")]
+    if not all(len(pair) == 2 and pair[0] in FIELDS and pair[1] for pair in pairs):
+        raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
+    return {field: name for field, name in pairs}
+
+
+def encoding(name: str) -> str:
+    try:
+        io.TextIOWrapper(io.BytesIO(), name)
+    except LookupError:
+        raise argparse.ArgumentTypeError(f"{name} is not a text encoding, such as cp1252 or shift-jis") from None
+    return name
 
 
 class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter):
@@ -69,13 +88,13 @@ def read_options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="tsugi-kpool" if Path(sys.argv[0]).name == "tsugi-kpool" else "python -m tsugi_kpool",
         description="Faster LoRA layers for PEFT, and low-bandwidth distributed training of an ordinary LoRA adapter.",
-        epilog=f"{EXAMPLES}\n  %(prog)s demo\n  %(prog)s doctor --help",
+        epilog=f"{EXAMPLES}\n  %(prog)s train MODEL chats.jsonl\n  %(prog)s doctor --help",
         formatter_class=HelpFormatter,
     )
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version and exit")
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
     for add in (
-        add_demo, add_doctor, add_coordinator, add_merge, add_verify, add_report, add_bench, add_export, add_simulate
+        add_train, add_demo, add_doctor, add_coordinator, add_merge, add_verify, add_report, add_bench, add_export, add_simulate
     ):  # fmt: skip
         add(commands)
     if not (sys.argv[1:] if arguments is None else arguments):
@@ -106,6 +125,74 @@ def add_command(
 
 def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
+
+
+def add_train(commands: argparse._SubParsersAction) -> None:
+    parser = add_command(
+        commands,
+        "train",
+        "fine-tune a LoRA adapter on your data, on one machine or several",
+        "Fine-tune a causal language model with LoRA, and write a PEFT adapter and a loss plot. Conversations are trained on "
+        "their assistant turns, and texts on all tokens. Ctrl-C saves, and the same command resumes.",
+        ["HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl", "MODEL faq.csv --dry-run"],
+    )
+    parser.usage = "%(prog)s MODEL DATA [options]"
+
+    def add(group: Any, name: str, help: str, *aliases: str, **more: Any) -> None:
+        """Add an option that also has TRL's spelling, with underscores, which --help does not list."""
+        kind = more.get("type")
+        if kind is not None and "metavar" not in more:
+            more["metavar"] = "N" if kind in (positive, whole, seed, length) else "X"
+        action = group.add_argument(name, help=help, **more)
+        spellings = {*aliases, *(f"--{each[2:].replace('-', '_')}" for each in (name, *aliases))} - {name}
+        if spellings:
+            hidden = more | {"default": argparse.SUPPRESS, "dest": action.dest, "help": argparse.SUPPRESS}
+            group.add_argument(*sorted(spellings), **hidden)
+
+    parser.add_argument("model", metavar="MODEL", help="Hub name or folder")
+    # With --json, the only positional argument is DATA. nargs="?" would not allow options between the two.
+    parser.add_argument(
+        "data", metavar="DATA", help="CSV, TSV, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set"
+    ).required = False
+    add(parser, "--out", "output folder", "--output-dir", type=Path, default=Path("adapter"), metavar="DIR")
+    add(parser, "--merge", "also write the merged model to DIR/merged", action="store_true")
+    add(parser, "--overwrite", "start again instead of resuming the run in DIR", action="store_true")
+    add(parser, "--coordinator", "join an elastic run (default: $TSUGI_KPOOL_COORDINATOR)", metavar="ADDRESS")
+    add(parser, "--dry-run", "check the data, and show one example with its trained tokens", action="store_true")
+    add(parser, "--json", "with --dry-run: print only the examples; MODEL is optional", action="store_true")
+    data = parser.add_argument_group("data")
+    add(data, "--max-length", "tokens per example", type=length, default=1024)
+    add(data, "--columns", "such as question=Frage,answer=Antwort", type=column_names, metavar="FIELD=NAME,...")
+    add(data, "--encoding", "of files that are not Unicode (default: Windows-1252)", type=encoding, metavar="NAME")
+    add(data, "--eval-fraction", "share to hold out, at most 256 examples", type=fraction, default=0.05)
+    add(data, "--eval-data", "held-out data, instead of a share of DATA", metavar="DATA")
+    add(data, "--dataset-config", "configuration of a Hub data set", metavar="NAME")
+    add(data, "--dataset-train-split", "Hub split of DATA", default="train", metavar="NAME")
+    add(data, "--dataset-test-split", "Hub split of --eval-data", default="test", metavar="NAME")
+    model = parser.add_argument_group("model")
+    add(model, "--lora-r", "LoRA rank", type=positive, default=16)
+    add(model, "--lora-alpha", "LoRA alpha", type=positive, default=32)
+    add(model, "--lora-dropout", "LoRA dropout", type=fraction, default=0.0)
+    add(model, "--lora-target-modules", "layers to adapt", nargs="+", default=["all-linear"], metavar="NAME")
+    add(model, "--use-dora", "train DoRA", action="store_true")
+    add(model, "--load-in-4bit", "QLoRA with NF4 weights; needs bitsandbytes", action="store_true")
+    add(model, "--dtype", "of the base model (default: the fastest)", choices=DTYPES)
+    add(model, "--use-cpu", "ignore GPUs", action="store_true")
+    steps = parser.add_argument_group("training")
+    add(steps, "--num-train-epochs", "(default: 1, or up to 3 to reach 100 steps)", "--epochs", type=amount)
+    add(steps, "--max-steps", "overrides --num-train-epochs", type=positive)
+    add(steps, "--learning-rate", "peak learning rate of AdamW", "--lr", type=amount, default=2e-4)
+    schedules = ("linear", "cosine", "constant", "constant_with_warmup")
+    add(steps, "--lr-scheduler-type", ", ".join(schedules), choices=schedules, default="linear", metavar="NAME")
+    add(steps, "--warmup-steps", "(default: 5%% of the steps)", type=whole)
+    add(steps, "--per-device-train-batch-size", "examples per step", "--batch-size", type=positive, default=8)
+    add(steps, "--gradient-accumulation-steps", "multiplies the batch size", type=positive, default=1)
+    add(steps, "--micro-batch-tokens", "tokens per forward pass, which bounds memory", type=positive, default=1024)
+    add(steps, "--gradient-checkpointing", "recompute activations to save memory", action="store_true")
+    add(steps, "--save-steps", "steps between checkpoints, besides one every 5 minutes", type=positive)
+    add(steps, "--save-on-each-node", "for torchrun on machines without a shared folder", action="store_true")
+    add(steps, "--report-to", "a tracker such as tensorboard or wandb", default="none", metavar="NAME")
+    add(steps, "--seed", "random seed", type=seed, default=42)
 
 
 def add_demo(commands: argparse._SubParsersAction) -> None:

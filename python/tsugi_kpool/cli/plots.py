@@ -3,36 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-from collections.abc import Iterator
 from typing import Any
 
 from .._version import __version__
 from .comparison import PEFT, TSUGI, WARMUP_STEPS, Comparison
 from .demo_training import PoolRun
+from .figures import styled_figure
 
 INK, SOFT = "#22262e", "#6b7280"
-STYLE = {
-    "font.size": 10.5,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.grid": True,
-    "grid.color": "#e5e7eb",
-    "axes.axisbelow": True,
-    "axes.titlelocation": "left",
-}
 TEXT_COLORS = "#0067a5", "#b84700", "#00755a", "#99366f", "#806000", "#555b63"
 BACKEND_COLORS = {PEFT: "#e39b4b", TSUGI: "#1d6fa5"}
-
-
-@contextlib.contextmanager
-def styled_figure(**size: Any) -> Iterator[Any]:
-    """Yield a matplotlib figure. Draw and save it inside the block, where the style applies."""
-    import matplotlib
-    from matplotlib.figure import Figure
-
-    with matplotlib.rc_context(STYLE):
-        yield Figure(**size)
 
 
 def plot_comparisons(runs: dict[str, Comparison], title: str, results: dict, options: argparse.Namespace) -> None:

@@ -1,0 +1,146 @@
+"""``Trainer`` callbacks for the progress bar, the held-out loss, and checkpoints on a timer or a signal."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from tqdm import tqdm
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+
+from ..common import CommandError
+from .console import is_printing
+
+_SAVE_INTERVAL_S = 300
+
+
+class Progress(TrainerCallback):
+    """Shows the loss, this process's tokens per second and the time left. Outside a terminal, prints a line every 30 s."""
+
+    def __init__(self) -> None:
+        self.tokens, self.seconds = 0, 0.0
+        self.bar: Any = None
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        is_terminal = sys.stderr.isatty()
+        self.bar = tqdm(
+            total=state.max_steps,
+            initial=state.global_step,
+            disable=not is_printing(),
+            dynamic_ncols=is_terminal,
+            mininterval=0.1 if is_terminal else 30,
+            miniters=1,
+            smoothing=0.05,
+            bar_format="training  "
+            + "|{bar}| " * is_terminal
+            + "{n}/{total}{postfix}, {remaining} left"
+            + "\n" * (not is_terminal),
+        )
+
+    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
+        self._start = time.perf_counter()
+
+    def on_step_end(self, *_: Any, **kwargs: Any) -> None:
+        self.seconds += time.perf_counter() - self._start
+
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
+    ) -> None:
+        if "loss" in logs:
+            self.bar.set_postfix_str(
+                f"loss {logs['loss']:.3f}, {self.tokens / self.seconds:,.0f} tokens/s", refresh=False
+            )
+            self.bar.update(state.global_step - self.bar.n)
+
+    def on_train_end(self, *_: Any, **kwargs: Any) -> None:
+        if self.bar is not None:
+            self.bar.close()
+
+
+class HeldOutLoss(TrainerCallback):
+    """Adds the held-out loss to the log history, before the first step and then every ``interval`` steps."""
+
+    def __init__(self, measure: Callable[[], float], interval: int):
+        self.measure, self.interval = measure, interval
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        if state.global_step == 0:
+            state.log_history.append({"step": 0, "eval_loss": self.measure()})
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        if state.global_step % self.interval == 0 and state.global_step + self.interval / 2 < state.max_steps:
+            state.log_history.append({"step": state.global_step, "eval_loss": self.measure()})
+
+
+class StopOnNonFinite(TrainerCallback):
+    """Stops before a diverged adapter replaces the last checkpoint."""
+
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
+    ) -> None:
+        if not math.isfinite(logs.get("loss", 0)):
+            raise CommandError(
+                f"the loss is {logs['loss']} at step {state.global_step}. Lower --learning-rate, or use --dtype float32"
+            )
+
+
+class Checkpoints(TrainerCallback):
+    """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step."""
+
+    def __init__(self) -> None:
+        #: The signal that this process received, if any.
+        self.signal = 0
+        self._saved_at = time.monotonic()
+        self._group = dist.new_group(backend="gloo") if dist.is_available() and dist.is_initialized() else None
+        self._vote: tuple[Any, torch.Tensor] | None = None
+
+    @contextlib.contextmanager
+    def catching_signals(self) -> Iterator[None]:
+        def handle(number: int, _: Any) -> None:
+            if self.signal == number == signal.SIGINT:
+                raise KeyboardInterrupt
+            self.signal = number
+            if is_printing():
+                print("\nsaving after this step; press Ctrl-C again to quit now", file=sys.stderr, flush=True)
+
+        numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+        previous = {number: signal.signal(number, handle) for number in numbers}
+        try:
+            yield
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        is_due = time.monotonic() - self._saved_at > _SAVE_INTERVAL_S
+        if is_due:
+            self._saved_at = time.monotonic()
+        stop, save = self._agree([bool(self.signal), is_due])
+        control.should_save |= save or stop
+        control.should_training_stop |= stop
+
+    def on_save(self, *_: Any, **kwargs: Any) -> None:
+        self._saved_at = time.monotonic()
+
+    def on_train_end(self, *_: Any, **kwargs: Any) -> None:
+        if self._vote is not None:
+            self._vote[0].wait()
+
+    def _agree(self, flags: list[bool]) -> list[bool]:
+        """Return which flags any rank has set. With several ranks the result is one step old, so that none waits."""
+        if self._group is None:
+            return flags
+        previous, votes = self._vote, torch.tensor(flags, dtype=torch.int32)
+        self._vote = dist.all_reduce(votes, group=self._group, async_op=True), votes
+        if previous is None:
+            return [False] * len(flags)
+        previous[0].wait()
+        return previous[1].bool().tolist()

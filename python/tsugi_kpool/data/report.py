@@ -1,0 +1,51 @@
+"""Errors, and the counts of everything that was read, skipped or changed."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+#: The number of locations that are listed for each cause.
+_LISTED = 3
+
+
+class DataError(ValueError):
+    """The data is invalid or ambiguous. The message names the file, the line and the cause."""
+
+
+class SkipRow(Exception):
+    """A row is well-formed, but cannot be trained on. The message is the cause."""
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def shorten(text: str, width: int = 60) -> str:
+    return text if len(text) <= width else text[: width - 3] + "..."
+
+
+class Report:
+    """Counts examples by layout, and remarks by cause. Its size does not depend on the number of rows."""
+
+    def __init__(self) -> None:
+        self.layouts: Counter[str] = Counter()
+        self._counts: Counter[tuple[str, str, str]] = Counter()
+        self._locations: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
+
+    def add(self, action: str, noun: str, cause: str, where: str) -> None:
+        """Count one remark, such as ``add("skipped", "row", "empty answer", "qa.csv, line 3")``."""
+        key = action, noun, cause
+        self._counts[key] += 1
+        if len(self._locations[key]) < _LISTED:
+            self._locations[key].append(where)
+
+    def summary(self) -> str:
+        return f"{counted(sum(self.layouts.values()), 'example')} ({', '.join(self.layouts)})"
+
+    def pop_remarks(self) -> Iterator[str]:
+        """Yield one sentence for each cause, and forget it."""
+        for key in list(self._counts):
+            (action, noun, cause), count = key, self._counts.pop(key)
+            locations = self._locations.pop(key) + ["..."] * (count > _LISTED)
+            yield f"{action} {counted(count, noun)}: {cause} ({'; '.join(locations)})"

@@ -1,0 +1,132 @@
+"""Stream the rows of CSV and TSV files. A row that does not fit the header is an error."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import IO
+
+from .columns import Columns, UnknownLayout, normalize
+from .report import DataError, Report, counted, shorten
+
+_DELIMITERS = ",;\t|"
+#: The delimiter of a table with one column, where commas are part of the text.
+_NO_DELIMITER = "\x1f"
+#: The most characters in one field, which bounds the memory that an unclosed quote takes.
+_MAX_FIELD = 2**23
+#: Blank rows, and the fences and rules of Markdown.
+_NO_CONTENT = re.compile(r"[\s\x1a]*|```|(?:\s*:?-{3,}:?\s*){2,}")
+_QUOTING = 'Put the field in double quotes, and write each quote inside it as ""'
+
+
+@dataclass(frozen=True)
+class Header:
+    line: int
+    delimiter: str
+    names: tuple[str, ...]
+    #: The number of columns that belong to the layout.
+    known: int
+
+
+def find_header(lines: Sequence[str], name: str, columns: Columns) -> Header:
+    """Return the first of ``lines`` that names the most known columns."""
+    declared = re.match(r'"?sep=(.)', lines[0], re.IGNORECASE) if lines else None  # written for Excel
+    headers, errors = [], []
+    for number, line in enumerate(lines, 1):
+        delimiters = [d for d in (declared.group(1) if declared else _DELIMITERS) if d in line]
+        for delimiter in delimiters or [_NO_DELIMITER]:
+            names = tuple(
+                next(csv.reader([line[:10_000].replace("\0", "")], delimiter=delimiter, skipinitialspace=True), ())
+            )
+            try:
+                headers.append(Header(number, delimiter, names, len(columns.match(names))))
+            except DataError as error:
+                rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
+                errors.append((rank, f"{name}, line {number}: {error}"))
+    if not headers:
+        raise DataError(max(errors)[1])
+    return max(headers, key=lambda header: header.known)
+
+
+def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iterator[tuple[str, list[str]]]:
+    """Yield the location and the cells of each row below the header."""
+    for number in range(1, header.line + 1):
+        if file.readline().strip(_DELIMITERS + ' "\n') and number < header.line:
+            report.add("ignored", "line", "above the header", f"{name}, line {number}")
+    width = max(i for i, column in enumerate(header.names, 1) if column.strip())
+    keys = [normalize(column) for column in header.names[:width]]
+    first_of_kind: dict[bool, tuple[str, list[str]]] = {}
+    for where, cells in _split_rows(file, name, header):
+        if _NO_CONTENT.fullmatch(" ".join(cells)):
+            continue
+        if len(cells) < width or any(cell.strip() for cell in cells[width:]):
+            raise _wrong_width(where, cells, width, header)
+        # An empty extra field may have been shifted there, unless every row has it and no column is optional.
+        first_of_kind.setdefault(len(cells) > len(header.names), (where, cells))
+        if len(first_of_kind) > 1 or (True in first_of_kind and width > min(header.known, 2)):
+            raise _wrong_width(*first_of_kind[True], width, header)
+        if all(len(cell) < 100 and normalize(cell) == key for cell, key in zip(cells, keys)):
+            report.add("skipped", "row", "repeats the header", where)
+            continue
+        if any(_holds_rows(cell, header.delimiter, width) for cell in cells):
+            report.add("kept", "row", "a quoted field seems to contain other rows, check for stray quotes", where)
+        yield where, (cells + [""] * len(header.names))[: len(header.names)]
+
+
+def _split_rows(file: IO[str], name: str, header: Header) -> Iterator[tuple[str, list[str]]]:
+    csv.field_size_limit(max(csv.field_size_limit(), _MAX_FIELD))
+    last_line = ""
+
+    def lines() -> Iterator[str]:
+        nonlocal last_line
+        for last_line in file:
+            yield last_line.lstrip("\ufeff")
+
+    reader = csv.reader(lines(), delimiter=header.delimiter, skipinitialspace=True, strict=True)
+    while True:
+        start = reader.line_num + 1
+        where = f"{name}, line {header.line + start}"
+        try:
+            cells = next(reader, None)
+        except csv.Error as error:
+            if "NUL" in str(error):  # Python 3.10
+                raise DataError(f"{where}: a NUL character; remove it") from None
+            if reader.line_num > start or "expected after" not in str(error):
+                raise DataError(f"{where}: a quote in this row is not closed. {_QUOTING}") from None
+            if (cells := _split_leniently(last_line, header.delimiter)) is None:
+                raise DataError(f"{where}: text follows a closing quote. {_QUOTING}") from None
+        if cells is None:
+            return
+        yield where, cells
+
+
+def _split_leniently(line: str, delimiter: str) -> list[str] | None:
+    """Split a line with spaces after a closing quote, or with a field that merely starts with a quotation."""
+    other = f"[^{re.escape(delimiter)}]"
+    quoted, quotation = r'"((?:[^"]|"")*)" *', rf'"(?:(?!"){other})+"{other}*?(?![" ]){other} *'
+    field = re.compile(rf' *(?:{quoted}|({quotation}|(?![" ]){other}*))(?:({re.escape(delimiter)})|$)')
+    cells, position, line = [], 0, line.rstrip("\n")
+    while match := field.match(line, position):
+        cells.append(match[2] if match[1] is None else match[1].replace('""', '"'))
+        if match[3] is None:
+            return cells
+        position = match.end()
+    return None
+
+
+def _holds_rows(cell: str, delimiter: str, width: int) -> bool:
+    """Return whether all further lines of a cell look like rows, as they do between two stray quotes."""
+    if "\n" not in cell or width < 2:
+        return False
+    return all(len(re.findall(rf"{re.escape(delimiter)}\S", line)) == width - 1 for line in cell.split("\n")[1:])
+
+
+def _wrong_width(where: str, cells: list[str], width: int, header: Header) -> DataError:
+    problem = f"{where}: {counted(len(cells), 'field')}, but the header has {width}"
+    if len(cells) < width:
+        missing = header.names[len(cells)].strip()
+        return DataError(f"{problem}, so {missing!r} is missing. Add it, or quote a field that spans lines")
+    extra = shorten(header.delimiter.join(cells[width:]))
+    return DataError(f"{problem}; {extra!r} is extra. Put fields that contain {header.delimiter!r} in double quotes")

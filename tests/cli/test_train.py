@@ -1,0 +1,260 @@
+"""``tsugi-kpool train`` on a tiny model."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import peft
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+
+import tsugi_kpool
+from chat_models import VOCABULARY, byte_tokenizer
+from tsugi_kpool.__main__ import main
+from tsugi_kpool.cli.options import FIELDS, read_options
+from tsugi_kpool.cli.train import batches, callbacks, folder
+from tsugi_kpool.data.columns import NAMES
+from tsugi_kpool.data.tokens import Tokens
+
+ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
+
+
+def tiny_model(model_type: str = "llama", **fields):
+    sizes = dict(
+        hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=4, num_key_value_heads=2
+    )
+    sizes |= dict(head_dim=8, vocab_size=VOCABULARY, pad_token_id=0, bos_token_id=1, eos_token_id=2)
+    if model_type == "qwen3_moe":
+        sizes |= dict(num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16)
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(model_type, initializer_range=0.2, **sizes | fields)
+    return transformers.AutoModelForCausalLM.from_config(config).eval()
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory) -> str:
+    path = tmp_path_factory.mktemp("model")
+    tiny_model().save_pretrained(path)
+    byte_tokenizer().save_pretrained(path)
+    return str(path)
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("qa.csv").write_text("question,answer\n" + "".join(f"Is {n**3} big?,Yes it is.\n" for n in range(40)))
+    precision, verbosity = torch.get_float32_matmul_precision(), transformers.logging.get_verbosity()
+    yield
+    torch.set_float32_matmul_precision(precision)
+    transformers.logging.set_verbosity(verbosity)
+
+
+def command(model: str, *options: str, data: str = "qa.csv") -> list[str]:
+    return ["train", model, data, "--use-cpu", "--dtype", "float32", "--learning-rate", "1e-2", *options]
+
+
+def held_out_losses(out: str = "adapter") -> list[float]:
+    return list(json.loads(Path(out, "train_results.json").read_text())["held_out_loss"].values())
+
+
+def test_trains_an_adapter_that_peft_loads_and_merges_it(model, capsys):
+    assert main(command(model, "--merge", "--max-steps", "30")) == 0
+    before, *_, after = held_out_losses()
+    assert after < before / 2
+    out, err = capsys.readouterr()
+    assert "38 for training" in out and "2 held out" in out and "14 of 14 LoRA layers accelerated" in out
+    assert f"loss {before:.3f} before, {after:.3f} after" in out
+    assert re.search(r"prompt +Is \d+ big\?\n", out) and "after     Yes it is.\n" in out
+    assert re.search(r"30/30, loss [\d.]+, [\d,]+ tokens/s, 00:00 left", err)
+    assert Path("adapter/loss.png").read_bytes().startswith(b"\x89PNG")
+
+    ids = torch.arange(20)[None]
+    adapted = peft.AutoPeftModelForCausalLM.from_pretrained("adapter")(ids).logits
+    merged = transformers.AutoModelForCausalLM.from_pretrained("adapter/merged")(ids).logits
+    torch.testing.assert_close(merged, adapted, atol=1e-3, rtol=1e-3)
+    assert not torch.allclose(merged, tiny_model()(ids).logits, atol=0.1)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkeypatch, capsys):
+    assert main(command(model, "--max-steps", "12", "--out", "whole")) == 0
+
+    def interrupt(self, args, state, *_, **kwargs):
+        if state.global_step == 6:
+            signal.raise_signal(number)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(callbacks.Progress, "on_pre_optimizer_step", interrupt)
+        assert main(command(model, "--max-steps", "12")) == 128 + number
+    assert "saved step 7" in capsys.readouterr().out
+    Path("adapter/checkpoints/checkpoint-9").mkdir()  # as left by a process that was killed while saving
+    Path("adapter/checkpoints/checkpoint-9/trainer_state.json").write_text('{"global_st')
+    assert main(command(model, "--max-steps", "12")) == 0
+    assert "resuming after step 7" in capsys.readouterr().out
+    resumed, whole = (load_file(f"{out}/adapter_model.safetensors") for out in ("adapter", "whole"))
+    torch.testing.assert_close(resumed, whole, atol=0, rtol=0)
+    assert held_out_losses() == held_out_losses("whole")
+
+
+def test_finished_run_is_kept_extended_or_overwritten(model, capsys):
+    assert main(command(model, "--max-steps", "2")) == 0
+    weights = Path("adapter/adapter_model.safetensors").read_bytes()
+    assert main(command(model, "--max-steps", "2", "--merge")) == 0
+    assert "already holds all 2 steps" in capsys.readouterr().out and Path("adapter/merged/config.json").exists()
+    assert main(command(model, "--lora-r", "4")) == 1
+    assert "holds a run with --lora-r 16, not 4" in capsys.readouterr().err
+    Path("other.csv").write_text("question,answer\nWho?,Me.\n")
+    assert main(command(model, data="other.csv")) == 1
+    assert "holds a run with other data" in capsys.readouterr().err
+    assert Path("adapter/adapter_model.safetensors").read_bytes() == weights
+    assert main(command(model, "--max-steps", "4")) == 0
+    assert folder.last_checkpoint(Path("adapter"))[1] == 4
+    assert main(command(model, "--overwrite", data="other.csv")) == 0
+    assert folder.last_checkpoint(Path("adapter"))[1] == 3 and held_out_losses() == []
+
+
+def test_checkpoints_are_saved_on_a_timer(model, monkeypatch):
+    monkeypatch.setattr(callbacks, "_SAVE_INTERVAL_S", -1)
+    assert main(command(model, "--max-steps", "3")) == 0
+    assert sorted(os.listdir("adapter/checkpoints")) == ["checkpoint-2", "checkpoint-3"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        ["--load-in-4bit", "--merge"],
+        ["--gradient-checkpointing", "--lora-dropout", "0.1", "--micro-batch-tokens", "30"],
+        ["--use_dora", "--lora_target_modules", "q_proj", "up_proj", "--dtype", "bfloat16"],
+        ["--eval-data", "qa.csv", "--gradient-accumulation-steps", "2"],
+    ],
+    ids=lambda options: options[0],
+)
+def test_options_train(model, options):
+    assert main(command(model, "--max-steps", "5", *options)) == 0
+    before, *_, after = held_out_losses()
+    assert after < before - 0.2
+
+
+def test_text_trains_a_model_without_packing_or_template(capsys):
+    tiny_model("gpt_neox", max_position_embeddings=64).save_pretrained("base")
+    byte_tokenizer(None).save_pretrained("base")
+    Path("book.txt").write_text("".join(f"Line {n} of the book.\n" for n in range(40)))
+    assert main(command("base", "--max-steps", "8", data="book.txt")) == 0
+    assert "split 1 text: longer than --max-length 64" in capsys.readouterr().err
+    assert held_out_losses()[-1] < held_out_losses()[0] - 1
+    assert main(["train", "base", "qa.csv", "--dry-run"]) == 0
+    out, err = capsys.readouterr()
+    assert "no chat template" in err and "<s>User: Is 0 big?\n\nAssistant:[[ Yes it is.<end>\n\n]]" in out
+
+
+def test_dry_run_marks_trained_tokens_without_weights(capsys):
+    tiny_model().config.save_pretrained("base")
+    byte_tokenizer().save_pretrained("base")
+    assert main(["train", "base", "qa.csv", "--dry-run", "--max-length", "26"]) == 0
+    out, err = capsys.readouterr()
+    assert "<user>Is 0 big?<end><assistant>[[Yes it is.<end>]]" in out
+    assert "truncated 18 rows: longer than --max-length 26 (qa.csv, line 24;" in err
+    assert not Path("adapter").exists()
+
+
+@pytest.mark.parametrize("model_name", [[], ["no/model"]])
+def test_json_prints_only_examples_without_torch(model_name):
+    Path("torch.py").write_text("raise SystemExit('torch was imported')")
+    Path("qa.csv").write_text("text\n答\u2028é\n", encoding="utf-8")
+    arguments = [sys.executable, "-m", "tsugi_kpool", "train", *model_name, "--dry-run", "qa.csv", "--json"]
+    result = subprocess.run(
+        arguments, env=os.environ | ENVIRONMENT | {"PYTHONIOENCODING": "ascii"}, capture_output=True
+    )
+    assert result.returncode == 0, result.stderr
+    assert [json.loads(line) for line in result.stdout.decode().splitlines()] == [{"text": "答\u2028é"}]
+
+
+def test_bad_data_is_reported_before_the_model_and_any_example(capsys):
+    Path("qa.csv").write_text("question,answer\na,b\nc,d,e\n")
+    for options in ([], ["--dry-run", "--json"]):
+        assert main(["train", "./no-model", "qa.csv", *options]) == 1
+        out, err = capsys.readouterr()
+        assert out == "" and err.startswith("train: qa.csv, line 3: 3 fields")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--json"], "needs --dry-run"),
+        (["--out", "qa.csv"], "--out qa.csv is a file"),
+        (["--out", "taken"], "already holds an adapter"),
+        (["--out", "locked"], "in use by another process"),
+        (["--max-length", "4"], "nothing to train on within 4 tokens"),
+        (["--lora-target-modules", "nope"], "--lora-target-modules nope: "),
+        (["--learning-rate", "1e30"], "Lower --learning-rate"),
+    ],
+)
+def test_errors_name_the_fix(model, options, message, capsys):
+    Path("taken").mkdir()
+    Path("taken/adapter_config.json").write_text("{}")
+    with folder.claim(Path("locked"), {}, False):
+        assert main(command(model, *options)) == 1
+    assert message in capsys.readouterr().err
+
+
+def test_options_accept_trl_spellings():
+    options = read_options(["train", "m", "d", "--max_steps", "3", "--output_dir", "o", "--columns", "answer=A B"])
+    assert (options.max_steps, options.out, options.columns) == (3, Path("o"), {"answer": "A B"})
+    assert set(FIELDS) == set(NAMES)
+
+
+@pytest.mark.parametrize("max_tokens", [20, 1000])
+@pytest.mark.parametrize("model_type", [*sorted(batches.PACKABLE), "gpt_neox", "sliding"])
+def test_batch_has_the_loss_and_gradients_of_separate_examples(model_type, max_tokens):
+    model = tiny_model("mistral", sliding_window=4) if model_type == "sliding" else tiny_model(model_type)
+    random, examples = np.random.default_rng(0), []
+    for length, first in [(9, 6), (17, 2), (4, 3), (12, 8), (12, 5)]:  # labels also within the common prefix
+        ids = np.concatenate([[7, 8, 9, 10], random.integers(6, VOCABULARY, length - 4)])
+        examples.append(Tokens(ids, (np.arange(length) >= first) & (np.arange(length) != 10)))
+    collator = batches.Collator(model, 17, max_tokens)
+    assert collator.packs == (model_type in batches.PACKABLE)
+    batch = collator(examples)
+    if collator.packs and max_tokens == 1000:
+        assert [inputs["input_ids"].shape for inputs, _ in batch.parts] == [(1, batch.tokens - 4 * 4)]
+    with collator.attention():
+        loss = sum(batch.losses(model))
+        gradients = torch.autograd.grad(loss, model.parameters())
+
+    expected = 0
+    for ids, trained in (map(torch.from_numpy, example) for example in examples):
+        losses = torch.nn.functional.cross_entropy(model(ids[None]).logits[0, :-1], ids[1:], reduction="none")
+        expected += losses[trained[1:]].sum() / sum(example.trained.sum() for example in examples)
+    torch.testing.assert_close(loss, expected)
+    torch.testing.assert_close(gradients, torch.autograd.grad(expected, model.parameters()), atol=1e-4, rtol=1e-3)
+
+
+@pytest.mark.long("starts torchrun twice")
+def test_torchrun_stops_together_and_resumes(model):
+    """Only rank 1 is interrupted, and the ranks make different numbers of forward passes."""
+    Path("worker.py").write_text(
+        "import os, signal, sys\n"
+        "from tsugi_kpool.__main__ import main\n"
+        "from tsugi_kpool.cli.train.callbacks import Progress\n"
+        "def interrupt(self, args, state, *_, **kwargs):\n"
+        "    if state.global_step == 3 and os.environ['RANK'] == '1':\n"
+        "        signal.raise_signal(signal.SIGINT)\n"
+        "Progress.on_pre_optimizer_step = interrupt\n"
+        "print('status', main([*sys.argv[1:], '--micro-batch-tokens', '30' if os.environ['RANK'] == '1' else '999']))\n"
+    )
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
+    torchrun += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    for program, expected in [(["worker.py"], "saved step 5"), (["-m", "tsugi_kpool"], "resuming after step 5")]:
+        arguments = [*torchrun, *program, *command(model, "--max-steps", "20")]
+        result = subprocess.run(arguments, env=os.environ | ENVIRONMENT, capture_output=True, text=True, timeout=600)
+        assert result.returncode == 0 and result.stdout.count(expected) == 1, result.stdout + result.stderr
+    before, *_, after = held_out_losses()
+    assert "20 steps of 16 examples" in result.stdout and after < before / 2

@@ -1,0 +1,82 @@
+"""Which tokens are trained, and which examples are held out."""
+
+from __future__ import annotations
+
+import itertools
+
+import numpy as np
+import pytest
+
+from chat_models import TEMPLATE, byte_tokenizer
+from tsugi_kpool.data import DataError, Report
+from tsugi_kpool.data.store import TokenStore
+from tsugi_kpool.data.tokens import Tokens, tokenize
+
+TURNS = [("system", "S"), ("user", "é?"), ("assistant", "é?"), ("user", "Q"), ("assistant", "A"), ("user", "Thanks")]
+CHAT = {"messages": [{"role": role, "content": content} for role, content in TURNS]}
+#: Templates whose output for a conversation does not start with their output for its first turns.
+UNSTABLE = {
+    "marks the last turn": TEMPLATE.replace("{{ m.content }}", "{{ '[think]' if loop.last }}{{ m.content }}"),
+    "closes the conversation": TEMPLATE.replace("{% endif %}", "{% else %}<pad>{% endif %}"),
+    "prompts for reasoning": TEMPLATE.replace("<assistant>", "<assistant>[think]"),
+    "moves the system prompt": TEMPLATE.replace("in messages", "in messages[1:]").replace(
+        "{{ m.content }}", "{{ messages[0].content if loop.last and m.role == 'user' }}{{ m.content }}"
+    ),
+}
+
+
+def trained_runs(example: dict, template: str = TEMPLATE, max_length: int = 99) -> tuple[list[str], str]:
+    tokenizer, report, runs = byte_tokenizer(template), Report(), []
+    for ids, trained in tokenize([("line 1", example)], tokenizer, max_length, report):
+        assert len(ids) == len(trained) <= max_length and trained[-1] and not trained[0]
+        groups = itertools.groupby(range(len(ids)), trained.__getitem__)
+        runs += [tokenizer.decode(ids[list(indexes)]) for is_trained, indexes in groups if is_trained]
+    return runs, "\n".join(report.pop_remarks())
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, *UNSTABLE.values()], ids=["stable", *UNSTABLE])
+def test_all_assistant_turns_are_trained_with_their_end_token(template):
+    assert trained_runs(CHAT, template) == (["é?<end>", "A<end>"], "")
+
+
+def test_long_conversation_is_truncated_or_skipped():
+    assert trained_runs(CHAT, max_length=11) == (["é"], "truncated 1 row: longer than --max-length 11 (line 1)")
+    assert trained_runs(CHAT, max_length=9) == (
+        [],
+        "skipped 1 row: truncated before the answer by --max-length 9 (line 1)",
+    )
+    assert trained_runs(CHAT, max_length=19) == (["é?<end>", "A<end>"], "")
+
+
+def test_long_text_is_split_and_each_token_trained_once():
+    runs, remarks = trained_runs({"text": "abcdefgh"}, max_length=4)
+    assert runs == ["bcd", "efg", "h<end>"] and remarks.startswith("split 1 text")
+
+
+@pytest.mark.parametrize(
+    ("template", "cause"),
+    [
+        ("{{ raise_exception('No system role') }}", "No system role"),
+        (TEMPLATE.replace("in messages", "in messages[1:]"), "leaves out or changes the system message"),
+    ],
+)
+def test_row_that_the_template_cannot_render_is_an_error(template, cause):
+    with pytest.raises(DataError, match=f"line 1: .*{cause}"):
+        trained_runs(CHAT, template)
+
+
+def split(numbers, fraction: float = 0.1, most: int = 99) -> list[list[int]]:
+    store = TokenStore(Tokens(np.array([0, n]), np.array([False, True])) for n in numbers)
+    assert store[0].trained.tolist() == [False, True] and store[0].ids[0] == 0
+    return [[int(part[i].ids[1]) for i in range(len(part))] for part in store.split(fraction, most)]
+
+
+def test_held_out_examples_do_not_depend_on_order_and_do_not_leak():
+    train, held_out = split(range(100))
+    assert len(held_out) == 10 and sorted(train + held_out) == list(range(100))
+    assert split([*range(99, -1, -1), *range(100)]) == [train[::-1] + train, held_out]
+
+
+def test_held_out_size_is_bounded():
+    assert [len(split(range(n), 0.05, most=4)[1]) for n in (1, 2, 60, 1000)] == [0, 1, 3, 4]
+    assert split(range(50), 0)[1] == []
