@@ -38,6 +38,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def state_home(tmp_path_factory) -> None:
+    """Keep the runs of coordinators out of the user's state directory."""
+    os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
 @pytest.fixture(scope="session")
 def plain(tmp_path_factory) -> Iterator[PlainPeft]:
     """A process with stock PEFT, shared because its imports take longer than most tests."""

@@ -26,10 +26,10 @@ from torch import nn
 
 from benches.measure import append_run, run_missing
 from benches.training import small_gpt
+from benches.training.elastic_schedules import unscaled
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.sync.coordinator.connection import Address
+from tsugi_kpool.sync.coordinator.address import Address
 from tsugi_kpool.sync.coordinator.server import Server
-from tsugi_kpool.sync.coordinator.state import Coordinator
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
 KEY = b"of this benchmark"
@@ -201,7 +201,6 @@ def count_steps(number: int, port: int, reports: Any, flushed: Any, stop: Any, a
 
 def faults(count: int, seed: int) -> dict:
     """Inject ``count`` faults. The global parameters must count each surviving worker's steps exactly once."""
-    Coordinator._factor = lambda self, process: (1.0, 1.0)  # type: ignore[method-assign]  # sum the deltas unscaled
     server = Server("127.0.0.1", 0, KEY)
     link, draw = Link(server.port, 1000, 0.0005), random.Random(seed)
     context = multiprocessing.get_context("spawn")
@@ -270,7 +269,8 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)
     if options.faults:
-        result = faults(options.faults, options.seeds[0])
+        with unscaled():
+            result = faults(options.faults, options.seeds[0])
         print(", ".join(f"{name}: {value}" for name, value in result.items() if name != "which"))
         append_run(options.json, ["faults", result])
         return 1 if result["wrong"] else 0

@@ -96,8 +96,10 @@ class SyncCallback(TrainerCallback):
             if pool.world_size > 1 and (not rotates or pool.config.hold_action == "local"):
                 _check_checkpoints("hold_action='local'" if rotates else "local SGD", self.flush_on_save, args)
             if state.global_step > 0:
-                self._load(pool, args, state)
-        except BaseException:
+                with pool._resuming():
+                    self._load(pool, args, state)
+        except BaseException as error:
+            pool._close(False, error)
             self._release()
             raise
         self._needs_loss = rotates and pool.config.routing_strategy == "loss_aware"

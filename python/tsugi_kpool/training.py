@@ -52,8 +52,9 @@ def attach(
         config: A :class:`SyncConfig` for an ordinary adapter, or the ``KPoolLoraConfig`` of a manually built pool.
             ``KPoolLoraConfig(all_learn=True)`` is accepted in place of a ``SyncConfig``.
         meet: Alias of ``coordinator``.
-        coordinator: ``host:port#key``, as printed by ``tsugi-kpool coordinator``. Workers can then join and leave at any
-            time. Defaults to ``TSUGI_KPOOL_COORDINATOR``; without either, ``torch.distributed`` is used.
+        coordinator: The address of an elastic run, which workers can join and leave at any time: ``host:port#key`` as
+            printed by ``tsugi-kpool coordinator``, ``host:port/run#key`` or ``s3://bucket/run#key``. Defaults to
+            ``TSUGI_KPOOL_COORDINATOR``; without either, ``torch.distributed`` is used.
 
     Returns:
         The handle. Call its ``close()`` after training, or use it as a context manager.
@@ -169,7 +170,7 @@ def _coordinator_address(coordinator: str | None, meet: str | None, is_local_sgd
         raise ValueError(f"{name} is set, but a K-of-N pool cannot use a coordinator; build it with all_learn=True")
     if group is not None:
         raise ValueError(f"{name} is set, and so is group; a coordinator's workers are in no process group")
-    from .sync.coordinator.connection import parse_address
+    from .sync.coordinator.address import parse_address
 
     return parse_address(sources[name], name)
 

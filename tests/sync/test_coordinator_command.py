@@ -17,7 +17,6 @@ from safetensors.torch import load_file
 import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.sync.coordinator import state
 from tsugi_kpool.sync.coordinator.server import Server
 
 SCRIPT = """
@@ -77,7 +76,7 @@ def test_two_scripts_end_with_one_adapter(coordinator, tmp_path):
         for seed, folder in enumerate(folders)
     ]
     assert [script.wait(120) for script in scripts] == [0, 0]
-    output = "".join(process.stdout.readline() for _ in range(5))
+    output = "".join(process.stdout.readline() for _ in range(6))
     assert output.count("joined.") == 2
     # The second worker starts from the first one's adapter. Trained alone, their A matrices would be unrelated.
     one, two = (load_file(folder / "adapter_model.safetensors") for folder in folders)
@@ -103,7 +102,6 @@ def adapter(trained):
 
 @pytest.mark.parametrize("alias", ["coordinator", "meet"])
 def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch, alias):
-    monkeypatch.setattr(state, "GATHER_S", 0.0)
     server, key = Server("127.0.0.1", 0, bytes(16)), "0" * 32
     value = f"127.0.0.1:{server.port}#{key}"
     monkeypatch.setenv(f"TSUGI_KPOOL_{alias.upper()}", value)

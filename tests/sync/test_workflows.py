@@ -20,7 +20,6 @@ from pool_models import pool_model, two_linears
 from sines import adamw, batch, loss_of, train, trained
 from sync_worker import together
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, attach, keep_ddp_local
-from tsugi_kpool.sync.coordinator import state as coordinator_state
 from tsugi_kpool.sync.coordinator.server import Server
 
 EXACT = SyncConfig(overlap=False)
@@ -145,8 +144,7 @@ def test_effective_settings_do_not_warn(recwarn):
 @pytest.mark.parametrize(
     "name, value", [("wire_dtype", "bfloat16"), ("routing_strategy", "random"), ("nonfinite_limit", 3)]
 )
-def test_setting_that_a_coordinator_ignores_is_named(name, value, monkeypatch):
-    monkeypatch.setattr(coordinator_state, "GATHER_S", 0.0)
+def test_setting_that_a_coordinator_ignores_is_named(name, value):
     server = Server("127.0.0.1", 0, bytes(16))
     config = KPoolLoraConfig(all_learn=True, **{name: value})
     try:

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import ipaddress
 import json
 import os
 import secrets
 import socket
 import time
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import NoReturn
 
-from .. import ops
+from ..comm.errors import SyncError
+from ..comm.keyfile import read_key
 from ..ops.kinds import cache_folder
-from ..sync.coordinator.connection import KEY_FILE
+from ..sync.coordinator.address import KEY_FILE, BucketAddress, parse_address
+from ..sync.coordinator.clock import Clock
 from ..sync.coordinator.server import Server
-from ..training import COORDINATOR_VARIABLES
-from .common import CommandError
+from ..sync.coordinator.service import AggregationService
+from ..sync.coordinator.store import check_conditional_writes
+from .common import CommandError, shell_assignment
 
 #: Interval between lines of --log.
 LOG_S = 5.0
@@ -26,42 +31,77 @@ _UNROUTED = "192.0.2.1", "2001:db8::1"
 
 
 def main(options: argparse.Namespace) -> NoReturn:
-    if not ops.available():
-        raise CommandError(ops.unavailable_reason)
-    key = load_key(options.key_file)
+    with contextlib.ExitStack() as stack:
+        services = (_serve_folder if options.bucket is None else _serve_bucket)(options, stack)
+        steps: dict[str, tuple[str, int]] = {}  # worker id -> its name and steps
+        while True:
+            time.sleep(LOG_S)
+            for ledger in filter(None, [service.ledger for service in list(services())]):
+                steps |= {worker: (each.name, each.steps) for worker, each in ledger.workers.items() if each.steps}
+            if options.log is not None and steps:
+                try:
+                    _append_row(options.log, steps.values())
+                except OSError as error:  # a full disk must not stop the coordinator
+                    _announce(f"--log {options.log} cannot be written ({error.strerror}): logging is turned off")
+                    options.log = None
 
-    def log(line: str) -> None:
+
+def _announce(line: str) -> None:
+    with contextlib.suppress(OSError):
         print(f"{time.strftime('%H:%M:%S')}  {line}", flush=True)
 
+
+def _append_row(file: Path, steps: Collection[tuple[str, int]]) -> None:
+    added: dict[str, int] = {}
+    for name, count in steps:
+        added[name] = added.get(name, 0) + count
+    with file.open("a", encoding="utf-8") as stream:
+        stream.write(json.dumps({"time": round(time.time(), 1), "added": added}) + "\n")
+
+
+def _serve_folder(
+    options: argparse.Namespace, stack: contextlib.ExitStack
+) -> Callable[[], Collection[AggregationService]]:
+    key = load_key(options.key_file)
     try:
-        server = Server(options.host, options.port, bytes.fromhex(key), log)
+        server = Server(options.host, options.port, bytes.fromhex(key), _announce, options.state)
+    except SyncError as error:
+        raise CommandError(f"{error}. Choose another with --state.") from error
     except OSError as error:
         raise CommandError(
             f"--host {options.host} --port {options.port} is not available: {error.strerror or error}."
         ) from error
+    stack.callback(server.close)
     host, where = advertised_host(options.host)
     print(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
-    variable = COORDINATOR_VARIABLES[options.command == "meet"]  # scripts that start `meet` may parse this line
-    print(f"    export {variable}='{f'[{host}]' if ':' in host else host}:{server.port}#{key}'\n")
-    print(
-        "The part after # is the key; anyone who has it can join. Ctrl-C stops the coordinator, and workers continue alone.",
-        flush=True,
-    )
+    # Scripts that start `meet` may parse this line.
+    variable = "TSUGI_KPOOL_MEET" if options.command == "meet" else "TSUGI_KPOOL_COORDINATOR"
+    address = f"{f'[{host}]' if ':' in host else host}:{server.port}#{key}"
+    print(f"    {shell_assignment(variable, address)}\n")
+    print("The part after # is the key; anyone who has it can join and read the adapter.")
+    print(f"Runs are stored in {server.folder}, and continue after a restart.", flush=True)
+    return server.services.values
+
+
+def _serve_bucket(
+    options: argparse.Namespace, stack: contextlib.ExitStack
+) -> Callable[[], Collection[AggregationService]]:
+    if options.state is not None:
+        raise CommandError(f"--state is {options.state}, but the run is stored in the bucket. Leave it out.")
     try:
-        while True:
-            time.sleep(LOG_S)
-            if options.log is not None and server.coordinator.contributions:
-                try:
-                    with options.log.open("a", encoding="utf-8") as file:
-                        file.write(
-                            json.dumps({"time": round(time.time(), 1), "added": dict(server.coordinator.contributions)})
-                            + "\n"
-                        )
-                except OSError as error:  # a full disk must not stop the coordinator
-                    log(f"--log {options.log} cannot be written ({error.strerror}): logging is turned off")
-                    options.log = None
-    finally:
-        server.close()
+        has_key = "#" in options.bucket
+        address = parse_address(options.bucket + ("" if has_key else f"#{load_key(options.key_file)}"), "BUCKET")
+        if not isinstance(address, BucketAddress):
+            raise ValueError(f"BUCKET is {address}, expected s3://bucket/run#key; to listen, use --host and --port")
+        store = address.open()
+        check_conditional_writes(store)
+    except (ValueError, OSError, SyncError) as error:
+        raise CommandError(str(error)) from error
+    service = AggregationService(store, address.key, Clock(), _announce)
+    stack.callback(service.close)
+    print("Aggregating for the workers that have this setting. If this process stops, one of them takes over.\n")
+    print(f"    {shell_assignment('TSUGI_KPOOL_COORDINATOR', f'{address}#{address.key.hex()}')}\n", flush=True)
+    return lambda: [service]
 
 
 def load_key(file: Path | None) -> str:
@@ -69,8 +109,8 @@ def load_key(file: Path | None) -> str:
     path = file or os.environ.get(KEY_FILE)
     if path:
         try:
-            return ops._native.read_sideband_key(str(path))
-        except (OSError, ValueError, RuntimeError) as error:
+            return read_key(path)
+        except (OSError, ValueError) as error:
             raise CommandError(f"the key file {path} cannot be used: {error}") from error
     cached = cache_folder() / "meet-key"
     try:
@@ -78,8 +118,8 @@ def load_key(file: Path | None) -> str:
             cached.parent.mkdir(parents=True, exist_ok=True)
             with open(os.open(cached, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new:
                 new.write(secrets.token_hex(32))
-        return ops._native.read_sideband_key(str(cached))
-    except (OSError, ValueError, RuntimeError) as error:
+        return read_key(cached)
+    except (OSError, ValueError) as error:
         raise CommandError(f"the cached key {cached} cannot be used: {error}") from error
 
 

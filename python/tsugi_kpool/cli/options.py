@@ -276,8 +276,14 @@ def add_coordinator(commands: argparse._SubParsersAction) -> None:
         "run the coordinator for elastic multi-node training of one adapter",
         "Run the coordinator until Ctrl-C, and print the setting that workers need to connect. Workers can join and leave at "
         "any time, and each trains at its own speed.",
-        ["", "--host 0.0.0.0"],
+        ["", "--host 0.0.0.0 --state runs", "s3://bucket/run"],
         aliases=["meet"],
+    )
+    parser.add_argument(
+        "bucket", nargs="?", metavar="BUCKET", help="aggregate the run at s3://bucket/run#key instead of listening"
+    )
+    parser.add_argument(
+        "--state", type=Path, metavar="DIR", help="folder for the runs (default: in the user's state directory)"
     )
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 for all interfaces")
     parser.add_argument("--port", type=port, default=29510, help="TCP port; 0 picks a free port")

@@ -63,7 +63,6 @@ class Pool(ABC):
     #: The decisions at the end of the last step.
     decisions: list[AggregationDecision]
     _engine: Any  # set by the subclass
-    _loads_weights = True  # whether a state belongs to the weights that the user has loaded
     _copies_optimizer = True  # whether a rank that lost its state takes the optimizer state of another
 
     def __init__(
@@ -91,6 +90,7 @@ class Pool(ABC):
         self._active: tuple[int, ...] = ()
         self._losses: list[float | Tensor] = []  # from record_loss
         self._output_losses: list[Tensor] = []  # from the model's output, for the diagnostics
+        self._samples: float | None = None  # of the open step, if they differ from its weight
         self._ddp: DDPWatcher | None = None
         self._hooks: list[Any] = []
         self._saved_step: int | None = None
@@ -110,7 +110,7 @@ class Pool(ABC):
 
     # ---- A step --------------------------------------------------------------------------------------------------------
 
-    def step(self, loss: Loss | None = None, weight: float = 1.0) -> Step:
+    def step(self, loss: Loss | None = None, weight: float = 1.0, *, samples: float | None = None) -> Step:
         """Return a context manager for the forward and backward passes of one optimizer step.
 
         Put all micro-batches inside the block and call ``opt.step()`` after it. The block yields the indices of the
@@ -120,14 +120,16 @@ class Pool(ABC):
             loss: The step's loss, or a function that returns it when the block ends. See :meth:`record_loss`.
             weight: The number of tokens or samples, if it differs between steps or ranks. A rank that has run out of
                 data passes 0 and skips the forward and backward passes.
+            samples: The step's contribution to :attr:`run_samples`; ``weight`` by default.
 
         Raises:
             RuntimeError: If the handle is closed, a step is already open, or a pool would lose gradients.
-            ValueError: If ``weight`` is negative or not finite.
+            ValueError: If ``weight`` or ``samples`` is negative or not finite.
         """
-        if not (is_number(weight) and 0.0 <= weight < math.inf):
-            raise ValueError(f"pool.step: weight is {weight!r}, expected a finite number of at least 0")
-        return Step(self, loss, weight)
+        for name, value in (("weight", weight), ("samples", weight if samples is None else samples)):
+            if not (is_number(value) and 0.0 <= value < math.inf):
+                raise ValueError(f"pool.step: {name} is {value!r}, expected a finite number of at least 0")
+        return Step(self, loss, weight, samples)
 
     @abstractmethod
     def begin(self, step: int) -> tuple[int, ...]:
@@ -139,7 +141,7 @@ class Pool(ABC):
 
     def abandon(self) -> None:
         """Close the open step without counting it. Gradients are kept."""
-        self._open_step, self._losses, self._output_losses = None, [], []
+        self._open_step, self._losses, self._output_losses, self._samples = None, [], [], None
 
     def drop_gradients(self, adapters: Iterable[int]) -> None:
         for parameter in (p for i in adapters for p in self._adapters[i]):
@@ -226,6 +228,21 @@ class Pool(ABC):
     def world_size(self) -> int:
         """The number of processes in the group."""
         return self._engine.world_size
+
+    @property
+    def worker_index(self) -> int:
+        """A number from 0 that no other worker of the run has, for example to seed the data order. By default the rank."""
+        return getattr(self._engine, "worker_index", self.rank)
+
+    @property
+    def run_steps(self) -> int:
+        """The steps of the run, for a shared schedule. An elastic run advances with its fastest worker."""
+        return getattr(self._engine, "run_steps", self.current_step)
+
+    @property
+    def run_samples(self) -> float | None:
+        """The samples that all workers of an elastic run have trained on, or None without a coordinator."""
+        return getattr(self._engine, "run_samples", None)
 
     @property
     def lr_factors(self) -> list[float]:
@@ -385,19 +402,23 @@ class Pool(ABC):
             raise
         except Exception as raised:  # on all ranks
             error = raised
-        if error or (self._loads_weights and not any(self._gather(states[0]["weights"] in (None, weights)))):
+        if error or not any(self._gather(states[0]["weights"] in (None, weights))):
             if (found := self._recover(call, read_candidates, weights)) is not None:
                 states, resumed = found
             elif error:
                 raise error
         head = next((each for each in states if each["aggregator"]["rank"] == self.rank), states[0])
-        if self._loads_weights and head["weights"] not in (None, weights):
+        if head["weights"] not in (None, weights):
             warn_user(
                 f"pool.{call}: the adapters' weights differ from those saved with this state at step {head['step']}, so "
                 "the run will not continue exactly. Load the model and the optimizer of the same checkpoint first. With "
                 "hold_action='local', call pool.flush() before saving"
             )
         self._restore(head, resumed)
+
+    def _resuming(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the model has the weights that the user loaded, rather than an elastic run's."""
+        return getattr(self._engine, "resuming", contextlib.nullcontext)()
 
     def _restore(self, head: State, resumed: Resumed) -> None:
         self._router.losses, self._active = head["router"]["losses"], tuple(head["active"])
@@ -467,8 +488,8 @@ class Pool(ABC):
 class Step(contextlib.ContextDecorator):
     """The result of ``pool.step()``. Each ``with`` block, or each call of a decorated function, is one step."""
 
-    def __init__(self, pool: Pool, loss: Loss | None, weight: float):
-        self._pool, self._loss, self._weight, self._used = pool, loss, weight, False
+    def __init__(self, pool: Pool, loss: Loss | None, weight: float, samples: float | None = None):
+        self._pool, self._loss, self._weight, self._samples, self._used = pool, loss, weight, samples, False
 
     def __call__(self, function: Any) -> Any:
         self._used = True
@@ -484,6 +505,7 @@ class Step(contextlib.ContextDecorator):
             if kind is None and not pool.is_closed:
                 if self._loss is not None:
                     pool.record_loss(self._loss() if callable(self._loss) else self._loss)
+                pool._samples = self._samples
                 pool.end(pool.current_step, pool.active, self._weight)
         finally:
             if pool.is_open:  # an exception came before anything was sent

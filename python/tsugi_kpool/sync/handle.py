@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..comm.errors import SyncError
-from ..comm.handle import AggregationDecision, Pool, State
+from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates, State
 from ..comm.registry import attached_pools
 from ..warn import warn_user
 from .collective import CollectiveSync
@@ -71,7 +71,7 @@ class Sync(Pool):
         extra = [p for p in model.parameters() if p.requires_grad and p not in adapter]
         self._synced = [*adapter, *extra]
         self._frozen = [p for p in adapter if not p.requires_grad]  # which the optimizer need not hold yet
-        self._is_distributed = address is not None
+        self._is_distributed = self._is_elastic = address is not None
         self._unsynced_steps, self._has_warned = 0, False
         self._in_flight: list[int] = []  # at the end of the last step
         common: dict[str, Any] = dict(extra=extra, optimizer=optimizer, diagnostics=self.diagnostics, model=model)
@@ -85,7 +85,6 @@ class Sync(Pool):
                 from .coordinator.worker import CoordinatorSync
 
                 self._engine = CoordinatorSync(fragments, config, address, **common)
-                self._loads_weights = False  # the coordinator's weights have replaced them
         except BaseException:
             self.diagnostics.close()
             raise
@@ -114,9 +113,9 @@ class Sync(Pool):
         if weight == 0 and self._ddp is not None and all(p.grad is None for p in self._synced):
             self._ddp.check_idle()
         self._warn_if_not_optimized()
-        loss = self._step_loss()
+        loss, samples = self._step_loss(), weight if self._samples is None else self._samples
         self.abandon()
-        self._engine.after_step(step, weight)
+        self._engine.after_step(step, weight, *([float(samples), loss] if self._is_elastic else []))
         self._in_flight = self._engine.in_flight
         self.counts["fire"] += len(self._in_flight)
         self.diagnostics.end_step(step, loss, None)
@@ -148,6 +147,13 @@ class Sync(Pool):
             with contextlib.suppress(SyncError), self._around_flush():  # after a failure, save the local weights
                 self._engine.flush()
         return {"aggregator": self._engine.state_dict(), "active": [], "chosen": None}
+
+    def _load(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
+        with self._resuming():
+            super()._load(call, read, read_candidates)
+
+    def _summary_rows(self) -> list[tuple[str, str]]:
+        return super()._summary_rows() + ([("run", self._engine.summary())] if self._is_elastic else [])
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
         with self._around_flush() if flush else contextlib.nullcontext():

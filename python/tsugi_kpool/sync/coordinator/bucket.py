@@ -33,6 +33,8 @@ class BucketStore(Store):
     Credentials, region and endpoint come from the AWS environment variables and shared files.
     """
 
+    concurrency = 8
+
     def __init__(self, url: str):
         match = _URL.fullmatch(url)
         if match is None:

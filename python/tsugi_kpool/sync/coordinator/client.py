@@ -1,192 +1,234 @@
-"""A worker's client, which talks to the coordinator in a background thread so that training never blocks.
+"""A worker's client, which talks to the store in a background thread so that training never blocks.
 
-One request is in flight at a time. After a disconnect the thread reconnects and repeats it; the coordinator deduplicates.
+It sends one message at a time, follows the log, and publishes the newest state. On a store without an aggregator of its own,
+it aggregates if it committed the last entry, or if nobody else does.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import random
 import secrets
 import socket
+import statistics
 import threading
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from .connection import Address, Connection, Refused, connect
-from .protocol import PROTOCOL, Head, Message
+from ...comm.errors import SyncError
+from .aggregator import Aggregator
+from .clock import Clock
+from .codec import Part
+from .joining import join
+from .ledger import Ledger, WorkerRecord
+from .log import RunLog, RunState, Superseded
+from .objects import Closed, Contents, Head, Objects
+from .store import Store, check_conditional_writes
 
 _log = logging.getLogger(__name__)
-#: Timeout of an idle connection.
-SILENCE_S = 10.0
-HEARTBEAT_S = 1.0
-_RETRY_S = 0.2, 3.0  # first and longest delay between attempts to connect
-#: Shorter outages are not reported.
-UNREACHABLE_S = 3.0
+#: The shortest time without a new entry after which a message is sent again and aggregation is taken over.
+PATIENCE_S = 2.0
+_POLL_S = 0.005, 1.0
 
 
-@dataclass(frozen=True)
-class Reply:
-    """A reply. If ``is_snapshot``, it holds all global weights and replaces the reply to the pending request."""
+class View(NamedTuple):
+    """What the training thread sees."""
 
-    head: Head
-    body: memoryview
-    is_snapshot: bool
-    took_s: float = 0.0  # round-trip time
+    state: RunState
+    committed: int  # the number of this worker's last message that the state contains
+    epoch: int  # grows when the state does not continue the previous one, which voids the worker's unsent steps
 
 
 class Client:
-    """Connects to ``address`` and keeps reconnecting until it is closed.
+    """Joins the run in ``store`` with the state ``own``, and keeps following it until :meth:`close`."""
 
-    Args:
-        hello: Returns the worker's adapter description and versions. Called in the thread, while no reply is pending.
-        give: Returns the weights of the given fragments, for a coordinator that has none.
-        max_body: The size limit of a reply's body.
-    """
-
-    def __init__(
-        self, address: Address, hello: Callable[[], Head], give: Callable[[list[int]], Message], max_body: int
-    ):
-        self._address, self._hello, self._give, self._max_body = address, hello, give, max_body
-        self.name = secrets.token_hex(8)  # identifies this worker for its lifetime
-        self._run: str | None = None
-        self._changed = threading.Condition()
-        self._request: Message | None = None
-        self._reply: Reply | None = None
+    def __init__(self, store: Store, key: bytes, description: Head, own: RunState, clock: Clock):
+        self.id = secrets.token_hex(6)
+        #: The worker index, once it has joined.
+        self.index: int | None = None
+        self.view = View(own, 0, 0)
+        self.objects = Objects(store, key, clock, lambda line: _log.warning("%s", line))
+        self._description, self._clock = description, clock
+        self._offer: RunState | None = own  # a state to join with
+        self._joined = 0  # the number of the message that completes joining
+        self._outbox: deque[tuple[int, Contents]] = deque()
+        self._number, self._lock = 0, threading.Lock()
         self._error: BaseException | None = None
-        self._ended = self._leaves = False
-        self._lost_at: float | None = None
-        #: Whether the coordinator has been unreachable for a while; :meth:`poll` then does not wait.
-        self.is_unreachable = False
-        self._connection: Connection | None = None
-        self._thread = threading.Thread(target=self._run_thread, name="tsugi_kpool client", daemon=True)
-        self._thread.start()
+        self._is_leaving = self._has_ended = False
+        self._round_trips: deque[float] = deque([0.0], maxlen=5)
+        self._random = random.Random(self.id)
+        self._aggregator: Aggregator | None = None
+        clock.spawn(self.client)
 
-    def request(self, head: Head, body: list[Any]) -> None:
-        """Send a request. No other may be in flight."""
-        with self._changed:
-            self._request = head, body
-            self._changed.notify_all()
+    @property
+    def is_unreachable(self) -> bool:
+        return self.objects.outage is not None
 
-    def poll(self, seconds: float = 0.0) -> Reply | None:
-        """Wait up to ``seconds`` for a reply, which stays until :meth:`acknowledge`. Raises if the worker was rejected."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._reply or self._error or self.is_unreachable, seconds)
-            if self._error is not None:
-                raise self._error
-            return self._reply
+    @property
+    def round_trip_s(self) -> float:
+        return statistics.median_low(self._round_trips.copy())
 
-    def acknowledge(self) -> None:
-        """Mark the reply as applied."""
-        with self._changed:
-            if self._reply is not None and self._reply.is_snapshot:
-                self._request = None  # it predates the snapshot
-            self._reply = None
-            self._changed.notify_all()
+    def send(self, head: Head, parts: Sequence[Part] = (), epoch: int | None = None) -> int:
+        """Queue a message and return its number. It is dropped if ``epoch`` has passed."""
+        with self._lock:
+            self._number = number = self._number + 1
+            if epoch in (None, self.view.epoch):
+                self._outbox.append((number, Contents(head, parts)))
+        self._clock.notify()
+        return number
 
-    def close(self, leave: bool, seconds: float) -> None:
-        """Disconnect. With ``leave``, first tell the coordinator that this worker will not return."""
-        with self._changed:
-            self._ended, self._leaves = True, leave
-            self._changed.notify_all()
-        if not leave and self._connection is not None:
-            self._connection.close()
-        self._thread.join(seconds)
+    def poll(self, number: int = 0, seconds: float = 0.0) -> View:
+        """Return the newest view, after waiting up to ``seconds`` for message ``number``, but not through an outage."""
+        if seconds:
+            self._clock.wait(lambda: self.view.committed >= number or self._error or self.is_unreachable, seconds)
+        if self._error is not None:
+            raise self._error
+        return self.view
+
+    def rejoin(self, own: RunState) -> None:
+        """Join again with the state of a checkpoint."""
+        self._offer = own
+        self._clock.notify()
+
+    def wait_until_joined(self, seconds: float) -> bool:
+        def has_joined() -> bool:
+            return self._offer is None and self.view.committed >= self._joined
+
+        self._clock.wait(lambda: self._error or has_joined(), seconds)
+        self.poll()
+        return has_joined()
+
+    def close(self, status: str | None = None, seconds: float = 0.0) -> None:
+        """Disconnect, after trying for up to ``seconds`` to commit this worker's final ``status``."""
+        try:
+            if status is not None and not self._has_ended:
+                self.send({"status": status})
+                self._is_leaving = True
+                self._clock.notify()
+                self._clock.wait(lambda: self._has_ended or self.is_unreachable, seconds)
+        finally:
+            self.objects.close()
+            self._clock.wait(lambda: self._has_ended, min(seconds, 1.0))
 
     # ---- The thread ----------------------------------------------------------------------------------------------------
 
-    def _run_thread(self) -> None:
-        pause = _RETRY_S[0]
-        while not self._ended:
-            try:
-                self._connection = connect(self._address, SILENCE_S)
-                self._join(self._connection)
-                pause = _RETRY_S[0]
-                self._serve(self._connection)
-            except OSError as error:
-                self._on_error(error)
-            except BaseException as error:  # a rejection or a bug, which the training thread raises
-                self._fail(error)
-            finally:
-                if self._connection is not None:
-                    self._connection.close()
-                    self._connection = None
-            with self._changed:
-                self._changed.wait_for(lambda: self._ended, pause)
-            pause = min(2 * pause, _RETRY_S[1])
+    def client(self) -> None:
+        try:
+            self.objects.retry(check_conditional_writes, self.objects.store)
+            while not self._is_leaving or self._has_unsent_delta():
+                log = self._join()
+                with contextlib.suppress(Superseded):
+                    self._serve(log)
+        except Closed:
+            pass
+        except BaseException as error:  # a refusal or a bug, which the training thread raises
+            self._error = error
+        finally:
+            self._has_ended = True
+            self._clock.notify()
 
-    def _fail(self, error: BaseException) -> None:
-        with self._changed:
-            self._error, self._ended = error, True
-            self._changed.notify_all()
+    def _has_unsent_delta(self) -> bool:
+        return any(message.parts for _, message in self._outbox.copy())
 
-    def _on_error(self, error: OSError) -> None:
-        now = time.monotonic()
-        self._lost_at = self._lost_at or now
-        if self._run is not None and not self.is_unreachable and now - self._lost_at > UNREACHABLE_S:
-            _log.warning(
-                "the coordinator at %s is unreachable (%s): this worker continues alone and keeps reconnecting",
-                self._address,
-                error,
+    def _join(self) -> RunLog:
+        offer = self._offer
+        own = offer or self.view.state
+        log = join(self.objects, self._description, own)
+        run = log.state.ledger
+        if offer is not None or not own.ledger.is_related(run):
+            with self._lock:
+                self._outbox.clear()
+                self.view = View(log.state, self._number, self.view.epoch + 1)
+        if offer is None and not (run.ancestors[-1:] == (own.ledger.id,) and run.steps == own.ledger.steps):
+            self.objects.warn(
+                f"run {own.ledger.id} (step {own.ledger.steps:,}) at {self.objects.store} was succeeded by run {run.id} "
+                f"(step {run.steps:,}); this worker continues from that run's adapter"
             )
-            with self._changed:
-                self.is_unreachable = True
-                self._changed.notify_all()
+        self._aggregator, self._joined = None, self.send({})
+        if self._offer is offer:
+            self._offer = None
+        self._publish(log)
+        return log
 
-    def _on_connected(self, run: str) -> None:
-        if self.is_unreachable:
-            _log.warning("reconnected to the coordinator at %s", self._address)
-        self._lost_at, self.is_unreachable, self._run = None, False, run
-
-    def _call(self, connection: Connection, head: Head, body: list[Any]) -> tuple[Head, memoryview]:
-        connection.send(head, body)
-        answer, data = connection.receive(self._max_body)
-        if "refused" in answer:
-            raise Refused(f"the coordinator at {self._address} rejected this worker: {answer['refused']}")
-        return answer, data
-
-    def _join(self, connection: Connection) -> None:
-        with self._changed:  # wait until a pending reply is applied, so that the versions are current
-            self._changed.wait_for(lambda: self._reply is None or self._ended)
-        identity = {
-            "do": "join",
-            "machine": self.name,
-            "name": socket.gethostname(),
-            "protocol": PROTOCOL,
-            "run": self._run,
-        }
-        while not self._ended:
-            answer, data = self._call(connection, identity | self._hello(), [])
-            if "give" in answer:
-                head, body = self._give(answer["give"])
-                answer, _ = self._call(connection, {"do": "give"} | head, body)
-            if "again_s" in answer:
-                time.sleep(answer["again_s"])
-                continue
-            self._on_connected(answer["run"])
-            if "versions" in answer:
-                with self._changed:
-                    self._request, self._reply = None, Reply(answer, data, is_snapshot=True)
-                    self._changed.notify_all()
-            return
-
-    def _serve(self, connection: Connection) -> None:
-        while True:
-            with self._changed:
-                self._changed.wait_for(
-                    lambda: self._ended or (self._request is not None and self._reply is None), HEARTBEAT_S
-                )
-                request = self._request if self._reply is None else None
-            if request is not None:
-                started = time.monotonic()
-                answer, data = self._call(connection, *request)
-                with self._changed:
-                    self._request, self._reply = None, Reply(answer, data, False, time.monotonic() - started)
-                    self._changed.notify_all()
-            elif self._ended:
-                if self._leaves:
-                    self._call(connection, {"do": "leave"}, [])
+    def _serve(self, log: RunLog) -> None:
+        """Exchange messages until the run ends or this worker leaves it."""
+        sent_at = self._clock.now()
+        while self._offer is None and log.state.ledger.status != "finished":
+            if self._outbox:
+                sent_at = self._clock.now()
+                self._deliver(log, *self._outbox[0])
+            elif self._is_leaving:
                 return
-            else:
-                self._call(connection, {"do": "beat"}, [])
+            elif self._clock.now() - sent_at > self._record(log.state.ledger).heartbeat_s:
+                self.send({})
+            elif not self._clock.wait(self._has_news, self._poll_s(log.state.ledger, 4)):
+                if log.state.ledger.aggregator == self.id:
+                    self._aggregate(log)
+                log.follow(is_enough=lambda ledger: self._outbox)
+            self._publish(log)
+
+    def _has_news(self) -> bool:
+        return bool(self._outbox) or self._offer is not None or self._is_leaving or self.objects.is_closed
+
+    def _deliver(self, log: RunLog, number: int, message: Contents) -> None:
+        """Send a message and follow the log until it is committed, or the run has finished."""
+        name = f"{self.id}.{number}{'.steps' if message.head.get('steps') else ''}"
+        inbox, started = f"{log.id}/inbox", self._clock.now()
+        fields = {"status": "training", "host": socket.gethostname(), "index": self.index}
+        fields |= {"is_damaged": log.state.is_damaged, "round_trip_s": self.round_trip_s}
+        message = Contents(fields | message.head, message.parts)
+
+        def is_done(ledger: Ledger) -> bool:
+            return self._record(ledger).number >= number or ledger.status == "finished"
+
+        self.objects.write(f"{inbox}/{name}", message)
+        takes_over, attempts, sent_at = False, 0, self._clock.now()
+        patience_s = max(PATIENCE_S, 3 * self.round_trip_s, 3 * (sent_at - started)) * self._random.uniform(1, 2)
+        while not is_done(ledger := log.state.ledger):
+            wait_s = max(self._poll_s(ledger, 8), min((self._clock.now() - sent_at) / 4, _POLL_S[1]))
+            if self.objects.store.aggregates:
+                wait_s = _POLL_S[1]  # the store replies as soon as the entry exists
+            elif takes_over or ledger.aggregator == self.id or not self._has_aggregator(log):
+                wait_s = min(due_s, wait_s) if (due_s := self._aggregate(log)) is not None else 0.0
+            if not is_done(log.state.ledger):
+                log.follow(wait_s, is_done)
+            takes_over = takes_over and log.state.ledger is ledger
+            if not is_done(log.state.ledger) and self._clock.now() - sent_at > patience_s * 1.5**attempts:
+                log.catch_up()
+                takes_over = self._clock.now() - log.updated_at > patience_s
+                if not is_done(log.state.ledger) and name not in self.objects.list(inbox):
+                    self.objects.write(f"{inbox}/{name}", message)
+                attempts, sent_at = min(attempts + 1, 4), self._clock.now()
+        if message.parts:
+            self._round_trips.append(self._clock.now() - started)
+
+    def _has_aggregator(self, log: RunLog) -> bool:
+        """Return False if the last aggregator was a worker that has gone, and this one is next in line."""
+        ledger, present = log.state.ledger, log.state.ledger.present(log.run_time)
+        if ledger.aggregator in present or (ledger.aggregator and ledger.aggregator not in ledger.workers):
+            return True
+        return min(present, default=self.id) != self.id
+
+    def _aggregate(self, log: RunLog) -> float | None:
+        self._aggregator = self._aggregator or Aggregator(log, self.id)
+        return self._aggregator.step()
+
+    def _poll_s(self, ledger: Ledger, per_step: int) -> float:
+        fastest_s = min((w.step_s for w in ledger.active().values()), default=0.4)
+        return min(max(fastest_s / per_step, _POLL_S[0]), _POLL_S[1])
+
+    def _record(self, ledger: Ledger) -> WorkerRecord:
+        return ledger.workers.get(self.id, WorkerRecord())
+
+    def _publish(self, log: RunLog) -> None:
+        record = self._record(log.state.ledger)
+        if record.status == "rejected":
+            raise SyncError(f"run {log.id} at {self.objects.store} rejected this worker: {record.reason}")
+        self.index = self.index if record.index is None else record.index
+        with self._lock:
+            while self._outbox and self._outbox[0][0] <= record.number:
+                self._outbox.popleft()
+            self.view = View(log.state, max(record.number, self.view.committed), self.view.epoch)
+        self._clock.notify()

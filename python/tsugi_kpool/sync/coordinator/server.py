@@ -1,35 +1,91 @@
-"""The coordinator's TCP server: one thread per worker, serialized on one :class:`.state.Coordinator`."""
+"""The embedded coordinator: serves a folder per run name over TCP, and aggregates the runs in it."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import os
+import re
+import shutil
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from pathlib import Path
 from typing import Any
 
+import filelock
+
+from ...comm.errors import SyncError
+from .address import RUN_NAME, default_state_folder
+from .clock import Clock
 from .connection import Connection, accept
-from .state import Coordinator
+from .service import AggregationService
+from .store import Buffer, FolderStore, InvalidObject
 
 _log = logging.getLogger(__name__)
-#: Timeouts of the handshake and of an idle connection.
-_HANDSHAKE_S, _SILENCE_S = 5.0, 15.0
+#: Timeouts of the handshake and of an idle connection, and the longest wait for an object.
+_HANDSHAKE_S, _SILENCE_S, _MAX_WAIT_S = 5.0, 60.0, 5.0
 #: Limit of concurrent unauthenticated connections.
 _MAX_HANDSHAKES = 64
+_NAME = re.compile(r"[0-9a-z][0-9a-z.]*(/[0-9a-z][0-9a-z.]*){0,2}")
+
+
+class ServedFolder(FolderStore):
+    """A folder whose only aggregator is in this process, and which wakes the threads that wait for an object."""
+
+    aggregates = True
+
+    def __init__(self, path: Path, clock: Clock):
+        super().__init__(path)
+        self.clock = clock
+
+    def put_chunks(self, name: str, chunks: Iterable[Buffer], exclusive: bool) -> bool:
+        try:
+            return super().put_chunks(name, chunks, exclusive)
+        finally:
+            self.clock.notify()
+
+    def wait_for(self, name: str, seconds: float) -> None:
+        self.clock.wait((self.path / name).exists, seconds)
 
 
 class Server:
-    """Starts listening at once, in background threads. Port 0 picks a free port; ``log`` is as for the coordinator."""
+    """Starts listening at once, in background threads.
 
-    def __init__(self, host: str, port: int, key: bytes, log: Callable[[str], None] = lambda line: None):
+    Args:
+        port: 0 picks a free port.
+        log: Receives a line when a worker joins or leaves, and about errors.
+        state: The folder for the runs; by default one in the user's state directory.
+
+    Raises:
+        OSError: If the port is not available.
+        SyncError: If the folder is not available.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        key: bytes,
+        log: Callable[[str], None] = lambda line: None,
+        state: str | os.PathLike | None = None,
+    ):
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._socket = socket.create_server((host, port), family=family, backlog=64)
         self.port: int = self._socket.getsockname()[1]
-        self.coordinator = Coordinator(log)
-        self._key, self._lock = key, threading.Lock()
+        self.folder = default_state_folder(self.port, key) if state is None else Path(state)
+        try:
+            self._folder_lock = _lock_folder(self.folder)
+        except SyncError:
+            self._socket.close()
+            raise
+        #: By run name, for those that have been accessed.
+        self.services: dict[str, AggregationService] = {}
+        self._key, self._announce, self._lock = key, log, threading.Lock()
+        self._folders: dict[str, ServedFolder] = {}
         self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
-        self._connections: dict[str, Connection] = {}  # worker -> its newest connection
+        self._connections: set[Connection] = set()
+        self._is_closed = False
         threading.Thread(target=self._accept, name="tsugi_kpool coordinator", daemon=True).start()
 
     def _accept(self) -> None:
@@ -44,54 +100,84 @@ class Server:
                 client.close()
 
     def _serve(self, client: socket.socket) -> None:
-        name: str | None = None
-
-        def touch() -> None:
-            if name is not None:
-                self.coordinator.touch(name)
-
+        connection = None
         with contextlib.closing(client):
             try:
                 try:
-                    connection = accept(client, self._key, _HANDSHAKE_S, touch)
+                    connection = accept(client, self._key, _HANDSHAKE_S)
                 finally:
                     self._handshakes.release()
                 client.settimeout(_SILENCE_S)
-                while True:
-                    head, body = connection.receive(self.coordinator.max_body_bytes)
-                    name = self._name_of(head, name, connection)
-                    with self._lock:
-                        answer, data = self.coordinator.handle(name, head, body)
-                    connection.send(answer, data)
-                    if head.get("do") == "leave":
-                        return
+                self._connections.add(connection)
+                while not self._is_closed:
+                    self._reply(connection, connection.receive())
             except (OSError, ValueError) as error:  # a disconnect, or not a worker
                 _log.debug("connection closed: %r", error)
             finally:
-                with self._lock:
-                    if name is not None and self._connections.get(name) is connection:
-                        del self._connections[name]
-                        self.coordinator.lost(name)
+                self._connections.discard(connection)
 
-    def _name_of(self, head: dict[str, Any], name: str | None, connection: Connection) -> str:
-        """Return the worker's id from its first message, and close its previous connection."""
-        if name is not None:
-            return name
-        name = head.get("machine")
-        if not isinstance(name, str):
-            raise ValueError("the first message has no worker id")
+    def _reply(self, connection: Connection, request: dict[str, Any]) -> None:
+        """Run one storage call. Objects are streamed from and to their files, so memory does not grow with the workers."""
+        with contextlib.ExitStack() as stack:
+            try:
+                result, file = self._call(request, connection, stack)
+                reply = {"result": result}
+            except (OSError, KeyError, TypeError, ValueError) as error:
+                kind = "transient" if isinstance(error, OSError) else "refused"
+                reply, file = (
+                    {"error": str(error), "kind": "invalid" if isinstance(error, InvalidObject) else kind},
+                    None,
+                )
+            connection.skip_body()
+            connection.send(reply, file or b"")
+
+    def _call(self, request: dict[str, Any], connection: Connection, stack: contextlib.ExitStack) -> tuple[Any, Any]:
+        call, run, name = request["call"], request["run"], request["name"]
+        if not (re.fullmatch(RUN_NAME, run) and _NAME.fullmatch(name)) or call not in ("put", "get", "list", "delete"):
+            raise ValueError(f"invalid request: {call!r} of {name!r} in run {run!r}")
         with self._lock:
-            previous, self._connections[name] = self._connections.get(name), connection
-        if previous is not None:
-            previous.close()
-        return name
+            if self._is_closed:
+                raise ConnectionError("the coordinator is stopping")
+            if run not in self.services:
+                self._folders[run] = folder = ServedFolder(self.folder / "runs" / run, Clock())
+                self.services[run] = AggregationService(folder, self._key, folder.clock, self._announce)
+        folder = self._folders[run]
+        if call == "put":
+            try:
+                return folder.put_chunks(name, connection.body(), request["exclusive"]), None
+            finally:
+                self.services[run].wake()
+        if call == "get":
+            folder.wait_for(name, min(request["wait_s"], _MAX_WAIT_S))
+            file = folder.open(name, request["max_bytes"])
+            return file is not None, file and stack.enter_context(file)
+        return folder.list(name) if call == "list" else folder.delete(name), None
 
     def close(self) -> None:
         """Close all connections. Workers continue alone and keep trying to reconnect."""
+        with self._lock:
+            self._is_closed = True
         # Only shutdown wakes the accepting thread.
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
-        with self._lock:
-            for connection in self._connections.values():
-                connection.close()
+        for connection in self._connections.copy():
+            connection.close()
+        for service in self.services.values():
+            service.close()
+        self._folder_lock.release()
+
+
+def _lock_folder(folder: Path) -> filelock.BaseFileLock:
+    """Take the folder for this process, and remove what an interrupted write has left."""
+    lock = filelock.FileLock(folder / "lock", timeout=2.0, thread_local=False)
+    try:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        lock.acquire()
+    except filelock.Timeout:
+        raise SyncError(f"the state folder {folder} is in use by another coordinator") from None
+    except OSError as error:
+        raise SyncError(f"the state folder {folder} cannot be used: {error.strerror or error}") from error
+    for partial in folder.glob("runs/*/partial"):
+        shutil.rmtree(partial, ignore_errors=True)
+    return lock

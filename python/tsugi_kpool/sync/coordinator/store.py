@@ -7,7 +7,9 @@ import os
 import secrets
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from pathlib import Path
+from typing import BinaryIO
 
 from ...comm.errors import SyncError
 
@@ -27,6 +29,8 @@ class Store(ABC):
 
     #: Whether the store runs its own aggregator, which is then the only writer of the log.
     aggregates = False
+    #: How many calls should be made at a time, to hide latency.
+    concurrency = 1
 
     @abstractmethod
     def put(self, name: str, data: Buffer, exclusive: bool = False) -> bool:
@@ -82,12 +86,15 @@ class FolderStore(Store):
         return str(self.path)
 
     def put(self, name: str, data: Buffer, exclusive: bool = False) -> bool:
+        return self.put_chunks(name, [data], exclusive)
+
+    def put_chunks(self, name: str, chunks: Iterable[Buffer], exclusive: bool) -> bool:
         file, partial = self.path / name, self.path / "partial" / secrets.token_hex(8)
         for folder in (file.parent, partial.parent):
             folder.mkdir(parents=True, exist_ok=True)
         try:
             with partial.open("wb") as stream:
-                stream.write(data)
+                stream.writelines(chunks)
                 if exclusive:
                     stream.flush()
                     os.fsync(stream.fileno())
@@ -108,10 +115,15 @@ class FolderStore(Store):
         return True
 
     def get(self, name: str, max_bytes: int) -> Buffer | None:
+        if (stream := self.open(name, max_bytes)) is None:
+            return None
+        with stream:
+            return stream.read()
+
+    def open(self, name: str, max_bytes: int) -> BinaryIO | None:
         try:
-            with (self.path / name).open("rb") as stream:
-                check_size(os.fstat(stream.fileno()).st_size, max_bytes)
-                return stream.read()
+            check_size((self.path / name).stat().st_size, max_bytes)
+            return (self.path / name).open("rb")
         except FileNotFoundError:
             return None
 

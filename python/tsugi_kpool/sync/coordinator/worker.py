@@ -1,20 +1,21 @@
-"""The worker's side of asynchronous local SGD through a coordinator.
+"""The worker's side of elastic training: asynchronous local SGD on a run's log.
 
-The worker pushes ``quantize(local - global)`` for a few fragments and continues training. The reply is the change of the
-global weights since its last sync, including its own delta:
+The worker sends ``quantize(local - global)`` for a few fragments and continues training. Once the log contains that delta, it
+takes the newest global weights of these fragments:
 
-    global += moved
-    local += moved - sent
+    local += (new global - global) - sent
 
-Quantization error stays in ``local`` and is sent later. Without a reply, the worker simply continues.
+Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
 """
 
 from __future__ import annotations
 
+import contextlib
+import json
 import logging
 import math
-import time
-from collections.abc import Callable, Sequence
+import secrets
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,40 +25,43 @@ from torch import Tensor, nn
 
 from ...comm.checkpoint import Resumed
 from ...comm.errors import SyncError
-from ...comm.fingerprint import adapter_fingerprint
 from ...comm.rollback import atomic, backup_tensors
-from ...comm.tensors import all_finite, outside_autograd
+from ...comm.tensors import all_finite, outside_autograd, unflatten
 from ...warn import warn_user
+from ..collective import lookahead_steps
 from ..config import SyncConfig
 from ..engine import Groups, LocalSGD, PendingSync
 from ..fragments import Fragment
 from ..lr_scale import MixingWeights
-from .client import Client, Reply
-from .connection import Address
-from .protocol import Head, Message, dequantize, encoded_bytes, max_body_bytes, quantize
+from ..optimizers import is_adam_like, momentum_of
+from .activity import Activity
+from .address import Address, BucketAddress, state_home
+from .client import Client, View
+from .clock import Clock
+from .codec import ENCODINGS, encode
+from .description import describe
+from .export import write_adapter
+from .joining import Conflict
+from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
+from .log import RunState
 
 _log = logging.getLogger(__name__)
-_BITS = {"int4": 4, "int8": 8}
-#: A sync that takes less than this fraction of a step is awaited, so that the step starts from the newest weights.
-_FAST_SYNC = 0.03
-#: A worker that contributes less than this fraction of the updates is warned.
-_MIN_SHARE = 0.02
-#: Values per frozen parameter that are compared between workers.
-_SAMPLES = 4
+#: A worker whose steps take this many times as long as the fastest one's, in this many consecutive syncs, is told so.
+_SLOW, _SLOW_SYNCS = 1.75, 16
+_LEAVE_S = 10.0
 
 
 @dataclass
 class PendingPush(PendingSync):
-    number: int
     sent: Tensor  # the dequantized delta
-    bits: int
+    size: int  # in bytes
 
 
 class CoordinatorSync(LocalSGD):
-    """Synchronizes fragments with the coordinator at ``address``. See :class:`..engine.LocalSGD` for the other arguments.
+    """Synchronizes fragments with the run at ``address``. See :class:`..engine.LocalSGD` for the other arguments.
 
     Raises:
-        SyncError: If the coordinator is unreachable, or its workers train a different adapter or base model.
+        SyncError: If the store is unreachable, or the run's workers train a different adapter or base model.
     """
 
     #: No other process has to complete anything before a checkpoint is whole.
@@ -67,197 +71,303 @@ class CoordinatorSync(LocalSGD):
         self,
         fragments: Groups,
         config: SyncConfig,
-        address: Address,
+        address: Address | BucketAddress,
         *,
         model: nn.Module,
         extra: Sequence[nn.Parameter] = (),
         optimizer: torch.optim.Optimizer | None = None,
         diagnostics: Any = None,
+        clock: Clock | None = None,
     ):
         super().__init__(fragments, extra, config, optimizer, diagnostics)
-        if config.wire_dtype == "bfloat16":
-            warn_user(
-                "attach: wire_dtype='bfloat16' is sent as float32 to a coordinator. Use 'int8' or 'int4' to send less"
-            )
-        if config.nonfinite_limit not in (None, SyncConfig.nonfinite_limit):
-            warn_user(
-                f"attach: nonfinite_limit={config.nonfinite_limit} has no effect with a coordinator. Leave it out"
-            )
+        _warn_about_ignored_settings(config)
         # Under a launcher every process is a worker of its own; its rank only names its files.
         is_launched = dist.is_available() and dist.is_initialized()
         self.world_size, self.rank = (dist.get_world_size(), dist.get_rank()) if is_launched else (1, 0)
-        self._address, self._timeout_s = address, float(config.sync_timeout_s)
-        self._adapter = _describe(self._fragments, model)
-        self._versions = [0] * len(self._fragments)
-        self._taken: list[dict[str, int]] = [{} for _ in self._fragments]  # see GlobalFragment
-        self._numbers = [0] * len(self._fragments)  # of each fragment's next delta
-        self._cursor = self._syncs = 0  # fragments sent, and syncs completed
-        self._sent_at, self._sent_bytes, self._round_trip_s = -math.inf, 0, math.inf  # of the last sync
-        self._slowdown = 1.0  # this worker's step time divided by the fastest worker's
-        self._waited_s, self._has_warned = 0.0, False
-        sizes = [f.global_params.numel() for f in self._fragments]
-        self._client = Client(address, self._hello, self._give, max_body_bytes(sizes))
-        try:
-            self._join()
-        except BaseException:
-            self._client.close(leave=False, seconds=0)
-            raise
+        self._address, self._timeout_s, self._clock = address, float(config.sync_timeout_s), clock or Clock()
+        self._description = describe([f.params for f in self._fragments], model)
+        self._encoding = config.wire_dtype if config.wire_dtype in ENCODINGS else "float32"
+        self._extrapolates = config.overlap and momentum_of(optimizer) >= 2 / 3
+        self._number = self._syncs = self._view_epoch = 0  # of the last message; syncs started; see View
+        self._synced_in = [0] * len(self._fragments)  # per fragment, its last sync
+        self._next: list[Fragment] = []  # chosen one step ahead
+        self._sent_at, self._sent_bytes, self._unsent_samples = -math.inf, 0, 0.0
+        self._slow_syncs = 0
+        self._told: set[str] = set()
+        #: The weights that the model had before it took the run's, until the first step or resume.
+        self._own: RunState | None = self._as_state(Ledger(secrets.token_hex(6), is_pretrained=_is_trained(model)))
+        self._client = Client(address.open(), address.key, self._description, self._own, self._clock)
+        self._join("attach", 0)
+        self._activity = Activity(model, self._clock)
 
-    def _hello(self) -> Head:
-        return {"adapter": self._adapter, "versions": self._versions}
-
-    def _give(self, indices: list[int]) -> Message:
-        versions, taken = ([each[i] for i in indices] for each in (self._versions, self._taken))
-        head = {"parts": indices, "versions": versions, "taken": taken, "adapter": self._adapter}
-        return head, [self._fragments[i].global_params.cpu().numpy() for i in indices]
+    def _as_state(self, ledger: Ledger) -> RunState:
+        return RunState(ledger, tuple(f.values().cpu() for f in self._fragments))
 
     @outside_autograd
-    def _join(self) -> None:
-        reply = self._client.poll(self._timeout_s)
-        if reply is None:
-            raise SyncError(
-                f"attach: could not connect to the coordinator at {self._address} within {self._timeout_s:g} s "
-                "(sync_timeout_s). Run `tsugi-kpool coordinator --host 0.0.0.0` on that host and check that TCP port "
-                f"{self._address.port} is reachable"
-            )
-        self._apply_snapshot(reply)
-        if any(self._versions):
-            others = reply.head["machines"] - 1
-            _log.warning("joined %d other workers at %s; continuing from their adapter", others, self._address)
+    def _join(self, call: str, own_steps: int) -> None:
+        try:
+            if not self._client.wait_until_joined(self._timeout_s):
+                cause = self._client.objects.outage or "no reply"
+                raise SyncError(
+                    f"{call}: could not connect to {self._client.objects.store} within {self._timeout_s:g} s "
+                    f"(sync_timeout_s): {cause}. {self._address.advice}"
+                )
+        except BaseException:
+            self._client.close()
+            raise
+        self._restart(self._client.poll())
+        ledger = self.ledger
+        if ledger.steps > own_steps:
+            others = len(self.peers)
+            action = f"joined {others} other worker{'s' * (others > 1)} in" if others else "continuing the unfinished"
+            line = f"{action} run {ledger.id} at {self._address}, from its adapter of step {ledger.steps:,}"
+            self._tell_once(f"joined {ledger.id}", line)
+
+    # ---- The run -------------------------------------------------------------------------------------------------------
+
+    @property
+    def ledger(self) -> Ledger:
+        return self._client.view.state.ledger
+
+    @property
+    def peers(self) -> list[WorkerRecord]:
+        """The other workers that are alive."""
+        return [record for worker, record in self.ledger.present().items() if worker != self._client.id]
+
+    @property
+    def worker_index(self) -> int:
+        return self._client.index or 0
+
+    @property
+    def run_steps(self) -> int:
+        """The steps of the global adapter: one more with each local step, or the run's if that is ahead."""
+        return self._run_step if self._is_in_step else max(self._run_step, self.ledger.steps)
+
+    @property
+    def run_samples(self) -> float:
+        view = self._client.view
+        in_flight = self._sent_samples if view.committed < self._number else 0.0
+        return view.state.ledger.samples + in_flight + self._unsent_samples
+
+    def summary(self) -> str:
+        progress = f"step {self.run_steps:,}, {self.run_samples:,.0f} samples"
+        return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other workers"
 
     # ---- One step: before_step, the user's forward and backward passes, after_step, the user's optimizer ---------------
 
     @outside_autograd
     def before_step(self, step: int) -> None:
-        """Apply a reply that has arrived, and push the next fragments."""
+        """Apply a sync that has been committed, and start the next."""
+        self._activity.pause()
+        self._warn_if_replaced()
         self._poll(0.0)
         if self._client.is_unreachable:  # a worker that trains alone needs no scaling
             self._lr_scaler.close()
-        is_throttled = time.monotonic() - self._sent_at < self._limit.link_s(self._sent_bytes)
-        if not (self._pending or is_throttled) and any(f.steps for f in self._fragments):
-            self._start_sync(step, self._scheduled(), _BITS.get(self.wire_dtype, 32))
+        is_throttled = self._clock.now() - self._sent_at < self._limit.link_s(self._sent_bytes)
+        if not (self._pending or is_throttled) and any(f.weight for f in self._fragments):
+            self._start_sync(step, self._next or self._scheduled(), self._encoding)
             if not self._config.overlap:
                 self._poll(self._timeout_s)
-            elif self._round_trip_s < _FAST_SYNC * self._limit.step_s:
-                self._poll(2 * _FAST_SYNC * self._limit.step_s)
+        if self._extrapolates:
+            self._next = self._next or self._scheduled()
+            for f in self._next:
+                f.previous = f.values()
+        self._run_step, self._is_in_step = max(self._run_step, self.ledger.steps), True
+        self._activity.begin_step()
+
+    def after_step(
+        self, step: int, weight: float = 1.0, samples: float | None = None, loss: float | Tensor | None = None
+    ) -> None:
+        weight = float(weight)
+        super().after_step(step, weight)
+        samples = weight if samples is None else samples
+        self._run_step, self._is_in_step = self._run_step + (weight > 0), False
+        self._unsent_samples += samples * (weight > 0)
+        self._activity.end_step(weight, samples, loss)
+
+    def _slowdown(self) -> float:
+        """Return this worker's step time divided by the fastest worker's."""
+        own = self._activity.step_s
+        return own / min([own, *(w.step_s for w in self.ledger.active().values() if w.step_s)]) if own else 1.0
 
     def _scheduled(self) -> list[Fragment]:
-        """Return the next fragments. A slow worker syncs more per step, so that its weights do not become stale."""
-        count = min(round(self._config.fragments_per_sync * self._slowdown), len(self._fragments))
-        first, self._cursor = self._cursor, self._cursor + count
-        return [self._fragments[i % len(self._fragments)] for i in range(first, self._cursor)]
+        """Return the fragments that have waited longest, with a preference for those that the other workers send now.
 
-    def _start_sync(self, step: int, fragments: Sequence[Fragment], bits: int, whole: bool = False) -> None:
-        """Push the fragments' deltas. ``whole`` requests the global weights instead of their delta."""
-        pending, body, heads = [], [], []
+        Deltas of the same fragment share the bytes of an entry. A slow worker sends more fragments per step.
+        """
+        total, per_sync = len(self._fragments), self._config.fragments_per_sync
+        first, bonus = self.ledger.round * per_sync, total / per_sync / 2
+
+        def priority(f: Fragment) -> float:
+            return bonus * ((f.index - first) % total < per_sync) - self._synced_in[f.index]
+
+        return sorted(self._fragments, key=priority, reverse=True)[: round(per_sync * self._slowdown())]
+
+    def _start_sync(self, step: int, fragments: Sequence[Fragment], encoding: str, is_flush: bool = False) -> None:
+        pending, parts = [], []
         for f in fragments:
-            delta, number = f.values() - f.global_params, self._numbers[f.index]
-            if not bool(all_finite(delta)):
+            delta = f.values()
+            if f.previous is not None and not is_flush:
+                delta.lerp_(f.previous, -lookahead_steps(f.steps))
+            if not bool(all_finite(delta.sub_(f.global_params))):
                 self._recover_from_nan("this worker")
                 return
-            codes, residual = quantize(delta, bits)
-            view = int(adapter_fingerprint([f.global_params]))
-            heads.append({"part": f.index, "number": number, "view": view, "whole": whole})
-            body.append(codes.numpy())
-            pending.append(PendingPush(f, step, f.steps, number, delta - residual, bits))
-        weight, steps, step_s = fragments[0].weight, fragments[0].steps, self._limit.step_s
-        head = {"do": "trade", "parts": heads, "bits": bits, "step_s": step_s if step_s > 0 else None}
-        head |= {"steps": steps * len(fragments) / len(self._fragments), "weight": weight / steps if steps else 0.0}
-        self._sent_bytes, self._sent_at = sum(map(len, body)), time.monotonic()
-        with atomic(self, *fragments):
+            part, residual = encode(f.index, delta, encoding)
+            parts.append(part)
+            pending.append(PendingPush(f, step, f.steps, residual.neg_().add_(delta), len(part.data)))
+        optimizer, indices = self._optimizer, {f.index for f in fragments}
+        is_normalized = optimizer is not None and any(is_adam_like(optimizer, g) for g in optimizer.param_groups)
+        with atomic(self, self._activity, *self._fragments):
+            head = self._activity.report(is_normalized) | {
+                "held": [f.steps for f in fragments],
+                "run_step": self._run_step,
+            }
+            self._syncs, self._pending, self._next = self._syncs + 1, pending, []
+            self._synced_in = [self._syncs if i in indices else last for i, last in enumerate(self._synced_in)]
+            self._sent_at, self._sent_bytes = self._clock.now(), sum(sync.size for sync in pending)
+            self._sent_samples, self._unsent_samples = self._unsent_samples, 0.0
+            for f in self._fragments:
+                f.previous = None
             for f in fragments:
-                self._numbers[f.index] += 1
                 f.weight, f.steps = 0.0, 0
-            self._pending = pending
-            self._client.request(head, body)
+            self._number = self._client.send(head, parts, self._view_epoch)
 
     def _poll(self, seconds: float) -> None:
-        """Apply a reply. If a sync is pending, wait up to ``seconds`` for it."""
-        started = time.perf_counter()
-        reply = self._client.poll(seconds if self._pending else 0.0)
-        waited_s = time.perf_counter() - started
-        self._waited_s += waited_s
-        if reply is not None:
-            self._apply_snapshot(reply) if reply.is_snapshot else self._apply_sync(reply, waited_s)
+        """Apply the pending sync, waiting up to ``seconds`` for its commit."""
+        started = self._clock.now()
+        try:
+            view = self._client.poll(self._number, seconds)
+        except Conflict as error:
+            raise self._keep_adapter(error) from None
+        if view.epoch != self._view_epoch:
+            self._restart(view)
+        elif self._pending and view.committed >= self._number:
+            self._apply_sync(view, self._clock.now() - started)
+        elif self._pending and started - self._sent_at > self._timeout_s and not self._client.is_unreachable:
+            self._tell_once(
+                "stalled", f"{self._address} has not committed a delta in {self._timeout_s:g} s; check its log"
+            )
 
-    def _apply_sync(self, reply: Reply, waited_s: float) -> None:
-        syncs, data, moves = self._pending, torch.frombuffer(reply.body, dtype=torch.uint8), []
+    def _apply_sync(self, view: View, waited_s: float) -> None:
+        syncs, moves = self._pending, []
         undo = [backup_tensors([p for sync in syncs for p in sync.fragment.params], self)]
         with atomic(self, *(sync.fragment for sync in syncs), undo=undo):
-            for sync, result in zip(syncs, reply.head["parts"]):
-                f, bits = sync.fragment, 32 if result["whole"] else sync.bits
-                codes, data = data.tensor_split([encoded_bytes(f.global_params.numel(), bits)])
-                values = dequantize(codes, f.global_params.numel(), bits).to(f.global_params.device)
-                global_params = values if result["whole"] else f.global_params + values
-                moves.append(global_params - f.global_params)
-                f.add_(moves[-1] - (sync.sent if result["used"] else 0.0))
-                f.global_params = global_params
-                self._set_version(f, result["version"], result["taken"])
+            for sync in syncs:
+                f = sync.fragment
+                new = view.state.weights[f.index].to(f.global_params.device)
+                moves.append(new - f.global_params)
+                f.add_(moves[-1] - sync.sent)
+                f.global_params = new
             self._pending = []
-        self._client.acknowledge()
-        self._limit.arrived(self._waited_s)
-        share, fastest_s, step_s = reply.head["share"], reply.head["fastest_s"], self._limit.step_s
-        self._round_trip_s, self._syncs = reply.took_s, self._syncs + 1
-        self._slowdown = max(step_s / fastest_s, 1.0) if fastest_s and step_s > 0 else 1.0
-        factor = min(share * self._slowdown, 1.0)  # the coordinator's multiplier for this worker's deltas
-        cost = {"bytes": self._sent_bytes // len(syncs), "waited_ms": waited_s * 1e3 / len(syncs)}
+        ledger, me = view.state.ledger, self._client.id
+        record = ledger.workers.get(me, WorkerRecord())
+        group = ledger.active() | {me: record}
+        factors, shares, noise = mix(group)
+        weights = MixingWeights(record.factor, factors[me] * (1 - shares[me]) / shares[me], noise)
         for sync, moved in zip(syncs, moves):
-            self._log(sync, planned=1, nonfinite=0, machines=reply.head["machines"], share=share, **cost)
-            self._update_lr_factor(sync, sync.sent, moved, MixingWeights(factor, factor * (1 - share) / share, factor))
-        if share < _MIN_SHARE and self._syncs > 20 and not self._has_warned:
-            self._has_warned = True
-            warn_user(f"this worker contributes only {share:.1%} of the updates and barely speeds up training")
+            cost = {"bytes": sync.size, "waited_ms": waited_s * 1e3 / len(syncs)}
+            self._log(sync, planned=1, nonfinite=0, machines=len(group), share=shares[me], **cost)
+            self._update_lr_factor(sync, sync.sent, moved, weights)
+        self._advise(record)
 
-    def _apply_snapshot(self, reply: Reply) -> None:
-        """Take all global weights. A pending delta is either part of them, or stays in the local weights."""
-        values = torch.frombuffer(reply.body, dtype=torch.float32).split(
-            [f.global_params.numel() for f in self._fragments]
-        )
-        pending = {sync.fragment.index: sync for sync in self._pending}
+    def _restart(self, view: View) -> None:
+        """Take the weights of a run that the local weights do not belong to."""
         undo = [backup_tensors([p for f in self._fragments for p in f.params], self)]
         with atomic(self, *self._fragments, undo=undo):
-            for f, new, version, taken in zip(self._fragments, values, reply.head["versions"], reply.head["taken"]):
-                new, sync = new.to(f.global_params.device, copy=True), pending.get(f.index)
-                moved, f.global_params = new - f.global_params, new
-                if sync is None and not f.steps:
-                    f.reset()
-                elif sync is not None and taken.get(self._client.name, -1) >= sync.number:
-                    f.add_(moved - sync.sent)
-                else:
-                    f.add_(moved)
-                    f.steps += 0 if sync is None else sync.steps
-                self._set_version(f, version, taken)
-            self._pending = []
-        self._client.acknowledge()
+            for f, weights in zip(self._fragments, view.state.weights):
+                f.global_params, f.weight, f.steps = weights.to(f.global_params.device), 0.0, 0
+                f.reset()
+            self._pending, self._next, self._view_epoch = [], [], view.epoch
+            self._run_step, self._is_in_step, self._number = view.state.ledger.steps, False, 0
+            self._sent_samples = self._unsent_samples = 0.0
 
-    def _set_version(self, f: Fragment, version: int, taken: dict[str, int]) -> None:
-        self._versions = [version if i == f.index else each for i, each in enumerate(self._versions)]
-        self._taken = [taken if i == f.index else each for i, each in enumerate(self._taken)]
+    # ---- Messages to the user ------------------------------------------------------------------------------------------
+
+    def _tell_once(self, topic: str, line: str) -> None:
+        if topic not in self._told:
+            self._told.add(topic)
+            _log.warning("%s", line)
+
+    def _advise(self, record: WorkerRecord) -> None:
+        twin = next((peer for peer in self.peers if peer.data and peer.data == self._activity.data), None)
+        if twin is not None and "data" not in self._told:
+            self._told.add("data")
+            warn_user(
+                f"this worker began with the same batch as {twin.name}, and training on the same data gains nothing. Add "
+                "sync.worker_index to the seed of the data order"
+            )
+        self._slow_syncs = self._slow_syncs + 1 if (slowdown := self._slowdown()) > _SLOW else 0
+        if self._slow_syncs == _SLOW_SYNCS:
+            better = record.batch_size / slowdown
+            size = (
+                f"{better:.0f} instead of {record.batch_size:.0f}"
+                if better >= 1
+                else f"1/{slowdown:.0f} of the current one"
+            )
+            self._tell_once(
+                "slow",
+                f"this worker's steps take {slowdown:.1f} times as long as the fastest worker's, so its deltas are stale and "
+                f"count less. It would help more with a batch size of {size}",
+            )
+
+    def _warn_if_replaced(self) -> None:
+        own, self._own = self._own, None
+        if own is not None and own.ledger.is_pretrained and own.ledger.id not in self.ledger.ancestors:
+            if not all(torch.equal(a, b) for a, b in zip(own.weights, self._client.view.state.weights)):
+                warn_user(
+                    f"the adapter that this worker had loaded was replaced by that of run {self.ledger.id} at "
+                    f"{self._address} (step {self.ledger.steps:,}). To train it separately, add a run name to the address"
+                )
+
+    def _keep_adapter(self, error: Conflict) -> SyncError:
+        """Save the local weights, which would otherwise end with the process."""
+        folder = state_home() / "conflicts" / f"{self.ledger.id}-{self._client.id}"
+        try:
+            write_adapter(self._description, [f.values() for f in self._fragments], folder)
+        except OSError as failure:
+            return SyncError(f"{error}. This worker's adapter is only in memory: {failure}")
+        return SyncError(f"{error}. This worker's adapter was saved to {folder}")
 
     # ---- Between steps -------------------------------------------------------------------------------------------------
 
     @outside_autograd
     def flush(self) -> list[int]:
-        """Push all local progress and take the global weights, independently of the other workers."""
+        """Send all local progress and take the global weights, independently of the other workers."""
+        self._activity.pause()
         self._poll(self._timeout_s)
-        is_done = False
-        while not (is_done or self._pending or self._client.is_unreachable):
-            self._start_sync(self.step + 1, self._fragments, 32, whole=True)
-            self._poll(self._timeout_s)
-            is_done = not any(self.held)  # else the coordinator restarted and lost the delta
-        if self._pending or self._client.is_unreachable:
-            warn_user(f"the coordinator at {self._address} is unreachable, so this worker keeps its local weights")
+        fragments = self._fragments if any(self.held) else []
+        # The second pass sends the quantization error of the first.
+        for encoding in ["float32"] if self._encoding == "float32" or not fragments else ["int8", "int8"]:
+            if not (self._is_waiting or self._client.is_unreachable):
+                self._start_sync(self.step + 1, fragments, encoding, is_flush=True)
+                self._poll(self._timeout_s)
+        if self._is_waiting or self._client.is_unreachable:
+            warn_user(f"{self._client.objects.store} is unreachable, so this worker keeps its local weights")
             return []
-        return self._reset(self._fragments)
+        self._restart(self._client.view)
+        return [f.index for f in self._fragments]
+
+    @property
+    def _is_waiting(self) -> bool:
+        return bool(self._pending) or self._client.view.committed < self._number
 
     @outside_autograd
     def finish(self) -> None:
         self._poll(0.0)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Leave the run. Steps since the last sync are not sent."""
+        """Leave the run. Steps since the last sync are not sent, and then the run stays unfinished."""
         self._lr_scaler.close()
-        self._client.close(leave=True, seconds=10.0)
+        self._activity.close()
+        is_in_order = error is None and not any(self.held)
+        self._client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
+        if is_in_order and (others := len(self.peers)) and self.step >= 0:
+            _log.warning(
+                "this worker has finished, but %d more may still train, so its adapter is not final. `tsugi-kpool pull "
+                "ADDRESS --into DIR` writes the result of run %s",
+                others,
+                self.ledger.id,
+            )
         if self._diagnostics is not None:
             self._diagnostics.close()
 
@@ -265,32 +375,73 @@ class CoordinatorSync(LocalSGD):
         try:
             if any(self.held):
                 self.flush()
-        finally:
-            self.close()
+        except BaseException as error:
+            self.close(error)
+            raise
+        self.close()
 
     def gather_objects(self, what: str, value: Any) -> list[Any]:
         """Return only this worker's value, because workers do not wait for each other."""
         return [value]
 
+    # ---- Checkpoints ---------------------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        ledger = self.ledger._replace(steps=self.run_steps, samples=self.run_samples)
+        return super().state_dict() | {"run": json.dumps(ledger.to_json())}
+
+    @contextlib.contextmanager
+    def resuming(self) -> Iterator[None]:
+        """Put back the weights that the model had before it joined, because a state belongs to those."""
+        own, epoch = self._own, self._view_epoch
+        if own is None or not all(_holds(f, f.global_params) for f in self._fragments):
+            yield  # it has trained, or the user has loaded weights since
+            return
+        self._own = None
+        _assign(self._fragments, own.weights)
+        try:
+            yield
+        finally:
+            if self._view_epoch == epoch and not self._client.objects.is_closed:  # nothing was resumed
+                self._own = own
+                _assign(self._fragments, [f.global_params for f in self._fragments])
+
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
         return self._check_state(read)
 
     def resume(self, resumed: Resumed) -> None:
-        """Continue at a state's step. The weights are the coordinator's."""
+        """Continue at a state's step, with the newer of the model's weights and the run's; see ``joining.py``."""
+        stored, self._own = resumed.head.get("run"), None
+        ledger = Ledger(UNKNOWN_RUN, steps=resumed.step + 1) if stored is None else Ledger.from_json(json.loads(stored))
+        self._client.rejoin(self._as_state(ledger))
+        self._join("load", ledger.steps)
+        if not ledger.is_related(self.ledger) and ledger.steps:
+            warn_user(
+                f"the checkpoint of step {ledger.steps:,} belongs to no elastic run, so its adapter was replaced by that of run "
+                f"{self.ledger.id} (step {self.ledger.steps:,}). To continue it, add a run name to the address"
+            )
         self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
 
 
-def _describe(fragments: Sequence[Fragment], model: nn.Module) -> Head:
-    """Describe the adapter, and sample the frozen weights. Samples, unlike hashes, match across bfloat16 and float32."""
-    names = {id(p): name.replace("_orig_mod.", "") for name, p in model.named_parameters()}
-    trained = {id(p) for f in fragments for p in f.params}
-    frozen = {
-        name: p.detach().flatten()[:: max(p.numel() // _SAMPLES, 1)][:_SAMPLES].float().tolist()
-        for name, p in model.named_parameters()
-        if id(p) not in trained and p.is_floating_point() and not p.is_meta and type(p) is nn.Parameter
-    }
-    return {
-        "sizes": [f.global_params.numel() for f in fragments],
-        "names": [[names.get(id(p), "?"), list(p.shape)] for f in fragments for p in f.params],
-        "base": {name.replace("_orig_mod.", ""): values for name, values in frozen.items()},
-    }
+def _is_trained(model: nn.Module) -> bool:
+    """Return whether a LoRA adapter has left its usual initialization."""
+    return any(bool(p.any()) for name, p in model.named_parameters() if ".lora_B." in name and p.requires_grad)
+
+
+def _holds(fragment: Fragment, weights: Tensor) -> bool:
+    return all(torch.equal(p, w.to(p.dtype)) for p, w in zip(fragment.params, unflatten(weights, fragment.params)))
+
+
+@outside_autograd
+def _assign(fragments: Sequence[Fragment], weights: Sequence[Tensor]) -> None:
+    for f, values in zip(fragments, weights):
+        torch._foreach_copy_(list(f.params), unflatten(values.to(f.global_params.device), f.params))
+
+
+def _warn_about_ignored_settings(config: SyncConfig) -> None:
+    if config.wire_dtype == "bfloat16":
+        warn_user(
+            "attach: wire_dtype='bfloat16' is sent as float32 to a coordinator. Use 'int8' or 'int4' to send less"
+        )
+    if config.nonfinite_limit not in (None, SyncConfig.nonfinite_limit):
+        warn_user(f"attach: nonfinite_limit={config.nonfinite_limit} has no effect with a coordinator. Leave it out")

@@ -1,0 +1,202 @@
+"""The aggregator: sums the messages in a run's inbox into the next log entry.
+
+    total = residual + sum(factor * delta)    # per fragment; see ledger.mix for the factors
+    entry, residual = quantize(total)
+
+A message counts only if its number exceeds its worker's number in the ledger, so it is committed once however often it is
+sent. The aggregator holds the weights and the residual, whatever the number of workers. If it dies or loses a race for an
+entry, only the residual is lost.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Callable, Mapping
+
+import torch
+from torch import Tensor
+
+from .codec import ENCODINGS, decode, encode
+from .ledger import Ledger, WorkerRecord, mix
+from .log import RunLog
+from .objects import Contents, Head
+from .store import InvalidObject
+
+#: A worker is rejected if its deltas are this many times larger per step than those of the others have ever been.
+MAX_SCALE = 16.0
+#: The steps that a worker must have taken to serve as a reference. Its first deltas may be from a warmup.
+_REFERENCE_STEPS = 8
+_REPORTED = WorkerRecord._fields[WorkerRecord._fields.index("step_s") :]
+_MESSAGE = re.compile(r"(?P<worker>[0-9a-f]+)\.(?P<number>[0-9]+)(?P<has_steps>\.steps)?")
+
+
+class Aggregator:
+    """Extends ``log``.
+
+    Args:
+        name: Identifies this process in the ledger.
+        announce: Receives a line when a worker joins or leaves.
+    """
+
+    def __init__(self, log: RunLog, name: str, announce: Callable[[str], None] = lambda line: None):
+        self.log, self._name, self._announce = log, name, announce
+        self._objects, self._inbox = log.objects, f"{log.id}/inbox"
+        self._residuals: dict[int, Tensor] = {}
+
+    def step(self) -> float | None:
+        """Commit an entry if one is due. Return the seconds until the next one is, or None if the inbox is empty."""
+        ledger, waiting, committed = self.log.state.ledger, {}, []
+        matches = [match for name in self._objects.list(self._inbox) if (match := _MESSAGE.fullmatch(name))]
+        for match in sorted(matches, key=lambda match: int(match["number"])):
+            if int(match["number"]) > ledger.workers.get(match["worker"], WorkerRecord()).number:
+                waiting[match["worker"]] = match
+            else:
+                committed.append(f"{self._inbox}/{match[0]}")
+        due_s = self._due_in(waiting) if waiting and ledger.status != "finished" else None
+        if due_s == 0:
+            self._commit(waiting)
+        self._objects.delete(committed)
+        return due_s
+
+    def _due_in(self, waiting: Mapping[str, re.Match[str]]) -> float:
+        """Every worker downloads every entry, so wait for more deltas, at a pace that the slowest link can follow."""
+        now, ledger = self.log.run_time, self.log.state.ledger
+        active = ledger.active(now)
+        if active.keys() <= waiting.keys():
+            return 0.0
+        interval = max(min(w.step_s for w in active.values()) / 2, max(w.round_trip_s for w in active.values()) / 3)
+        return max(ledger.run_time + interval - now, 0.0)
+
+    def _commit(self, waiting: Mapping[str, re.Match[str]]) -> None:
+        before, now = self.log.state.ledger, self.log.run_time
+        workers, heads = dict(before.workers), {}
+        ledger = before._replace(run_time=now, aggregator=self._name, workers=workers)
+        totals, self._residuals = self._residuals, {}
+        encodings: dict[int, str] = {}
+        # Messages are summed one at a time, so the factors must anticipate the workers that come later.
+        group = {*ledger.active(), *(worker for worker, match in waiting.items() if match["has_steps"])}
+        names = [f"{self._inbox}/{match[0]}" for match in waiting.values()]
+        for (worker, match), message in zip(waiting.items(), self._objects.map(self._read, names)):
+            if message is None:
+                continue
+            heads[worker] = message.head
+            record = workers[worker] = _updated(ledger, worker, message.head)._replace(number=int(match["number"]))
+            if message.parts and record.status == "training":
+                peers = {
+                    k: workers[k] if k in workers and workers[k].steps else record for k in sorted({*group, worker})
+                }
+                workers[worker] = self._add(message, worker, ledger, mix(peers).factors[worker], totals, encodings)
+        if not heads:
+            self._residuals = totals
+            return
+        ledger = _with_progress(ledger, before, heads)
+        parts = []
+        for i, encoding in sorted(encodings.items()):
+            part, totals[i] = encode(i, totals[i], encoding)
+            parts.append(part)
+        is_full = self.log.state.is_damaged or any(head.get("is_damaged") for head in heads.values())
+        if self.log.append(ledger, list(heads), parts, is_full):
+            self._residuals = totals
+            for line in _news(before, self.log.state.ledger):
+                self._announce(line)
+            self.log.snapshot_if_due()
+
+    def _read(self, name: str) -> Contents | None:
+        try:
+            return self._objects.read(name, self.log.max_bytes)
+        except InvalidObject as error:
+            self._objects.warn(f"{error}; it was deleted, and its worker will send it again")
+            self._objects.delete([name])
+            return None
+
+    def _add(
+        self,
+        message: Contents,
+        worker: str,
+        ledger: Ledger,
+        factor: float,
+        totals: dict[int, Tensor],
+        encodings: dict[int, str],
+    ) -> WorkerRecord:
+        """Add a message's deltas to ``totals``, or reject its worker. Return the worker's new record."""
+        record, sizes = ledger.workers[worker], self.log.description["sizes"]
+        try:
+            deltas = [decode(part, sizes[part.fragment]) for part in message.parts]
+        except (ValueError, IndexError) as error:
+            return record._replace(status="rejected", reason=f"its delta is malformed: {error}")
+        squares = sum(float(d.dot(d)) / max(steps, 1) ** 2 for d, steps in zip(deltas, message.head["held"]))
+        scale = math.sqrt(squares / sum(d.numel() for d in deltas))
+        # Only workers with about as many steps are comparable, because the learning rate may still be warming up.
+        enough = max(_REFERENCE_STEPS, record.steps / 2)
+        reference = max((w.scale for k, w in ledger.workers.items() if k != worker and w.steps >= enough), default=0.0)
+        if not math.isfinite(scale):
+            return record._replace(
+                status="rejected", reason="its delta is not finite. Check its learning rate and data"
+            )
+        if scale > MAX_SCALE * reference > 0:
+            reason = (
+                f"its updates are {scale / reference:,.0f} times as large as those of the other workers. Check its "
+                "learning rate, or use another run name for a different experiment"
+            )
+            return record._replace(status="rejected", reason=reason)
+        for part, delta in zip(message.parts, deltas):
+            i = part.fragment
+            totals[i] = torch.add(totals[i], delta, alpha=factor, out=totals[i]) if i in totals else delta.mul_(factor)
+            encodings[i] = max(part.encoding, encodings.get(i, part.encoding), key=ENCODINGS.index)
+        return record._replace(factor=factor, scale=max(record.scale, scale))
+
+
+def _updated(ledger: Ledger, worker: str, head: Head) -> WorkerRecord:
+    """Return a worker's record after a message. Its first message makes it join."""
+    record = ledger.workers.get(worker, WorkerRecord())
+    if record.status == "rejected":
+        return record
+    if record.index is None:
+        indices = {w.index for w in ledger.workers.values() if w.index is not None}
+        index = head["index"] if head["index"] not in (None, *indices) else max(indices, default=-1) + 1
+        names = {w.name for w in ledger.workers.values()}
+        numbered = (head["host"] if i == 1 else f"{head['host']} ({i})" for i in itertools.count(1))
+        record = record._replace(index=index, name=next(name for name in numbered if name not in names))
+    reported = {name: head[name] for name in _REPORTED if head.get(name) is not None}
+    record = record._replace(status=head["status"], seen_at=ledger.run_time, **reported)
+    if not head.get("steps"):
+        return record
+    return record._replace(
+        steps=record.steps + head["steps"],
+        samples=record.samples + head["samples"],
+        stepped_at=ledger.run_time,
+        staleness=max(ledger.steps - head["run_step"] + 1, 0),
+    )
+
+
+def _with_progress(ledger: Ledger, before: Ledger, heads: Mapping[str, Head]) -> Ledger:
+    """Return ``ledger`` with the run's progress and status after these messages."""
+    accepted = [head for worker, head in heads.items() if ledger.workers[worker].status != "rejected"]
+    steps = max([before.steps, *(head.get("run_step", 0) for head in accepted)])
+    statuses, status = {head["status"] for head in accepted}, before.status
+    if "finished" in statuses:
+        status = "ending" if ledger.present() else "finished"
+    elif accepted:
+        status = "training"
+    samples = before.samples + sum(head.get("samples", 0) for head in accepted)
+    return ledger._replace(steps=steps, samples=samples, round=before.round + (steps > before.steps), status=status)
+
+
+def _news(before: Ledger, after: Ledger) -> list[str]:
+    was, now, lines = before.present(), after.present(), []
+    for worker, record in after.workers.items():
+        previous = before.workers.get(worker, WorkerRecord())
+        if record.status == "rejected" != previous.status:
+            lines.append(f"{record.name} was rejected: {record.reason}")
+        elif worker in now and worker not in was:
+            lines.append(f"{record.name} {'joined' if previous.index is None else 'reconnected'}")
+        elif worker in was and worker not in now:
+            lines.append(
+                f"{record.name} {'disconnected' if record.status == 'training' else 'left'} after {record.steps} steps"
+            )
+    names = sorted(record.name for record in now.values())
+    roster = f"{len(names)} training: {', '.join(names)}" if names else "No workers"
+    finished = [f"run {after.id} finished at version {after.version}"] if after.status == "finished" else []
+    return [f"{line}. {roster}" for line in lines] + finished

@@ -1,0 +1,124 @@
+"""The ledger: everything about a run except its weights. Log entries, snapshots and checkpoints contain it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+#: The run of a checkpoint that was saved without one, under torch.distributed or by an older release.
+UNKNOWN_RUN = "unknown"
+#: The shortest interval at which an idle worker reports that it is alive.
+HEARTBEAT_S = 2.0
+
+
+class WorkerRecord(NamedTuple):
+    """One worker process. Records are stored as lists, so new fields go at the end."""
+
+    name: str = ""  # its host name, numbered if several workers share it
+    index: int | None = None  # None for a worker of an earlier run
+    number: int = 0  # of its last committed message
+    status: str = "earlier"  # or training, finished, failed, rejected
+    reason: str = ""  # of a rejection
+    steps: int = 0
+    samples: float = 0.0
+    seen_at: float = 0.0  # run time of its last message
+    stepped_at: float | None = None  # run time of its last message with new steps
+    staleness: float = 0.0  # run steps between the start of its last step and the commit of its delta
+    factor: float = 1.0  # the multiplier of its last delta
+    scale: float = 0.0  # the largest root mean square of its deltas, per step
+    # As reported by the worker:
+    step_s: float = 0.0
+    period_s: float = 0.0  # between its syncs
+    round_trip_s: float = 0.0
+    weight: float = 1.0  # of a step
+    batch_size: float = 0.0  # samples per step
+    loss: float | None = None
+    data: str = ""  # a hash of its first batch
+
+    @property
+    def heartbeat_s(self) -> float:
+        return max(HEARTBEAT_S, 1.5 * self.period_s)
+
+    @property
+    def timeout_s(self) -> float:
+        """How long it may be silent before it counts as gone."""
+        return 4 * self.heartbeat_s
+
+
+class Ledger(NamedTuple):
+    """A run at one version."""
+
+    id: str
+    ancestors: tuple[str, ...] = ()  # the runs that this one continues
+    is_pretrained: bool = False  # whether it started from a trained adapter
+    version: int = 0  # of the last log entry
+    token: str | None = None  # identifies that entry, and is repeated by the next one
+    aggregator: str = ""  # who committed it
+    unix_time: float = 0.0  # when
+    run_time: float = 0.0  # seconds; independent of the hosts' clocks
+    steps: int = 0  # of the global adapter, which advances with the fastest worker
+    samples: float = 0.0  # of all workers
+    round: int = 0  # lets workers choose the same fragments
+    #: "training"; "ending" after a worker has finished, until another one is heard from; or "finished".
+    status: str = "training"
+    workers: Mapping[str, WorkerRecord] = {}
+
+    def to_json(self, workers: Iterable[str] | None = None) -> dict[str, Any]:
+        """Return all fields, or only the given workers and the fields that can change."""
+        if workers is None:
+            return self._asdict()
+        fixed = ("id", "ancestors", "is_pretrained")
+        changing = {name: value for name, value in self._asdict().items() if name not in fixed}
+        return changing | {"workers": {each: self.workers[each] for each in workers}}
+
+    def updated(self, fields: Mapping[str, Any]) -> Ledger:
+        """Apply the result of :meth:`to_json`. Fields of later releases are ignored."""
+        known = {name: value for name, value in fields.items() if name in self._fields}
+        records = {each: WorkerRecord(*row[: len(WorkerRecord._fields)]) for each, row in fields["workers"].items()}
+        ancestors = tuple(fields.get("ancestors", self.ancestors))
+        return self._replace(**known | {"workers": {**self.workers, **records}, "ancestors": ancestors})
+
+    @staticmethod
+    def from_json(fields: Mapping[str, Any]) -> Ledger:
+        return Ledger(fields["id"]).updated(fields)
+
+    def is_related(self, other: Ledger) -> bool:
+        """Return whether both are the same run, or one continues the other."""
+        return self.id in (other.id, *other.ancestors) or other.id in self.ancestors
+
+    def present(self, run_time: float | None = None) -> dict[str, WorkerRecord]:
+        """Return the workers that are alive, including paused ones."""
+        now = self.run_time if run_time is None else run_time
+        return {k: w for k, w in self.workers.items() if w.status == "training" and now - w.seen_at <= w.timeout_s}
+
+    def active(self, run_time: float | None = None) -> dict[str, WorkerRecord]:
+        """Return the workers that are taking steps."""
+        now = self.run_time if run_time is None else run_time
+        return {
+            k: w
+            for k, w in self.workers.items()
+            if w.status == "training" and w.stepped_at is not None and now - w.stepped_at <= 3 * w.period_s
+        }
+
+
+class Mix(NamedTuple):
+    """How the deltas of some workers are combined."""
+
+    factors: dict[str, float]  # the multiplier of each worker's deltas
+    shares: dict[str, float]  # its fraction of the global update
+    noise: float  # the fraction of one worker's noise in the global update, per step of the fastest worker
+
+
+def mix(workers: Mapping[str, WorkerRecord]) -> Mix:
+    """Weight deltas so that the global adapter advances by one averaged step per step of the fastest worker.
+
+    The delta of a worker that is n times slower is n steps stale, and counts 1 / sqrt(n) as much.
+    """
+    fastest = min((w.step_s for w in workers.values() if w.step_s > 0), default=1.0)
+    rates = {k: fastest / w.step_s if w.step_s > 0 else 1.0 for k, w in workers.items()}
+    weights = {k: w.weight * math.sqrt(rates[k]) for k, w in workers.items()}
+    total = sum(weights[k] * rates[k] for k in workers)
+    factors = {k: min(weights[k] / total, 1.0) for k in workers}
+    shares = {k: weights[k] * rates[k] / total for k in workers}
+    return Mix(factors, shares, sum(factors[k] * shares[k] for k in workers))
