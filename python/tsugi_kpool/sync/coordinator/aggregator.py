@@ -153,12 +153,12 @@ def _updated(ledger: Ledger, worker: str, head: Head) -> WorkerRecord:
     record = ledger.workers.get(worker, WorkerRecord())
     if record.status == "rejected":
         return record
-    if record.index is None:
-        indices = {w.index for w in ledger.workers.values() if w.index is not None}
+    if record.worker_index is None:
+        indices = {w.worker_index for w in ledger.workers.values() if w.worker_index is not None}
         index = head["index"] if head["index"] not in (None, *indices) else max(indices, default=-1) + 1
         names = {w.name for w in ledger.workers.values()}
         numbered = (head["host"] if i == 1 else f"{head['host']} ({i})" for i in itertools.count(1))
-        record = record._replace(index=index, name=next(name for name in numbered if name not in names))
+        record = record._replace(worker_index=index, name=next(name for name in numbered if name not in names))
     reported = {name: head[name] for name in _REPORTED if head.get(name) is not None}
     record = record._replace(status=head["status"], seen_at=ledger.run_time, **reported)
     if not head.get("steps"):
@@ -191,7 +191,7 @@ def _news(before: Ledger, after: Ledger) -> list[str]:
         if record.status == "rejected" != previous.status:
             lines.append(f"{record.name} was rejected: {record.reason}")
         elif worker in now and worker not in was:
-            lines.append(f"{record.name} {'joined' if previous.index is None else 'reconnected'}")
+            lines.append(f"{record.name} {'joined' if previous.worker_index is None else 'reconnected'}")
         elif worker in was and worker not in now:
             lines.append(
                 f"{record.name} {'disconnected' if record.status == 'training' else 'left'} after {record.steps} steps"

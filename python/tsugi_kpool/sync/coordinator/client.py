@@ -176,7 +176,7 @@ class Client:
         """Send a message and follow the log until it is committed, or the run has finished."""
         name = f"{self.id}.{number}{'.steps' if message.head.get('steps') else ''}"
         inbox, started = f"{log.id}/inbox", self._clock.now()
-        fields = {"status": "training", "host": socket.gethostname(), "index": self.index}
+        fields: Head = {"status": "training", "host": socket.gethostname(), "index": self.index}
         fields |= {"is_damaged": log.state.is_damaged, "round_trip_s": self.round_trip_s}
         message = Contents(fields | message.head, message.parts)
 
@@ -226,7 +226,7 @@ class Client:
         record = self._record(log.state.ledger)
         if record.status == "rejected":
             raise SyncError(f"run {log.id} at {self.objects.store} rejected this worker: {record.reason}")
-        self.index = self.index if record.index is None else record.index
+        self.index = self.index if record.worker_index is None else record.worker_index
         with self._lock:
             while self._outbox and self._outbox[0][0] <= record.number:
                 self._outbox.popleft()

@@ -56,7 +56,7 @@ class Connection:
         lengths = _LENGTHS.pack(len(text), size := len(source) if is_buffer else os.fstat(source.fileno()).st_size)
         signature = self._signature(self._names[0], self._sent, [lengths, text])
         self._sent += 1
-        for data in map(memoryview, (lengths + text + signature, source if is_buffer else b"")):
+        for data in (memoryview(lengths + text + signature), memoryview(source if is_buffer else b"")):
             while data:  # unlike with sendall, the timeout applies to each call
                 data = data[self._socket.send(data) :]
         if not is_buffer and size and self._socket.sendfile(source, 0, size) != size:

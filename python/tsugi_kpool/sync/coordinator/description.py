@@ -78,7 +78,7 @@ def _describe_checkpoint(model: nn.Module, names: dict[int, str]) -> Head | None
         return None
     from peft import get_peft_model_state_dict
 
-    params = {_plain(name): p for name, p in model.named_parameters(remove_duplicate=False)}
+    params: dict[str, Tensor] = {_plain(name): p for name, p in model.named_parameters(remove_duplicate=False)}
     params |= {_plain(name): buffer for name, buffer in model.named_buffers()}
     try:
         saved = get_peft_model_state_dict(model, params, active[0], save_embedding_layers=False)

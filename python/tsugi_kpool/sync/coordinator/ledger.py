@@ -16,7 +16,7 @@ class WorkerRecord(NamedTuple):
     """One worker process. Records are stored as lists, so new fields go at the end."""
 
     name: str = ""  # its host name, numbered if several workers share it
-    index: int | None = None  # None for a worker of an earlier run
+    worker_index: int | None = None  # None for a worker of an earlier run
     number: int = 0  # of its last committed message
     status: str = "earlier"  # or training, finished, failed, rejected
     reason: str = ""  # of a rejection

@@ -94,7 +94,7 @@ def _cipher(key: bytes, prefix: bytes) -> Cipher[modes.GCM]:
 
 
 def _transform(context: Any, pieces: Sequence[Any], out: memoryview) -> None:
-    for piece in map(memoryview, pieces):
+    for piece in (memoryview(each) for each in pieces):
         for start in range(0, len(piece), _CHUNK):
             out = out[context.update_into(piece[start : start + _CHUNK], out) :]
 

@@ -151,7 +151,10 @@ class Server:
             folder.wait_for(name, min(request["wait_s"], _MAX_WAIT_S))
             file = folder.open(name, request["max_bytes"])
             return file is not None, file and stack.enter_context(file)
-        return folder.list(name) if call == "list" else folder.delete(name), None
+        if call == "list":
+            return folder.list(name), None
+        folder.delete(name)
+        return None, None
 
     def close(self) -> None:
         """Close all connections. Workers continue alone and keep trying to reconnect."""

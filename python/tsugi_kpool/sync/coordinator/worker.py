@@ -92,7 +92,7 @@ class CoordinatorSync(LocalSGD):
         self._synced_in = [0] * len(self._fragments)  # per fragment, its last sync
         self._next: list[Fragment] = []  # chosen one step ahead
         self._sent_at, self._sent_bytes, self._unsent_samples = -math.inf, 0, 0.0
-        self._slow_syncs = 0
+        self._slow_syncs = self._run_step = 0
         self._told: set[str] = set()
         #: The weights that the model had before it took the run's, until the first step or resume.
         self._own: RunState | None = self._as_state(Ledger(secrets.token_hex(6), is_pretrained=_is_trained(model)))
