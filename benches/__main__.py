@@ -26,6 +26,7 @@ PYTHON = {
     "link": "training.link",
     "ablation": "training.ablation",
     "machines": "training.machines",
+    "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
     "users": "training.users",
     "faults": "training.faults",

@@ -5,7 +5,7 @@ takes the newest global weights of these fragments:
 
     local += (new global - global) - sent
 
-Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
+The delta looks ahead along the momentum, as in ``../collective.py``. Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class CoordinatorSync(LocalSGD):
             self._start_sync(step, self._next or self._scheduled(), self._encoding)
             if not self._config.overlap:
                 self._poll(self._timeout_s)
-        if self._extrapolates:
+        if self._extrapolates and self._slowdown() < _SLOW:  # a slow worker would extrapolate too far
             self._next = self._next or self._scheduled()
             for f in self._next:
                 f.previous = f.values()
