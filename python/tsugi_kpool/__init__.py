@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from .pool.whole import whole_pool as whole_pool
     from .sideband import Sideband as Sideband
     from .sync.config import SyncConfig as SyncConfig
+    from .sync.sampler import BalancedBatchSampler as BalancedBatchSampler
     from .trainer import KPoolCallback as KPoolCallback
     from .trainer import SyncCallback as SyncCallback
     from .training import attach as attach
@@ -60,6 +61,7 @@ _HOMES = {
     ".pool.whole": "whole_pool",
     ".sideband": "Sideband",
     ".sync.config": "SyncConfig",
+    ".sync.sampler": "BalancedBatchSampler",
     ".trainer": "KPoolCallback SyncCallback",
     ".training": "attach keep_ddp_local",
 }

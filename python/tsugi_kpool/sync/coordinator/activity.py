@@ -40,6 +40,10 @@ class Activity:
         """Seconds per step, without the time spent on syncs; 0 if unknown."""
         return statistics.median_low(self._step_times) if self._step_times else 0.0
 
+    @property
+    def last_step_s(self) -> float:
+        return self._step_times[-1] if self._step_times else 0.0
+
     def pause(self) -> None:
         """End the time of a step, after its optimizer step."""
         if self._has_trained:

@@ -149,6 +149,11 @@ class CoordinatorSync(LocalSGD):
         in_flight = self._sent_samples if view.committed < self._number else 0.0
         return view.state.ledger.samples + in_flight + self._unsent_samples
 
+    @property
+    def last_step_s(self) -> float:
+        """The duration of the step before the open one, or 0."""
+        return self._activity.last_step_s
+
     def summary(self) -> str:
         progress = f"step {self.run_steps:,}, {self.run_samples:,.0f} samples"
         return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other workers"

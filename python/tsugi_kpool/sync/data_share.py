@@ -1,0 +1,54 @@
+"""Divides the data among workers that come and go, without communication.
+
+All workers scan the same order, and each takes only the positions that it owns. Ownership is proportional to throughput, so
+all scans advance at the rate of the run, and together they cover the data. A late joiner starts at the run's position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+
+from .batch_sizer import Pace
+
+_SLOTS = 4096
+_STRIDE = 2531  # odd, and near _SLOTS divided by the golden ratio, which spreads any range of slots evenly
+
+
+class DataShare:
+    """The positions that the workers with the indices ``owners`` take; all of them until the first :meth:`divide`."""
+
+    def __init__(self, owners: Collection[int]):
+        self._owners = owners
+        self._owned = torch.ones(_SLOTS, dtype=torch.bool)
+
+    def __contains__(self, position: int) -> bool:
+        return bool(self._owned[position * _STRIDE % _SLOTS])
+
+    def share_memory(self) -> None:
+        """Let the processes of a DataLoader see later divisions."""
+        self._owned.share_memory_()
+
+    def divide(self, rates: Mapping[int, float]) -> None:
+        """Divide the positions in proportion to ``rates``, by worker index. A rate of 0 is unknown, and counts as the mean."""
+        known = [rate for rate in rates.values() if rate > 0] or [1.0]
+        shares = {i: rates.get(i) or sum(known) / len(known) for i in sorted({*rates, *self._owners})}
+        owned, start, scale = torch.zeros_like(self._owned), 0.0, _SLOTS / sum(shares.values())
+        for index, share in shares.items():
+            first, start = min(round(start), _SLOTS - 1), start + share * scale
+            if index in self._owners:
+                owned[first : max(round(start), first + 1)] = True
+        self._owned.copy_(owned)
+
+    def follow(self, engine: Any) -> None:
+        """Divide the positions among the live workers of an elastic run."""
+        self.divide({w.worker_index: w.step_s and w.batch_size / w.step_s for w in engine.ledger.present().values()})
+
+
+def peer_paces(engine: Any) -> list[Pace]:
+    """Return the pace of the other workers of an elastic run that are taking steps."""
+    return [
+        Pace(w.batch_size, w.step_s) for w in engine.ledger.active().values() if w.worker_index != engine.worker_index
+    ]
