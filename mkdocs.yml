@@ -34,6 +34,7 @@ nav:
   - Home: index.md
   - Guides:
       - getting-started.md
+      - train.md
       - layers.md
       - distributed.md
       - frameworks.md

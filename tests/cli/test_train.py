@@ -95,7 +95,7 @@ def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkey
     with monkeypatch.context() as patch:
         patch.setattr(callbacks.Progress, "on_pre_optimizer_step", interrupt)
         assert main(command(model, "--max-steps", "12")) == 128 + number
-    assert "saved step 7" in capsys.readouterr().out
+    assert "saved step 7" in capsys.readouterr().out and Path("adapter/adapter_model.safetensors").exists()
     Path("adapter/checkpoints/checkpoint-9").mkdir()  # as left by a process that was killed while saving
     Path("adapter/checkpoints/checkpoint-9/trainer_state.json").write_text('{"global_st')
     assert main(command(model, "--max-steps", "12")) == 0
@@ -194,7 +194,7 @@ def test_bad_data_is_reported_before_the_model_and_any_example(capsys):
         (["--out", "taken"], "already holds an adapter"),
         (["--out", "locked"], "in use by another process"),
         (["--max-length", "4"], "nothing to train on within 4 tokens"),
-        (["--lora-target-modules", "nope"], "--lora-target-modules nope: "),
+        (["--lora-target-modules", "q_proj", "nope"], "--lora-target-modules nope: "),
         (["--learning-rate", "1e30"], "Lower --learning-rate"),
     ],
 )

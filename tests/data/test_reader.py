@@ -121,6 +121,8 @@ VALUES = {
     "long.csv": (QA + "a," + "b" * 200_000, [chat("a", "b" * 200_000)]),
     "markdown.csv": ("| question | answer |\n|---|:---:|\n| a | b |", [chat("a", "b")]),
     "one-column.csv": ('Text\nHello, world\n"a ""b"""', [{"text": "Hello, world"}, {"text": 'a "b"'}]),
+    "dashes.csv": (QA + "-" * 99 + "a,b", [chat("-" * 99 + "a", "b")]),
+    "prose.txt": ("Text, images\nand more", [{"text": "Text, images\nand more"}]),
     "text.csv": ("id;text\n1;Hello", [{"text": "Hello"}]),
     "plain.txt": ("\nText \r\nb\r\n \r\n\r\n[c]\0\n", [{"text": "Text\nb\n\n[c]"}]),
     "separator.jsonl": ('{"text": "a\u2028b"}', [{"text": "a\u2028b"}]),
@@ -148,6 +150,7 @@ ERRORS = {
     "other-names.csv": ("Title\nFrage;Antwort\na, b;c\n", "line 2: unknown layout: found 'Frage', 'Antwort'"),
     "no-answer.csv": ("question,text\na,b\n", "line 1: no answer column"),
     "twice.csv": ("question,answer,Answer\na,b,c\n", "line 1: the columns 'answer', 'Answer' could each be"),
+    "twice-titled.csv": ("Text\nprompt,answer,output\na,b,c\n", "line 2: the columns 'answer', 'output'"),
     "rivals.jsonl": ('{"prompt": "a", "output": "b", "response": "c"}', "line 1: the columns 'output', 'response'"),
     "twice.jsonl": ('{"prompt": "a", "answer": "b", "answer": "c"}', "line 1: the columns 'answer', 'answer'"),
     "missing.jsonl": (JSONL + '{"question": "a"}', "line 4: no answer column"),
@@ -201,6 +204,7 @@ def with_answer(**fields) -> dict:
         ({"messages": chat("a", "b")["messages"][1:]}, "no user turn before the answer"),
         ({"text": ""}, "empty text"),
         ({}, "no fields"),
+        ({"question": "a", "answer": "#NAME?"}, "a spreadsheet's error value"),
         ({"text": "a\0b"}, "NUL or invalid Unicode character"),
         ({"text": "a\ud83d"}, "NUL or invalid Unicode character"),
         (with_answer(tool_calls=[{"id": "1"}]), "tool calls and reasoning fields are not supported"),
@@ -220,7 +224,11 @@ def test_unusable_rows_are_skipped_with_a_count(row, cause):
         ("a.csv", CSV, ""),
         ("a.csv", "FAQ\n" + CSV, "ignored 1 line: above the header (a.csv, line 1)"),
         ("a.csv", "id,question,answer\n1,a,b", "ignored 1 column: not part of the layout ('id')"),
-        ("a.csv", CSV.encode("cp1252"), "decoded 1 file: Windows-1252 assumed"),
+        (
+            "a.csv",
+            CSV.encode("cp1252"),
+            "decoded 1 file: not Unicode, so cp1252 is assumed; see --encoding (a.csv: 'café')",
+        ),
         ("a.csv", QA + 'a,"Open\nHeight?,6"\n', "kept 1 row: a quoted field seems to contain other rows"),
         ("a.jsonl", lines([chat(*"abc")]), "kept 1 row: messages after the last assistant turn are not trained on"),
     ],
@@ -240,10 +248,31 @@ def test_remarks(name, content, remark):
         ("mac-roman", "café"),
     ],
 )
-def test_other_code_pages_need_their_name(encoding, text):
+def test_code_page_of_a_few_words_needs_its_name(encoding, text):
     with pytest.raises(DataError, match="line 2: not valid UTF-8.*--encoding"):
         read("a.csv", f"text\n{text}".encode(encoding))
     assert read("a.csv", encoding=encoding)[0] == [{"text": text}]
+
+
+@pytest.mark.parametrize(
+    ("encoding", "question", "answer"),
+    [
+        ("cp1251", "Где находится офис?", "В Лиссабоне рядом с рекой."),
+        ("koi8-r", "Где находится офис?", "В Лиссабоне рядом с рекой."),
+        ("cp1250", "Kiedy się otwiera w Łodzi?", "O dziewiątej będzie już czynne, była też środa."),
+        ("cp1253", "Πού είναι το γραφείο", "Στη Λισαβόνα κοντά στο ποτάμι."),
+        ("shift-jis", "オフィスはどこですか", "リスボンの川の近くです。"),
+        ("gbk", "办公室在哪里？", "在里斯本的河边。"),
+        ("cp949", "사무실은 어디에 있습니까?", "리스본에 있습니다."),
+        ("cp1252", "“Größe” – wie groß?", "Ça coûte 5 € … l’été, ¿no?"),
+    ],
+)
+def test_code_pages_are_detected(encoding, question, answer):
+    content = table(rows=[(question, answer)] * 6)
+    examples, remarks = read("a.csv", content.encode(encoding))
+    assert examples == [chat(question, answer)] * 6 and "is assumed" in remarks
+    with pytest.raises(DataError, match="line 9: not valid UTF-8"):
+        read("a.csv", content.encode() + content.encode(encoding))
 
 
 def test_columns_select_fields():
@@ -288,6 +317,7 @@ def test_folder_reads_data_files_in_order():
         Path("data", name).write_text(text, encoding="utf-8")
     examples, remarks = read("data", exclude=Path("data/out"))
     assert examples == EXPECTED
+    assert read("data/train", exclude=Path("."))[0] == EXPECTED
     assert "2 files: not a data file" in remarks and "1 file: not the training split" in remarks
 
 

@@ -27,7 +27,7 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 GITHUB = re.compile(r"https://(?:github|raw.githubusercontent).com/tsugiai/tsugi-kpool/(?:(?:blob|tree)/)?main/")
 RESULTS = ROOT / "benches" / "results"
 GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURITY", "RELEASING")]
-EXTERNAL_FILES = {"adapter_config.json", "convert_lora_to_gguf.py"}
+EXTERNAL_FILES = {"adapter_config.json", "convert_lora_to_gguf.py", "train_results.json"}
 
 
 def blocks_of(page: Path) -> list[tuple[int, str]]:
@@ -213,7 +213,7 @@ def test_links_resolve(page):
 def test_readme_defines_each_link_that_it_uses():
     text = (ROOT / "README.md").read_text()
     defined = set(re.findall(r"^\[([^\]]+)\]: ", text, re.MULTILINE))
-    prose = re.sub(r"```.*?```|`[^`]*`", "", text, flags=re.DOTALL)
+    prose = re.sub(r"```.*?```|`[^`]*`|\n    [^\n]*", "", text, flags=re.DOTALL)
     assert set(re.findall(r"\[([^\]]+)\](?![:(])", prose)) == defined
 
 

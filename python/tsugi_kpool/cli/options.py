@@ -163,7 +163,7 @@ def add_train(commands: argparse._SubParsersAction) -> None:
     data = parser.add_argument_group("data")
     add(data, "--max-length", "tokens per example", type=length, default=1024)
     add(data, "--columns", "such as question=Frage,answer=Antwort", type=column_names, metavar="FIELD=NAME,...")
-    add(data, "--encoding", "of files that are not Unicode (default: Windows-1252)", type=encoding, metavar="NAME")
+    add(data, "--encoding", "of files that are not Unicode (default: detected)", type=encoding, metavar="NAME")
     add(data, "--eval-fraction", "share to hold out, at most 256 examples", type=fraction, default=0.05)
     add(data, "--eval-data", "held-out data, instead of a share of DATA", metavar="DATA")
     add(data, "--dataset-config", "configuration of a Hub data set", metavar="NAME")
@@ -191,7 +191,6 @@ def add_train(commands: argparse._SubParsersAction) -> None:
     add(steps, "--gradient-checkpointing", "recompute activations to save memory", action="store_true")
     add(steps, "--save-steps", "steps between checkpoints, besides one every 5 minutes", type=positive)
     add(steps, "--save-on-each-node", "for torchrun on machines without a shared folder", action="store_true")
-    add(steps, "--report-to", "a tracker such as tensorboard or wandb", default="none", metavar="NAME")
     add(steps, "--seed", "random seed", type=seed, default=42)
 
 

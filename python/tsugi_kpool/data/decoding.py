@@ -22,6 +22,11 @@ _BINARY = {
     b"{\\rtf": "an RTF file. Save it as plain text",
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
 }
+_CODE_PAGES = [*(f"cp{page}" for page in (*range(1250, 1258), 932, 949, 950)), "gb18030", "euc_jp", "koi8_r"]
+#: The fewest bytes above 127 from which one of these is guessed.
+_MIN_EVIDENCE = 40
+#: Accented letters, typographic punctuation and emoji in UTF-8.
+_UTF8 = re.compile(rb"[\xc2\xc3][\x80-\xbf]|\xe2\x80[\x90-\xa6]|\xf0\x9f")
 #: What other code pages look like when they are decoded as Windows-1252.
 _NOT_WESTERN = re.compile(
     r"[\ufffd¤¦¨¯¸ƒˆ˜]"  # undefined or hardly used
@@ -42,7 +47,7 @@ def open_text(path: Path, encoding: str) -> IO[str]:
 def find_encoding(path: Path, given: str | None, report: Report) -> str:
     """Return an encoding in which the whole file is valid.
 
-    Unicode is recognized. Other files are in the ``given`` encoding, or else in Windows-1252 if they look like it.
+    Unicode is recognized. Other files are in the ``given`` encoding, or else in a guessed one, which is reported.
     """
     with open_binary(path) as file:
         start = file.read(_CHUNK)
@@ -57,9 +62,13 @@ def find_encoding(path: Path, given: str | None, report: Report) -> str:
         if (line := _first_invalid_line(path, given)) is None:
             return given
         raise DataError(f"{path}, line {line}: not valid in --encoding {given}")
-    if encoding == "utf-8" and (word := _western_word(path)):
-        report.add("decoded", "file", "Windows-1252 assumed, change it with --encoding", f"{path}: {word!r}")
-        return "cp1252"
+    guess = _guess_code_page(path) if encoding == "utf-8" else None
+    if guess is not None and _first_invalid_line(path, guess) is None:
+        with open_text(path, guess) as text:
+            pieces = iter(lambda: text.readline(_CHUNK), "")
+            word = next(match[0] for piece in pieces if (match := re.search(r"\w{0,9}[^\x00-\x7f]\w{0,9}", piece)))
+        report.add("decoded", "file", f"not Unicode, so {guess} is assumed; see --encoding", f"{path}: {word!r}")
+        return guess
     raise DataError(
         f"{path}, line {line}: not valid {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8, or pass its "
         "encoding, such as --encoding cp1250, cp1251, mac-roman, shift-jis or gbk"
@@ -86,14 +95,29 @@ def _first_invalid_line(path: Path, encoding: str) -> int | None:
     return None
 
 
-def _western_word(path: Path) -> str | None:
-    """Return the first word that is not ASCII, or None if the file does not look like Windows-1252."""
-    word = None
-    for chunk in _chunks(path):
-        text = chunk.decode("cp1252", "replace")
-        is_partly_utf8 = re.search(rb"[\xc2\xc3][\x80-\xbf]|\xe2\x80[\x90-\xa6]|\xf0\x9f", chunk)
-        if is_partly_utf8 or _NOT_WESTERN.search(text):
-            return None
-        if word is None and (found := re.search(r"\w{0,20}[^\x00-\x7f]\w{0,20}", text)):
-            word = found.group()
-    return word
+def _guess_code_page(path: Path) -> str | None:
+    """Return the code page that the file clearly is in, or None. A file that is partly UTF-8 is in none."""
+    sample, is_western, lines, utf8_lines = b"", True, 0, 0
+    with open_binary(path) as file:
+        while line := file.readline(_CHUNK):
+            if line.isascii():
+                continue
+            sample += line if len(sample) < _CHUNK else b""
+            lines, utf8_lines = lines + 1, utf8_lines + ("\ufffd" not in line.decode(errors="replace"))
+            is_western = is_western and not (
+                _UTF8.search(line) or _NOT_WESTERN.search(line.decode("cp1252", "replace"))
+            )
+    if is_western and not utf8_lines:
+        return "cp1252"
+    if utf8_lines > lines / 20 or sum(byte > 127 for byte in sample) < _MIN_EVIDENCE:
+        return None
+    try:
+        from charset_normalizer import from_bytes
+    except ImportError:
+        return None
+    matches = list(from_bytes(sample, cp_isolation=_CODE_PAGES))
+    if not matches or matches[0].chaos > 0.05:
+        return None
+    best, *others = matches
+    is_clear = all(other.chaos > best.chaos + 0.03 or other.coherence < best.coherence - 0.2 for other in others)
+    return best.encoding if is_clear else None

@@ -26,6 +26,7 @@ _ROLES = {
 _TOOL_ROLES = ("tool", "function", "function_call", "function_response", "observation", "ipython")
 #: Ignoring these keys of a message would change what is learned.
 _UNSUPPORTED_KEYS = ("tool_calls", "function_call", "reasoning_content", "thinking")
+_SPREADSHEET_ERRORS = ("#NAME?", "#REF!", "#VALUE!", "#DIV/0!", "#N/A", "#ERROR!")
 _INVALID = re.compile("[\0\ud800-\udfff]")
 
 
@@ -61,6 +62,8 @@ def clean(value: Any, what: str) -> str:
     text = value.rstrip("\0").replace("\r\n", "\n").replace("\r", "\n")
     if _INVALID.search(text):  # NUL at the end is the padding of fixed-width exports
         raise SkipRow("NUL or invalid Unicode character")
+    if text in _SPREADSHEET_ERRORS:
+        raise SkipRow("a spreadsheet's error value")
     if not text.isascii():
         text = unicodedata.normalize("NFC", text).replace("\xa0", " ").replace("\ufeff", "")
         text = text if text.replace("\u200b", "").strip() else ""
@@ -91,7 +94,7 @@ def _as_list(value: Any, what: str) -> list[Any]:
                 continue
     if isinstance(value, list):
         return value
-    if value is None or (isinstance(value, str) and not value.strip()):
+    if value is None or value != value or (isinstance(value, str) and not value.strip()):
         return []
     raise DataError(f"{what} is {shorten(repr(value))}, expected a list")
 

@@ -15,7 +15,7 @@ from .columns import Columns, UnknownLayout
 from .decoding import find_encoding, open_binary, open_text
 from .json_files import looks_like_json, read_json
 from .report import DataError, Report, shorten
-from .tables import find_header, read_table
+from .tables import Header, find_header, read_table
 
 #: A row's location, column names and values.
 Row = tuple[str, tuple[str, ...], Sequence[Any]]
@@ -42,10 +42,11 @@ class Sources:
     def folder(self, folder: Path, exclude: Path | None) -> Iterator[Row]:
         """Read all data files in the order of their names, except test and validation splits."""
         files = {}
+        excluded = exclude.resolve() if exclude and folder.resolve() in exclude.resolve().parents else None
         for path in folder.rglob("*"):
             parts = path.relative_to(folder).parts
             is_hidden = any(part.startswith((".", "~$", "__MACOSX")) for part in parts)
-            if not (is_hidden or path.is_dir() or (exclude and exclude.resolve() in path.resolve().parents)):
+            if not (is_hidden or path.is_dir() or excluded in path.resolve().parents):
                 files[parts] = set(re.findall("[a-z]+", "/".join(parts).lower()))
         has_splits = any("train" in words for words in files.values())
         for parts, words in sorted(files.items()):
@@ -85,8 +86,7 @@ class Sources:
                 if kind == "table":
                     raise
                 header = None
-            is_table = header is not None and header.known > 1 and (header.delimiter == "\t" or header.line <= 5)
-            if header is not None and (kind == "table" or is_table or (header.line == 1 and len(header.names) > 1)):
+            if header is not None and (kind == "table" or _is_certain(header)):
                 yield from (
                     (where, header.names, cells) for where, cells in read_table(file, name, header, self.report)
                 )
@@ -133,6 +133,11 @@ def read_hub(name: str, config: str | None, split: str) -> Iterator[Row]:
         ) from None
     for number, row in enumerate(rows, 1):
         yield f"{name}, row {number}", tuple(row), list(row.values())
+
+
+def _is_certain(header: Header) -> bool:
+    """Return whether a header makes a file a table, even though its name does not. Prose can contain one column name."""
+    return header.line <= 5 and (header.known > 1 or header.delimiter == "\t")
 
 
 def _format(path: Path) -> str | None:

@@ -16,8 +16,8 @@ _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\x1f"
 #: The most characters in one field, which bounds the memory that an unclosed quote takes.
 _MAX_FIELD = 2**23
-#: Blank rows, and the fences and rules of Markdown.
-_NO_CONTENT = re.compile(r"[\s\x1a]*|```|(?:\s*:?-{3,}:?\s*){2,}")
+#: Blank rows, DOS end-of-file marks and Markdown fences.
+_NO_CONTENT = re.compile(r"[\s\x1a]*|```")
 _QUOTING = 'Put the field in double quotes, and write each quote inside it as ""'
 
 
@@ -45,9 +45,11 @@ def find_header(lines: Sequence[str], name: str, columns: Columns) -> Header:
             except DataError as error:
                 rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
                 errors.append((rank, f"{name}, line {number}: {error}"))
-    if not headers:
+    best = max(headers, key=lambda header: header.known, default=None)
+    is_ambiguous = any(rank[0] for rank, _ in errors)
+    if best is None or (is_ambiguous and len(best.names) == 1):  # a title such as "Text" is not the header
         raise DataError(max(errors)[1])
-    return max(headers, key=lambda header: header.known)
+    return best
 
 
 def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iterator[tuple[str, list[str]]]:
@@ -59,7 +61,9 @@ def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iter
     keys = [normalize(column) for column in header.names[:width]]
     first_of_kind: dict[bool, tuple[str, list[str]]] = {}
     for where, cells in _split_rows(file, name, header):
-        if _NO_CONTENT.fullmatch(" ".join(cells)):
+        content = "".join(cells)
+        is_markdown_rule = header.delimiter == "|" and "---" in content and not content.strip(" :-")
+        if is_markdown_rule or _NO_CONTENT.fullmatch(content):
             continue
         if len(cells) < width or any(cell.strip() for cell in cells[width:]):
             raise _wrong_width(where, cells, width, header)

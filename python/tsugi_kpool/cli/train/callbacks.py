@@ -17,7 +17,7 @@ from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ..common import CommandError
-from .console import is_printing
+from .console import is_printing, say
 
 _SAVE_INTERVAL_S = 300
 
@@ -27,42 +27,45 @@ class Progress(TrainerCallback):
 
     def __init__(self) -> None:
         self.tokens, self.seconds = 0, 0.0
-        self.bar: Any = None
+        self._steps, self._loss, self._printed_at = 0, "", -math.inf
+        self._bar: Any = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        is_terminal = sys.stderr.isatty()
-        self.bar = tqdm(
-            total=state.max_steps,
-            initial=state.global_step,
-            disable=not is_printing(),
-            dynamic_ncols=is_terminal,
-            mininterval=0.1 if is_terminal else 30,
-            miniters=1,
-            smoothing=0.05,
-            bar_format="training  "
-            + "|{bar}| " * is_terminal
-            + "{n}/{total}{postfix}, {remaining} left"
-            + "\n" * (not is_terminal),
-        )
+        if is_printing() and sys.stderr.isatty():
+            layout = "training  |{bar}| {desc}"
+            self._bar = tqdm(total=state.max_steps, initial=state.global_step, dynamic_ncols=True, bar_format=layout)
 
     def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
         self._start = time.perf_counter()
 
-    def on_step_end(self, *_: Any, **kwargs: Any) -> None:
-        self.seconds += time.perf_counter() - self._start
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._steps, self.seconds = self._steps + 1, self.seconds + time.perf_counter() - self._start
+        control.should_log |= state.global_step >= state.max_steps
+        if not control.should_log:
+            self._show(state)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
     ) -> None:
         if "loss" in logs:
-            self.bar.set_postfix_str(
-                f"loss {logs['loss']:.3f}, {self.tokens / self.seconds:,.0f} tokens/s", refresh=False
-            )
-            self.bar.update(state.global_step - self.bar.n)
+            self._loss = f", loss {logs['loss']:.3f}"
+            self._show(state)
 
-    def on_train_end(self, *_: Any, **kwargs: Any) -> None:
-        if self.bar is not None:
-            self.bar.close()
+    def close(self, *_: Any, **kwargs: Any) -> None:
+        if self._bar is not None:
+            self._bar.close()
+
+    on_train_end = close
+
+    def _show(self, state: TrainerState) -> None:
+        left = tqdm.format_interval((state.max_steps - state.global_step) * self.seconds / self._steps)
+        text = f"{state.global_step}/{state.max_steps}{self._loss}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
+        if self._bar is not None:
+            self._bar.n = state.global_step
+            self._bar.set_description_str(text)
+        elif time.monotonic() - self._printed_at > 30 or state.global_step >= state.max_steps:
+            self._printed_at = time.monotonic()
+            say("training", text, sys.stderr)
 
 
 class HeldOutLoss(TrainerCallback):
@@ -125,6 +128,7 @@ class Checkpoints(TrainerCallback):
             self._saved_at = time.monotonic()
         stop, save = self._agree([bool(self.signal), is_due])
         control.should_save |= save or stop
+        control.should_log |= control.should_save  # so that the loss is checked first
         control.should_training_stop |= stop
 
     def on_save(self, *_: Any, **kwargs: Any) -> None:

@@ -71,6 +71,10 @@ def load_model(options: argparse.Namespace, device: torch.device, dtype: torch.d
     with _loading(options.model):
         base = AutoModelForCausalLM.from_pretrained(options.model, **arguments)
     targets = [name for names in options.lora_target_modules for name in names.split(",") if name]
+    modules = [f".{name}" for name, _ in base.named_modules()]
+    for target in set(targets) - {"all-linear"}:  # PEFT ignores a name that matches nothing
+        if not any(name.endswith(f".{target}") for name in modules):
+            raise CommandError(f"--lora-target-modules {target}: {options.model} has no such layer")
     config = LoraConfig(
         r=options.lora_r,
         lora_alpha=options.lora_alpha,

@@ -86,12 +86,14 @@ def run(options: argparse.Namespace, tokenizer: Any, data: Splits) -> int:
         trainer = build_trainer(options, args, data)
         with trainer.data_collator.attention():
             train(trainer, options.out)
+            if args.should_save:
+                save_adapter(trainer, tokenizer, options.out)
+            trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
             if trainer.state.global_step < trainer.state.max_steps:
                 say("stopped", f"saved step {trainer.state.global_step}; run the same command to resume")
                 return 128 + (trainer.checkpoints.signal or signal.SIGINT)
             if not args.should_save:
                 return 0
-            save_adapter(trainer, tokenizer, options.out)
             report_loss(trainer, data, options)
         for label, text in sample(trainer.model, tokenizer, (data.held_out or data.train)[0]).items():
             say(label, text)
@@ -108,12 +110,15 @@ def build_arguments(options: argparse.Namespace, examples: int) -> TrainingArgum
     is_cpu, is_cuda = device is None or device.type == "cpu", device is not None and device.type == "cuda"
     dtype = choose_dtype(options.dtype, torch.device("cuda")) if is_cuda else None
     batch_size = options.per_device_train_batch_size * options.gradient_accumulation_steps
-    per_epoch = math.ceil(examples / (batch_size * int(os.environ.get("WORLD_SIZE", 1))))
+    world_size = int(os.environ.get("WORLD_SIZE", 1))
+    per_epoch = math.ceil(examples / (batch_size * world_size))
     if options.num_train_epochs is None:
         steps = max(per_epoch, min(_MIN_STEPS, _MAX_EPOCHS * per_epoch))
     else:
         steps = math.ceil(options.num_train_epochs * per_epoch)
     steps = options.max_steps or steps
+    # Logging makes the ranks wait for each other, and the history stays in memory.
+    logging_steps = max(1, steps // 2000, min(10, steps // 10) * (world_size > 1))
     args = TrainingArguments(
         str(checkpoints_in(options.out)),
         max_steps=steps,
@@ -127,15 +132,13 @@ def build_arguments(options: argparse.Namespace, examples: int) -> TrainingArgum
         fp16=dtype is torch.float16,
         gradient_checkpointing=options.gradient_checkpointing,
         gradient_checkpointing_kwargs={"use_reentrant": False},
-        logging_steps=1
-        if "WORLD_SIZE" not in os.environ and steps <= 2000
-        else max(steps // 1000, min(steps // 10, 10), 1),
+        logging_steps=logging_steps,
         logging_nan_inf_filter=False,
         save_steps=options.save_steps or steps,
         save_total_limit=2,
         save_on_each_node=options.save_on_each_node,
         disable_tqdm=True,
-        report_to=options.report_to,
+        report_to="none",
     )
     args._n_gpu = min(args.n_gpu, 1)  # further GPUs need torchrun; Trainer would use DataParallel
     return args
@@ -180,9 +183,12 @@ def train(trainer: AdapterTrainer, out: Path) -> None:
     plan = f"{counted(args.max_steps, 'step')} of {counted(size, 'example')}"
     epochs = args.max_steps / math.ceil(len(trainer.train_dataset) / size)
     say("plan", f"{plan} ({epochs:.3g} epoch{'s' * (epochs != 1)})" + f", resuming after step {step}" * (step > 0))
-    with trainer.checkpoints.catching_signals(), contextlib.ExitStack() as stack:
-        stack.callback(lambda: trainer.progress.bar is None or trainer.progress.bar.close())
-        trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+    with trainer.checkpoints.catching_signals(), contextlib.closing(trainer.progress):
+        try:
+            trainer.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+        except torch.OutOfMemoryError as error:
+            fixes = "Lower --micro-batch-tokens and --max-length, or pass --gradient-checkpointing or --load-in-4bit"
+            raise CommandError(f"{args.device} is out of memory. {fixes}") from error
 
 
 def save_adapter(trainer: AdapterTrainer, tokenizer: Any, out: Path) -> None:

@@ -1,0 +1,174 @@
+"""``tsugi-kpool train`` against ``trl sft`` with LoRA: tokens per second and held-out loss.
+
+Both commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
+settings, schedule and loss mask. They run in their own processes, on one thread, and take turns after every step. Speed is the
+tokens of the examples, without padding, per second of CPU time, after the first step. Plain PEFT in float32 then evaluates
+every saved adapter.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import random
+import re
+import runpy
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+import transformers
+
+from benches import measure
+from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transformers
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+HELD_OUT = 50
+SHARED = "--learning_rate 2e-4 --warmup_steps 1 --lora_r 16 --lora_alpha 32 --lora_dropout 0 --lora_target_modules all-linear"
+TUNED = "--dtype float32 --bf16 false --gradient_checkpointing false"
+#: Packed rows hold about as many tokens per step as 8 examples do.
+PACKED = f"{TUNED} --packing --max_length 224 --per_device_train_batch_size 3"
+#: The options of each contender. TRL needs --use_cpu to start without a GPU.
+CONTENDERS = {
+    "tsugi": "",
+    "tsugi float32": "--dtype float32",
+    "trl defaults": "",
+    "trl float32": TUNED,
+    "trl grouped": f"{TUNED} --train_sampling_strategy group_by_length",
+    "trl packed": PACKED,
+}
+
+
+def write_rows(folder: Path, count: int, own_system_prompts: bool) -> list[dict[str, Any]]:
+    """Write the training and the held-out rows, and return the latter."""
+    rows = []
+    for title, file in PLAYS.items():
+        speeches = [" ".join(text.split()) for text in re.split(r"\n\s*\n", read(packaged_text(file)))]
+        for prompt, reply in zip(speeches[::2], speeches[1::2]):
+            if 20 <= len(prompt) <= 400 and 20 <= len(reply) <= 400:
+                system = [{"role": "system", "content": f"{len(rows)}: {title}"}] * own_system_prompts
+                user, assistant = {"role": "user", "content": prompt}, {"role": "assistant", "content": reply}
+                rows.append({"prompt": [*system, user], "completion": [assistant]})
+    random.Random(0).shuffle(rows)
+    (folder / "data").mkdir()
+    for name, part in {"data/train.jsonl": rows[HELD_OUT:][:count], "held-out.jsonl": rows[:HELD_OUT]}.items():
+        (folder / name).write_text("".join(json.dumps(row) + "\n" for row in part))
+    return rows[:HELD_OUT]
+
+
+def command(name: str, folder: Path, steps: int | None) -> list[str]:
+    options = [*SHARED.split(), *CONTENDERS[name].split(), "--use_cpu", "--num_train_epochs", "1"]
+    options += ["--output_dir", str(folder / name), *(["--max_steps", str(steps)] if steps else [])]
+    if name.startswith("tsugi"):
+        return ["tsugi_kpool", "train", MODEL, str(folder / "data"), "--eval-fraction", "0", *options]
+    return [
+        "trl.scripts.sft",
+        "--model_name_or_path",
+        MODEL,
+        "--dataset_name",
+        str(folder / "data"),
+        "--use_peft",
+        *options,
+    ]
+
+
+def run_stepwise() -> None:
+    """Run the command in ``sys.argv``. After each step, print its tokens and CPU time so far, and wait for a line."""
+    channel, sys.stdout, train = sys.stdout, sys.stderr, transformers.Trainer.train
+
+    def stepwise_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        class Pause(transformers.TrainerCallback):
+            def on_step_end(self, *_: Any, **__: Any) -> None:
+                tokens = trainer.progress.tokens if hasattr(trainer, "progress") else trainer._total_train_tokens
+                print(int(tokens), time.process_time(), file=channel, flush=True)
+                sys.stdin.readline()
+
+        trainer.add_callback(Pause())
+        return train(trainer, *args, **kwargs)
+
+    transformers.Trainer.train = stepwise_train
+    runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+
+
+def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[tuple[float, ...]]]:
+    """Run the commands one step at a time. Return the tokens and CPU seconds of each after every step."""
+    program = [sys.executable, "-c", "from benches.training.sft import run_stepwise; run_stepwise()"]
+    options: dict[str, Any] = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
+    options |= dict(cwd=Path(__file__).parents[2], env=os.environ | {"OMP_NUM_THREADS": "1"})
+    steps: dict[str, list[tuple[float, ...]]] = {name: [] for name in commands}
+    processes: dict[str, Any] = {}
+    with contextlib.ExitStack() as stack:
+        while waiting := [name for name in commands if name not in processes or processes[name].returncode is None]:
+            for name in waiting:
+                log = folder / f"{name}.log"
+                if name in processes:
+                    processes[name].stdin.write("\n")
+                else:
+                    errors = stack.enter_context(log.open("w"))
+                    processes[name] = stack.enter_context(
+                        subprocess.Popen(program + commands[name], stderr=errors, **options)
+                    )
+                    stack.callback(processes[name].kill)
+                if line := processes[name].stdout.readline():
+                    steps[name].append(tuple(map(float, line.split())))
+                elif processes[name].wait():
+                    raise RuntimeError(f"{name} failed:\n{log.read_text()[-3000:]}")
+    return steps
+
+
+@torch.no_grad()
+def held_out_loss(rows: list[dict[str, Any]], adapter: Path | None) -> float:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
+    model: Any = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
+    model = model if adapter is None else peft.PeftModel.from_pretrained(model, adapter).merge_and_unload()
+    losses = []
+    for row in rows:
+        ids = torch.tensor(tokenizer.apply_chat_template(row["prompt"] + row["completion"])["input_ids"])
+        start = len(tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True)["input_ids"])
+        logits = model(ids[None, :-1], logits_to_keep=len(ids) - start).logits[0]
+        losses.append(torch.nn.functional.cross_entropy(logits, ids[start:], reduction="none"))
+    return torch.cat(losses).mean().item()
+
+
+def compare(names: list[str], count: int, max_steps: int | None, own_system_prompts: bool) -> Iterator[dict[str, Any]]:
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        held_out = write_rows(folder, count, own_system_prompts)
+        steps = take_turns({name: command(name, folder, max_steps) for name in names}, folder)
+        losses = {} if max_steps else {name: held_out_loss(held_out, folder / name) for name in names}
+    if losses:
+        before = held_out_loss(held_out, None)
+        assert all(loss < before for loss in losses.values()), f"the held-out loss {before} did not fall: {losses}"
+        yield {"contender": "untrained", "held_out": before}
+    spans = {name: [end - start for start, end in zip(own[0], own[-1])] for name, own in steps.items()}
+    speeds = {name: tokens / seconds for name, (tokens, seconds) in spans.items()}
+    fastest = max((speed for name, speed in speeds.items() if name.startswith("trl")), default=None)
+    for name, speed in speeds.items():
+        row = {"contender": name, "steps": len(steps[name]), "tokens": int(steps[name][-1][0]), "tokens_per_s": speed}
+        row |= {"over_fastest_trl": fastest and speed / fastest}
+        yield row | ({"held_out": losses[name]} if losses else {})
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(prog="python -m benches sft", description=__doc__)
+    parser.add_argument(
+        "--contenders", nargs="+", default=["tsugi", "trl grouped", "trl packed"], choices=CONTENDERS, metavar="NAME"
+    )
+    parser.add_argument("--rows", type=int, default=1000, help="training rows")
+    parser.add_argument("--steps", type=int, help="only time this many steps, at least 2 (default: one epoch)")
+    parser.add_argument("--own-system-prompts", action="store_true", help="leave the rows no common prefix")
+    parser.add_argument("--json", type=Path, help="output file for the results")
+    o = parser.parse_args(arguments)
+    if o.steps is not None and o.steps < 2:
+        parser.error(f"--steps is {o.steps}, but the first step is not timed")
+    silence_transformers()
+    rows = measure.print_rows(compare(o.contenders, o.rows, o.steps, o.own_system_prompts))
+    measure.write(o.json, {"options": {name: CONTENDERS[name] for name in o.contenders}, "rows": rows})
