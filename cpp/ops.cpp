@@ -316,6 +316,16 @@ Torch wire_unpack(Torch codes, int64_t numel, int64_t bits) {
   return bridge::wire_unpack(Borrow("wire_unpack")("codes", codes), numel, bits)->at(0).torch();
 }
 
+std::tuple<Torch, Torch> sparse_pack(Torch values, int64_t nbytes) {
+  const auto out = bridge::sparse_pack(Borrow("sparse_pack")("values", values), nbytes);
+  return {out->at(0).torch(), out->at(1).torch()};
+}
+
+void sparse_add_(Torch sum, Torch message, double factor) {
+  const Borrow borrow_of("sparse_add_");
+  bridge::sparse_add_(borrow_of("sum", sum), borrow_of("message", message), factor);
+}
+
 } // namespace
 } // namespace tsugi
 
@@ -343,6 +353,8 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("buffer_variance(Tensor ring, int filled) -> Tensor");
   m.def("wire_pack(Tensor sum, Tensor rest, int bits) -> (Tensor, Tensor)");
   m.def("wire_unpack(Tensor codes, int numel, int bits) -> Tensor");
+  m.def("sparse_pack(Tensor values, int nbytes) -> (Tensor, Tensor)");
+  m.def("sparse_add_(Tensor(a!) sum, Tensor message, float factor=1.0) -> ()");
 }
 
 // Each wrapper has its operator's name.
@@ -371,7 +383,9 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   TSUGI_OP(m, sideband_drain_);        \
   TSUGI_OP(m, buffer_variance);        \
   TSUGI_OP(m, wire_pack);              \
-  TSUGI_OP(m, wire_unpack);
+  TSUGI_OP(m, wire_unpack);            \
+  TSUGI_OP(m, sparse_pack);            \
+  TSUGI_OP(m, sparse_add_);
 
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   TSUGI_IMPLEMENT(m)

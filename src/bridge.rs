@@ -22,7 +22,8 @@ use crate::ops::sideband_accumulate::field;
 use crate::ops::wire_pack::Bits;
 use crate::ops::{
     buffer_variance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink,
-    quantized_linear, sideband_accumulate, sideband_drain, sideband_stats, wire_pack, wire_unpack,
+    quantized_linear, sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_pack,
+    wire_pack, wire_unpack,
 };
 use crate::statistics::measured;
 use crate::tensor::{DType, DenseProduct, Device, Mat, MatMut, StackMut, TensorMut, TensorRef};
@@ -193,6 +194,8 @@ mod ffi {
             numel: i64,
             bits: i64,
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn sparse_pack(values: &Tensor, nbytes: i64) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn sparse_add_(sum: &Tensor, message: &Tensor, factor: f64) -> Result<()>;
     }
 }
 
@@ -1097,5 +1100,43 @@ fn wire_unpack(codes: &Tensor, numel: i64, bits: i64) -> Result<Tensors> {
             Some(device) => cuda::wire::unpack(device, &view, bits, &to_sum)?,
         }
         Ok(torch::list([sum]))
+    })
+}
+
+fn sparse_pack(values: &Tensor, nbytes: i64) -> Result<Tensors> {
+    let op = sparse_pack::OP;
+    guard(op, || {
+        let layout = sparse_pack::check(&values.view_anywhere(op)?, nbytes)?;
+        let device = device(op, values)?;
+        let message = torch::empty(op, &[nbytes], DType::U8, values)?;
+        let stats = torch::empty(op, &[sparse_pack::STATISTICS as i64], DType::F32, values)?;
+        let values = contiguous(op, values)?;
+        let view = values.view(op)?;
+        let (mut to_message, mut to_stats) = (message.view_mut(op)?, stats.view_mut(op)?);
+        match &device {
+            None => sparse_pack::run(&view, &mut to_message, &mut to_stats)?,
+            Some(device) => cuda::sparse::pack(device, &layout, &view, &to_message, &to_stats)?,
+        }
+        Ok(torch::list([message, stats]))
+    })
+}
+
+fn sparse_add_(sum: &Tensor, message: &Tensor, factor: f64) -> Result<()> {
+    let op = sparse_add::OP;
+    guard(op, || {
+        let view = message.view(op)?;
+        let layout = sparse_add::check(&sum.view(op)?, &view, factor)?;
+        check_written(op, &[sum], &[message])?;
+        let device = device(op, sum)?;
+        let target = contiguous(op, sum)?;
+        let mut to_sum = target.get().view_mut(op)?;
+        match &device {
+            None => sparse_add::run(&mut to_sum, &view, factor as f32)?,
+            Some(device) => cuda::sparse::add(device, &layout, &to_sum, &view, factor as f32)?,
+        }
+        if let Rows::Copy(copy) = &target {
+            torch::copy_(op, sum, copy)?;
+        }
+        Ok(())
     })
 }

@@ -93,7 +93,7 @@ fn run_scoped(n: usize, grain: usize, body: Body<'_>) {
 pub(crate) struct Pieces(Vec<(usize, Range<usize>)>);
 
 impl Pieces {
-    const LENGTH: usize = 16 * 1024;
+    pub const LENGTH: usize = 16 * 1024;
 
     pub fn new(lengths: impl Iterator<Item = usize>) -> Self {
         let pieces = lengths.enumerate().flat_map(|(tensor, length)| {

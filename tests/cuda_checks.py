@@ -280,6 +280,14 @@ def check_wire(device: str = "cuda") -> None:
             codes = torch.stack([message for message, _ in want])
             on_device = ops.wire_unpack(codes.to(device), numel, bits).cpu()
             assert torch.equal(on_device, ops.wire_unpack(codes, numel, bits)), (bits, numel)
+    for numel, nbytes in ((0, 16), (9, 23), (70_001, 900), (3_000_001, 200_000)):
+        values = torch.randn(numel)
+        want, got = ops.sparse_pack(values, nbytes)[0], ops.sparse_pack(values.to(device), nbytes)[0]
+        assert torch.equal(got.cpu(), want), numel
+        on_device = values.to(device, copy=True)
+        ops.sparse_add_(on_device, got, -0.3)
+        ops.sparse_add_(values, want, -0.3)
+        assert torch.equal(on_device.cpu(), values), numel
 
 
 def moved(value, device: str):

@@ -139,6 +139,11 @@ class _Family:
         ring = self.normal(window, numel, dtype=self.dice.choice(FLOATS))
         return {"ring": ring, "filled": self.dice.randint(0, window)}
 
+    def sparse(self, op: str) -> dict[str, Any]:
+        shape, nbytes = self.dice.choice(((0,), (3, 70), (), (9,), (1500,))), self.dice.choice((60, 16, 23, 400))
+        values = {"values": self.normal(*shape), "sum": self.normal(*shape), "nbytes": nbytes, "factor": -0.3}
+        return {**values, "message": reference.sparse_pack(values["values"], nbytes)[0]}
+
     def wire(self, op: str) -> dict[str, Any]:
         numel, bits = self.dice.choice((0, 1, 64, 700, 1500)), self.dice.choice((4, 8))
         values = {"sum": self.normal(numel), "rest": self.normal(numel), "numel": numel, "bits": bits}

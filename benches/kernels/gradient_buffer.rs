@@ -3,7 +3,8 @@
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tsugi_kpool::ops::wire_pack::{self, Bits};
 use tsugi_kpool::ops::{
-    buffer_variance, sideband_accumulate, sideband_drain, sideband_stats, wire_unpack,
+    buffer_variance, sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_pack,
+    wire_unpack,
 };
 use tsugi_kpool::tensor::{DType, Device, TensorMut, TensorRef};
 
@@ -129,6 +130,33 @@ fn wire(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// The variance trigger on 40M values at 1/100 and 1/400 of their bytes, against a copy into memory that is already mapped.
+fn sparse(criterion: &mut Criterion) {
+    let values: Vec<f32> = (0..40_000_000)
+        .map(|_| rand::random::<f32>() - 0.5)
+        .collect();
+    let mut left = values.clone();
+    let mut group = criterion.benchmark_group("sparse");
+    group.sample_size(20);
+    group.throughput(Throughput::Elements(values.len() as u64));
+    for compression in [100, 400] {
+        let mut message = vec![0u8; 4 * values.len() / compression];
+        group.bench_function(format!("copy, 1/{compression}"), |b| {
+            b.iter(|| parallel_copy(&values, &mut left));
+        });
+        let [before, ..] = sparse_pack::pack(&values, &mut message).unwrap();
+        sparse_add::add(&mut left, &message, -1.0).unwrap();
+        assert!(sparse_pack::pack(&left, &mut message).unwrap()[0] < before);
+        group.bench_function(format!("pack, 1/{compression}"), |b| {
+            b.iter(|| sparse_pack::pack(&values, &mut message).unwrap());
+        });
+        group.bench_function(format!("add, 1/{compression}"), |b| {
+            b.iter(|| sparse_add::add(&mut left, &message, 1.0).unwrap());
+        });
+    }
+    group.finish();
+}
+
 /// Copies with the same thread count as the operations.
 fn parallel_copy(from: &[f32], to: &mut [f32]) {
     let target = to.as_mut_ptr() as usize;
@@ -143,5 +171,5 @@ fn parallel_copy(from: &[f32], to: &mut [f32]) {
     .unwrap();
 }
 
-criterion_group!(benches, buffer, wire);
+criterion_group!(benches, buffer, wire, sparse);
 criterion_main!(benches);

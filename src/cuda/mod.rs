@@ -7,6 +7,7 @@
 //! | `row_weights` | per-row adapter weights, applied between the two matmuls |
 //! | [`buffer`] | sideband_accumulate_, sideband_stats, sideband_drain_, buffer_variance |
 //! | [`wire`] | wire_pack, wire_unpack |
+//! | [`sparse`] | sparse_pack, sparse_add_ |
 //! | [`params`] | shared kernel parameter structs |
 //! | [`plan`] | the launches of a layer, recorded instead of run |
 //! | [`tile`] | the block sizes, read from `kernels/` at build time |
@@ -24,6 +25,7 @@ pub mod lora;
 pub mod params;
 pub mod plan;
 mod row_weights;
+pub mod sparse;
 pub mod wire;
 
 #[cfg(feature = "cuda")]
@@ -121,5 +123,6 @@ pub fn kernel_names() -> Vec<String> {
     names.extend(row_weights::kernel_names());
     names.extend(buffer::kernel_names());
     names.extend(wire::kernel_names());
+    names.extend(sparse::kernel_names());
     names
 }

@@ -5,6 +5,7 @@
 //!
 //! - [`arguments`]: adapter lists and their checks
 //! - [`row_weights`]: per-row adapter weights
+//! - [`sparse_format`]: the message of the variance trigger
 //! - `frozen`: the frozen matmul, on `cpu::int16` where possible ([`quantized_linear`] adds `cpu::quantized`)
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
@@ -24,6 +25,9 @@ mod scratch;
 pub mod sideband_accumulate;
 pub mod sideband_drain;
 pub mod sideband_stats;
+pub mod sparse_add;
+pub mod sparse_format;
+pub mod sparse_pack;
 mod torch_products;
 pub mod wire_pack;
 pub mod wire_unpack;

@@ -12,12 +12,15 @@ use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
-use tsugi_kpool::cuda::{Launch, Machine, buffer, experts, kernel_names, lora, lora::Mask, wire};
+use tsugi_kpool::cuda::{
+    Launch, Machine, buffer, experts, kernel_names, lora, lora::Mask, sparse, wire,
+};
 use tsugi_kpool::error::{Error, Result};
 use tsugi_kpool::ops::arguments::Gradients;
 use tsugi_kpool::ops::{
     buffer_variance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink,
-    sideband_accumulate, sideband_drain, sideband_stats, wire_pack, wire_unpack,
+    sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_format, sparse_pack,
+    wire_pack, wire_unpack,
 };
 use tsugi_kpool::tensor::{
     DType, DenseProduct, Device, Element, MatMut, StackMut, TensorMut, TensorRef,
@@ -1413,6 +1416,67 @@ fn messages_on(machine: &Executor) {
     }
 }
 
+/// The same for the variance trigger, with several thread orders. A malformed message gives NaN where the CPU fails.
+#[test]
+fn sparse_messages_and_sums_have_the_bits_of_the_cpu() {
+    for (seed, processors) in [(0, 16), (3, 1)] {
+        sparse_messages_on(&Executor {
+            seed,
+            processors,
+            ..Executor::default()
+        });
+    }
+}
+
+fn sparse_messages_on(machine: &Executor) {
+    let changes: [fn(usize, f32) -> f32; 5] = [
+        |_, value| value,
+        |_, value| value.signum(), // all blocks tie
+        |i, value| value * 0.1f32.powi(i as i32 / 8 % 47),
+        |_, _| 0.0,
+        |i, value| if i == 5 { f32::NAN } else { value },
+    ];
+    let sizes = [(0, 16), (9, 16), (9, 23), (3001, 90), (40_001, 5000)];
+    for ((numel, bytes), change) in sizes.into_iter().flat_map(|s| changes.map(|f| (s, f))) {
+        let mut values = Tensor::<f32>::noise(&[numel], bytes, 1e-3);
+        for (i, value) in values.data.iter_mut().enumerate() {
+            *value = change(i, *value);
+        }
+        let layout = sparse_pack::check(&values.view(), bytes as i64).unwrap();
+        let (mut message, mut wanted) = (vec![0xffu8; bytes], vec![0xffu8; bytes]);
+        let (length, mut seen) = ([bytes as i64], Tensor::<f32>::unwritten(&[3]));
+        // SAFETY: a vector of this length, which is used through the view alone.
+        let to =
+            unsafe { TensorMut::new(message.as_mut_ptr(), &length, &[1], DType::U8, Device::Cpu) };
+        sparse::pack(machine, &layout, &values.view(), &to, &seen.view_mut()).unwrap();
+        let statistics = sparse_pack::pack(&values.data, &mut wanted).unwrap();
+        assert_eq!(message, wanted, "{numel} {bytes}");
+        for (a, b) in seen.data.iter().zip(statistics) {
+            assert!((a - b).abs() <= 1e-5 * b || (a.is_nan() && b.is_nan()));
+        }
+        sparse_sum_on(machine, &layout, &message);
+        if numel == 3001 && statistics[2] > 0.0 {
+            for bit in (0..8 * bytes).step_by(23) {
+                let mut flipped = message.clone();
+                flipped[bit / 8] ^= 1 << (bit % 8);
+                sparse_sum_on(machine, &layout, &flipped);
+            }
+        }
+    }
+}
+
+fn sparse_sum_on(machine: &Executor, layout: &sparse_format::Layout, message: &[u8]) {
+    let mut sum = Tensor::<f32>::noise(&[layout.numel], 7, 1e-3);
+    let (mut wanted, length) = (sum.data.clone(), [message.len() as i64]);
+    // SAFETY: a slice of this length, which is only read.
+    let from = unsafe { TensorRef::new(message.as_ptr(), &length, &[1], DType::U8, Device::Cpu) };
+    sparse::add(machine, layout, &sum.view_mut(), &from, -0.3).unwrap();
+    match sparse_add::add(&mut wanted, message, -0.3) {
+        Ok(()) => assert_eq!(sum.data, wanted),
+        Err(error) => assert!(sum.data.iter().all(|value| value.is_nan()), "{error}"),
+    }
+}
+
 #[test]
 fn more_adapters_than_a_launch_takes_is_an_error() {
     let case = Case {
@@ -1492,6 +1556,7 @@ fn ptx_of_every_kernel_matches_the_reference() {
             variance_on::<f32>(&machine());
             variance_on::<f64>(&machine());
             messages_on(&machine());
+            sparse_messages_on(&machine());
         },
     ];
     std::thread::scope(|scope| {

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import inspect
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -44,6 +45,8 @@ __all__ = [
     "sideband_accumulate_",
     "sideband_drain_",
     "sideband_stats",
+    "sparse_add_",
+    "sparse_pack",
     "unavailable_reason",
     "wire_pack",
     "wire_unpack",
@@ -51,7 +54,7 @@ __all__ = [
 
 OPERATIONS = sorted(set(__all__) - {"available", "draw_rng", "unavailable_reason"})
 #: Operators that are not differentiable.
-MEASUREMENTS = ("sideband_stats", "buffer_variance", "wire_pack", "wire_unpack")
+MEASUREMENTS = ("sideband_stats", "buffer_variance", "wire_pack", "wire_unpack", "sparse_pack")
 _PURE_PYTHON = "this is the pure Python build of tsugi-kpool"
 
 try:
@@ -91,7 +94,7 @@ _PORTABLE: set[str] = set()
 
 
 def _portable(function: _Function) -> _Function:
-    """Make an operator that does not mutate its arguments work in every build and on every device.
+    """Make an operator work in every build and on every device. It may mutate only its first argument.
 
     Without the native library, the reference implementation runs. On a device without a kernel, the operator runs on CPU
     copies, so that the result does not depend on that device's rounding.
@@ -107,8 +110,12 @@ def _portable(function: _Function) -> _Function:
         devices = [value.device for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
         if not devices or devices[0].type in direct:
             return kernel(*args, **kwargs)
-        args, kwargs = tree_map_only(Tensor, Tensor.cpu, (args, kwargs))
-        return tree_map_only(Tensor, lambda result: result.to(devices[0]), kernel(*args, **kwargs))
+        given = inspect.signature(function).bind(*args, **kwargs).args
+        copies = tree_map_only(Tensor, Tensor.cpu, given)
+        results = kernel(*copies)
+        if name.endswith("_"):
+            given[0].copy_(copies[0])
+        return tree_map_only(Tensor, lambda result: result.to(devices[0]), results)
 
     return cast(_Function, call)
 
@@ -339,6 +346,37 @@ def wire_unpack(codes: Tensor, numel: int, bits: int) -> Tensor:
     ``codes`` is contiguous uint8 [ranks, bytes]. Each row starts with a :func:`wire_pack` message of ``numel`` values.
     """
     return torch.ops.tsugi.wire_unpack.default(codes, numel, bits)
+
+
+@_portable
+def sparse_pack(values: Tensor, nbytes: int) -> tuple[Tensor, Tensor]:
+    """Pack the blocks of 8 values whose mean magnitude exceeds a threshold, the lowest at which they fit into ``nbytes``.
+
+    A block takes about 2 bytes: its signs, one of 4 magnitudes, and its index. The bytes are identical on every device.
+
+    Args:
+        values: float32 of any shape. It is not modified.
+        nbytes: The length of the message, at least 16. With 1.5 bits per value, every block fits.
+
+    Returns:
+        The uint8 message, and float32 [3]: the mean square of ``values``, the threshold, and the number of blocks in the
+            message. If a value is not finite, the threshold is NaN and the message is empty.
+
+    Example:
+        >>> message, _ = ops.sparse_pack(delta, 64)
+        >>> ops.sparse_add_(delta, message, -1.0)  # delta is now the residual
+    """
+    return torch.ops.tsugi.sparse_pack.default(values, nbytes)
+
+
+@_portable
+def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
+    """Add ``factor`` times the values in a :func:`sparse_pack` message to ``sum``, bitwise identically on every device.
+
+    ``sum`` is float32, with as many elements as were packed. A malformed message raises and leaves it unchanged. The CUDA
+    kernel fills it with NaN instead, because raising would need a host synchronization.
+    """
+    torch.ops.tsugi.sparse_add_.default(sum, message, factor)
 
 
 def _register() -> torch.library.Library:

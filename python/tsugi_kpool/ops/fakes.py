@@ -233,4 +233,6 @@ SHAPES: dict[str, Callable[..., Any]] = {
         sum.new_empty(sum.shape),
     ),
     "wire_unpack": _unpacked,
+    "sparse_pack": lambda values, nbytes: (values.new_empty((nbytes,), dtype=torch.uint8), values.new_empty((3,))),
+    "sparse_add_": _written,
 }

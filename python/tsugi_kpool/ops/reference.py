@@ -19,6 +19,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from .messages import BLOCK, GROUP, message_bytes
+from .sparse import sparse_add_, sparse_pack
 from .statistics import BufferStatistics, BufferSums
 
 __all__ = [
@@ -36,6 +37,8 @@ __all__ = [
     "sideband_accumulate_",
     "sideband_drain_",
     "sideband_stats",
+    "sparse_add_",
+    "sparse_pack",
     "wire_pack",
     "wire_unpack",
 ]

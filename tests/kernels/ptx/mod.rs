@@ -70,6 +70,8 @@ enum What {
     Join(Slot, Vec<Slot>, u32),
     Load(Space, Vec<Slot>, At, usize),
     Store(Space, At, Vec<Slot>, usize),
+    /// An atomic addition of 32 bits, which returns the old value.
+    Atomic(Space, Slot, At, Slot),
     /// cp.async of 16 bytes to shared memory, with an optional source size.
     Copy(At, At, Option<Slot>),
     Commit,

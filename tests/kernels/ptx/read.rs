@@ -237,6 +237,12 @@ impl Reader {
                 let each = bits() / from.len() as u32;
                 What::Join(self.operand(to), from, each)
             }
+            ("atom", [to, at, value]) if name.ends_with(".add.u32") => What::Atomic(
+                space,
+                self.operand(to),
+                self.address(at),
+                self.operand(value),
+            ),
             ("ld", [to, from]) => What::Load(
                 space,
                 self.list(to),

@@ -237,6 +237,20 @@ impl<'a> Warp<'a> {
                     }
                 }
             }
+            What::Atomic(space, to, at, value) => {
+                for lane in lanes(active) {
+                    let at = self.address(*at, lane);
+                    assert!(at.is_multiple_of(4), "an atomic at {at:#x}");
+                    let word = match space {
+                        Space::Shared => shared[at..].first_chunk_mut().unwrap(),
+                        // SAFETY: as above.
+                        Space::Host => unsafe { &mut *(at as *mut [u8; 4]) },
+                    };
+                    let (old, value) = (u32::from_le_bytes(*word), self.slots[*value][lane]);
+                    *word = old.wrapping_add(value as u32).to_le_bytes();
+                    self.slots[*to][lane] = old.into();
+                }
+            }
             What::Copy(to, from, bytes) => {
                 for lane in lanes(active) {
                     let (to, from) = (self.address(*to, lane), self.address(*from, lane));
