@@ -26,6 +26,7 @@ PYTHON = {
     "cost": "training.cost",
     "link": "training.link",
     "ablation": "training.ablation",
+    "trigger": "training.trigger",
     "machines": "training.machines",
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",

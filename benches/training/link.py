@@ -94,6 +94,7 @@ def methods(mbit: float = 1.0) -> dict[str, Any]:
         # The usual baseline: a blocking float32 all-reduce of the gradients of one adapter of rank N r.
         "one adapter, DDP": {**SYNCHRONOUS, "wait": True, "together": True},
         "one adapter, in parts": {"all_learn": True},
+        "one adapter, automatic trigger": {"all_learn": True, "sync": {"trigger": "auto"}},
         ALONE: {"together": True},
         "no communication": None,
         "synchronous, waited": {**SYNCHRONOUS, "wait": True},
@@ -111,6 +112,7 @@ def methods(mbit: float = 1.0) -> dict[str, Any]:
 DEFAULT_METHODS = (
     "one adapter, DDP",
     "one adapter, in parts",
+    "one adapter, automatic trigger",
     ALONE,
     "no communication",
     "synchronous, waited",

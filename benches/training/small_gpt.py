@@ -6,6 +6,7 @@ round-robin) train on a different text. The loss is next-byte cross-entropy in n
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -21,6 +22,7 @@ from tsugi_kpool.pool.attach import sync_config
 from tsugi_kpool.sync import Aggregator
 from tsugi_kpool.sync.collective import CollectiveSync
 from tsugi_kpool.sync.fragments import split_parameters
+from tsugi_kpool.sync.variance import VarianceSync
 
 K, R = 2, 16
 FRAGMENTS = 8  # fragments per adapter under local SGD
@@ -225,7 +227,8 @@ def run(
     Args:
         learner: Maps the seed to a model, its training text and its held-out text, like :func:`learner`.
         fields: Config fields. The extra key "wait" makes reductions blocking, and "together" activates all adapters in
-            every step. None, or "together" alone, disables communication. To compare another library, pass a callable:
+            every step. "sync" has ``SyncConfig`` fields for local SGD. None, or "together" alone, disables communication.
+            To compare another library, pass a callable:
             ``fields(rank, ranks, adapters, optimizer)`` is a context manager around the loop that yields a function
             returning the bytes sent so far.
         decay: Decay the learning rate linearly from ``lr`` to 0.
@@ -233,6 +236,7 @@ def run(
     """
     other, fields = (fields, None) if callable(fields) else (None, None if fields is None else dict(fields))
     waits = fields is not None and fields.pop("wait", False)
+    sync_fields = {} if fields is None else fields.pop("sync", {})
     model, text, held_out = learner(seed)
     adapters = model.adapters()
     trainable = {id(p) for params in adapters for p in params}
@@ -247,7 +251,8 @@ def run(
         together = together or config.all_learn
         if config.all_learn:
             fragments = to_fragments(adapters)
-            aggregator = CollectiveSync(fragments, sync_config(config), optimizer=opt, diagnostics=stats)
+            settings = dataclasses.replace(sync_config(config), **sync_fields)
+            aggregator = VarianceSync(fragments, settings, optimizer=opt, diagnostics=stats)
         else:
             aggregator = Aggregator(adapters, config, optimizer=None if waits else opt, diagnostics=stats)
     context = nullcontext() if other is None else other(rank, ranks, adapters, opt)
@@ -290,7 +295,7 @@ def run(
                 )
                 recent.clear()
         seconds = time.perf_counter() - started
-        megabytes = sent() / 1e6 if sent else 0.0
+        megabytes = sent() / 1e6 if sent else aggregator.payload_bytes / 1e6 if aggregator else 0.0
     if aggregator:
         aggregator.flush()
         opt.step()
@@ -312,6 +317,7 @@ def run(
         "fires": fires,
         "holds": holds,
         "megabytes": aggregator.payload_bytes / 1e6 if aggregator else megabytes,
+        "training_megabytes": megabytes,  # without the flush
         "control_bytes_a_step": aggregator.control_bytes / size.steps if aggregator else 0.0,
         "curve": curve,
         "windows": stats.windows,

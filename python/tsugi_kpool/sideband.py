@@ -118,7 +118,7 @@ class Sideband:
 
     @classmethod
     def from_config(cls, config: Any, group: dist.ProcessGroup | None = None) -> Sideband:
-        """Create a sideband from the ``sideband_*`` fields of a ``KPoolLoraConfig``, without starting it."""
+        """Create a sideband from the ``sideband_*`` fields of a configuration, without starting it."""
         heartbeat_ms = config.sideband_heartbeat_ms
         return cls(
             config.sideband_addr,

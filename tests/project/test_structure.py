@@ -21,7 +21,7 @@ BELOW = {
     "training": {"pool", "sync", "comm", "ops"},
     "pool": {"sideband", "sync", "comm", "adapters", "backend", "ops"},
     "sideband": {"comm", "ops"},
-    "sync": {"comm", "ops"},
+    "sync": {"sideband", "comm", "ops"},
     "comm": {"backend", "ops"},
     "adapters": {"backend"},
     "backend": {"ops"},

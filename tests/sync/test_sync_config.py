@@ -31,7 +31,8 @@ def lora_model():
     [
         ("num_fragments", 0), ("num_fragments", None), ("fragments_per_sync", 1.5), ("fragments_per_sync", True),
         ("wire_dtype", "int2"), ("overlap", 1), ("max_mbit_s", 0), ("lr_scaling", "linear"), ("sync_timeout_s", math.inf),
-        ("nonfinite_limit", -1), ("diagnostics_dir", 3),
+        ("nonfinite_limit", -1), ("diagnostics_dir", 3), ("trigger", "steps"), ("compression", 0.01), ("compression", "100"),
+        ("sideband_enabled", 1), ("sideband_peers", "tcp://127.0.0.1:1"), ("sideband_addr", None),
     ],
 )  # fmt: skip
 def test_invalid_field_raises(name, value):
@@ -41,6 +42,13 @@ def test_invalid_field_raises(name, value):
     setattr(config, name, value)
     with pytest.raises(ValueError, match=f"{name} is {value!r}, expected"):
         attach(lora_model(), config=config)
+
+
+def test_pickles_of_earlier_versions_get_the_new_defaults():
+    old = SyncConfig(max_mbit_s=5)
+    for name in [name for name in vars(old) if name.startswith(("trigger", "compression", "sideband"))]:
+        delattr(old, name)
+    assert pickle.loads(pickle.dumps(old)) == SyncConfig(max_mbit_s=5)
 
 
 def test_pool_rejects_it():
@@ -114,7 +122,7 @@ print(json.dumps(modules))
 
 
 @pytest.mark.long("a new process imports transformers")
-def test_ordinary_adapter_imports_no_pool_module_and_under_5500_lines(tmp_path):
+def test_ordinary_adapter_imports_no_pool_module_and_under_6200_lines(tmp_path):
     done = subprocess.run([sys.executable, "-c", TRAINING, tmp_path], capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
     packages = {file: name.split(".")[1] for name, file in json.loads(done.stdout.splitlines()[-1]).items()}
@@ -125,4 +133,4 @@ def test_ordinary_adapter_imports_no_pool_module_and_under_5500_lines(tmp_path):
     for file in (file for file, package in packages.items() if package not in other):
         with open(file, encoding="utf-8") as source:
             lines += len(source.readlines())
-    assert lines < 5500
+    assert lines < 6200

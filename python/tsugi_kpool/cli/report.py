@@ -12,6 +12,7 @@ from .common import CommandError
 from .runs import Benchmark, CoordinatorLog, Decision, Run, Simulation, Source, Step, read
 
 MAX_ADAPTERS = 32  # in the timeline; the table lists all
+MAX_LAYERS = 16  # shown without expanding the table
 
 STEP = Axis("step")
 LOSS = Axis("loss")
@@ -110,10 +111,13 @@ def _overview(runs: Sequence[Run]) -> str:
 def _run(run: Run) -> str:
     known = run.settings
     caption, all_learn = "", known.get("all_learn", False)
+    sparse = [decision for decision in run.decisions if decision.share is not None]
     if known:
         ranks = f"{known.get('world_size')} rank{'' if known.get('world_size') == 1 else 's'}"
         some = f"{known.get('k_active')} of {known.get('n_adapters')}"
-        if all_learn:
+        if sparse:
+            caption = f"Local SGD on {ranks}, with the variance trigger from step {sparse[0].step}"
+        elif all_learn:
             caption = f"Local SGD on {ranks}, {some} fragments per sync, in {known.get('wire_dtype')}"
         else:
             caption = f"{some} adapters per step on {ranks}, {known.get('aggregation_mode')}"
@@ -123,6 +127,8 @@ def _run(run: Run) -> str:
             )
         caption += ". "
     parts = [_timeline(run.decisions, all_learn)] if run.decisions else []
+    if sparse:
+        parts = [_pair(*_held(sparse)), _layers(sparse)]
     if any(not decision.fired for decision in run.decisions):
         windows = [(decision.step, decision.held) for decision in run.decisions if decision.fired]
         explanation = "Mean number of steps accumulated per FIRE."
@@ -173,6 +179,35 @@ def _trigger(run: Run) -> str:
     return figure("Variance against threshold", caption, legend(names) + chart, data)
 
 
+def _held(syncs: Sequence[Decision]) -> tuple[str, str]:
+    """Plot the buffer against the threshold, and how much of it fires."""
+    names = "held drift, RMS", "threshold"
+    points = [(d.step, d.statistic, d.threshold) for d in syncs if d.statistic and d.threshold]
+    lines = [Line(name, [(point[0], point[i + 1]) for point in points], i) for i, name in enumerate(names)]
+    chart, data = plot(lines, STEP, Axis("drift per value", from_zero=True))
+    caption = "A block of 8 values fires when its mean drift exceeds the threshold, which follows the budget."
+    fired = Line("fired", [(d.step, 100 * (d.share or 0.0)) for d in syncs])
+    return (
+        figure("Drift against threshold", caption, legend(names) + chart, data),
+        _curve("FIRE", "Values sent per sync. The others HOLD.", [fired], STEP, Axis("fired, %", from_zero=True)),
+    )
+
+
+def _layers(syncs: Sequence[Decision]) -> str:
+    samples: dict[str, list[tuple[float, ...]]] = {}
+    for name, sample in (each for sync in syncs for each in sync.layers.items()):
+        samples.setdefault(name, []).append(sample)
+    fired = {name: _mean([sample[1] for sample in own]) or 0.0 for name, own in samples.items()}
+    rows = [
+        (name, samples[name][-1][0], f"{fired[name]:.1%}", _mean([sample[2] for sample in samples[name]]))
+        for name in sorted(fired, key=fired.__getitem__, reverse=True)
+    ]
+    headers = ["", "values", "fired per sync", "held drift, RMS"]
+    caption = "The layers that fire most, averaged over the sampled syncs."
+    everything = table(headers, rows) if len(rows) > MAX_LAYERS else ""
+    return figure("Layers", caption, table(headers, rows[:MAX_LAYERS]), everything) if rows else ""
+
+
 def _drift(run: Run) -> str:
     known = [(step.step, step.drift_ms, step.bound_ms or 0.0) for step in run.steps if step.drift_ms is not None]
     if not known:
@@ -180,7 +215,7 @@ def _drift(run: Run) -> str:
     limit = run.settings.get("max_drift_ms")
     caption = "Largest offset at which another node reached each step (positive: later). The band is the error bound."
     near = None
-    if isinstance(limit, (int, float)):
+    if isinstance(limit, (int, float)) and not run.settings.get("all_learn"):
         caption += f" Above {limit:g} ms adapters hold."
         near = limit if max(abs(drift) for _, drift, _ in known) > limit / 4 else None
     line = Line("drift", [(step, drift) for step, drift, _ in known], 0, [bound for *_, bound in known])

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,8 @@ class Decision:
     signal: float | None
     statistic: float | None
     threshold: float | None
+    share: float | None = None  # of the values that fired, under local SGD's variance trigger
+    layers: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # values, share fired, RMS held
 
 
 @dataclass
@@ -221,11 +223,17 @@ def _decisions(rows: Iterator[dict[str, Any]], last: int | None) -> list[Decisio
         if step is None or adapter is None or (last is not None and step > last):
             continue
         reason, held, sent = row.get("reason"), _count(row.get("m")) or 0, _number(row.get("bytes")) or 0.0
-        compared = (_number(row.get(name)) for name in ("V", "signal", "statistic", "threshold"))
-        found[step, adapter, reason == "fire_flush"] = Decision(
-            step, adapter, row.get("decision") == "FIRE", held, bool(row.get("planned")), sent, *compared
-        )
+        compared = (_number(row.get(name)) for name in ("V", "signal", "statistic", "threshold", "fired"))
+        fired, planned = row.get("decision") == "FIRE", bool(row.get("planned"))
+        decision = Decision(step, adapter, fired, held, planned, sent, *compared)
+        found[step, adapter, reason == "fire_flush"] = replace(decision, layers=_layers(row.get("layers")))
     return sorted(found.values(), key=lambda decision: decision.step)
+
+
+def _layers(layers: Any) -> dict[str, tuple[float, ...]]:
+    rows = layers.items() if isinstance(layers, dict) else ()
+    numbers = {name: [_number(value) for value in row] for name, row in rows if isinstance(row, list)}
+    return {name: tuple(n or 0.0 for n in row) for name, row in numbers.items() if len(row) == 3 and None not in row}
 
 
 def _results(path: Path) -> Benchmark | Simulation | CoordinatorLog:

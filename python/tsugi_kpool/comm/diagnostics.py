@@ -6,6 +6,9 @@
 ranks), bytes (sent by this rank, assuming a ring all-reduce), waited_ms (time blocked), and sender (the name passed to
 plesio_init, if any). A FIRE is logged when it completes, so steps can be out of order.
 
+Under local SGD's variance trigger, a line is one sync of the whole adapter: statistic is the RMS of the buffer, fired the
+share of values sent, and m the mean hold. Some lines have layers: name -> [values, share fired, RMS held].
+
 ``steps-rank<rank>.jsonl`` has a ``run`` line with the settings for each start, then one line per step: step, time (Unix
 time at its end), loss (this rank's), drift_ms and bound_ms (largest drift to a node, and its error bound), bytes and
 waited_ms (cumulative). Lines are written one step late, so that reading the loss does not block on the device.

@@ -58,7 +58,7 @@ class Pool(ABC):
         ...         opt.zero_grad()
     """
 
-    #: The :class:`tsugi_kpool.Sideband` of a pool, if it is enabled and has peers.
+    #: The :class:`tsugi_kpool.Sideband`, if it is enabled and has peers.
     sideband: Any = None
     #: The decisions at the end of the last step.
     decisions: list[AggregationDecision]

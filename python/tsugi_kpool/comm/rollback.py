@@ -25,7 +25,7 @@ def atomic(*objects: Any, undo: Sequence[Callable[[], None]] = ()) -> Iterator[N
     try:
         yield
     except BaseException:
-        with _uninterrupted():
+        with uninterrupted():
             for each, attributes in before:
                 each.__dict__ = attributes
             for step in undo:
@@ -34,8 +34,8 @@ def atomic(*objects: Any, undo: Sequence[Callable[[], None]] = ()) -> Iterator[N
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
-    """Defer SIGINT until the block exits, so that a second Ctrl-C cannot interrupt a rollback."""
+def uninterrupted() -> Iterator[None]:
+    """Defer SIGINT until the block exits, so that Ctrl-C cannot interrupt a rollback or an update in place."""
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield  # only the main thread gets signals, and a non-Python handler cannot be reinstalled

@@ -124,7 +124,9 @@ def sync_config(config: KPoolLoraConfig) -> SyncConfig:
     same = ("overlap", "max_mbit_s", "sync_timeout_s", "nonfinite_limit", "diagnostics_dir")
     fields: dict[str, Any] = {name: getattr(config, name) for name in same}
     fields |= dict(wire_dtype=str(config.wire_dtype or "int4"), lr_scaling=config.lr_scaling or "adam")
-    return SyncConfig(num_fragments=config.n_adapters, fragments_per_sync=config.k_active, **fields)
+    return SyncConfig(
+        trigger="round_robin", num_fragments=config.n_adapters, fragments_per_sync=config.k_active, **fields
+    )
 
 
 def _check_holds_all(optimizer: torch.optim.Optimizer, members: Members) -> None:

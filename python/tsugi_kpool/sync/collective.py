@@ -13,7 +13,8 @@ The term 2 d extrapolates along the momentum to offset staleness, and the next s
 fewer than four steps, and absent without momentum or overlap. The next fragments are sent when the previous ones have
 been applied; the ranks agree on that interval from the transfer times that they report with each sync.
 
-The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_scale.py`` for learning-rate scaling.
+The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_scale.py`` for learning-rate scaling,
+and ``variance.py`` for the trigger that replaces round-robin on slow links.
 """
 
 from __future__ import annotations
@@ -33,20 +34,21 @@ from ..comm.checkpoint import Resumed, validate_across_ranks
 from ..comm.consistency import broadcast_from_first, check_ranks_match
 from ..comm.errors import NonFiniteError, format_ranks
 from ..comm.fingerprint import adapter_fingerprint, as_record_field, fingerprint
-from ..comm.ranks import CollectiveEngine, Ranks
+from ..comm.ranks import CollectiveEngine, Ranks, ring_bytes
 from ..comm.records import HEADER_LENGTH, Header, StepInfo
 from ..comm.rollback import atomic, backup_tensors
 from ..comm.router import make_router
 from ..comm.tensors import all_finite, outside_autograd
 from ..comm.wire import Payload, make_delta_wire
 from ..warn import warn_user
+from .budget import Budget
 from .config import SyncConfig
 from .engine import Groups, LocalSGD, PendingSync, with_extra
 from .fragments import Fragment
 from .lr_scale import MixingWeights
 from .optimizers import average_z, is_schedule_free, momentum_of
 
-_HISTORY = 5  # syncs whose median duration sets the interval, so that one outlier has no effect
+HISTORY = 5  # syncs whose median duration sets the interval, so that one outlier has no effect
 _MAX_LOOKAHEAD = 2.0  # steps
 
 
@@ -60,13 +62,12 @@ class Report(NamedTuple):
     min_interval: float  # steps that max_mbit_s requires; NaN without a limit or a known step time
 
 
-_RECORD_END = HEADER_LENGTH + len(Report._fields)
+RECORD_END = HEADER_LENGTH + len(Report._fields)
 
 
-@dataclass
+@dataclass(kw_only=True)
 class PendingCollective(PendingSync):
-    sent: Tensor  # this rank's dequantized delta, divided by its weight
-    payload: Payload
+    payload: Any
     duration: int | None = None  # in steps, once it has completed
 
     def poll(self, step: int) -> None:
@@ -75,6 +76,12 @@ class PendingCollective(PendingSync):
         all_launched = len(launched) == (2 if self.payload.two_phase else 1)
         if self.duration is None and all_launched and all(each.work.is_completed() for each in launched):
             self.duration = step - self.step
+
+
+@dataclass(kw_only=True)
+class PendingFragment(PendingCollective):
+    payload: Payload
+    sent: Tensor  # this rank's dequantized delta, divided by its weight
 
 
 class CollectiveSync(LocalSGD, CollectiveEngine):
@@ -109,13 +116,25 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         )
         super().__init__(fragments, extra, config, optimizer, diagnostics)
         self._extrapolates = config.overlap and momentum_of(optimizer) >= _MAX_LOOKAHEAD / (_MAX_LOOKAHEAD + 1)
-        self._round = 0  # number of syncs started
-        self._next_sync = 1  # at the beginning of this step, the pending sync is applied and the next one starts
+        sizes = [f.global_params.numel() for f in self._fragments]
+        cycle_bytes = sum(make_delta_wire(self.wire_dtype, numel, ranks.size, 0).bytes for numel in sizes)
+        rounds = math.ceil(len(fragments) / config.fragments_per_sync) + bool(extra)
+        self._budget = Budget(
+            config, ddp_bytes=ring_bytes(4 * sum(sizes), ranks.size), dense_bytes=cycle_bytes / rounds
+        )
+        self._restart()
         self._interval = 1  # steps between syncs
         self._last_duration = 1  # of the last sync on this rank, in steps
-        self._durations: deque[int] = deque(maxlen=_HISTORY)  # as agreed by all ranks
+        self._durations: deque[int] = deque(maxlen=HISTORY)  # as agreed by all ranks
         self._unflushed = 0.0  # total weight of the steps since the last flush
         self._nonfinite_steps = [[0] * ranks.size for _ in self._fragments]  # consecutive, per fragment and rank
+
+    def _restart(self) -> None:
+        """Make the schedule a function of the step, so that a resumed run continues like one that was only flushed."""
+        self._round = self.step + 1  # selects the fragments of the next sync
+        self._next_sync = self.step + 2  # it starts at the beginning of this step
+        self._due = self._next_sync  # when the pending sync is applied; earlier only if compression delays the next
+        self._credit = 0.0  # steps whose budget has not been spent
 
     @property
     def held(self) -> list[int]:
@@ -131,14 +150,14 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             return
         for sync in self._pending:
             sync.poll(step)
-        if step >= self._next_sync:
+        if step >= self._due:
             self._apply_pending(step)
-            self._start_sync(self._scheduled(), step, self.wire_dtype)
-            self._round, self._next_sync = self._round + 1, step + self._interval
+        if step >= self._next_sync:
+            self._start_round(step)
             if not self._config.overlap:
                 self._apply_pending(step)
-        if self._extrapolates and step + 1 == self._next_sync:
-            for f in self._scheduled():
+        if step + 1 == self._next_sync:
+            for f in self._extrapolated():
                 f.previous = f.values()
 
     @outside_autograd
@@ -148,9 +167,25 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         super().after_step(step, weight)
         self._unflushed += weight
         for sync in self._pending:
-            if 2 * (step + 1 - sync.step) >= self._next_sync - sync.step:
+            if 2 * (step + 1 - sync.step) >= self._due - sync.step:
                 sync.payload.start_second_phase(self._ranks)
             sync.poll(step + 1)
+
+    def _start_round(self, step: int) -> None:
+        """Start the next sync and schedule the one after it."""
+        self._start_sync(self._scheduled(), step, self.wire_dtype)
+        cost = sum(sync.payload.wire.bytes for sync in self._pending) / self._budget.per_step() - self._credit
+        self._credit = math.ceil(cost) - cost
+        self._round, self._due = self._round + 1, step + self._interval
+        self._next_sync = max(self._due, step + math.ceil(cost))
+
+    def _extrapolated(self) -> list[Fragment]:
+        """Return the fragments whose last step the next sync needs."""
+        return self._scheduled() if self._extrapolates else []
+
+    def _header(self, fragments: Sequence[Fragment], step: int, *more: Any) -> Header:
+        indices, digest = tuple(f.index for f in fragments), self._schedule.digest(self._round)
+        return records.header_at(StepInfo(self._epoch, step, indices, digest, math.nan, math.nan), *more)
 
     def _scheduled(self) -> list[Fragment]:
         """Return the fragments of the next round. The extra ones get a round of their own after each cycle."""
@@ -165,8 +200,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         wires = [
             make_delta_wire(dtype, f.global_params.numel(), self.world_size, self.rank, f.carried) for f in fragments
         ]
-        indices, digest = tuple(f.index for f in fragments), self._schedule.digest(self._round)
-        header = records.header_at(StepInfo(self._epoch, step, indices, digest, math.nan, math.nan))
+        header = self._header(fragments, step)
         min_interval = self._limit.link_s(sum(wire.bytes for wire in wires)) / self._limit.step_s
         for f, wire in zip(fragments, wires):
             delta = f.values() if f.previous is None else f.values().lerp_(f.previous, -lookahead_steps(f.steps))
@@ -174,13 +208,13 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             delta.nan_to_num_().mul_(finite.float())
             payload = wire.pack(delta, None)
             report = Report(f.weight, 0.0, 1.0, self._last_duration, min_interval)
-            payload.attach_record(_pack_record(header, report, finite, f.global_params))
+            payload.attach_record(pack_record(header, report, finite, f.global_params))
             if payload.residual is not None:
                 delta -= payload.residual
             with atomic(self, f):  # before sending, so that a launched collective is never forgotten
                 self._pending = [
                     *self._pending,
-                    PendingCollective(f, step, f.steps, delta.div_(f.weight or 1.0), payload),
+                    PendingFragment(f, step, f.steps, payload=payload, sent=delta.div_(f.weight or 1.0)),
                 ]
                 f.weight, f.steps, f.previous = 0.0, 0, None
             payload.send(self._ranks)
@@ -194,27 +228,21 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             self._plan_interval([report for by_rank in reports for report in by_rank])
         self._check_nonfinite_limit()
 
-    def _apply_sync(self, sync: PendingCollective, step: int) -> list[Report]:
+    def _apply_sync(self, sync: PendingFragment, step: int) -> list[Report]:
         """Add the mean delta to the global weights, and replace this rank's own delta by it in the local weights."""
-        f, waited_before = sync.fragment, self._ranks.waited_s
-        sync.poll(step)
-        total, finite, reports = self._receive(sync)
-        waited_s = self._ranks.waited_s - waited_before
-        if sync.duration is None:
-            late = waited_s / self._limit.step_s - 0.05  # waiting for 5% of a step is tolerated
-            sync.duration = step - sync.step + (math.ceil(late) if math.isfinite(late) else 0)
-        self._limit.arrived(self._ranks.waited_s)
+        (packed, total), waited_s = self._wait_for(sync, step)
+        rows, finite = records.read_records(packed, total)
+        f, reports = sync.fragment, self._read_reports(sync, rows)
         weight = math.fsum(report.weight for report in reports)
         mean = total.div_(weight) if weight > 0 and finite else total.zero_()
-        streaks = zip(self._nonfinite_steps[f.index], reports)
-        streak = [0 if report.weight > 0 else n + sync.steps * bool(report.nonfinite) for n, report in streaks]
+        streak = self._streak(f.index, sync, reports)
         with atomic(self, f, undo=[backup_tensors(f.params, self)]):
             f.global_params = f.global_params + mean
             f.add_(mean - sync.sent)
             f.carried = sync.payload.carried if finite else None
             self._nonfinite_steps = [streak if i == f.index else each for i, each in enumerate(self._nonfinite_steps)]
             self._pending = [each for each in self._pending if each is not sync]
-            self._last_duration = max(sync.duration, 1)
+            self._last_duration = max(sync.duration or 0, 1)
         if weight > 0 and finite:
             shares = [report.weight / weight for report in reports]
             own, noise = shares[self.rank], sum(share**2 for share in shares)
@@ -223,18 +251,33 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._log(sync, planned=self._interval, nonfinite=nonfinite, bytes=sync.payload.bytes, waited_ms=waited_s * 1e3)
         return reports
 
-    def _receive(self, sync: PendingCollective) -> tuple[Tensor, bool, list[Report]]:
-        """Return the summed delta, whether it is finite, and all reports. Raises SyncError if the ranks disagree."""
-        packed, total = sync.payload.receive(self._ranks)
-        rows, finite = records.read_records(packed, total)
-        reports, names = [Report(*row[HEADER_LENGTH:_RECORD_END]) for row in rows], self._ranks.names
+    def _wait_for(self, sync: PendingCollective, step: int) -> tuple[Any, float]:
+        """Set the sync's duration, and return what its payload received and the seconds spent waiting."""
+        waited_before = self._ranks.waited_s
+        sync.poll(step)
+        received = sync.payload.receive(self._ranks)
+        waited_s = self._ranks.waited_s - waited_before
+        if sync.duration is None:
+            late = waited_s / self._limit.step_s - 0.05  # waiting for 5% of a step is tolerated
+            sync.duration = step - sync.step + (math.ceil(late) if math.isfinite(late) else 0)
+        self._limit.arrived(self._ranks.waited_s)
+        return received, waited_s
+
+    def _streak(self, fragment: int, sync: PendingSync, reports: Sequence[Report]) -> list[int]:
+        """Return each rank's consecutive steps with non-finite weights."""
+        streaks = zip(self._nonfinite_steps[fragment], reports)
+        return [0 if report.weight > 0 else n + sync.steps * bool(report.nonfinite) for n, report in streaks]
+
+    def _read_reports(self, sync: PendingCollective, rows: list[list[float]]) -> list[Report]:
+        """Return the reports in all ranks' records. Raises SyncError if the ranks disagree."""
+        reports, names = [Report(*row[HEADER_LENGTH:RECORD_END]) for row in rows], self._ranks.names
         mismatch = records.check_headers([Header(*row[:HEADER_LENGTH]) for row in rows], names)
         mismatch = mismatch or records.check_fingerprints(
             [r.fingerprint for r in reports], names, sync.fragment.index, sync.step
         )
         if mismatch is not None:
             self._ranks.refuse(mismatch)
-        return total, finite, reports
+        return reports
 
     def _plan_interval(self, reports: Sequence[Report]) -> None:
         # A rank that arrived early waited for the others and not for the network, so the shortest duration is the link's.
@@ -263,6 +306,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             return []
         self._apply_pending(self.step + 1)
         self._ranks.barrier("flush")
+        self._begin_flush()
         weights = [f.weight for f in stale]
         for _ in range(2):  # the second pass sends the quantization error of the first
             for f, weight in zip(stale, weights):
@@ -275,6 +319,10 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             average_z(self._ranks, self._optimizer, f.params, self._unflushed)
         self._unflushed = 0.0
         return self._reset(stale)
+
+    def _begin_flush(self) -> None:
+        if self._config.compression is not None or self._budget.fires_by_variance():
+            self._restart()
 
     @outside_autograd
     def finish(self) -> None:
@@ -294,7 +342,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         """Continue at a state's step, with the model's current weights as the global ones."""
         self._ranks.broken = None
         self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
-        self._pending, self._round, self._next_sync = [], self.step + 1, self.step + 2
+        self._pending = []
+        self._restart()
         self._lr_scaler.close()
         if resumed.head["world_size"] == self.world_size:
             self._lr_scaler.update(resumed.head.get("lr_factor"), 1.0)
@@ -314,9 +363,9 @@ def lookahead_steps(steps: int) -> float:
     return min(_MAX_LOOKAHEAD, steps / 2)
 
 
-def _pack_record(header: Header, report: Report, finite: Tensor, global_params: Tensor) -> Tensor:
+def pack_record(header: Header, report: Report, finite: Tensor, global_params: Tensor) -> Tensor:
     """Return the record, with the fields that are computed on the device filled in without a device sync."""
-    padding = [0.0] * (records.RECORD_LENGTH - _RECORD_END)
+    padding = [0.0] * (records.RECORD_LENGTH - RECORD_END)
     record = torch.tensor([*header, *report, *padding], dtype=torch.float64).to(finite.device)
     weight, weights_fingerprint, nonfinite = record[HEADER_LENGTH : HEADER_LENGTH + 3]
     weight.mul_(finite)

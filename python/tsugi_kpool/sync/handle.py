@@ -6,10 +6,12 @@ import contextlib
 import dataclasses
 import functools
 import math
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -18,10 +20,10 @@ from ..comm.errors import SyncError
 from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates, State
 from ..comm.registry import attached_pools
 from ..warn import warn_user
-from .collective import CollectiveSync
 from .config import SyncConfig
 from .fragments import adapter_parameters, split_parameters
 from .optimizers import check_optimizer, parameter_ids
+from .variance import VarianceSync
 
 #: Optimizer steps without a ``step()`` block after which the user is warned.
 MAX_UNSYNCED_STEPS = 16
@@ -77,7 +79,7 @@ class Sync(Pool):
         common: dict[str, Any] = dict(extra=extra, optimizer=optimizer, diagnostics=self.diagnostics, model=model)
         try:
             if address is None:
-                self._engine = CollectiveSync(
+                self._engine = VarianceSync(
                     fragments, config, group=group, schedule=self._router, user_config=user_config, **common
                 )
                 self._is_distributed = self.world_size > 1
@@ -88,6 +90,9 @@ class Sync(Pool):
         except BaseException:
             self.diagnostics.close()
             raise
+        self._last_step_end: float | None = None
+        if config.sideband_enabled:
+            self._start_sideband(config, group)
         self._around_flush: Callable[[], Any] = contextlib.nullcontext
         adalora = next((module for module in model.modules() if "rankallocator" in vars(module)), None)
         if adalora is not None and self._is_distributed:
@@ -118,7 +123,7 @@ class Sync(Pool):
         self._engine.after_step(step, weight, *([float(samples), loss] if self._is_elastic else []))
         self._in_flight = self._engine.in_flight
         self.counts["fire"] += len(self._in_flight)
-        self.diagnostics.end_step(step, loss, None)
+        self.diagnostics.end_step(step, loss, None if self.sideband is None else self._report_to_sideband(step))
 
     def flush(self) -> list[AggregationDecision]:
         self._check_not_closed("flush")
@@ -135,7 +140,9 @@ class Sync(Pool):
 
     def scalars(self) -> dict[str, float]:
         factor = self.lr_factors[0]
-        return super().scalars() | ({} if factor == 1.0 else {"kpool/lr_factor": factor})
+        scalars = super().scalars() | ({} if factor == 1.0 else {"kpool/lr_factor": factor})
+        drift_ms = None if self.sideband is None else self.sideband.max_drift_ms_across_peers()
+        return scalars if drift_ms is None else scalars | {"kpool/drift_ms": drift_ms}
 
     def __repr__(self) -> str:
         return (
@@ -156,8 +163,31 @@ class Sync(Pool):
         return super()._summary_rows() + ([("run", self._engine.summary())] if self._is_elastic else [])
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
-        with self._around_flush() if flush else contextlib.nullcontext():
-            super()._close(flush, error)
+        try:
+            with self._around_flush() if flush else contextlib.nullcontext():
+                super()._close(flush, error)
+        finally:
+            if self.sideband is not None:
+                self.sideband.stop()
+
+    def _start_sideband(self, config: SyncConfig, group: Any) -> None:
+        from ..sideband import Sideband
+
+        try:
+            if config.sideband_peers or (dist.is_available() and dist.is_initialized()):
+                self.sideband = Sideband.from_config(config, group).start()
+            elif self._is_distributed:
+                raise ValueError("attach: sideband_enabled is True without a process group; set sideband_peers too")
+        except BaseException as error:
+            self._engine.close(error)
+            raise
+
+    def _report_to_sideband(self, step: int) -> tuple[float, float] | None:
+        """Report the step, and return the largest drift to a node and its error bound, if they are logged."""
+        now = time.monotonic()
+        duration_ms, self._last_step_end = (now - (self._last_step_end or now)) * 1e3, now
+        self.sideband.report_step(step, duration_ms, 0.0, self.counts["fire"], self.counts["hold"])
+        return self.sideband.furthest() if self.diagnostics.writes else None
 
     def _warn_if_not_optimized(self) -> None:
         if self._optimizer is not None and (unfrozen := {id(p) for p in self._frozen if p.grad is not None}):

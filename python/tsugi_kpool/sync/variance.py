@@ -1,0 +1,280 @@
+"""The variance trigger over torch.distributed: the buffered drift, not a schedule, decides what is sent.
+
+Each sync looks at the whole adapter. Blocks of 8 values FIRE if their drift exceeds a threshold, and the others HOLD:
+
+    sent = select(n * (buffer + lookahead * d))    # the threshold is the lowest that fits the budget
+    mean = all_reduce(sent) / all_reduce(n)        # asynchronous
+    global += mean
+    buffer -= sent / n
+
+Here n is the weight of the steps in the buffer and d is the mean of the last steps. ``buffer.py`` relates the buffer to
+the local weights. All ranks derive the size of the messages and their interval from the same reports.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from ..comm.checkpoint import Resumed
+from ..comm.records import RECORD_LENGTH
+from ..comm.rollback import uninterrupted
+from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
+from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
+from .buffer import SKETCH, Add, DriftBuffer
+from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
+from .engine import PendingSync
+from .lr_scale import MixingWeights, estimate_factor
+from .optimizers import momentum_of
+
+_MAX_LOOKAHEAD = 6.0  # steps
+_SYNCS_PER_HOLD = 8  # more frequent syncs cost time and gain nothing
+_SKETCHES = 16  # syncs from which the learning-rate factor is estimated
+_MIN_STEPS = 4  # momentum averages gradients over at least this many steps, however short a sync
+_LAYERS_EVERY = 32  # syncs between the diagnostics' views of the layers
+#: After the report, a record has the link's latency in steps, and the sketch in bfloat16.
+_LATENCY, _SKETCH = RECORD_END, slice(RECORD_LENGTH - SKETCH // 4, RECORD_LENGTH)
+
+
+class Plan(NamedTuple):
+    """The size and frequency of syncs."""
+
+    nbytes: int  # of a message
+    interval: int  # in steps
+    hold: float  # mean number of steps between two FIREs of a block
+
+
+def plan_for(rate: float, numel: int, ranks: int, min_interval: int = 1) -> Plan:
+    """Spend ``rate`` bytes per rank and step on a buffer of ``numel`` values."""
+    whole = sparse_bytes(numel // parts_of(ranks))
+    empty, full = sent_bytes(0, ranks), sent_bytes(whole, ranks)
+    smallest = min(full, 6 * sent_bytes(SPARSE_HEADER, ranks))  # so that most of a sync is payload
+    unhurried = min(round(full / rate / _SYNCS_PER_HOLD), _SYNCS_PER_HOLD)
+    interval = max(min_interval, unhurried, math.ceil(smallest / rate))
+    nbytes = min(int((rate * interval - empty) / (sent_bytes(1, ranks) - empty) + 1e-6), whole)
+    return Plan(nbytes, interval, interval * whole / nbytes)
+
+
+def follow_link(link: float, sent: int, allowed: int, duration: int) -> float:
+    """Update the estimated bytes per step of the link, after a sync of ``sent`` bytes took ``duration`` steps.
+
+    A sync that outlasts the ``allowed`` steps blocks training, so the estimate grows slowly and falls at once. It falls by at most
+    half, because a single slow sync may be an outlier.
+    """
+    if duration <= allowed:
+        return max(link, 1.05 * sent / duration)
+    return min(link, max(0.85 * sent / (duration - 1), 0.5 * sent / allowed))
+
+
+@dataclass(kw_only=True)
+class PendingSparse(PendingCollective):
+    payload: SparsePayload
+    plan: Plan
+    weight: float
+
+
+class VarianceSync(CollectiveSync):
+    """Synchronizes by the variance trigger once the budget has chosen it, and round-robin until then."""
+
+    def __init__(self, *args: Any, **kwargs: Any):
+        super().__init__(*args, **kwargs)
+        model = kwargs.get("model")
+        self._names = {} if model is None else {p: _layer_of(name) for name, p in model.named_parameters()}
+        self._parts = parts_of(self.world_size)
+        self._link = self._allowed = math.inf  # bytes per step: measured, and by max_mbit_s
+        self._latency_s: float | None = None
+        self._min_interval = 1  # that the latency requires
+        self._buffer: DriftBuffer | None = None  # from the first sparse sync until the next flush
+
+    @property
+    def in_flight(self) -> list[int]:
+        if self._buffer is None or not self._pending:
+            return super().in_flight
+        return [f.index for f in self._fragments]
+
+    @property
+    def held(self) -> list[int]:
+        return super().held if self._buffer is None else [f.steps for f in self._fragments]
+
+    def _open_buffer(self, step: int) -> DriftBuffer:
+        if self._latency_s is None:
+            self._latency_s = min(self._time_barrier() for _ in range(3)) if self._config.overlap else 0.0
+        self._buffer = buffer = DriftBuffer(self._fragments, self._parts)
+        numel = len(buffer.drift) // self._parts
+        self._carried = buffer.drift.new_zeros(numel) if self._parts > 1 else None  # see SparsePayload
+        self._sketches: deque[Tensor] = deque(maxlen=_SKETCHES)  # this rank's and the mean, [2, SKETCH]
+        self._last_sent: tuple[int, int] | None = None  # bytes of the last applied sync, and the steps allowed for it
+        self._last_step = step - max(f.steps for f in self._fragments)  # of the last sync
+        self._sweep_began = self._last_step
+        self._max_weight, self._applied = 0.0, 0
+        for f in self._fragments:
+            f.previous = None
+        return buffer
+
+    def _time_barrier(self) -> float:
+        began = time.perf_counter()
+        self._ranks.barrier("measure the latency")
+        return time.perf_counter() - began
+
+    # ---- A sync --------------------------------------------------------------------------------------------------------
+
+    def _start_round(self, step: int) -> None:
+        if not self._budget.fires_by_variance(self._link):
+            return super()._start_round(step)
+        buffer = self._buffer or self._open_buffer(step)
+        rate = self._budget.per_step(min(self._link, self._allowed))
+        if self._config.compression is None:
+            rate = min(rate, self._budget.dense_bytes)
+        plan = plan_for(rate, len(buffer.drift), self.world_size, self._min_interval)
+        steps, weight = step - self._last_step, max(f.weight for f in self._fragments)
+        self._max_weight = max(self._max_weight, weight)
+        if weight < 1e-6 * self._max_weight:  # this rank has had no data for long, and its buffer is drained
+            weight = 0.0
+        momentum = momentum_of(self._optimizer)
+        lookahead = min(_MAX_LOOKAHEAD, plan.hold / 2, momentum / max(1 - momentum, 1e-3))
+        transfer = max(math.ceil(sent_bytes(plan.nbytes, self.world_size) / self._link), self._min_interval)
+        with uninterrupted():
+            span, ends_sweep = buffer.next_span(plan.nbytes)
+            nbytes = min(plan.nbytes, sparse_bytes((span.stop - span.start) // self._parts))
+            sketch = buffer.collect()
+            values = buffer.outgoing(lookahead / max(steps, 1), weight)
+            payload = SparsePayload(values, span, nbytes, self.world_size, self._carried)
+            buffer.publish(1 / self._lr_scaler.factor)
+            for f in self._fragments:
+                f.weight = weight * (1 - plan.interval / plan.hold / 2)  # a FIRE sends about half of a block's variance
+                f.steps = min(f.steps, step - self._sweep_began) if ends_sweep else f.steps
+            self._last_step, self._sweep_began = step, step if ends_sweep else self._sweep_began
+            self._due, self._next_sync = step + min(transfer, plan.interval), step + plan.interval
+            self._pending = [PendingSparse(self._fragments[0], step, steps, payload=payload, plan=plan, weight=weight)]
+            min_interval = self._limit.link_s(sent_bytes(nbytes, self.world_size)) / self._limit.step_s
+            report = Report(weight, 0.0, 1.0, self._last_duration, min_interval)
+            header = self._header(self._fragments, step, nbytes, span)
+            record = pack_record(header, report, payload.statistics[1].isfinite(), buffer.global_params)
+            record[_LATENCY].fill_((self._latency_s or 0.0) / self._limit.step_s)
+            record[_SKETCH].view(torch.bfloat16).copy_(sketch)
+            payload.send(self._ranks, record)
+
+    def _extrapolated(self) -> list[Any]:
+        return super()._extrapolated() if self._buffer is None else []
+
+    def _apply_sync(self, sync: Any, step: int) -> list[Report]:
+        if self._buffer is None:
+            return super()._apply_sync(sync, step)
+        records, waited_s = self._wait_for(sync, step)
+        reports = self._read_reports(sync, records.tolist())
+        total, own = math.fsum(report.weight for report in reports), reports[self.rank].weight
+
+        def add_mean(flat: Tensor, factor: float) -> None:
+            sync.payload.add_sum(flat, factor / total if total else 0.0)
+
+        def add_sent(flat: Tensor, factor: float) -> None:
+            sync.payload.add_own(flat, factor / own if own else 0.0)
+
+        with uninterrupted():
+            self._buffer.apply(add_mean, add_sent)
+            self._nonfinite_steps = [self._streak(f.index, sync, reports) for f in self._fragments]
+            self._pending, self._last_duration = [], max(sync.duration, 1)
+        if total:
+            self._scale_lr(records[:, _SKETCH], [report.weight / total for report in reports], sync.steps)
+        self._plan_next(sync, reports, records[:, _LATENCY].nan_to_num(0.0).max().item())
+        self._log_sparse(sync, self._buffer, add_sent, reports, waited_s)
+        return reports
+
+    def _scale_lr(self, sketches: Tensor, shares: list[float], steps: int) -> None:
+        """Estimate the factor from sketches of the raw steps. What fires is nearly uncorrelated between ranks."""
+        sketches = sketches.contiguous().view(torch.bfloat16).float().nan_to_num(0.0, 0.0, 0.0)
+        self._sketches.append(torch.stack((sketches[self.rank], torch.tensor(shares) @ sketches)))
+        own, mean = torch.cat(tuple(self._sketches), 1)
+        weights = MixingWeights(shares[self.rank], 1 - shares[self.rank], sum(share**2 for share in shares))
+        fraction = min(steps / _MIN_STEPS, 1.0)
+        self._lr_scaler.update(estimate_factor(own, mean, weights, max(steps, _MIN_STEPS)), fraction)
+
+    def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
+        if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire
+            super()._update_lr_factor(sync, sent, moved, weights)
+
+    def _recover_from_nan(self, who: str) -> None:
+        if self._buffer is not None:
+            self._buffer.drift.zero_()
+        super()._recover_from_nan(who)
+
+    # ---- The budget ----------------------------------------------------------------------------------------------------
+
+    def _plan_interval(self, reports: Sequence[Report]) -> None:
+        if self._buffer is None:
+            super()._plan_interval(reports)
+            if len(self._durations) == HISTORY and not self._budget.fires_by_variance():
+                self._link = self._budget.dense_bytes / self._interval
+
+    def _plan_next(self, sync: PendingSparse, reports: Sequence[Report], latency: float) -> None:
+        """Update the budget. The reports hold the duration of the sync before this one."""
+        if needed := [report.min_interval for report in reports if report.min_interval > 0]:
+            self._allowed = sync.payload.bytes / max(needed)
+        if self._config.overlap and self._last_sent is not None:
+            self._link = follow_link(self._link, *self._last_sent, int(min(report.duration for report in reports)))
+        self._last_sent = sent_bytes(sync.plan.nbytes, self.world_size), self._due - sync.step
+        self._min_interval = max(math.ceil(2 * latency * len(sync.payload.exchanges)), 1)
+
+    # ---- Flush and resume ----------------------------------------------------------------------------------------------
+
+    def _begin_flush(self) -> None:
+        """Put everything that is held into the weights, which the flush then sends densely."""
+        super()._begin_flush()
+        if self._buffer is None:
+            return
+        buffer, carried = self._buffer, None
+        if self._carried is not None:
+            carried, exchange = self._ranks.all_gather(self._carried)
+            self._ranks.wait(exchange)
+
+        def add_carried(flat: Tensor, _: float) -> None:
+            for part, values in zip(split(flat, self._parts), () if carried is None else carried):
+                part += values.view_as(part)
+
+        with uninterrupted():
+            buffer.apply(add_carried, lambda *_: None)
+            buffer.release()
+            self._buffer = None
+
+    def resume(self, resumed: Resumed) -> None:
+        self._buffer = None
+        super().resume(resumed)
+
+    # ---- Diagnostics ---------------------------------------------------------------------------------------------------
+
+    def _log_sparse(
+        self, sync: PendingSparse, buffer: DriftBuffer, add_sent: Add, reports: Sequence[Report], waited_s: float
+    ) -> None:
+        fields: dict[str, Any] = {}
+        if getattr(self._diagnostics, "writes", False) and reports[self.rank].weight:
+            square, threshold, fired = sync.payload.statistics.tolist()
+            fields = {"statistic": math.sqrt(square) / sync.weight, "threshold": threshold / sync.weight}
+            fields["fired"] = fired * self._parts * SPARSE_BLOCK / len(buffer.drift)
+            if self._applied % _LAYERS_EVERY == 0:  # never a sweep
+                fields["layers"] = self._by_layer(buffer, add_sent)
+        self._applied += 1
+        fields |= {"nonfinite": int(sum(report.nonfinite for report in reports)), "waited_ms": waited_s * 1e3}
+        self._log(sync, m=round(sync.plan.hold), planned=sync.plan.interval, bytes=sync.payload.bytes, **fields)
+
+    def _by_layer(self, buffer: DriftBuffer, add_sent: Add) -> dict[str, list[float]]:
+        """Return each layer's number of values, the share of them that fired, and the RMS of its held drift."""
+        sums: dict[str, list[float]] = {}
+        for i, (p, measured) in enumerate(zip(buffer.params, buffer.by_parameter(add_sent))):
+            name = self._names.get(p, f"parameter {i}")
+            sums[name] = [a + b for a, b in zip(sums.get(name, [0, 0, 0]), (p.numel(), *measured))]
+        return {
+            name: [numel, round(fired / numel, 4), float(f"{math.sqrt(square / numel):.3g}")]
+            for name, (numel, fired, square) in sums.items()
+            if numel and math.isfinite(square)
+        }
+
+
+def _layer_of(parameter: str) -> str:
+    return parameter.replace("_orig_mod.", "").removeprefix("base_model.model.").split(".lora_")[0]
