@@ -4,9 +4,8 @@ The buffer is the sum of this worker's steps, minus what it has sent. Only a sha
 
     local = global + share * buffer
 
-Held drift is mostly noise of this worker's data, and the raised learning rate (``lr_scale.py``) amplifies it. With
-share = 1 / factor, replicas drift apart only as fast as at the user's learning rate, while the global weights advance at
-the raised one.
+Held drift is mostly noise of this worker's data, and the raised learning rate (``lr_scale.py``) amplifies it. A share
+below 1 keeps the replicas close, while the global weights still advance at the raised rate.
 """
 
 from __future__ import annotations
@@ -25,6 +24,14 @@ SKETCH = 24
 #: One sync in this many sends the next window of the buffer, whatever its drift.
 SWEEP_EVERY = 16
 Add = Callable[[Tensor, float], None]  # adds a delta, times a factor, to a flat tensor
+
+
+def local_share(lr_factor: float) -> float:
+    """Return the share of the buffer to keep in the weights: all for pure signal, n^-3/4 for the pure noise of n workers.
+
+    1 / n would be the closest to the mean of the replicas, but delays a worker's own corrections too much.
+    """
+    return lr_factor**-1.5
 
 
 class DriftBuffer:

@@ -28,7 +28,7 @@ from ..comm.records import RECORD_LENGTH
 from ..comm.rollback import uninterrupted
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
-from .buffer import SKETCH, Add, DriftBuffer
+from .buffer import SKETCH, Add, DriftBuffer, local_share
 from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
 from .engine import PendingSync
 from .lr_scale import MixingWeights, estimate_factor
@@ -146,7 +146,7 @@ class VarianceSync(CollectiveSync):
             sketch = buffer.collect()
             values = buffer.outgoing(lookahead / max(steps, 1), weight)
             payload = SparsePayload(values, span, nbytes, self.world_size, self._carried)
-            buffer.publish(1 / self._lr_scaler.factor)
+            buffer.publish(local_share(self._lr_scaler.factor))
             for f in self._fragments:
                 f.weight = weight * (1 - plan.interval / plan.hold / 2)  # a FIRE sends about half of a block's variance
                 f.steps = min(f.steps, step - self._sweep_began) if ends_sweep else f.steps
