@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from .codec import ENCODINGS, decode, encode
+from .codec import ENCODINGS, add_, encode_, square_sum
 from .ledger import Ledger, WorkerRecord, mix
 from .log import RunLog
 from .objects import Contents, Head
@@ -92,10 +92,7 @@ class Aggregator:
             self._residuals = totals
             return
         ledger = _with_progress(ledger, before, heads)
-        parts = []
-        for i, encoding in sorted(encodings.items()):
-            part, totals[i] = encode(i, totals[i], encoding)
-            parts.append(part)
+        parts = [encode_(i, totals[i], encoding) for i, encoding in sorted(encodings.items())]
         is_full = self.log.state.is_damaged or any(head.get("is_damaged") for head in heads.values())
         if self.log.append(ledger, list(heads), parts, is_full):
             self._residuals = totals
@@ -123,11 +120,11 @@ class Aggregator:
         """Add a message's deltas to ``totals``, or reject its worker. Return the worker's new record."""
         record, sizes = ledger.workers[worker], self.log.description["sizes"]
         try:
-            deltas = [decode(part, sizes[part.fragment]) for part in message.parts]
+            sums = [square_sum(part, sizes[part.fragment]) for part in message.parts]
         except (ValueError, IndexError) as error:
             return record._replace(status="rejected", reason=f"its delta is malformed: {error}")
-        squares = sum(float(d.dot(d)) / max(steps, 1) ** 2 for d, steps in zip(deltas, message.head["held"]))
-        scale = math.sqrt(squares / sum(d.numel() for d in deltas))
+        squares = sum(each / max(steps, 1) ** 2 for each, steps in zip(sums, message.head["held"]))
+        scale = math.sqrt(squares / sum(sizes[part.fragment] for part in message.parts))
         # Only workers with about as many steps are comparable, because the learning rate may still be warming up.
         enough = max(_REFERENCE_STEPS, record.steps / 2)
         reference = max((w.scale for k, w in ledger.workers.items() if k != worker and w.steps >= enough), default=0.0)
@@ -141,9 +138,10 @@ class Aggregator:
                 "learning rate, or use another run name for a different experiment"
             )
             return record._replace(status="rejected", reason=reason)
-        for part, delta in zip(message.parts, deltas):
-            i = part.fragment
-            totals[i] = torch.add(totals[i], delta, alpha=factor, out=totals[i]) if i in totals else delta.mul_(factor)
+        for part in message.parts:
+            if (i := part.fragment) not in totals:
+                totals[i] = torch.zeros(sizes[i], dtype=torch.float32, device="cpu")
+            add_(totals[i], part, factor)
             encodings[i] = max(part.encoding, encodings.get(i, part.encoding), key=ENCODINGS.index)
         return record._replace(factor=factor, scale=max(record.scale, scale))
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from ... import ops
-from ...ops.messages import message_bytes
+from ...ops.messages import GROUP, message_bytes
 
 #: From the least to the most precise.
 ENCODINGS = ("int4", "int8", "float32")
 _BITS = {"int4": 4, "int8": 8}
+#: Values that the aggregator processes at a time. Its temporaries then stay in the cache and cause no page faults.
+_CHUNK = 1024 * GROUP
 
 
 class Part(NamedTuple):
@@ -32,13 +34,44 @@ def encode(fragment: int, values: Tensor, encoding: str) -> tuple[Part, Tensor]:
     return Part(fragment, encoding, codes.cpu()), residual
 
 
+def encode_(fragment: int, values: Tensor, encoding: str) -> Part:
+    """Like :func:`encode` on the CPU, but leave the residual in ``values``."""
+    data = torch.empty(encoded_bytes(len(values), encoding), dtype=torch.uint8, device="cpu")
+    for chunk, codes in zip(values.split(_CHUNK), data.split(encoded_bytes(_CHUNK, encoding))):
+        part, residual = encode(fragment, chunk, encoding)
+        codes.copy_(part.data)
+        chunk.copy_(residual)
+    return Part(fragment, encoding, data)
+
+
 def decode(part: Part, numel: int) -> Tensor:
     """Return new float32 [numel], bitwise equal on every CPU. Raises ValueError for a malformed part."""
-    if part.encoding not in ENCODINGS or len(part.data) != encoded_bytes(numel, part.encoding):
-        raise ValueError(f"fragment {part.fragment} of {numel} values has {len(part.data)} bytes of {part.encoding}")
+    _check(part, numel)
     if part.encoding == "float32":
         return part.data.clone().view(torch.float32)
     return ops.wire_unpack(part.data.unsqueeze(0), numel, _BITS[part.encoding])
+
+
+def add_(total: Tensor, part: Part, factor: float) -> None:
+    """Add ``factor`` times the decoded values to ``total``."""
+    for chunk, values in zip(total.split(_CHUNK), _decode_chunks(part, len(total))):
+        chunk.add_(values, alpha=factor)
+
+
+def square_sum(part: Part, numel: int) -> float:
+    """Return the sum of the squares of the decoded values. Raises ValueError for a malformed part."""
+    return sum(float(values.dot(values)) for values in _decode_chunks(part, numel))
+
+
+def _decode_chunks(part: Part, numel: int) -> Iterator[Tensor]:
+    _check(part, numel)
+    for start, data in zip(range(0, numel, _CHUNK), part.data.split(encoded_bytes(_CHUNK, part.encoding))):
+        yield decode(part._replace(data=data), min(_CHUNK, numel - start))
+
+
+def _check(part: Part, numel: int) -> None:
+    if part.encoding not in ENCODINGS or len(part.data) != encoded_bytes(numel, part.encoding):
+        raise ValueError(f"fragment {part.fragment} of {numel} values has {len(part.data)} bytes of {part.encoding}")
 
 
 def encoded_bytes(numel: int, encoding: str) -> int:

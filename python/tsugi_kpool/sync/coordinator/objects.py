@@ -35,7 +35,7 @@ UNREACHABLE_S = 3.0
 _RETRY_S = 0.05, 2.0  # first and longest delay
 _SALT, _TAG = 16, 16
 _PREFIX = len(MAGIC) + 1 + _SALT
-_CHUNK = 1 << 24  # OpenSSL takes at most 2 GB per call
+_CHUNK = 1 << 18  # bytes that are encrypted at a time
 
 Head = dict[str, Any]
 T = TypeVar("T")
@@ -50,19 +50,20 @@ class Closed(Exception):
     """Ends a background thread that was using a closed store."""
 
 
-def seal(key: bytes, name: str, contents: Contents) -> Buffer:
+def seal(key: bytes, name: str, contents: Contents) -> bytes:
+    return b"".join(_seal_chunks(key, name, contents))
+
+
+def _seal_chunks(key: bytes, name: str, contents: Contents) -> Iterator[bytes]:
     listed = [[part.fragment, part.encoding, len(part.data)] for part in contents.parts]
     head = zlib.compress(json.dumps(contents.head | {"parts": listed}, separators=(",", ":")).encode())
-    pieces = [struct.pack("<I", len(head)) + head, *(part.data.numpy() for part in contents.parts)]
     prefix = MAGIC + bytes([FORMAT]) + os.urandom(_SALT)
-    sealed = torch.empty(_PREFIX + sum(map(len, pieces)) + _TAG, dtype=torch.uint8).numpy().data
     encryptor = _cipher(key, prefix).encryptor()
     encryptor.authenticate_additional_data(prefix + name.encode())
-    sealed[:_PREFIX] = prefix
-    _transform(encryptor, pieces, sealed[_PREFIX:])
-    encryptor.finalize()
-    sealed[-_TAG:] = encryptor.tag
-    return sealed
+    yield prefix + encryptor.update(struct.pack("<I", len(head)) + head)
+    for part in contents.parts:
+        yield from map(encryptor.update, _split(part.data.numpy().data))
+    yield encryptor.finalize() + encryptor.tag
 
 
 def unseal(key: bytes, name: str, data: Buffer) -> Contents:
@@ -75,7 +76,9 @@ def unseal(key: bytes, name: str, data: Buffer) -> Contents:
     plain = torch.empty(len(sealed) - _PREFIX, dtype=torch.uint8)
     decryptor = _cipher(key, prefix).decryptor()
     decryptor.authenticate_additional_data(prefix + name.encode())
-    _transform(decryptor, [sealed[_PREFIX:-_TAG]], text := plain.numpy().data)
+    rest = text = plain.numpy().data
+    for chunk in _split(sealed[_PREFIX:-_TAG]):
+        rest = rest[decryptor.update_into(chunk, rest) :]
     try:
         decryptor.finalize_with_tag(bytes(sealed[-_TAG:]))
     except InvalidTag:
@@ -93,10 +96,8 @@ def _cipher(key: bytes, prefix: bytes) -> Cipher[modes.GCM]:
     return Cipher(algorithms.AES(derived), modes.GCM(bytes(12)))  # a key is used only once
 
 
-def _transform(context: Any, pieces: Sequence[Any], out: memoryview) -> None:
-    for piece in (memoryview(each) for each in pieces):
-        for start in range(0, len(piece), _CHUNK):
-            out = out[context.update_into(piece[start : start + _CHUNK], out) :]
+def _split(data: memoryview) -> Iterator[memoryview]:
+    return (data[start : start + _CHUNK] for start in range(0, len(data), _CHUNK))
 
 
 class Objects:
@@ -116,7 +117,7 @@ class Objects:
 
     def write(self, name: str, contents: Contents, exclusive: bool = False) -> bool:
         """False means that an exclusive object exists, which may be this call's own, if a reply was lost."""
-        return self.retry(self.store.put, name, seal(self._key, name, contents), exclusive)
+        return self.retry(lambda: self.store.put_chunks(name, _seal_chunks(self._key, name, contents), exclusive))
 
     def read(self, name: str, max_bytes: float = math.inf, wait_s: float = 0.0) -> Contents | None:
         """Return an object whose parts have at most ``max_bytes``, or None. Raises InvalidObject with its name."""

@@ -48,6 +48,13 @@ class Store(ABC):
     def delete(self, name: str) -> None:
         """Delete an object if it exists."""
 
+    def put_chunks(self, name: str, chunks: Iterable[Buffer], exclusive: bool) -> bool:
+        """Like :meth:`put`. A store that can stream them never holds the whole object in memory."""
+        data = bytearray()
+        for chunk in chunks:
+            data += chunk
+        return self.put(name, data, exclusive)
+
     def wait(self, name: str, max_bytes: int, seconds: float) -> Buffer | None:
         """Like :meth:`get`, for an object that is expected within ``seconds``."""
         time.sleep(seconds)
