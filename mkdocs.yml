@@ -37,6 +37,7 @@ nav:
       - train.md
       - layers.md
       - distributed.md
+      - elastic.md
       - frameworks.md
       - serving.md
       - pool.md
