@@ -33,12 +33,16 @@ class SyncCallback(TrainerCallback):
     For a K-of-N pool, ``args.max_grad_norm`` clips each adapter's aggregated gradient, and ``model.eval()`` activates the
     whole pool, so that evaluations match the exported adapter.
 
+    With a coordinator, the workers divide the data and follow one schedule to one end: ``max_steps`` counts the steps of
+    the run, and an epoch counts the samples of all workers.
+
     Args:
         config: See :func:`tsugi_kpool.attach`.
         flush_on_save: Flush before a checkpoint. If False, a pool stores held gradients in its state instead.
         flush_on_evaluate: Flush before an evaluation.
         evaluate_whole_pool: If False, a pool evaluates the K adapters of the last step.
         coordinator: See :func:`tsugi_kpool.attach`.
+        balance_batches: With a coordinator, give slower workers smaller batches, as :class:`BalancedBatchSampler` does.
 
     Example:
         >>> Trainer(model=model, args=args, train_dataset=data, callbacks=[SyncCallback()]).train()
@@ -52,14 +56,18 @@ class SyncCallback(TrainerCallback):
         flush_on_evaluate: bool = True,
         evaluate_whole_pool: bool = True,
         coordinator: str | None = None,
+        balance_batches: bool = False,
     ):
         if not is_config(config):
             raise ValueError(f"config is {config!r}, expected a SyncConfig, a KPoolLoraConfig or None")
         self.config, self.coordinator, self.evaluate_whole_pool = config, coordinator, evaluate_whole_pool
         self.flush_on_save, self.flush_on_evaluate = flush_on_save, flush_on_evaluate
+        self.balance_batches = balance_batches
         #: The handle during training, else None.
         self.pool: Pool | None = None
         self._rotation: Any = None  # for a K-of-N pool; see pool/callback.py
+        self._run: Any = None  # with a coordinator; see sync/trainer_run.py
+        self._is_interrupted = False  # whether training stops in order to be resumed
         self._hooks: list[Any] = []
         self._losses: list[Tensor] = []
         self._flushed_at: int | None = None
@@ -76,7 +84,7 @@ class SyncCallback(TrainerCallback):
                     "SyncCallback: this model has a pool attached already, and the callback attaches by itself. Remove "
                     "attach(model), or call its close() before train()"
                 )
-            left_over.close(flush=False)
+            _detach(left_over, is_finished=False)
         _check_supported(args, kwargs["optimizer"])
         # accelerate's wrapper steps only after the last micro-batch, but a pool may step before the first.
         optimizer = kwargs["optimizer"].optimizer
@@ -85,7 +93,7 @@ class SyncCallback(TrainerCallback):
         pool = self.pool = attach(
             model, optimizer=optimizer, max_grad_norm=clip, config=self.config, coordinator=self.coordinator
         )
-        pool.state_is_saved, self._flushed_at = True, None
+        pool.state_is_saved, self._flushed_at, self._is_interrupted = True, None, False
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
         try:
             if rotates:
@@ -98,6 +106,11 @@ class SyncCallback(TrainerCallback):
             if state.global_step > 0:
                 with pool._resuming():
                     self._load(pool, args, state)
+            if pool.run_samples is not None:
+                from .sync.trainer_run import SharedRun
+
+                self._run = SharedRun(pool._engine, args, state, kwargs, self.balance_batches)
+                self._hooks.append(self._run)
         except BaseException as error:
             pool._close(False, error)
             self._release()
@@ -106,24 +119,34 @@ class SyncCallback(TrainerCallback):
         if self._needs_loss or pool.diagnostics.writes:
             self._hooks.append(model.register_forward_hook(self._collect_loss, with_kwargs=True))
 
-    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self.pool.abandon()  # an epoch may end within a step
             self._losses.clear()
             self.pool.begin(self.pool.current_step)
             if self._rotation is not None:
                 self._rotation.before_step()
+            if self._run is not None:
+                self._run.begin_step(state)
+
+    def on_substep_end(self, *_: Any, **kwargs: Any) -> None:
+        if self._run is not None:
+            self._run.end_micro_batch()
 
     def on_pre_optimizer_step(self, args: TrainingArguments, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self._record_loss(self.pool, args)
-            self.pool.end(self.pool.current_step, self.pool.active, 1.0)
+            weight, self.pool._samples = (1.0, None) if self._run is None else self._run.trained()
+            self.pool.end(self.pool.current_step, self.pool.active, weight)
             if self._rotation is not None:
                 self._rotation.before_optimizer_step()
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.pool is None:
             return
+        if self._run is not None and self._run.end_step(state, control):
+            self._flush(self.pool)
+            self.pool._engine.settle()
         # save_strategy="best" decides after the evaluation, and saves the weights that were evaluated.
         may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
         wants_flush = (may_save and self.flush_on_save) or (control.should_evaluate and self.flush_on_evaluate)
@@ -145,7 +168,7 @@ class SyncCallback(TrainerCallback):
         self._flush_at_end(args, state)
         if self.pool is not None and state.is_world_process_zero:
             print(self.pool.summary())
-        self._release()
+        self._release(is_finished=not self._is_interrupted)
 
     def add_scalars(self, state: TrainerState, logs: dict[str, Any]) -> None:
         """Add the handle's metrics to the training logs, before any tracker sees them."""
@@ -153,6 +176,8 @@ class SyncCallback(TrainerCallback):
             scalars = self.pool.scalars()
             if self.pool.world_size == 1 and not self._holds_gradients():  # omit what always stays 0
                 scalars = {name: value for name, value in scalars.items() if value}
+            if self._run is not None:
+                scalars["run_step"] = self._run.step
             logs.update(scalars)
             state.log_history[-1].update(scalars)
 
@@ -187,13 +212,13 @@ class SyncCallback(TrainerCallback):
         if self.pool is not None and not (args.load_best_model_at_end and state.best_model_checkpoint is not None):
             self._flush(self.pool)
 
-    def _release(self) -> None:
+    def _release(self, is_finished: bool = False) -> None:
         """Detach without flushing."""
         for hook in self._hooks:
             hook.remove()
-        pool, self.pool, self._rotation, self._hooks = self.pool, None, None, []
+        pool, self.pool, self._rotation, self._run, self._hooks = self.pool, None, None, None, []
         if pool is not None:
-            pool.close(flush=False)
+            _detach(pool, is_finished)
 
     def _collect_loss(self, model: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:
         if model.training and (loss := loss_in(output)) is not None:
@@ -222,6 +247,10 @@ class SyncCallback(TrainerCallback):
         step, folders = state.global_step, [_checkpoint_folder(args, state)]
         if isinstance(args.resume_from_checkpoint, str):
             folders.insert(0, Path(args.resume_from_checkpoint))
+        if pool.run_samples is not None:  # the checkpoint may be another worker's
+            from .sync.trainer_run import resumed_folder
+
+            folders = folders if (resumed := resumed_folder()) is None else [resumed]
 
         def candidates() -> dict[Path, list[State]]:
             each = (read_candidates(folder, pool.rank, pool.world_size) for folder in folders)
@@ -238,6 +267,12 @@ class SyncCallback(TrainerCallback):
 
 
 KPoolCallback = SyncCallback
+
+
+def _detach(pool: Pool, is_finished: bool) -> None:
+    """Close without flushing. Unless training has finished, an elastic run stays open to be continued."""
+    if not pool.is_closed:
+        pool._close(False, None if is_finished or pool.run_samples is None else InterruptedError())
 
 
 def _check_supported(args: TrainingArguments, optimizer: Any) -> None:
@@ -280,6 +315,10 @@ def _read_states(pool: Pool, step: int, folders: list[Path]) -> list[State]:
     """Return the states of the first folder that matches ``step`` and the current weights."""
     reasons, weights = [], pool.fingerprint()
     for folder in folders:
+        if pool.run_samples is not None:  # the ranks' weights differ, and the checkpoint has those of one rank
+            for state in (state for states in read_candidates(folder, 0, 1).values() for state in states):
+                if (state["extra"].get("step"), state["weights"]) == (step, weights):
+                    return [state]
         try:
             states = read_all(folder, pool.rank, pool.world_size)
         except FileNotFoundError:
@@ -344,6 +383,7 @@ with contextlib.suppress(ImportError):  # older versions of transformers do not 
         _execute(self)
         for callback in self.trainer.callback_handler.callbacks:
             if isinstance(callback, SyncCallback):
+                callback._is_interrupted = True
                 callback.on_save(self.trainer.args, self.trainer.state, self.trainer.control)
 
     CheckpointManager.execute_jit_checkpoint = _save_state_too

@@ -16,7 +16,7 @@ spec.loader.exec_module(imports)
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
     "cli": {"data", "trainer", "training", "pool", "sync", "comm", "adapters", "backend", "ops"},
-    "trainer": {"training", "pool", "comm"},
+    "trainer": {"training", "pool", "sync", "comm"},
     "legacy": {"training", "comm"},
     "training": {"pool", "sync", "comm", "ops"},
     "pool": {"sideband", "sync", "comm", "adapters", "backend", "ops"},

@@ -13,6 +13,8 @@ import torch
 
 from .batch_sizer import Pace
 
+#: A worker whose scan is this many batches per worker behind the run, as after a pause, skips to the run's position.
+MAX_LAG = 8
 _SLOTS = 4096
 _STRIDE = 2531  # odd, and near _SLOTS divided by the golden ratio, which spreads any range of slots evenly
 
@@ -42,9 +44,16 @@ class DataShare:
                 owned[first : max(round(start), first + 1)] = True
         self._owned.copy_(owned)
 
-    def follow(self, engine: Any) -> None:
-        """Divide the positions among the live workers of an elastic run."""
-        self.divide({w.worker_index: w.step_s and w.batch_size / w.step_s for w in engine.ledger.present().values()})
+    def follow(self, engine: Any, expected: Collection[int] = ()) -> None:
+        """Divide the positions among the workers of an elastic run that are starting, training or ``expected``."""
+        ledger = engine.ledger
+        workers = [
+            w
+            for w in ledger.present().values()
+            if w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s
+        ]
+        rates = {w.worker_index: w.step_s and w.batch_size / w.step_s for w in workers}
+        self.divide(dict.fromkeys(expected, 0.0) | rates)
 
 
 def peer_paces(engine: Any) -> list[Pace]:

@@ -16,7 +16,7 @@ import torch
 from ..comm.handle import Loss, Pool, is_number
 from ..warn import warn_user
 from .batch_sizer import BatchSizer, Pace
-from .data_share import DataShare, peer_paces
+from .data_share import MAX_LAG, DataShare, peer_paces
 from .handle import Sync
 from .optimizers import is_adam_like
 
@@ -91,7 +91,9 @@ class BalancedBatchSampler(torch.utils.data.Sampler[list[int]]):
         end = (self._position // self._length + 1) * self._length if self._ranks == 1 else math.inf
         for _ in itertools.count() if self._ranks == 1 else range(len(self)):
             if self._sync._is_elastic:
-                self._share.follow(self._sync._engine)
+                self._share.follow(engine := self._sync._engine)
+                if self._start() - self._position > MAX_LAG * self._sizer.max_size * (1 + len(engine.peers)):
+                    self._position = self._start()
             batch: list[int] = []
             while len(batch) < self.size and self._position < end:
                 if self._position in self._share:

@@ -35,6 +35,7 @@ class WorkerRecord(NamedTuple):
     batch_size: float = 0.0  # samples per step
     loss: float | None = None
     data: str = ""  # a hash of its first batch
+    is_done: bool = False  # whether it has sent its last delta
 
     @property
     def heartbeat_s(self) -> float:

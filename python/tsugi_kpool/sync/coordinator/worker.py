@@ -49,6 +49,8 @@ _log = logging.getLogger(__name__)
 #: A worker whose steps take this many times as long as the fastest one's, in this many consecutive syncs, is told so.
 _SLOW, _SLOW_SYNCS = 1.75, 16
 _LEAVE_S = 10.0
+#: A worker that sends this many messages after another one has ended is not about to end too.
+_LAST_MESSAGES = 8
 
 
 @dataclass
@@ -352,6 +354,21 @@ class CoordinatorSync(LocalSGD):
         self._restart(self._client.view)
         return [f.index for f in self._fragments]
 
+    def settle(self) -> None:
+        """After the last flush, wait briefly for the deltas of workers that end too, so that all get the same weights."""
+        if self._is_waiting or self._client.is_unreachable:
+            return
+        self._client.send({"is_done": True})
+        numbers = {peer.worker_index: peer.number for peer in self.peers}
+
+        def is_settled() -> bool:
+            late = (w.number - numbers.get(w.worker_index, 0) for w in self.peers if not w.is_done)
+            return self._client.is_unreachable or all(messages > _LAST_MESSAGES for messages in late)
+
+        patience_s = _LEAVE_S + 3 * max((w.period_s + w.round_trip_s for w in self.peers), default=0.0)
+        self._clock.wait(is_settled, min(patience_s, self._timeout_s))
+        self.flush()
+
     @property
     def _is_waiting(self) -> bool:
         return bool(self._pending) or self._client.view.committed < self._number
@@ -366,7 +383,7 @@ class CoordinatorSync(LocalSGD):
         self._activity.close()
         is_in_order = error is None and not any(self.held)
         self._client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
-        if is_in_order and (others := len(self.peers)) and self.step >= 0:
+        if is_in_order and (others := sum(not peer.is_done for peer in self.peers)) and self.step >= 0:
             _log.warning(
                 "this worker has finished, but %d more may still train, so its adapter is not final. `tsugi-kpool pull "
                 "ADDRESS --into DIR` writes the result of run %s",

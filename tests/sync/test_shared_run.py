@@ -1,0 +1,264 @@
+"""``Trainer`` with a coordinator: one schedule, one end, divided data. Workers run in simulated time unless they are ranks."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from benches.training.simulated import Process, World
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import load_file
+from torch.utils.data import IterableDataset
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+from peft_models import tiny_llama
+from sines import trained
+from sync_worker import launch
+from tsugi_kpool import SyncCallback, SyncConfig, SyncError, training
+from tsugi_kpool.sync.coordinator import worker as worker_
+from tsugi_kpool.sync.coordinator.server import Server
+
+RATE = 1e-2
+
+
+def rows(count):
+    """Row i starts with the digits of i, and has 3 trained tokens."""
+    ids = torch.tensor([[i // 64, i % 64, 5, 7, 9, 11] for i in range(count)])
+    return [{"input_ids": row, "labels": row.masked_fill(torch.arange(6) < 3, -100)} for row in ids]
+
+
+class Stream(IterableDataset):
+    def __init__(self, count):
+        self.rows = rows(count)
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+class Worker(TrainerCallback):
+    """A ``Trainer`` that records its steps, each of which takes ``cost`` seconds per sample."""
+
+    def __init__(self, folder, data=None, cost=0.05, sleep=None, sync=SyncCallback, fail_at=None, **settings):
+        torch.manual_seed(0)
+        self.model = get_peft_model(tiny_llama(layers=1), LoraConfig(r=2, target_modules=["q_proj"], task_type="CAUSAL_LM"))  # fmt: skip
+        self.model.register_forward_pre_hook(self.note_batch, with_kwargs=True)
+        self.cost, self.sleep, self.fail_at, self.sync = cost, sleep, fail_at, sync and sync()
+        self.batches, self.rates, self.error = [], [], None
+        usual = dict(per_device_train_batch_size=4, learning_rate=RATE, save_strategy="no", logging_steps=1)
+        args = TrainingArguments(str(folder), use_cpu=True, report_to=[], disable_tqdm=True, **usual | settings)
+        callbacks = [self, *filter(None, [self.sync])]
+        self.trainer = Trainer(self.model, args, None, data or rows(160), rows(4), callbacks=callbacks)
+
+    @property
+    def samples(self):
+        return [sample for batch in self.batches for sample in batch]
+
+    def note_batch(self, model, args, kwargs):
+        if model.training:
+            self.batches.append([64 * high + low for high, low in kwargs["input_ids"][:, :2].tolist()])
+
+    def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
+        self.rates.append(optimizer.param_groups[0]["lr"])
+        self.engine = self.sync and self.sync.pool._engine
+        if self.sleep is not None:
+            self.sleep(self.cost * len(self.batches[-1]))
+        if len(self.rates) == self.fail_at:
+            raise ZeroDivisionError
+
+
+@pytest.fixture
+def world():
+    with (
+        World(0, embedded=True).running() as made,
+        mock.patch.object(worker_, "Clock", lambda: made.current.process),
+        mock.patch.object(training, "_coordinator_address", lambda *_: made.current.process.address),
+        mock.patch("gc.collect"),
+    ):
+        yield made
+
+
+def run(world, *workers, delays=(0, 0, 0), resume=(None, None, None)):
+    ended = []
+
+    def train(worker, delay, checkpoint):
+        world.sleep(delay)
+        worker.sleep, started = world.sleep, world.now
+        try:
+            worker.trainer.train(checkpoint and str(checkpoint))
+        except (ZeroDivisionError, SyncError) as error:
+            worker.error = error
+        finally:
+            worker.seconds = world.now - started
+            ended.append(worker)
+
+    for each in zip(workers, delays, resume):
+        Process(world).spawn(lambda each=each: train(*each))
+    while len(ended) < len(workers):
+        world.sleep(1)
+    return workers
+
+
+ALONE = {
+    "steps": dict(max_steps=9, warmup_steps=2),
+    "epochs": dict(num_train_epochs=2.5, gradient_accumulation_steps=2, lr_scheduler_type="cosine"),
+    "drop_last": dict(num_train_epochs=2, dataloader_drop_last=True),
+    "stream": dict(max_steps=9, data=Stream(18)),
+}
+
+
+@pytest.mark.parametrize("name", ALONE)
+def test_one_worker_equals_plain_trainer(world, tmp_path, name):
+    settings = {"data": rows(18)} | ALONE[name]
+    plain, worker = Worker(tmp_path, sync=None, **settings), Worker(tmp_path, **settings)
+    run(world, plain), run(world, worker)
+    assert worker.rates == plain.rates and worker.batches == plain.batches
+    assert worker.trainer.state.epoch == plain.trainer.state.epoch
+    torch.testing.assert_close(trained(worker.model), trained(plain.model), atol=1e-4, rtol=0)
+    assert worker.engine.ledger.status == "finished"
+
+
+@pytest.mark.parametrize("order", ["random", "group_by_length", "sequential"])
+def test_an_epoch_counts_the_samples_of_all_workers(world, tmp_path, order):
+    settings = dict(num_train_epochs=1, train_sampling_strategy=order)
+    first, second = run(world, Worker(tmp_path, **settings), Worker(tmp_path, **settings))
+    samples = first.samples + second.samples
+    assert 160 <= len(samples) <= 176 and len(set(samples)) >= 148
+    assert first.engine.ledger.samples == len(samples)
+    assert max(first.rates[-1], second.rates[-1]) < 0.15 * RATE
+    assert torch.equal(trained(first.model), trained(second.model))
+
+
+def test_workers_divide_a_stream(world, tmp_path):
+    first, second = run(world, *(Worker(tmp_path, Stream(400), max_steps=20) for _ in range(2)))
+    assert len(set(first.samples) & set(second.samples)) <= 8 and max(first.samples + second.samples) < 180
+
+
+def test_slow_and_late_workers_follow_the_run_and_end_with_it(world, tmp_path, caplog):
+    settings = dict(max_steps=40, save_strategy="steps", eval_strategy="steps", save_steps=50, eval_steps=50)
+    workers = [
+        Worker(tmp_path / str(i), rows(400), cost, load_best_model_at_end=True, **settings)
+        for i, cost in enumerate((0.05, 0.2, 0.05))
+    ]
+    fast, slow, late = run(world, *workers, delays=(0, 0, 6))
+    assert len(fast.rates) >= 38 and len(slow.rates) <= 12 and 9 <= len(late.rates) <= 13
+    assert late.rates[0] == pytest.approx(fast.rates[-len(late.rates)], abs=0.06 * RATE)
+    for worker in workers:
+        state = worker.trainer.state
+        assert state.best_model_checkpoint.endswith(f"checkpoint-{state.global_step}")
+        assert [row["run_step"] for row in state.log_history if "loss" in row][-1] == 40
+        assert torch.equal(trained(worker.model), trained(fast.model))
+    assert fast.seconds < 12 and "not final" not in caplog.text
+
+
+def test_worker_with_a_shorter_schedule_is_told_and_does_not_wait(world, tmp_path, caplog):
+    short, _ = run(world, Worker(tmp_path, max_steps=5), Worker(tmp_path, max_steps=30))
+    assert short.seconds < 4 and "its adapter is not final" in caplog.text
+
+
+def test_evaluation_by_epoch_follows_the_run(world, tmp_path):
+    for worker in run(world, *(Worker(tmp_path, rows(64), num_train_epochs=2, eval_strategy="epoch") for _ in "ab")):
+        epochs = [row["epoch"] for row in worker.trainer.state.log_history if "eval_loss" in row]
+        assert epochs == pytest.approx([1, 2], abs=0.2)
+
+
+def test_deltas_are_weighted_by_trained_tokens(world, tmp_path):
+    (worker,) = run(world, Worker(tmp_path, max_steps=2, gradient_accumulation_steps=3))
+    (record,) = worker.engine.ledger.workers.values()
+    assert (record.batch_size, record.weight) == (12, 6.0)  # the square root of 36 tokens, for Adam
+
+
+def test_each_worker_has_its_own_random_seed(world, tmp_path):
+    seeds = []
+    for _ in range(3):  # each fails, so that the next one continues the run
+        run(world, Worker(tmp_path, max_steps=9, fail_at=1))
+        seeds.append(torch.initial_seed())
+    assert seeds[0] == 42 and len(set(seeds)) == 3
+
+
+def test_balanced_batches_take_equally_long(world, tmp_path):
+    def sync():
+        return SyncCallback(balance_batches=True)
+
+    settings = dict(sync=sync, num_train_epochs=1, per_device_train_batch_size=8)
+    fast, slow = run(world, *(Worker(tmp_path, rows(400), cost, **settings) for cost in (0.025, 0.1)))
+    assert [statistics.mode(map(len, each.batches)) for each in (fast, slow)] == [8, 2]
+    assert len(set(fast.samples + slow.samples)) > 370 and fast.engine.ledger.samples < 430
+
+
+SAVING = dict(max_steps=30, save_strategy="steps", save_steps=5)
+
+
+def test_one_worker_resumes_with_the_same_rates_and_batches(world, tmp_path):
+    (whole,) = run(world, Worker(tmp_path, rows(18), **SAVING | dict(max_steps=9, save_steps=3)))
+    (rest,) = run(world, Worker(tmp_path, rows(18), **SAVING | dict(max_steps=9)), resume=[tmp_path / "checkpoint-6"])
+    assert rest.rates == whole.rates[6:] and rest.batches == whole.batches[6:]
+
+
+def test_checkpoint_of_another_worker_resumes_at_the_step_of_the_run(world, tmp_path, recwarn):
+    first, second = Worker(tmp_path / "a", **SAVING), Worker(tmp_path / "b", **SAVING)
+    run(world, first, second, delays=(0, 4), resume=(None, tmp_path / "a" / "checkpoint-5"))
+    assert second.error is None and second.rates[0] < 0.5 * RATE and second.engine.ledger.id == first.engine.ledger.id
+    assert torch.equal(trained(first.model), trained(second.model))
+    assert not [warning for warning in recwarn if "checkpoint" in str(warning.message)]
+
+
+def test_checkpoint_of_an_unrelated_run_is_a_conflict(world, tmp_path):
+    run(world, Worker(tmp_path / "old", **SAVING | dict(max_steps=5)))
+    live, stale = Worker(tmp_path / "live", max_steps=30), Worker(tmp_path / "old", **SAVING)
+    run(world, live, stale, delays=(0, 2), resume=(None, tmp_path / "old" / "checkpoint-5"))
+    assert "is training the unrelated run" in str(stale.error) and live.error is None and len(live.rates) == 30
+
+
+def test_exception_leaves_the_run_unfinished(world, tmp_path):
+    """The step that fails follows a checkpoint, so nothing is unsent."""
+    worker = Worker(tmp_path, fail_at=6, **SAVING | dict(max_steps=8))
+
+    def train_twice(checkpoint, train=worker.trainer.train):
+        with pytest.raises(ZeroDivisionError):
+            train()
+        worker.first_run = worker.engine.ledger.id
+        train()
+
+    worker.trainer.train = train_twice
+    run(world, worker)
+    assert worker.engine.ledger.id == worker.first_run and len(worker.rates) == 6 + 3
+
+
+def job(rank, folder, address):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2", MASTER_ADDR="127.0.0.1")  # fmt: skip
+
+    def sync():
+        return SyncCallback(SyncConfig(sync_timeout_s=120.0), coordinator=address)
+
+    settings = dict(sync=sync, ddp_backend="gloo", save_strategy="steps", save_steps=4, num_train_epochs=2)
+    results, real = [], worker_.CoordinatorSync.run_samples
+    # One rank sees the run further along, as if a third worker's delta had reached it first.
+    ahead = property(lambda self: real.fget(self) + 32 * (rank == 1 and self.step > 4))
+    for checkpoint, run_samples in ((None, ahead), (str(folder / "checkpoint-4"), real)):
+        worker = Worker(folder, rows(48), 0.01, time.sleep, **settings)
+        with mock.patch.object(worker_.CoordinatorSync, "run_samples", run_samples):
+            worker.trainer.train(checkpoint)
+        results.append((worker.trainer.state.global_step, worker.batches, trained(worker.model)))
+        dist.barrier()
+    return results
+
+
+@pytest.mark.long("Trainer runs on two ranks")
+def test_ranks_of_a_job_stop_together_and_resume(tmp_path):
+    server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
+    try:
+        ranks = launch(2, job, tmp_path, f"127.0.0.1:{server.port}#{key.hex()}", timeout=300.0)
+    finally:
+        server.close()
+    for (steps, batches, weights), (other_steps, other_batches, other_weights) in zip(*ranks):
+        assert steps == other_steps and torch.equal(weights, other_weights)
+        assert batches[0] != other_batches[0]
+    (first_steps, *_), (steps, batches, weights) = ranks[0]
+    assert first_steps < 12 and (steps, len(batches)) == (12, 8)
+    saved = load_file(tmp_path / "checkpoint-12" / "adapter_model.safetensors")
+    assert torch.equal(torch.cat([value.flatten() for value in saved.values()]), weights)
