@@ -21,7 +21,9 @@ from benches.measure import run_missing
 from benches.training import small_gpt
 from benches.training.simulated import Process, World
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
+from tsugi_kpool.sync.batch_sizer import BatchSizer, Pace
+from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
+from tsugi_kpool.sync.data_share import peer_paces
 
 BASE = Path("target/small_gpt_elastic.pt")
 SIZE = small_gpt.Size(adapters=1, r=32)
@@ -31,6 +33,13 @@ GROUPS = {
     "8 equal": ((1.0,) * 8, 4, 8e-3),
     "1, 1/2, 1/4, 1/8": ((1.0, 1 / 2, 1 / 4, 1 / 8), 8, 4e-3),
     "1 and 7 x 1/8": ((1.0, *[1 / 8] * 7), 8, 4e-3),
+}
+METHODS: dict[str, dict[str, Any]] = {
+    "fixed batch": {},
+    "sampler": {"sampler": True},
+    "bucket": {"embedded": False},
+    "round-robin 1/100": {"trigger": "round_robin", "compression": 100},
+    "variance 1/100": {"trigger": "variance", "compression": 100},
 }
 
 
@@ -69,24 +78,33 @@ def train_centrally(rows: float, lr: float, steps: int, seed: int) -> dict[str, 
 
 
 def train_elastic(
-    speeds: Sequence[float], rows: int, lr: float, steps: int, seed: int, sampler: bool, embedded: bool, **config: Any
+    speeds: Sequence[float],
+    rows: int,
+    lr: float,
+    steps: int,
+    seed: int,
+    sampler: bool = False,
+    embedded: bool = True,
+    **config: Any,
 ) -> dict[str, float]:
     world, ended = World(seed, embedded, latency_s=0.05, mbit_s=50), []
 
     def work(speed: float, process: Process) -> None:
-        learner = Learner(seed, next(indices))
+        learner, sizer = Learner(seed, next(indices)), BatchSizer(rows)
         fragments = small_gpt.to_fragments([learner.params])
         given = {"model": learner.model, "optimizer": learner.optimizer, "clock": process}
-        engine = CoordinatorSync(fragments, SyncConfig(**config), process.address, **given)
+        engine = VarianceCoordinatorSync(fragments, SyncConfig(**config), process.address, **given)
         world.sleep(5 - world.now + world.random.random())
         while engine.run_steps < steps:
-            size = round(rows * speed) if sampler else rows
+            size = sizer.size
             engine.before_step(engine.step + 1)
             rate = lr * max(1 - engine.run_steps / steps, 0)
             learner.backward(size)
-            world.sleep(size / rows / speed * world.random.uniform(0.95, 1.05))
+            world.sleep(seconds := size / rows / speed * world.random.uniform(0.95, 1.05))
             engine.after_step(engine.step + 1, size)
             learner.step(rate)
+            if sampler:
+                sizer.update(Pace(size, seconds), peer_paces(engine))
         traffic = dict(world.bytes)
         engine.flush()
         ended.append((engine, learner, traffic))
@@ -104,21 +122,21 @@ def train_elastic(
         world.sleep(10.0)
     engine, learner, traffic = ended[0]
     ddp_bytes = 8 * sum(p.numel() for p in learner.params) * steps * len(speeds)
-    return {"loss": learner.loss(), "compression": ddp_bytes / sum(traffic.values()), "seconds": world.now}
+    return {"loss": learner.loss(), "compression": ddp_bytes / sum(traffic.values())}
 
 
 def run(group: str, method: str, steps: int, seed: int) -> dict[str, float]:
     speeds, rows, lr = GROUPS[group]
     if method in ("alone", "DDP"):
         return train_centrally(rows * (sum(speeds) if method == "DDP" else 1), lr, steps, seed)
-    return train_elastic(speeds, rows, lr, steps, seed, "sampler" in method, "bucket" not in method)
+    return train_elastic(speeds, rows, lr, steps, seed, **METHODS[method])
 
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benches elastic-loss", description=__doc__)
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--groups", nargs="+", default=list(GROUPS), choices=list(GROUPS), metavar="GROUP")
-    parser.add_argument("--methods", nargs="+", default=["fixed batch", "sampler"], metavar="METHOD")
+    parser.add_argument("--methods", nargs="+", default=list(METHODS)[:2], choices=list(METHODS), metavar="METHOD")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)

@@ -27,7 +27,7 @@ from tsugi_kpool.sync.coordinator.codec import decode
 from tsugi_kpool.sync.coordinator.ledger import Mix, WorkerRecord
 from tsugi_kpool.sync.coordinator.log import Index, RunLog, RunState
 from tsugi_kpool.sync.coordinator.objects import Objects, unseal
-from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
+from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
 
 FRAGMENTS, WIDTH = 3, 64
 FAULTS = "kill", "kill all", "pause", "long pause", "start", "full disk", "outage", "coordinator"
@@ -51,7 +51,9 @@ class CountingWorker:
         self.number, self.steps = number, 0
         self.params = nn.ParameterList(nn.Parameter(torch.zeros(WIDTH)) for _ in range(FRAGMENTS))
         settings = SyncConfig(**{"fragments_per_sync": 1, "wire_dtype": "float32", **config})
-        self.engine = CoordinatorSync([[p] for p in self.params], settings, address, model=self.params, clock=clock)
+        self.engine = VarianceCoordinatorSync(
+            [[p] for p in self.params], settings, address, model=self.params, clock=clock
+        )
 
     def step(self, size: float = 1.0, weight: float = 1.0) -> None:
         self.engine.before_step(self.engine.step + 1)

@@ -83,6 +83,13 @@ class World:
         store = MemoryStore(process, is_local=self.embedded)
         self.service = AggregationService(store, KEY, process, self.announced.append)
 
+    def foreground(self, process: Process) -> Process:
+        """Return a clock for a worker whose steps the main thread takes, while its background threads are in ``process``."""
+        clock = Process(self)
+        clock.spawn = process.spawn
+        clock.notify = lambda: (process.notify(), self.main.notify())
+        return clock
+
     def sleep(self, seconds: float) -> None:
         self.switch(self.now + seconds)
 

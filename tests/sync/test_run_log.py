@@ -39,21 +39,9 @@ def counted():
 def join(world, number, **config):
     """Return a worker whose steps the test takes. Its client runs in a process of its own."""
     process = Process(world)
-    worker = CountingWorker(number, process.address, Foreground(world, process), **config)
+    worker = CountingWorker(number, process.address, world.foreground(process), **config)
     worker.process = process
     return worker
-
-
-class Foreground(Process):
-    """The clock of a worker's process, on which the test's thread can wait too."""
-
-    def __init__(self, world, process):
-        super().__init__(world)
-        self.spawn, self._notify = process.spawn, process.notify
-
-    def notify(self):
-        self._notify()
-        self.world.main.notify()
 
 
 def train(world, workers, steps, **step):
@@ -199,7 +187,7 @@ def test_lr_factor_restores_the_noise_of_one_step(paces, noise):
         for pace in paces:
             model, process = nn.ParameterList(nn.Parameter(torch.zeros(4096)) for _ in range(FRAGMENTS)), Process(world)
             optimizer = torch.optim.AdamW(model, weight_decay=0.0)
-            given = {"model": model, "optimizer": optimizer, "clock": Foreground(world, process)}
+            given = {"model": model, "optimizer": optimizer, "clock": world.foreground(process)}
             engine = CoordinatorSync([[p] for p in model], SyncConfig(fragments_per_sync=1), process.address, **given)
             nodes.append((pace, engine, optimizer, model))
         for tick in range(60):
@@ -429,7 +417,7 @@ def test_wrong_key_is_named_at_once():
         join(world, 0)
         process, started = Process(world), world.now
         with pytest.raises(SyncError, match=r"object index/\S+ at memory is invalid: .* different key. Check the key"):
-            CountingWorker(1, process.address._replace(key=b"another key"), Foreground(world, process))
+            CountingWorker(1, process.address._replace(key=b"another key"), world.foreground(process))
         assert world.now - started < 1
 
 

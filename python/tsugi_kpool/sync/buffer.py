@@ -62,6 +62,10 @@ class DriftBuffer:
         self.drift += progress
         return progress[: len(progress) // SKETCH * SKETCH].view(SKETCH, -1).sum(1)
 
+    def collected_rms(self) -> float:
+        """Return the root mean square of the collected steps. Call between :meth:`collect` and :meth:`outgoing`."""
+        return float(self._work.norm()) / len(self._work) ** 0.5
+
     def outgoing(self, lookahead: float, weight: float) -> Tensor:
         """Return weight * (buffer + lookahead * collected steps). Call after :meth:`collect`; valid until the next call."""
         return self._work.mul_(lookahead * weight).add_(self.drift, alpha=weight)

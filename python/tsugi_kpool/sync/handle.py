@@ -84,9 +84,9 @@ class Sync(Pool):
                 )
                 self._is_distributed = self.world_size > 1
             else:
-                from .coordinator.worker import CoordinatorSync
+                from .coordinator.variance import VarianceCoordinatorSync
 
-                self._engine = CoordinatorSync(fragments, config, address, **common)
+                self._engine = VarianceCoordinatorSync(fragments, config, address, **common)
         except BaseException:
             self.diagnostics.close()
             raise

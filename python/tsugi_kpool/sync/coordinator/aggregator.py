@@ -6,6 +6,9 @@
 A message counts only if its number exceeds its worker's number in the ledger, so it is committed once however often it is
 sent. The aggregator holds the weights and the residual, whatever the number of workers. If it dies or loses a race for an
 entry, only the residual is lost.
+
+Sparse deltas go into the entry as they are, each with its factor. Sparsifying their sum again would leave much of the training
+in the residual, which is not stored.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from .codec import ENCODINGS, add_, encode_, square_sum
+from .codec import ENCODINGS, SPARSE, Part, add_, check_sparse, encode_, square_sum
 from .ledger import Ledger, WorkerRecord, mix
 from .log import RunLog
 from .objects import Contents, Head
@@ -73,8 +76,7 @@ class Aggregator:
         before, now = self.log.state.ledger, self.log.run_time
         workers, heads = dict(before.workers), {}
         ledger = before._replace(run_time=now, aggregator=self._name, workers=workers)
-        totals, self._residuals = self._residuals, {}
-        encodings: dict[int, str] = {}
+        total, self._residuals = _Total(self._residuals), {}
         # Messages are summed one at a time, so the factors must anticipate the workers that come later.
         group = {*ledger.active(), *(worker for worker, match in waiting.items() if match["has_steps"])}
         names = [f"{self._inbox}/{match[0]}" for match in waiting.values()]
@@ -87,15 +89,16 @@ class Aggregator:
                 peers = {
                     k: workers[k] if k in workers and workers[k].steps else record for k in sorted({*group, worker})
                 }
-                workers[worker] = self._add(message, worker, ledger, mix(peers).factors[worker], totals, encodings)
+                workers[worker] = self._add(message, worker, ledger, mix(peers).factors[worker], total)
+            if 4 * sum(len(part.data) for part in total.sparse) > self.log.max_bytes:
+                break  # the others go into the next entry
         if not heads:
-            self._residuals = totals
+            self._residuals = total.values
             return
         ledger = _with_progress(ledger, before, heads)
-        parts = [encode_(i, totals[i], encoding) for i, encoding in sorted(encodings.items())]
         is_full = self.log.state.is_damaged or any(head.get("is_damaged") for head in heads.values())
-        if self.log.append(ledger, list(heads), parts, is_full):
-            self._residuals = totals
+        if self.log.append(ledger, list(heads), total.encode(), is_full):
+            self._residuals = total.values
             for line in _news(before, self.log.state.ledger):
                 self._announce(line)
             self.log.snapshot_if_due()
@@ -108,42 +111,60 @@ class Aggregator:
             self._objects.delete([name])
             return None
 
-    def _add(
-        self,
-        message: Contents,
-        worker: str,
-        ledger: Ledger,
-        factor: float,
-        totals: dict[int, Tensor],
-        encodings: dict[int, str],
-    ) -> WorkerRecord:
-        """Add a message's deltas to ``totals``, or reject its worker. Return the worker's new record."""
+    def _add(self, message: Contents, worker: str, ledger: Ledger, factor: float, total: _Total) -> WorkerRecord:
+        """Add a message's deltas to ``total``, or reject its worker. Return the worker's new record."""
         record, sizes = ledger.workers[worker], self.log.description["sizes"]
+        dense = [part for part in message.parts if part.encoding != SPARSE]
+        sparse = [part._replace(factor=factor) for part in message.parts if part.encoding == SPARSE]
         try:
-            sums = [square_sum(part, sizes[part.fragment]) for part in message.parts]
+            sums = [square_sum(part, sizes[part.fragment]) for part in dense]
+            for part in sparse:
+                check_sparse(part, sum(sizes))
         except (ValueError, IndexError) as error:
             return record._replace(status="rejected", reason=f"its delta is malformed: {error}")
-        squares = sum(each / max(steps, 1) ** 2 for each, steps in zip(sums, message.head["held"]))
-        scale = math.sqrt(squares / sum(sizes[part.fragment] for part in message.parts))
-        # Only workers with about as many steps are comparable, because the learning rate may still be warming up.
-        enough = max(_REFERENCE_STEPS, record.steps / 2)
-        reference = max((w.scale for k, w in ledger.workers.items() if k != worker and w.steps >= enough), default=0.0)
-        if not math.isfinite(scale):
-            return record._replace(
-                status="rejected", reason="its delta is not finite. Check its learning rate and data"
-            )
-        if scale > MAX_SCALE * reference > 0:
-            reason = (
-                f"its updates are {scale / reference:,.0f} times as large as those of the other workers. Check its "
-                "learning rate, or use another run name for a different experiment"
-            )
+        if sparse:  # what fires says little about the size of the steps, so the worker reports it
+            scale = message.head["scale"]
+        else:
+            squares = sum(each / max(steps, 1) ** 2 for each, steps in zip(sums, message.head["held"]))
+            scale = math.sqrt(squares / sum(sizes[part.fragment] for part in dense))
+        if reason := _reason_to_reject(worker, scale, ledger):
             return record._replace(status="rejected", reason=reason)
-        for part in message.parts:
-            if (i := part.fragment) not in totals:
-                totals[i] = torch.zeros(sizes[i], dtype=torch.float32, device="cpu")
-            add_(totals[i], part, factor)
-            encodings[i] = max(part.encoding, encodings.get(i, part.encoding), key=ENCODINGS.index)
+        total.sparse += sparse
+        for part in dense:
+            total.add(part, sizes[part.fragment], factor)
         return record._replace(factor=factor, scale=max(record.scale, scale))
+
+
+class _Total:
+    """The deltas of one entry. ``values`` holds the residual of each fragment before and after."""
+
+    def __init__(self, residuals: dict[int, Tensor]):
+        self.values = residuals
+        self.sparse: list[Part] = []
+        self._encodings: dict[int, str] = {}
+
+    def add(self, part: Part, numel: int, factor: float) -> None:
+        if (i := part.fragment) not in self.values:
+            self.values[i] = torch.zeros(numel, dtype=torch.float32, device="cpu")
+        add_(self.values[i], part, factor)
+        self._encodings[i] = max(part.encoding, self._encodings.get(i, part.encoding), key=ENCODINGS.index)
+
+    def encode(self) -> list[Part]:
+        return self.sparse + [encode_(i, self.values[i], encoding) for i, encoding in sorted(self._encodings.items())]
+
+
+def _reason_to_reject(worker: str, scale: float, ledger: Ledger) -> str | None:
+    if not math.isfinite(scale):
+        return "its delta is not finite. Check its learning rate and data"
+    # Only workers with about as many steps are comparable, because the learning rate may still be warming up.
+    enough = max(_REFERENCE_STEPS, ledger.workers[worker].steps / 2)
+    reference = max((w.scale for k, w in ledger.workers.items() if k != worker and w.steps >= enough), default=0.0)
+    if scale > MAX_SCALE * reference > 0:
+        return (
+            f"its updates are {scale / reference:,.0f} times as large as those of the other workers. Check its learning "
+            "rate, or use another run name for a different experiment"
+        )
+    return None
 
 
 def _updated(ledger: Ledger, worker: str, head: Head) -> WorkerRecord:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import random
 import secrets
 import socket
@@ -31,6 +32,7 @@ _log = logging.getLogger(__name__)
 #: The shortest time without a new entry after which a message is sent again and aggregation is taken over.
 PATIENCE_S = 2.0
 _POLL_S = 0.005, 1.0
+_MEASURABLE_S, _FAST_LINK = 0.1, 1e10  # the shortest upload that is timed, and the highest rate
 
 
 class View(NamedTuple):
@@ -58,6 +60,10 @@ class Client:
         self._error: BaseException | None = None
         self._is_leaving = self._has_ended = False
         self._round_trips: deque[float] = deque([0.0], maxlen=5)
+        #: Bytes per second, or None as long as uploads are too quick to time.
+        self.link: float | None = None
+        self._rates: deque[float] = deque(maxlen=5)
+        self._latency_s = math.inf
         self._random = random.Random(self.id)
         self._aggregator: Aggregator | None = None
         clock.spawn(self.client)
@@ -177,13 +183,14 @@ class Client:
         name = f"{self.id}.{number}{'.steps' if message.head.get('steps') else ''}"
         inbox, started = f"{log.id}/inbox", self._clock.now()
         fields: Head = {"status": "training", "host": socket.gethostname(), "index": self.index}
-        fields |= {"is_damaged": log.state.is_damaged, "round_trip_s": self.round_trip_s}
+        fields |= {"is_damaged": log.state.is_damaged, "round_trip_s": self.round_trip_s, "link": self.link}
         message = Contents(fields | message.head, message.parts)
 
         def is_done(ledger: Ledger) -> bool:
             return self._record(ledger).number >= number or ledger.status == "finished"
 
         self.objects.write(f"{inbox}/{name}", message)
+        self._measure_link(sum(len(part.data) for part in message.parts), self._clock.now() - started)
         takes_over, attempts, sent_at = False, 0, self._clock.now()
         patience_s = max(PATIENCE_S, 3 * self.round_trip_s, 3 * (sent_at - started)) * self._random.uniform(1, 2)
         while not is_done(ledger := log.state.ledger):
@@ -203,6 +210,16 @@ class Client:
                 attempts, sent_at = min(attempts + 1, 4), self._clock.now()
         if message.parts:
             self._round_trips.append(self._clock.now() - started)
+
+    def _measure_link(self, size: int, seconds: float) -> None:
+        """Update :attr:`link` from an upload. One that is too quick to time shows that the link may carry more."""
+        self._latency_s = min(self._latency_s, seconds)
+        if size and seconds - self._latency_s > max(_MEASURABLE_S, self._latency_s):
+            self._rates.append(size / (seconds - self._latency_s))
+        elif size:
+            self._rates.append(math.inf if self.link is None else 1.1 * self.link)
+        if len(self._rates) == self._rates.maxlen and (rate := statistics.median_high(self._rates)) < _FAST_LINK:
+            self.link = rate
 
     def _has_aggregator(self, log: RunLog) -> bool:
         """Return False if the last aggregator was a worker that has gone, and this one is next in line."""

@@ -1,29 +1,33 @@
-"""The encodings of one fragment's values in a stored object."""
+"""The encodings of weights and deltas in a stored object."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from ... import ops
-from ...ops.messages import GROUP, message_bytes
+from ...ops.messages import GROUP, SPARSE_BLOCK, message_bytes
 
 #: From the least to the most precise.
 ENCODINGS = ("int4", "int8", "float32")
+SPARSE = "sparse"
 _BITS = {"int4": 4, "int8": 8}
 #: Values that the aggregator processes at a time. Its temporaries then stay in the cache and cause no page faults.
 _CHUNK = 1024 * GROUP
 
 
 class Part(NamedTuple):
-    """Encoded values of one fragment."""
+    """Encoded values of one fragment, or a ``sparse_pack`` message about a span of all fragments, concatenated."""
 
-    fragment: int
+    fragment: int  # -1 if sparse
     encoding: str
     data: Tensor  # uint8 on the CPU
+    start: int = 0  # of a sparse part's span, which is padded to whole blocks
+    stop: int = 0
+    factor: float = 1.0  # multiplies a sparse part
 
 
 def encode(fragment: int, values: Tensor, encoding: str) -> tuple[Part, Tensor]:
@@ -72,6 +76,25 @@ def _decode_chunks(part: Part, numel: int) -> Iterator[Tensor]:
 def _check(part: Part, numel: int) -> None:
     if part.encoding not in ENCODINGS or len(part.data) != encoded_bytes(numel, part.encoding):
         raise ValueError(f"fragment {part.fragment} of {numel} values has {len(part.data)} bytes of {part.encoding}")
+
+
+def add_sparse(weights: Sequence[Tensor], parts: Sequence[Part]) -> list[Tensor]:
+    """Return ``weights`` plus the sparse ``parts``, added in order, in new memory."""
+    sizes = [len(each) for each in weights]
+    flat = torch.cat([*weights, weights[0].new_zeros(-sum(sizes) % SPARSE_BLOCK)])
+    for part in parts:
+        ops.sparse_add_(flat[part.start : part.stop], part.data, part.factor)
+    return list(flat[: sum(sizes)].split(sizes))
+
+
+def check_sparse(part: Part, numel: int) -> None:
+    """Raise ValueError unless :func:`add_sparse` can add ``part`` to weights of ``numel`` values in all."""
+    if not 0 <= part.start < part.stop < numel + SPARSE_BLOCK:
+        raise ValueError(f"the span from {part.start} to {part.stop} is not within {numel} values")
+    try:
+        ops.sparse_add_(torch.empty(part.stop - part.start, dtype=torch.float32, device="cpu"), part.data, 0.0)
+    except RuntimeError as error:
+        raise ValueError(str(error)) from None
 
 
 def encoded_bytes(numel: int, encoding: str) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 #: The run of a checkpoint that was saved without one, under torch.distributed or by an older release.
@@ -36,6 +36,8 @@ class WorkerRecord(NamedTuple):
     loss: float | None = None
     data: str = ""  # a hash of its first batch
     is_done: bool = False  # whether it has sent its last delta
+    link: float | None = None  # bytes per second, once an upload has been slow enough to tell
+    sketch: Sequence[float] = ()  # of its last steps, under the variance trigger
 
     @property
     def heartbeat_s(self) -> float:

@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 
 from ...comm.errors import SyncError
-from .codec import Part, decode, max_encoded_bytes
+from .codec import SPARSE, Part, add_sparse, decode, max_encoded_bytes
 from .ledger import Ledger, WorkerRecord
 from .objects import Closed, Contents, Head, Objects
 from .store import InvalidObject
@@ -80,7 +80,8 @@ class RunLog:
     def __init__(self, objects: Objects, number: int, description: Head, state: RunState):
         self.objects, self.number, self.description, self.state = objects, number, description, state
         self.id = state.ledger.id
-        self.max_bytes = max_encoded_bytes(description["sizes"])
+        #: The size limit of an object's parts: half for dense ones, and half for sparse ones.
+        self.max_bytes = 2 * max_encoded_bytes(description["sizes"])
         self._clock = objects.clock
         self._checked_at = self._clock.now()
         #: When the newest entry was committed, on this process's clock.
@@ -188,7 +189,9 @@ class RunLog:
 
     def _applied(self, state: RunState, entry: Contents) -> RunState:
         head, weights = entry.head, list(state.weights)
-        for part in entry.parts:
+        if sparse := [part for part in entry.parts if part.encoding == SPARSE]:
+            weights = add_sparse(weights, sparse)
+        for part in (part for part in entry.parts if part.encoding != SPARSE):
             values = decode(part, weights[part.fragment].numel())
             weights[part.fragment] = values if head["is_full"] else values.add_(weights[part.fragment])
         count, size = self._since_snapshot

@@ -3,7 +3,7 @@
 An object is ``MAGIC``, a format byte, a 16-byte salt, the AES-256-GCM ciphertext and its tag. Each object has its own key,
 derived by HKDF-SHA256 from the run's key and the salt. Its name is authenticated too, so an object cannot be moved. The
 plaintext is the length of the head (uint32, little-endian), the head as zlib-compressed JSON, and the data of the parts that
-the head lists as ``[fragment, encoding, bytes]``.
+the head lists as ``[fragment, encoding, bytes, start, stop, factor]``.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def seal(key: bytes, name: str, contents: Contents) -> bytes:
 
 
 def _seal_chunks(key: bytes, name: str, contents: Contents) -> Iterator[bytes]:
-    listed = [[part.fragment, part.encoding, len(part.data)] for part in contents.parts]
+    listed = [[part.fragment, part.encoding, len(part.data), *part[3:]] for part in contents.parts]
     head = zlib.compress(json.dumps(contents.head | {"parts": listed}, separators=(",", ":")).encode())
     prefix = MAGIC + bytes([FORMAT]) + os.urandom(_SALT)
     encryptor = _cipher(key, prefix).encryptor()
@@ -85,8 +85,8 @@ def unseal(key: bytes, name: str, data: Buffer) -> Contents:
         raise InvalidObject("it is truncated or modified, or was written with a different key") from None
     start = 4 + struct.unpack_from("<I", text)[0]
     head, parts = json.loads(zlib.decompress(text[4:start])), []
-    for fragment, encoding, size in head.pop("parts"):
-        parts.append(Part(fragment, encoding, plain[start : start + size]))
+    for fragment, encoding, size, *more in head.pop("parts"):
+        parts.append(Part(fragment, encoding, plain[start : start + size], *more))
         start += size
     return Contents(head, parts)
 

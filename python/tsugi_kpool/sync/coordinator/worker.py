@@ -38,16 +38,17 @@ from .activity import Activity
 from .address import Address, BucketAddress, state_home
 from .client import Client, View
 from .clock import Clock
-from .codec import ENCODINGS, encode
+from .codec import ENCODINGS, Part, encode
 from .description import describe
 from .export import write_adapter
 from .joining import Conflict
 from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
 from .log import RunState
+from .objects import Head
 
 _log = logging.getLogger(__name__)
 #: A worker whose steps take this many times as long as the fastest one's, in this many consecutive syncs, is told so.
-_SLOW, _SLOW_SYNCS = 1.75, 16
+SLOW, _SLOW_SYNCS = 1.75, 16
 _LEAVE_S = 10.0
 #: A worker that sends this many messages after another one has ended is not about to end too.
 _LAST_MESSAGES = 8
@@ -172,13 +173,11 @@ class CoordinatorSync(LocalSGD):
             self._lr_scaler.close()
         is_throttled = self._clock.now() - self._sent_at < self._limit.link_s(self._sent_bytes)
         if not (self._pending or is_throttled) and any(f.weight for f in self._fragments):
-            self._start_sync(step, self._next or self._scheduled(), self._encoding)
+            self._start_round(step)
             if not self._config.overlap:
                 self._poll(self._timeout_s)
-        if self._extrapolates and self._slowdown() < _SLOW:  # a slow worker would extrapolate too far
-            self._next = self._next or self._scheduled()
-            for f in self._next:
-                f.previous = f.values()
+        if self._extrapolates and self._slowdown() < SLOW:  # a slow worker would extrapolate too far
+            self._prepare_lookahead()
         self._run_step, self._is_in_step = max(self._run_step, self.ledger.steps), True
         self._activity.begin_step()
 
@@ -191,6 +190,14 @@ class CoordinatorSync(LocalSGD):
         self._run_step, self._is_in_step = self._run_step + (weight > 0), False
         self._unsent_samples += samples * (weight > 0)
         self._activity.end_step(weight, samples, loss)
+
+    def _start_round(self, step: int) -> None:
+        self._start_sync(step, self._next or self._scheduled(), self._encoding)
+
+    def _prepare_lookahead(self) -> None:
+        self._next = self._next or self._scheduled()
+        for f in self._next:
+            f.previous = f.values()
 
     def _slowdown(self) -> float:
         """Return this worker's step time divided by the fastest worker's."""
@@ -222,22 +229,24 @@ class CoordinatorSync(LocalSGD):
             part, residual = encode(f.index, delta, encoding)
             parts.append(part)
             pending.append(PendingPush(f, step, f.steps, residual.neg_().add_(delta), len(part.data)))
-        optimizer, indices = self._optimizer, {f.index for f in fragments}
-        is_normalized = optimizer is not None and any(is_adam_like(optimizer, g) for g in optimizer.param_groups)
+        indices = {f.index for f in fragments}
         with atomic(self, self._activity, *self._fragments):
-            head = self._activity.report(is_normalized) | {
-                "held": [f.steps for f in fragments],
-                "run_step": self._run_step,
-            }
-            self._syncs, self._pending, self._next = self._syncs + 1, pending, []
+            self._syncs, self._next = self._syncs + 1, []
             self._synced_in = [self._syncs if i in indices else last for i, last in enumerate(self._synced_in)]
-            self._sent_at, self._sent_bytes = self._clock.now(), sum(sync.size for sync in pending)
-            self._sent_samples, self._unsent_samples = self._unsent_samples, 0.0
             for f in self._fragments:
                 f.previous = None
             for f in fragments:
                 f.weight, f.steps = 0.0, 0
-            self._number = self._client.send(head, parts, self._view_epoch)
+            self._send(pending, parts, {"held": [sync.steps for sync in pending]})
+
+    def _send(self, pending: Sequence[PendingSync], parts: Sequence[Part], fields: Head) -> None:
+        optimizer = self._optimizer
+        is_normalized = optimizer is not None and any(is_adam_like(optimizer, g) for g in optimizer.param_groups)
+        head = self._activity.report(is_normalized) | fields | {"run_step": self._run_step}
+        self._pending, self._sent_at = list(pending), self._clock.now()
+        self._sent_bytes = sum(len(part.data) for part in parts)
+        self._sent_samples, self._unsent_samples = self._unsent_samples, 0.0
+        self._number = self._client.send(head, parts, self._view_epoch)
 
     def _poll(self, seconds: float) -> None:
         """Apply the pending sync, waiting up to ``seconds`` for its commit."""
@@ -303,7 +312,7 @@ class CoordinatorSync(LocalSGD):
                 f"this worker began with the same batch as {twin.name}, and training on the same data gains nothing. Add "
                 "sync.worker_index to the seed of the data order"
             )
-        self._slow_syncs = self._slow_syncs + 1 if (slowdown := self._slowdown()) > _SLOW else 0
+        self._slow_syncs = self._slow_syncs + 1 if (slowdown := self._slowdown()) > SLOW else 0
         if self._slow_syncs == _SLOW_SYNCS:
             better = record.batch_size / slowdown
             size = (
@@ -349,8 +358,7 @@ class CoordinatorSync(LocalSGD):
                 self._start_sync(self.step + 1, fragments, encoding, is_flush=True)
                 self._poll(self._timeout_s)
         if self._is_waiting or self._client.is_unreachable:
-            warn_user(f"{self._client.objects.store} is unreachable, so this worker keeps its local weights")
-            return []
+            return self._keep_local_weights()
         self._restart(self._client.view)
         return [f.index for f in self._fragments]
 
@@ -368,6 +376,10 @@ class CoordinatorSync(LocalSGD):
         patience_s = _LEAVE_S + 3 * max((w.period_s + w.round_trip_s for w in self.peers), default=0.0)
         self._clock.wait(is_settled, min(patience_s, self._timeout_s))
         self.flush()
+
+    def _keep_local_weights(self) -> list[int]:
+        warn_user(f"{self._client.objects.store} is unreachable, so this worker keeps its local weights")
+        return []
 
     @property
     def _is_waiting(self) -> bool:

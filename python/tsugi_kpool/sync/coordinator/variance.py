@@ -1,0 +1,162 @@
+"""The variance trigger and the byte budget in an elastic run. ``../variance.py`` describes the trigger.
+
+A worker uploads the blocks that FIRE, and downloads those of all n workers. So it may upload 1 / (n + 1) of the budget, which
+follows the slowest link in the run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import ops
+from ...comm.rollback import uninterrupted
+from ...comm.tensors import outside_autograd
+from ...ops.messages import SPARSE_HEADER, sparse_bytes
+from ..budget import Budget
+from ..buffer import DriftBuffer, local_share
+from ..engine import PendingSync
+from ..lr_scale import MixingWeights, estimate_factor
+from ..optimizers import momentum_of
+from .client import View
+from .codec import SPARSE, Part, encoded_bytes
+from .ledger import WorkerRecord, mix
+from .worker import SLOW, CoordinatorSync
+
+#: About what a message and its share of an entry take besides their parts.
+_OVERHEAD = 450
+#: The fraction of a measured link that is used. Uploads and downloads take turns.
+_LINK_USE = 0.8
+_MAX_LOOKAHEAD = 6.0  # steps
+_MAX_SAVED = 16  # steps whose budget may be spent at once, after an outage
+_SKETCHES, _MIN_STEPS = 16, 4  # see ../variance.py
+
+
+@dataclass
+class PendingSparse(PendingSync):
+    part: Part
+    sketch: Tensor  # of the steps in it, per step
+
+
+class VarianceCoordinatorSync(CoordinatorSync):
+    """Synchronizes by the variance trigger once the budget has chosen it, and round-robin until then."""
+
+    _buffer: DriftBuffer | None = None  # from the first sparse sync until the next flush
+
+    def __init__(self, *args: Any, **kwargs: Any):
+        super().__init__(*args, **kwargs)
+        sizes = self._description["sizes"]
+        self._rounds = max(len(sizes) / self._config.fragments_per_sync, 1.0)  # syncs per round-robin cycle
+        self._dense_bytes = sum(encoded_bytes(size, self._encoding) for size in sizes) / self._rounds
+        self._budget = Budget(self._config, ddp_bytes=8 * sum(sizes), dense_bytes=2 * self._dense_bytes)
+        self._sketches: deque[Tensor] = deque(maxlen=_SKETCHES)  # this worker's and the mean, [2, SKETCH]
+
+    def _start_round(self, step: int) -> None:
+        active, step_s = self.ledger.active(), self._activity.step_s or math.inf
+        count, steps = len({*active, self._client.id}), self._activity.steps
+        link = _LINK_USE * step_s * min((w.link for w in active.values() if w.link), default=math.inf)
+        upload = step_s / self._limit.link_s(1) if self._config.max_mbit_s else math.inf
+        dense_ratio = 1 + min(
+            count, self._rounds
+        )  # of all traffic to uploads; deltas of one fragment share their bytes
+        self._budget.dense_bytes = dense_ratio * self._dense_bytes
+        if not self._budget.fires_by_variance(min(link, dense_ratio * upload)):
+            if not steps or dense_ratio * self._sent_bytes <= steps * self._budget.per_step():
+                super()._start_round(step)
+            return
+        limit = math.inf if self._config.compression else self._budget.dense_bytes * self._slowdown()
+        rate = min(self._budget.per_step(min(link, limit)) / (count + 1), upload)
+        whole = sparse_bytes(sum(self._description["sizes"]))
+        smallest = min(whole, 4 * _OVERHEAD) + _OVERHEAD  # so that most of a message is payload
+        if steps * rate >= smallest:
+            nbytes = int(min(max(min(steps, _MAX_SAVED) * rate, smallest) - _OVERHEAD, whole))
+            self._start_sparse(step, max(nbytes, SPARSE_HEADER), steps, hold=steps * whole / nbytes)
+
+    def _start_sparse(self, step: int, nbytes: int, steps: int, hold: float) -> None:
+        momentum = momentum_of(self._optimizer) * (self._slowdown() < SLOW)
+        lookahead = min(_MAX_LOOKAHEAD, hold / 2, momentum / max(1 - momentum, 1e-3))
+        with uninterrupted():
+            for f in self._fragments:
+                f.previous = None
+            buffer = self._buffer = self._buffer or DriftBuffer(self._fragments)
+            span, _ = buffer.next_span(nbytes)
+            sketch = buffer.collect().cpu() / steps
+            scale = buffer.collected_rms() / steps
+            values = buffer.outgoing(lookahead / steps, 1.0)[span]
+            message, statistics = ops.sparse_pack(values, min(nbytes, sparse_bytes(len(values))))
+            if not bool(statistics[1].isfinite() & sketch.isfinite().all()):
+                self._recover_from_nan("this worker")
+                return
+            buffer.publish(local_share(self._lr_scaler.factor))
+            part = Part(-1, SPARSE, message.cpu(), span.start, span.stop)
+            fields = {"scale": scale, "sketch": [float(f"{value:.2g}") for value in sketch.tolist()]}
+            self._send([PendingSparse(self._fragments[0], step, steps, part, sketch)], [part], fields)
+
+    def _prepare_lookahead(self) -> None:
+        if self._buffer is None:
+            super()._prepare_lookahead()
+
+    def _apply_sync(self, view: View, waited_s: float) -> None:
+        if (buffer := self._buffer) is None:
+            return super()._apply_sync(view, waited_s)
+        (sync,), device = self._pending, buffer.drift.device
+        moved = torch.cat(view.state.weights).to(device)
+        moved -= buffer.global_params[: len(moved)]
+        message = sync.part.data.to(device)
+
+        def add_moved(flat: Tensor, factor: float) -> None:
+            flat[: len(moved)].add_(moved, alpha=factor)
+
+        def add_sent(flat: Tensor, factor: float) -> None:
+            ops.sparse_add_(flat[sync.part.start : sync.part.stop], message, factor)
+
+        with uninterrupted():
+            buffer.apply(add_moved, add_sent)
+            self._pending = []
+        ledger, me = view.state.ledger, self._client.id
+        group = ledger.active() | {me: ledger.workers.get(me, WorkerRecord())}
+        share = self._scale_lr(sync, group)
+        cost = {"bytes": len(message), "waited_ms": waited_s * 1e3, "nonfinite": 0}
+        self._log(sync, planned=sync.steps, machines=len(group), share=share, **cost)
+        self._advise(group[me])
+
+    def _scale_lr(self, sync: PendingSparse, group: dict[str, WorkerRecord]) -> float:
+        """Estimate the factor from the workers' sketches, and return this worker's share of the update."""
+        me, (_, shares, noise) = self._client.id, mix(group)
+        others = {k: torch.tensor(w.sketch) for k, w in group.items() if w.sketch and k != me}
+        mean = sum((shares[k] * sketch for k, sketch in others.items()), shares[me] * sync.sketch)
+        self._sketches.append(torch.stack((sync.sketch, mean)))
+        weights = MixingWeights(shares[me], sum(shares[k] for k in others), noise)
+        own, mean = torch.cat(tuple(self._sketches), 1)
+        factor = estimate_factor(own, mean, weights, max(sync.steps, _MIN_STEPS))
+        self._lr_scaler.update(factor, min(sync.steps / _MIN_STEPS, 1.0))
+        return shares[me]
+
+    def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
+        if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire
+            super()._update_lr_factor(sync, sent, moved, weights)
+
+    def _recover_from_nan(self, who: str) -> None:
+        if self._buffer is not None:
+            self._buffer.drift.zero_()
+        super()._recover_from_nan(who)
+
+    def _restart(self, view: View) -> None:
+        self._buffer = None
+        super()._restart(view)
+
+    @outside_autograd
+    def flush(self) -> list[int]:
+        """Put everything that is held into the weights, which the flush then sends densely."""
+        self._activity.pause()
+        self._poll(self._timeout_s)
+        if self._buffer is not None and not self._pending:
+            with uninterrupted():
+                self._buffer.release()
+                self._buffer = None
+        return super().flush() if self._buffer is None else self._keep_local_weights()
