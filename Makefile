@@ -13,13 +13,15 @@ CALLERS_PATH := $(PYTHONPATH)
 export PYTHONPATH := $(CURDIR)/python$(if $(PYTHONPATH),:$(PYTHONPATH))
 # Always cache the environment's bytecode.
 unexport PYTHONDONTWRITEBYTECODE
+# tools/backend wraps maturin.
+export MATURIN_NO_MISSING_BUILD_BACKEND_WARNING := 1
 # Changing the interpreter between cargo calls would rebuild the bindings.
 export PYO3_PYTHON := $(VENV_DIR)/bin/python
 
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-all lint lint-all test-rust test-python test-peft test-kernels test-matrix bench fuzz mutants gpu wheel release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-all lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
@@ -32,11 +34,14 @@ help:
 	@echo "make gpu           verify, benchmark and sanitize the CUDA kernels on this machine's GPU (needs no Rust)"
 	@echo "make doctor        check the installation and each device"
 	@echo "make run           run a tsugi-kpool command: make run ARGS=\"bench --help\""
-	@echo "make wheel         build the wheel into dist/"
+	@echo "make wheel         build this platform's native wheel into dist/"
+	@echo "make wheel-python  build the pure Python wheel into dist/ (needs no compiler)"
 	@echo "make docs          build the documentation site into build/site"
-	@echo "make release-check audit the wheel and the source distribution (builds twice)"
+	@echo "make release-check audit both wheels and the source distribution (builds twice)"
 	@echo "make test-kernels  test the CUDA kernels on a CPU"
 	@echo "make test-matrix   test one wheel on several versions of torch, Python and PEFT (downloads about 5 GB)"
+	@echo "make test-aarch64  cross-compile the Rust tests, including NEON, and run them under QEMU"
+	@echo "make check-macos   type-check the Rust crates for macOS"
 	@echo "make clean         remove build outputs, but keep the environment"
 	@echo "VENV=DIR make ...  use or create the environment in DIR instead of .venv"
 
@@ -124,7 +129,7 @@ gpu:
 		else PYTHONPATH="$(CALLERS_PATH)" python3 -m benches gpu $(ARGS); fi
 
 # Reproducible builds: use the commit's timestamp, remap paths, and build in a separate directory.
-wheel release-check: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),315532800)
+wheel wheel-python release-check: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),315532800)
 # The encoded form separates flags with character 31, so paths may contain spaces.
 wheel: export CARGO_ENCODED_RUSTFLAGS = --remap-path-prefix=$(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo$(shell printf '\037')--remap-path-prefix=$(CURDIR)=.
 # Precompile for Blackwell, whose driver would otherwise JIT-compile all kernels on first use.
@@ -135,7 +140,11 @@ wheel:
 	@echo "wheel: compiling Rust, C++ and the CUDA kernels, which take most of the time: five minutes or more"
 	"$$PYO3_PYTHON" -m maturin build --release --out dist --target-dir target/wheel
 
-release-check: packages wheel build/release-tools
+wheel-python:
+	sh tools/python -m venv --clear build/python-wheel-environment
+	TSUGI_KPOOL_BUILD=python build/python-wheel-environment/bin/python -m pip wheel --quiet --no-deps --wheel-dir dist .
+
+release-check: packages wheel wheel-python build/release-tools
 	$(PY) -m maturin sdist --out dist
 	$(PY) tools/release.py
 
@@ -155,6 +164,22 @@ test-kernels: setup
 # maturin builds its own native library, so this needs only the packages.
 test-matrix: packages
 	$(PY) tools/matrix.py
+
+# Stops with advice unless Rust's standard library for the target $(1) is installed.
+need-target = @test -d "$$(rustc --print target-libdir --target $(1))" || \
+	{ echo "Rust's standard library for $(1) is missing: rustup target add $(1)" >&2; exit 1; }
+
+test-aarch64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER := aarch64-linux-gnu-gcc
+test-aarch64: export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER := qemu-aarch64 -L /usr/aarch64-linux-gnu
+test-aarch64:
+	$(call need-target,aarch64-unknown-linux-gnu)
+	@command -v qemu-aarch64 >/dev/null && command -v aarch64-linux-gnu-gcc >/dev/null || \
+		{ echo "QEMU or the cross compiler is missing: apt-get install qemu-user g++-aarch64-linux-gnu" >&2; exit 1; }
+	cargo test --quiet --locked --target aarch64-unknown-linux-gnu --workspace --lib
+
+check-macos:
+	$(call need-target,aarch64-apple-darwin)
+	cargo check --quiet --locked --target aarch64-apple-darwin --workspace
 
 clean:
 	rm -rf target build dist demo-out python/tsugi_kpool/_native.abi3.so

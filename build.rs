@@ -163,7 +163,8 @@ fn kernels(sources: &[PathBuf]) {
         .filter(|path| path.extension().is_some_and(|ext| ext == "cu"))
         .collect();
     let next = AtomicUsize::new(0);
-    let workers = std::thread::available_parallelism().map_or(1, usize::from);
+    // cargo sets NUM_JOBS from --jobs or CARGO_BUILD_JOBS, and by default to the number of CPUs.
+    let workers = std::env::var("NUM_JOBS").map_or(1, |jobs| jobs.parse().unwrap_or(1));
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {

@@ -5,7 +5,19 @@
 // gets a hidden definition here, which jumps to the version that has been there all along. tests/project/test_packaging.py holds the
 // result, and says which symbol is too new where another compiler wants another one.
 
-#if defined(__x86_64__) && defined(__linux__)
+#if defined(__linux__) && (defined(__x86_64__) || defined(__aarch64__))
+
+#ifdef __x86_64__
+#define OLDEST GLIBC_2.2.5
+#define OLDEST_SETNAME GLIBC_2.12
+#define JUMP(target) jmp *target@GOTPCREL(%rip)
+#define SECOND_ARGUMENT(value) mov $(value), %esi
+#else
+#define OLDEST GLIBC_2.17
+#define OLDEST_SETNAME GLIBC_2.17
+#define JUMP(target) b target
+#define SECOND_ARGUMENT(value) mov w1, value
+#endif
 
 // Defines `name`, which goes to `target` of that version.
 .macro bind name, version, target=
@@ -15,7 +27,7 @@
     .symver old_\name, \target@\version
     .endif
     define \name
-    jmp *old_\name@GOTPCREL(%rip)
+    JUMP(old_\name)
     .size \name, . - \name
 .endm
 
@@ -27,55 +39,71 @@
 .endm
 
 .text
+.p2align 2
 // Since 2.34 they are in libc.so.6, as new versions.
-bind dlclose, GLIBC_2.2.5
-bind dlerror, GLIBC_2.2.5
-bind dlopen, GLIBC_2.2.5
-bind dlsym, GLIBC_2.2.5
-bind pthread_attr_getguardsize, GLIBC_2.2.5
-bind pthread_attr_getstack, GLIBC_2.2.5
-bind pthread_attr_setstacksize, GLIBC_2.2.5
-bind pthread_create, GLIBC_2.2.5
-bind pthread_detach, GLIBC_2.2.5
-bind pthread_getattr_np, GLIBC_2.2.5
-bind pthread_key_create, GLIBC_2.2.5
-bind pthread_key_delete, GLIBC_2.2.5
-bind pthread_setname_np, GLIBC_2.12
-bind pthread_setspecific, GLIBC_2.2.5
+bind dlclose, OLDEST
+bind dlerror, OLDEST
+bind dlopen, OLDEST
+bind dlsym, OLDEST
+bind pthread_attr_getguardsize, OLDEST
+bind pthread_attr_getstack, OLDEST
+bind pthread_attr_setstacksize, OLDEST
+bind pthread_create, OLDEST
+bind pthread_detach, OLDEST
+bind pthread_getattr_np, OLDEST
+bind pthread_key_create, OLDEST
+bind pthread_key_delete, OLDEST
+bind pthread_setname_np, OLDEST_SETNAME
+bind pthread_setspecific, OLDEST
 // The versions of 2.29 leave errno alone, and compute the same.
-bind exp, GLIBC_2.2.5
-bind log, GLIBC_2.2.5
-bind log2, GLIBC_2.2.5
+bind exp, OLDEST
+bind log, OLDEST
+bind log2, OLDEST
 
-// Before 2.33 a header made these calls of them; 1 is the layout of struct stat64.
+// Before 2.33, stat64 and fstat64 were inline calls that pass the layout of struct stat64 first. gettid is new in 2.30.
+#ifdef __x86_64__
 define stat64
     mov %rsi, %rdx
     mov %rdi, %rsi
     mov $1, %edi
-    jmp *__xstat64@GOTPCREL(%rip)
+    JUMP(__xstat64)
 define fstat64
     mov %rsi, %rdx
     mov %edi, %esi
     mov $1, %edi
-    jmp *__fxstat64@GOTPCREL(%rip)
-
-// Since 2.30 a function of its own.
+    JUMP(__fxstat64)
 define gettid
     mov $186, %eax
     syscall
     ret
+#else
+define stat64
+    mov x2, x1
+    mov x1, x0
+    mov w0, 0
+    JUMP(__xstat64)
+define fstat64
+    mov x2, x1
+    mov w1, w0
+    mov w0, 0
+    JUMP(__fxstat64)
+define gettid
+    mov x8, 178
+    svc 0
+    ret
+#endif
 
 // C++20's spellings in libstdc++: std::stringbuf::str() const&, the default constructors of std::ostringstream (16 is
 // std::ios::out) and std::stringstream (24: in and out), and what new[] throws for a length that cannot be.
 bind _ZNKRSt7__cxx1115basic_stringbufIcSt11char_traitsIcESaIcEE3strEv, GLIBCXX_3.4.21, _ZNKSt7__cxx1115basic_stringbufIcSt11char_traitsIcESaIcEE3strEv
 define _ZNSt7__cxx1119basic_ostringstreamIcSt11char_traitsIcESaIcEEC1Ev
-    mov $16, %esi
-    jmp *_ZNSt7__cxx1119basic_ostringstreamIcSt11char_traitsIcESaIcEEC1ESt13_Ios_Openmode@GOTPCREL(%rip)
+    SECOND_ARGUMENT(16)
+    JUMP(_ZNSt7__cxx1119basic_ostringstreamIcSt11char_traitsIcESaIcEEC1ESt13_Ios_Openmode)
 define _ZNSt7__cxx1118basic_stringstreamIcSt11char_traitsIcESaIcEEC1Ev
-    mov $24, %esi
-    jmp *_ZNSt7__cxx1118basic_stringstreamIcSt11char_traitsIcESaIcEEC1ESt13_Ios_Openmode@GOTPCREL(%rip)
+    SECOND_ARGUMENT(24)
+    JUMP(_ZNSt7__cxx1118basic_stringstreamIcSt11char_traitsIcESaIcEEC1ESt13_Ios_Openmode)
 define _ZSt28__throw_bad_array_new_lengthv
-    jmp *__cxa_throw_bad_array_new_length@GOTPCREL(%rip)
+    JUMP(__cxa_throw_bad_array_new_length)
 
 // Whether a process has one thread only, since 2.32: 0 is always right, and costs libstdc++ an atomic instruction.
 .section .rodata
@@ -88,4 +116,6 @@ __libc_single_threaded:
 
 #endif
 
+#ifdef __ELF__
 .section .note.GNU-stack, "", @progbits
+#endif

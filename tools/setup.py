@@ -97,8 +97,11 @@ def missing_prerequisites(venv: Path, venv_gb: int = VENV_GB) -> list[str]:
     """Return one message per missing prerequisite, each with what to install."""
     missing = []
     system, machine = platform.system(), platform.machine()
-    if (system, machine) != ("Linux", "x86_64"):
-        missing.append(f"This machine is {system} on {machine}: this version runs on Linux on x86-64 only.")
+    if system != "Linux" or machine not in ("x86_64", "aarch64"):
+        return [
+            f"This machine is {system} on {machine}, but the native library needs Linux on x86-64 or aarch64: "
+            "run `pip install .` for the pure Python build."
+        ]
     libc = c_library()
     if not libc.startswith("glibc") or numbers(libc) < (2, 28):
         missing.append(f"This system has {libc}: torch's packages need glibc 2.28 or newer.")

@@ -3,8 +3,9 @@
 use crate::tensor::DType;
 use std::sync::OnceLock;
 
-/// CPU features beyond AVX2.
+/// CPU features beyond AVX2 and NEON.
 #[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
 pub(super) struct Features {
     /// AVX-512 BW, DQ and VL.
     pub avx512: bool,
@@ -16,6 +17,8 @@ pub(super) struct Features {
     pub intel: bool,
     /// Zen 1 or Zen 2.
     pub early_zen: bool,
+    /// Arm's bfloat16 extension, from Neoverse V1 and Apple M2 on.
+    pub arm_bf16: bool,
 }
 
 /// The features of this CPU. `ONEDNN_MAX_CPU_ISA=AVX2` hides the wider ones, as it does from torch's matmuls.
@@ -52,12 +55,17 @@ fn detect() -> Features {
         avx_vnni: has!("avx2") && cpuid(7, 0).eax >= 1 && cpuid(7, 1).eax >> 4 & 1 == 1,
         intel: vendor.as_flattened() == b"GenuineIntel",
         early_zen: matches!(family, 0x17 | 0x18),
+        arm_bf16: false,
     }
 }
 
 #[cfg(not(target_arch = "x86_64"))]
 fn detect() -> Features {
-    Features::default()
+    Features {
+        #[cfg(target_arch = "aarch64")]
+        arm_bf16: std::arch::is_aarch64_feature_detected!("bf16"),
+        ..Features::default()
+    }
 }
 
 /// Whether `TSUGI_CPU_PRODUCT` asks for torch's matmuls (`torch`) or for this crate's (`own`).
@@ -72,12 +80,12 @@ pub(super) fn forced() -> Option<bool> {
 
 /// Whether torch's matmul for this dtype runs on vector or matrix units.
 ///
-/// oneDNN handles bfloat16 from AVX-512 on and float16 from AVX-512 FP16 on. Otherwise torch falls back to scalar code, which is
-/// 10 to 400 times slower than float32. `TSUGI_CPU_PRODUCT` overrides the answer for these two dtypes.
+/// oneDNN handles bfloat16 with AVX-512 or Arm's BF16, and float16 with AVX-512 FP16. Otherwise torch falls back to scalar
+/// code, which is 10 to 400 times slower than float32. `TSUGI_CPU_PRODUCT` overrides the answer for these two dtypes.
 pub fn torch_product_is_fast(dtype: DType) -> bool {
     match dtype {
         DType::F32 | DType::F64 => true,
-        DType::BF16 => forced().unwrap_or(features().avx512),
+        DType::BF16 => forced().unwrap_or(features().avx512 || features().arm_bf16),
         DType::F16 => forced().unwrap_or(features().avx512_fp16),
         _ => false,
     }

@@ -586,7 +586,11 @@ mod tests {
                 plain[0]
             );
             #[cfg(target_arch = "x86_64")]
-            if let Some(lanes) = super::super::lanes::Avx2::new() {
+            let lanes = crate::cpu::lanes::Avx2::new();
+            #[cfg(target_arch = "aarch64")]
+            let lanes = crate::cpu::lanes::Neon::new();
+            #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+            if let Some(lanes) = lanes {
                 let fast = products::<_, E>(lanes, tokens, n, k);
                 for (a, b) in fast.iter().zip(&plain) {
                     assert!((a - b).abs() <= tolerance * (1.0 + b.abs()), "{a} {b}");

@@ -601,6 +601,7 @@ pub(crate) fn load_line<T: Real>(mat: &Mat, row: usize, start: usize, scale: f64
 
 /// Prefetches part of a row. The hardware prefetcher follows long rows, but not the jumps between them.
 #[inline(always)]
+#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
 fn prefetch(mat: &Mat, row: usize, columns: Range<usize>) {
     #[cfg(target_arch = "x86_64")]
     if mat.cs == 1 && row < mat.rows {

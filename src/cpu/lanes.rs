@@ -4,7 +4,6 @@
 //! enough for wider instruction sets too.
 
 use super::num::Stored;
-use crate::tensor::DType;
 
 pub(super) const LANES: usize = 8;
 
@@ -16,7 +15,10 @@ pub(super) const NIBBLES: usize = 32;
 pub struct NibbleTable {
     values: [f32; 16],
     /// Byte `i` of every value, for byte shuffles.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))]
+    #[cfg_attr(
+        not(any(target_arch = "x86_64", target_arch = "aarch64")),
+        allow(dead_code)
+    )]
     planes: [[u8; 16]; 4],
 }
 
@@ -61,6 +63,10 @@ macro_rules! on_lanes {
                 #[inline(always)]
                 || $generic(lanes, $($argument),*),
             );
+        }
+        #[cfg(target_arch = "aarch64")]
+        if let Some(lanes) = $crate::cpu::lanes::Neon::new() {
+            return $generic(lanes, $($argument),*);
         }
         $generic($crate::cpu::lanes::Portable, $($argument),*)
     }};
@@ -114,12 +120,15 @@ impl Lanes for Portable {
     }
 }
 
+#[cfg(target_arch = "aarch64")]
+pub(super) use arm::Neon;
 #[cfg(target_arch = "x86_64")]
 pub(super) use x86::Avx2;
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    use super::{DType, LANES, Lanes, NIBBLES, NibbleTable, Stored};
+    use super::{LANES, Lanes, NIBBLES, NibbleTable, Stored};
+    use crate::tensor::DType;
     use std::arch::x86_64::*;
 
     /// AVX2, FMA and F16C. A value of this type proves that the CPU supports them.
@@ -245,5 +254,205 @@ mod x86 {
                 }
             }
         }
+    }
+}
+
+#[cfg(target_arch = "aarch64")]
+mod arm {
+    use super::{LANES, Lanes, NIBBLES, NibbleTable, Stored};
+    use crate::tensor::DType;
+    use std::arch::{aarch64::*, asm};
+
+    /// NEON, with two registers per vector. A value of this type proves that the CPU supports it.
+    #[derive(Clone, Copy)]
+    pub(in crate::cpu) struct Neon(());
+
+    impl Neon {
+        pub fn new() -> Option<Self> {
+            cfg!(target_feature = "neon").then_some(Neon(()))
+        }
+    }
+
+    // SAFETY of every block below: `self` exists, so the processor has the instructions; pointers are the callers'.
+    // The float16 conversions are assembly because their intrinsics need Rust 1.94.
+    impl Lanes for Neon {
+        type Vector = [float32x4_t; 2];
+
+        #[inline(always)]
+        fn splat(self, value: f32) -> Self::Vector {
+            unsafe { [vdupq_n_f32(value); 2] }
+        }
+
+        #[inline(always)]
+        fn fma(self, a: Self::Vector, b: Self::Vector, c: Self::Vector) -> Self::Vector {
+            unsafe { [vfmaq_f32(c[0], a[0], b[0]), vfmaq_f32(c[1], a[1], b[1])] }
+        }
+
+        #[inline(always)]
+        fn sums(self, [a, b, c, d]: [Self::Vector; 4]) -> [f32; 4] {
+            unsafe {
+                let pairs = |[low, high]: Self::Vector| vpaddq_f32(low, high);
+                let halves = [pairs([pairs(a), pairs(b)]), pairs([pairs(c), pairs(d)])];
+                std::mem::transmute::<float32x4_t, [f32; 4]>(pairs(halves))
+            }
+        }
+
+        #[inline(always)]
+        fn mul(self, a: Self::Vector, b: Self::Vector) -> Self::Vector {
+            unsafe { [vmulq_f32(a[0], b[0]), vmulq_f32(a[1], b[1])] }
+        }
+
+        #[inline(always)]
+        fn decode_nibbles(
+            self,
+            bytes: &[u8; NIBBLES / 2],
+            table: &NibbleTable,
+        ) -> [Self::Vector; 4] {
+            unsafe {
+                // Look up each byte of 16 values, then interleave the bytes.
+                let decode = |codes: uint8x16_t| {
+                    let plane = |i: usize| vqtbl1q_u8(vld1q_u8(table.planes[i].as_ptr()), codes);
+                    let (low, high) = (vzipq_u8(plane(0), plane(1)), vzipq_u8(plane(2), plane(3)));
+                    let values = |low, high| {
+                        let words =
+                            vzipq_u16(vreinterpretq_u16_u8(low), vreinterpretq_u16_u8(high));
+                        [
+                            vreinterpretq_f32_u16(words.0),
+                            vreinterpretq_f32_u16(words.1),
+                        ]
+                    };
+                    [values(low.0, high.0), values(low.1, high.1)]
+                };
+                let bytes = vld1q_u8(bytes.as_ptr());
+                let codes = vzipq_u8(vshrq_n_u8::<4>(bytes), vandq_u8(bytes, vdupq_n_u8(15)));
+                let ([a, b], [c, d]) = (decode(codes.0), decode(codes.1));
+                [a, b, c, d]
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn load<E: Stored>(self, from: *const E) -> Self::Vector {
+            unsafe {
+                match E::DTYPE {
+                    DType::F32 => from.cast::<Self::Vector>().read_unaligned(),
+                    DType::BF16 => {
+                        let bits = from.cast::<uint16x8_t>().read_unaligned();
+                        [
+                            vreinterpretq_f32_u32(vshll_n_u16::<16>(vget_low_u16(bits))),
+                            vreinterpretq_f32_u32(vshll_high_n_u16::<16>(bits)),
+                        ]
+                    }
+                    DType::F16 => {
+                        let (low, high);
+                        asm!(
+                            "fcvtl {low:v}.4s, {bits:v}.4h",
+                            "fcvtl2 {high:v}.4s, {bits:v}.8h",
+                            bits = in(vreg) from.cast::<uint16x8_t>().read_unaligned(),
+                            low = out(vreg) low,
+                            high = lateout(vreg) high,
+                            options(pure, nomem, nostack),
+                        );
+                        [low, high]
+                    }
+                    _ => std::mem::transmute::<[f32; LANES], Self::Vector>(std::array::from_fn(
+                        |i| from.add(i).read_unaligned().widen(),
+                    )),
+                }
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn store<E: Stored>(self, to: *mut E, value: Self::Vector) {
+            unsafe {
+                match E::DTYPE {
+                    DType::F32 => to.cast::<Self::Vector>().write_unaligned(value),
+                    DType::F16 => {
+                        let bits: uint16x8_t;
+                        asm!(
+                            "fcvtn {bits:v}.4h, {low:v}.4s",
+                            "fcvtn2 {bits:v}.8h, {high:v}.4s",
+                            bits = out(vreg) bits,
+                            low = in(vreg) value[0],
+                            high = in(vreg) value[1],
+                            options(pure, nomem, nostack),
+                        );
+                        to.cast::<uint16x8_t>().write_unaligned(bits);
+                    }
+                    _ => {
+                        let wide = std::mem::transmute::<Self::Vector, [f32; LANES]>(value);
+                        to.cast::<[E; LANES]>().write_unaligned(wide.map(E::narrow));
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use half::{bf16, f16};
+
+    fn stored<L: Lanes>(lanes: L, vector: L::Vector) -> [f32; LANES] {
+        let mut out = [0.0; LANES];
+        // SAFETY: `out` has eight elements.
+        unsafe { lanes.store(out.as_mut_ptr(), vector) };
+        out
+    }
+
+    fn same(a: f32, b: f32) -> bool {
+        a.to_bits() == b.to_bits() || a.is_nan() && b.is_nan()
+    }
+
+    /// Loads every 16-bit pattern from an odd address, and stores it with an offset that tests rounding and ties.
+    fn converts<L: Lanes, E: Stored>(lanes: L, from_bits: fn(u16) -> E) {
+        for first in (0..=u16::MAX).step_by(LANES) {
+            let bits: [u16; LANES] = std::array::from_fn(|i| first + i as u16);
+            let bytes = [&[0], bytemuck::cast_slice::<u16, u8>(&bits)].concat();
+            // SAFETY: eight elements follow the first byte.
+            let wide = stored(lanes, unsafe {
+                lanes.load::<E>(bytes[1..].as_ptr().cast())
+            });
+            assert!(
+                (0..LANES).all(|i| same(wide[i], from_bits(bits[i]).widen())),
+                "{first}"
+            );
+            for offset in [0, 0x1000, 0x1001, 0x8000, 0x8001] {
+                let wide = wide.map(|value| f32::from_bits(value.to_bits() | offset));
+                let mut narrow = [from_bits(0); LANES];
+                // SAFETY: both arrays have eight elements.
+                unsafe { lanes.store(narrow.as_mut_ptr(), lanes.load(wide.as_ptr())) };
+                let expected = wide.map(|value| E::narrow(value).widen());
+                assert!(
+                    (0..LANES).all(|i| same(narrow[i].widen(), expected[i])),
+                    "{wide:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn conversions_match_the_scalar_ones() {
+        fn check<L: Lanes>(lanes: L) {
+            converts(lanes, bf16::from_bits);
+            converts(lanes, f16::from_bits);
+        }
+        on_lanes!(check())
+    }
+
+    #[test]
+    fn nibbles_decode_in_order() {
+        fn check<L: Lanes>(lanes: L) {
+            let table = NibbleTable::new(std::array::from_fn(|i| (i as f32 - 7.3).tan()));
+            for first in 0..=u8::MAX {
+                let bytes = std::array::from_fn(|i| first.wrapping_add((i * 37) as u8));
+                let values = lanes
+                    .decode_nibbles(&bytes, &table)
+                    .map(|v| stored(lanes, v));
+                let expected: [f32; NIBBLES] = std::array::from_fn(|i| table.get(&bytes, i));
+                assert_eq!(values.as_flattened(), expected);
+            }
+        }
+        on_lanes!(check())
     }
 }

@@ -26,6 +26,8 @@ pub fn instruction_set() -> &'static str {
         Arch::V4(_) => "AVX-512",
         #[cfg(target_arch = "x86_64")]
         Arch::V3(_) => "AVX2 + FMA",
+        #[cfg(target_arch = "aarch64")]
+        Arch::Neon(_) => "NEON",
         _ => "scalar",
     }
 }

@@ -225,6 +225,7 @@ impl Quantized<'_> {
     }
 
     /// See [`Weight::memory`](super::weight::Weight::memory).
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn memory(&self, row: usize, columns: Range<usize>) -> (*const u8, isize, usize) {
         let (bytes, per_byte) = match self.codes {
             Codes::Nibbles(bytes, _) => (bytes, 2),

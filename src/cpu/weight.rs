@@ -96,6 +96,7 @@ impl Weight<'_> {
 
     /// Converts `rows` by `columns` of a row-major matrix to float32 and pads the rest of `out` with zeros.
     #[inline(always)]
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn load_tile<L: Lanes, const WIDTH: usize>(
         &self,
         lanes: L,
@@ -134,6 +135,7 @@ impl Weight<'_> {
     }
 
     /// For prefetching a row-major matrix: the address of `columns` in `row`, the row stride and the length, both in bytes.
+    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn memory(&self, row: usize, columns: Range<usize>) -> (*const u8, isize, usize) {
         match self {
             Weight::Dense(mat) if mat.cs == 1 => {

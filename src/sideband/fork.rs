@@ -58,7 +58,7 @@ pub fn guard() -> std::io::Result<()> {
     }
 }
 
-/// Runs in the child before `fork` returns. Uses only atomics and dup3, which neither lock nor allocate.
+/// Runs in the child before `fork` returns. Uses only atomics, dup2 and fcntl, which neither lock nor allocate.
 extern "C" fn in_child() {
     FORKS.fetch_add(1, Ordering::Relaxed);
     let empty = EMPTY.load(Ordering::Acquire);
@@ -68,7 +68,11 @@ extern "C" fn in_child() {
             let fd = word * 64 + owned.trailing_zeros() as usize;
             // SAFETY: a bit is set after its socket is opened and cleared before it is closed, so `fd` is an agent's socket
             // and not a reused number. Its owner continues to own the replacement.
-            unsafe { libc::dup3(empty, fd as RawFd, libc::O_CLOEXEC) };
+            // The child has one thread, so nothing can exec between the two calls.
+            unsafe {
+                libc::dup2(empty, fd as RawFd);
+                libc::fcntl(fd as RawFd, libc::F_SETFD, libc::FD_CLOEXEC);
+            }
             owned &= owned - 1;
         }
     }
@@ -106,7 +110,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     /// Forks and returns a bitmask from the child: bit i is set if `fds[i]` is still a socket, and the next bit is
-    /// `made.is_this()`. The child of a multithreaded process may only make async-signal-safe calls.
+    /// `made.is_this()`. All must be close-on-exec. The child of a multithreaded process may only make async-signal-safe calls.
     fn in_a_child(fds: &[RawFd], made: Process) -> i32 {
         // SAFETY: the child only makes system calls and exits without running destructors or exit handlers.
         unsafe {
@@ -117,6 +121,9 @@ mod tests {
                     let mut about: libc::stat = std::mem::zeroed();
                     let known = libc::fstat(*fd, &mut about) == 0;
                     said |= i32::from(known && about.st_mode & libc::S_IFMT == libc::S_IFSOCK) << n;
+                    if libc::fcntl(*fd, libc::F_GETFD) != libc::FD_CLOEXEC {
+                        libc::abort();
+                    }
                 }
                 libc::_exit(said);
             }

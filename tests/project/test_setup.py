@@ -175,9 +175,16 @@ def test_pip_failure_is_diagnosed(tmp_path, monkeypatch):
     assert setup.why_pip_failed(["true"], tmp_path) == f"the disk of {tmp_path} is full"
 
 
-def test_unsupported_platform_is_rejected(monkeypatch, tmp_path):
+@pytest.mark.parametrize("system, machine", [("Linux", "riscv64"), ("Darwin", "x86_64")])
+def test_unsupported_platform_is_rejected(monkeypatch, tmp_path, system, machine):
+    monkeypatch.setattr(setup.platform, "system", lambda: system)
+    monkeypatch.setattr(setup.platform, "machine", lambda: machine)
+    one_sentence(setup.missing_prerequisites(tmp_path), f"{system} on {machine}", "pure Python")
+
+
+def test_linux_on_aarch64_is_accepted(monkeypatch, tmp_path):
     monkeypatch.setattr(setup.platform, "machine", lambda: "aarch64")
-    one_sentence(setup.missing_prerequisites(tmp_path), "aarch64")
+    assert not [line for line in setup.missing_prerequisites(tmp_path) if "aarch64" in line]
 
 
 def test_unsupported_python_is_rejected(bare):
