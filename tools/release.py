@@ -1,4 +1,4 @@
-"""Validates the release artifacts in dist/: the wheel and the source distribution.
+"""Validates the release artifacts in dist/: this platform's native wheel, the pure Python wheel and the source distribution.
 
     make release-check
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -66,6 +67,16 @@ def contents(wheel: Path, sdist: Path) -> str:
     output(TOOLS / "twine", "check", "--strict", wheel, sdist)
     output(TOOLS / "check-wheel-contents", wheel)
     return f"twine, check-wheel-contents: passed; {wheel.stat().st_size / 1e6:.1f} MB"
+
+
+def pure_python(wheel: Path, sdist: Path) -> str:
+    pure = built("-py3-none-any.whl")
+    output(TOOLS / "twine", "check", "--strict", pure)
+    output(TOOLS / "check-wheel-contents", pure)
+    package = [name for name in different(wheel, pure) if name.startswith("tsugi_kpool/")]
+    if package != ["tsugi_kpool/_native.abi3.so"]:
+        raise ReleaseError(f"{pure.name} and {wheel.name} must differ in the native library only, not in {package}.")
+    return f"{pure.name}: the same package without the native library"
 
 
 def stable_abi(wheel: Path, sdist: Path) -> str:
@@ -143,6 +154,7 @@ def different(one: Path, other: Path) -> Iterator[str]:
 LOOKS: tuple[Callable[[Path, Path], str], ...] = (
     platform_tag,
     contents,
+    pure_python,
     stable_abi,
     licences,
     no_paths,
@@ -155,7 +167,7 @@ LOOKS: tuple[Callable[[Path, Path], str], ...] = (
 def main() -> int:
     failed = 0
     try:
-        files = built("-*.whl"), built(".tar.gz")
+        files = built(f"-*_{platform.machine()}.whl"), built(".tar.gz")
     except ReleaseError as error:
         print(f"release: {error}", file=sys.stderr)
         return 1

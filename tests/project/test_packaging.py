@@ -37,19 +37,6 @@ def test_licenses_and_sbom_match_lock_file():
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="tomllib")
-def test_sdist_and_setup_pin_the_same_nvcc():
-    import tomllib
-
-    requires = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
-    pinned = (ROOT / "tools" / "requirements-torch.txt").read_text()
-    pinned = dict(re.findall(r"^([\w-]+)==([\d.]+)$", pinned, re.MULTILINE))
-    wanted = dict(re.findall(r"^([\w-]+)==([\d.]+)\.\*$", "\n".join(requires), re.MULTILINE))
-    assert wanted.keys() == pinned.keys()
-    for name, version in wanted.items():
-        assert pinned[name].startswith(f"{version}."), name
-
-
 def test_only_stable_abis_of_torch_and_python_are_used():
     pytest.importorskip("torch_abi_audit", reason="torch-abi-audit needs Python 3.11")
     command = [Path(sys.executable).with_name("torch-abi-audit"), "--check", "both", "--json", _native.__file__]
@@ -65,7 +52,14 @@ def test_no_cuda_library_or_rpath_is_linked():
     lines = dynamic.stdout.splitlines()
     libraries = {line.split("[")[1].rstrip("]") for line in lines if "(NEEDED)" in line}
     assert "libtorch_cpu.so" in libraries
-    system = {"libstdc++.so.6", "libgcc_s.so.1", "libm.so.6", "libc.so.6", "ld-linux-x86-64.so.2"}
+    system = {
+        "libstdc++.so.6",
+        "libgcc_s.so.1",
+        "libm.so.6",
+        "libc.so.6",
+        "ld-linux-x86-64.so.2",
+        "ld-linux-aarch64.so.1",
+    }
     assert libraries - system == {"libtorch_cpu.so"}
     assert not [line for line in lines if "RPATH" in line or "RUNPATH" in line]
 

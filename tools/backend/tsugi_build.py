@@ -1,0 +1,112 @@
+"""The PEP 517 build backend: maturin builds native wheels, and hatchling the pure Python wheel.
+
+``TSUGI_KPOOL_BUILD`` selects the wheel: ``cuda`` (CPU and CUDA kernels), ``cpu`` or ``python``. The default is ``cuda``
+where the native library can be compiled, and ``python`` elsewhere.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import importlib.util
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+VARIABLE = "TSUGI_KPOOL_BUILD"
+PINS = Path(__file__).resolve().parents[1] / "requirements-torch.txt"
+CUDA_HEADERS = "nvidia-cuda-runtime==13.0.96"
+MATURIN = "maturin>=1.13,<2"
+
+
+def selected_build() -> str:
+    supported = platform.machine() in ("x86_64", "aarch64") and platform.libc_ver()[0] == "glibc"
+    has_compilers = all(shutil.which(name) for name in ("cargo", (os.environ.get("CXX") or "c++").split()[0]))
+    build = os.environ.get(VARIABLE) or ("cuda" if supported and has_compilers else "python")
+    if build not in ("cuda", "cpu", "python"):
+        raise SystemExit(f"{VARIABLE} is {build!r}, expected 'cuda', 'cpu' or 'python'")
+    if build != "python" and not supported:
+        raise SystemExit(f"{VARIABLE}={build} needs Linux with glibc on x86-64 or aarch64; use {VARIABLE}=python")
+    return build
+
+
+def build_tools(build: str) -> list[str]:
+    """Return the pinned packages that a native build compiles against and with."""
+    pins = re.findall(r"^[\w-]+==\S+", PINS.read_text(encoding="utf-8"), re.MULTILINE)
+    torch = [pin for pin in pins if pin.startswith("torch==")]
+    compiler = [*(pin for pin in pins if pin not in torch), CUDA_HEADERS]
+    return ([] if "TORCH_DIR" in os.environ else torch) + (compiler if build == "cuda" else [])
+
+
+@contextlib.contextmanager
+def _temporary_tools(build: str) -> Iterator[None]:
+    """Provide :func:`build_tools` and cargo's build directory, and delete both before the installer unpacks torch.
+
+    As a build requirement, torch would bring 4 GB of CUDA libraries that the build does not use.
+    """
+    if importlib.util.find_spec("torch"):  # --no-build-isolation: the caller provides the tools
+        yield
+        return
+    with tempfile.TemporaryDirectory(prefix="tsugi-kpool-") as folder:
+        packages = os.path.join(folder, "packages")
+        pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", packages]
+        if (tools := build_tools(build)) and subprocess.run([*pip, *tools]).returncode:
+            raise SystemExit(f"pip could not download {' '.join(tools)}; to use a mirror, set PIP_INDEX_URL")
+        environment = {
+            "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), packages))),  # for build.rs
+            "CARGO_TARGET_DIR": os.environ.get("CARGO_TARGET_DIR") or os.path.join(folder, "target"),
+        }
+        with mock.patch.dict(os.environ, environment):
+            yield
+
+
+def _backend() -> Any:
+    return importlib.import_module("hatchling.build" if selected_build() == "python" else "maturin")
+
+
+def _build(hook: str, wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None) -> str:
+    build = selected_build()
+    print(f"tsugi-kpool: building with {VARIABLE}={build}", flush=True)
+    if build == "cpu":  # replaces the features in pyproject.toml
+        arguments = [*_backend().get_maturin_pep517_args(config_settings), "--features", "extension"]
+        config_settings = {"maturin.build-args": arguments}
+    with contextlib.nullcontext() if build == "python" else _temporary_tools(build):
+        return getattr(_backend(), hook)(wheel_directory, config_settings, metadata_directory)
+
+
+build_wheel = functools.partial(_build, "build_wheel")
+build_editable = functools.partial(_build, "build_editable")
+
+
+def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
+    if selected_build() == "python":
+        return ["hatchling>=1.27,<2"]
+    return [MATURIN, "pip", *([] if shutil.which("cargo") else ["puccinialin"])]  # with which maturin downloads Rust
+
+
+def get_requires_for_build_editable(config_settings: Any = None) -> list[str]:
+    return [*get_requires_for_build_wheel(), "editables"]
+
+
+def get_requires_for_build_sdist(config_settings: Any = None) -> list[str]:
+    return [MATURIN]
+
+
+def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
+    return importlib.import_module("maturin").build_sdist(sdist_directory, config_settings)
+
+
+def __getattr__(name: str) -> Any:
+    """Offer the optional metadata hooks if the selected backend does."""
+    if name.startswith("prepare_metadata_for_build_"):
+        return getattr(_backend(), name)
+    raise AttributeError(name)
