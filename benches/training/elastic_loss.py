@@ -95,6 +95,7 @@ def train_elastic(
         given = {"model": learner.model, "optimizer": learner.optimizer, "clock": process}
         engine = VarianceCoordinatorSync(fragments, SyncConfig(**config), process.address, **given)
         world.sleep(5 - world.now + world.random.random())
+        joined = sum(world.bytes.values())
         while engine.run_steps < steps:
             size = sizer.size
             engine.before_step(engine.step + 1)
@@ -105,7 +106,7 @@ def train_elastic(
             learner.step(rate)
             if sampler:
                 sizer.update(Pace(size, seconds), peer_paces(engine))
-        traffic = dict(world.bytes)
+        traffic = sum(world.bytes.values()) - joined
         engine.flush()
         ended.append((engine, learner, traffic))
         while len(ended) < len(speeds):
@@ -122,7 +123,7 @@ def train_elastic(
         world.sleep(10.0)
     engine, learner, traffic = ended[0]
     ddp_bytes = 8 * sum(p.numel() for p in learner.params) * steps * len(speeds)
-    return {"loss": learner.loss(), "compression": ddp_bytes / sum(traffic.values())}
+    return {"loss": learner.loss(), "compression": ddp_bytes / traffic}
 
 
 def run(group: str, method: str, steps: int, seed: int) -> dict[str, float]:
