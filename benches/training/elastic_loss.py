@@ -40,6 +40,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "bucket": {"embedded": False},
     "round-robin 1/100": {"trigger": "round_robin", "compression": 100},
     "variance 1/100": {"trigger": "variance", "compression": 100},
+    "round-robin 1/300": {"trigger": "round_robin", "compression": 300},
+    "variance 1/300": {"trigger": "variance", "compression": 300},
 }
 
 

@@ -79,7 +79,7 @@ class VarianceCoordinatorSync(CoordinatorSync):
 
     def _start_sparse(self, step: int, nbytes: int, steps: int, hold: float) -> None:
         momentum = momentum_of(self._optimizer) * (self._slowdown() < SLOW)
-        lookahead = min(_MAX_LOOKAHEAD, hold / 2, momentum / max(1 - momentum, 1e-3))
+        lookahead = min(_MAX_LOOKAHEAD, hold / 4, momentum / max(1 - momentum, 1e-3))
         with uninterrupted():
             for f in self._fragments:
                 f.previous = None
