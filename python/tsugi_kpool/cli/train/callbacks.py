@@ -34,6 +34,7 @@ class Progress(TrainerCallback):
         if is_printing() and sys.stderr.isatty():
             layout = "training  |{bar}| {desc}"
             self._bar = tqdm(total=state.max_steps, initial=state.global_step, dynamic_ncols=True, bar_format=layout)
+            self._bar.set_description_str(f"{state.global_step}/{state.max_steps}")
 
     def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
         self._start = time.perf_counter()
