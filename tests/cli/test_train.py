@@ -24,6 +24,7 @@ from tsugi_kpool.cli.options import FIELDS, read_options
 from tsugi_kpool.cli.train import batches, callbacks, folder
 from tsugi_kpool.data.columns import NAMES
 from tsugi_kpool.data.tokens import Tokens
+from tsugi_kpool.sync.coordinator.server import Server
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
 
@@ -235,6 +236,45 @@ def test_batch_has_the_loss_and_gradients_of_separate_examples(model_type, max_t
         expected += losses[trained[1:]].sum() / sum(example.trained.sum() for example in examples)
     torch.testing.assert_close(loss, expected)
     torch.testing.assert_close(gradients, torch.autograd.grad(expected, model.parameters()), atol=1e-4, rtol=1e-3)
+
+
+@pytest.fixture
+def coordinator():
+    server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
+    yield ["--coordinator", f"127.0.0.1:{server.port}#{key.hex()}"]
+    server.close()
+
+
+@pytest.mark.long("runs the command eight times")
+def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordinator, monkeypatch, capsys):
+    """The first worker dies before any checkpoint, the second is interrupted, and the third completes the run."""
+
+    def train(out, stop_at=None, stop=None):
+        def maybe_stop(self, args, state, *_, **kwargs):
+            if state.global_step == stop_at:
+                stop(kwargs["model"])
+
+        monkeypatch.setattr(callbacks.Progress, "on_optimizer_step", maybe_stop)
+        return main(command(model, "--out", out, "--num-train-epochs", "4", *coordinator))
+
+    def die(lora):
+        (sync := tsugi_kpool.get_runtime(lora)).flush()
+        sync._close(False, KeyError())
+        raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError):
+        train("killed", 4, die)
+    assert train("interrupted", 2, lambda _: signal.raise_signal(signal.SIGINT)) == 130
+    assert re.search(r"saved step [78];", capsys.readouterr().out)
+    assert train("last") == 0
+    results = json.loads(Path("last/train_results.json").read_text())
+    assert results["steps"] == 20 and 12 <= len(results["loss"]) <= 13 and list(results["loss"])[-1] == "20"
+    assert "20/20" in capsys.readouterr().err
+    for out, line in [("killed", "taking its adapter"), ("interrupted", "taking its adapter")] * 2 + [
+        ("last", "all 20")
+    ]:
+        assert train(out) == 0 and line in capsys.readouterr().out
+        torch.testing.assert_close(*(load_file(f"{each}/adapter_model.safetensors") for each in (out, "last")))
 
 
 @pytest.mark.long("starts torchrun twice")

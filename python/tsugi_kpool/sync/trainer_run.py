@@ -67,6 +67,10 @@ class SharedRun:
         self._seed()
         self._hook = objects["model"].register_forward_pre_hook(self._count_tokens, with_kwargs=True)
 
+    @property
+    def has_full_batch(self) -> bool:
+        return self._batches is None or self._batches.sizer.size == self._batches.batch_size
+
     def remove(self) -> None:
         self._hook.remove()
 

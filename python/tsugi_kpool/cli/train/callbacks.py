@@ -23,11 +23,16 @@ _SAVE_INTERVAL_S = 300
 
 
 class Progress(TrainerCallback):
-    """Shows the loss, this process's tokens per second and the time left. Outside a terminal, prints a line every 30 s."""
+    """Shows the loss, this process's tokens per second and the time left. Outside a terminal, prints a line every 30 s.
 
-    def __init__(self) -> None:
+    Args:
+        run_step: Returns the progress of the whole run, which other workers may advance too.
+    """
+
+    def __init__(self, run_step: Callable[[], int]) -> None:
         self.tokens, self.seconds = 0, 0.0
-        self._steps, self._loss, self._printed_at = 0, "", -math.inf
+        self._run_step, self._loss, self._printed_at = run_step, "", -math.inf
+        self._first_step: int | None = None
         self._bar: Any = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
@@ -38,10 +43,11 @@ class Progress(TrainerCallback):
 
     def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
         self._start = time.perf_counter()
+        self._first_step = self._run_step() if self._first_step is None else self._first_step
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._steps, self.seconds = self._steps + 1, self.seconds + time.perf_counter() - self._start
-        control.should_log |= state.global_step >= state.max_steps
+        self.seconds += time.perf_counter() - self._start
+        control.should_log |= self._run_step() >= state.max_steps
         if not control.should_log:
             self._show(state)
 
@@ -59,29 +65,38 @@ class Progress(TrainerCallback):
     on_train_end = close
 
     def _show(self, state: TrainerState) -> None:
-        left = tqdm.format_interval((state.max_steps - state.global_step) * self.seconds / self._steps)
-        text = f"{state.global_step}/{state.max_steps}{self._loss}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
+        step = self._run_step()
+        left = tqdm.format_interval((state.max_steps - step) * self.seconds / max(step - (self._first_step or 0), 1))
+        text = f"{step}/{state.max_steps}{self._loss}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
         if self._bar is not None:
-            self._bar.n = state.global_step
+            self._bar.n = step
             self._bar.set_description_str(text)
-        elif time.monotonic() - self._printed_at > 30 or state.global_step >= state.max_steps:
+        elif time.monotonic() - self._printed_at > 30 or step >= state.max_steps:
             self._printed_at = time.monotonic()
             say("training", text, sys.stderr)
 
 
 class HeldOutLoss(TrainerCallback):
-    """Adds the held-out loss to the log history, before the first step and then every ``interval`` steps."""
+    """Adds the held-out loss to the log history, before the first step and then every ``interval`` steps.
 
-    def __init__(self, measure: Callable[[], float], interval: int):
-        self.measure, self.interval = measure, interval
+    Args:
+        run_step: See :class:`Progress`.
+        is_fast: Returns False on a slow worker, where an evaluation would take too many steps' time.
+    """
+
+    def __init__(
+        self, measure: Callable[[], float], interval: int, run_step: Callable[[], int], is_fast: Callable[[], bool]
+    ):
+        self.measure, self.interval, self._run_step, self._is_fast = measure, interval, run_step, is_fast
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if state.global_step == 0:
             state.log_history.append({"step": 0, "eval_loss": self.measure()})
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        if state.global_step % self.interval == 0 and state.global_step + self.interval / 2 < state.max_steps:
-            state.log_history.append({"step": state.global_step, "eval_loss": self.measure()})
+        step = self._run_step()
+        if state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps and self._is_fast():
+            state.log_history.append({"step": step, "eval_loss": self.measure()})
 
 
 class StopOnNonFinite(TrainerCallback):

@@ -13,7 +13,7 @@ _TRAINING, _HELD_OUT = "#1d6fa5", "#b84700"
 
 
 def curve(history: list[dict[str, Any]], key: str) -> dict[int, float]:
-    return {entry["step"]: entry[key] for entry in history if key in entry}
+    return {entry.get("run_step", entry["step"]): entry[key] for entry in history if key in entry}
 
 
 def plot_loss(history: list[dict[str, Any]], title: str, path: Path) -> None:

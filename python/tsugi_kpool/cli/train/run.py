@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 import math
 import os
@@ -28,7 +29,8 @@ from .batches import Batch, Collator
 from .callbacks import Checkpoints, HeldOutLoss, Progress, StopOnNonFinite
 from .console import say
 from .dataset import Splits
-from .folder import checkpoints_in, claim, last_checkpoint
+from .elastic import ElasticWorker, load_result
+from .folder import checkpoints_in, claim, last_checkpoint, noted_run
 from .model import choose_dtype, load_model, sample, write_merged
 from .plot import curve, plot_loss
 
@@ -41,12 +43,20 @@ _MIN_STEPS, _MAX_EPOCHS = 100, 3
 class AdapterTrainer(Trainer):
     """Trains on a ``Batch`` per step. ``SyncCallback`` synchronizes the ranks, so the DDP wrapper is bypassed."""
 
-    def __init__(self, **arguments: Any):
+    def __init__(self, worker: ElasticWorker | None, **arguments: Any):
         super().__init__(**arguments)
-        self.progress, self.checkpoints = Progress(), Checkpoints()
+        self.worker, self.progress, self.checkpoints = worker, Progress(self.run_step), Checkpoints()
+        args = self.args
+        self.epoch_steps = math.ceil(len(self.train_dataset) / (args.train_batch_size * args.world_size))
+        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
         self.remove_callback(PrinterCallback)
         for callback in (self.progress, self.checkpoints):
             self.add_callback(callback)
+
+    def run_step(self) -> int:
+        """Return the progress out of ``total_steps``, including the steps of other workers."""
+        run = self.worker and self.worker._run
+        return int(run.step) if run else _run_step_of(self.state)
 
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
@@ -78,6 +88,15 @@ class AdapterTrainer(Trainer):
         return total / count
 
 
+def _run_step_of(state: TrainerState) -> int:
+    logged = next((entry.get("run_step", 0) for entry in reversed(state.log_history) if "loss" in entry), 0)
+    return int(max(state.global_step, logged))
+
+
+def is_elastic(options: argparse.Namespace) -> bool:
+    return bool(options.coordinator) or any(map(os.environ.get, COORDINATOR_VARIABLES))
+
+
 def run(options: argparse.Namespace, tokenizer: Any, data: Splits) -> int:
     args = build_arguments(options, len(data.train))
     settings = {"model": options.model, "data": data.train.fingerprint(), "batch size": args.train_batch_size}
@@ -89,8 +108,8 @@ def run(options: argparse.Namespace, tokenizer: Any, data: Splits) -> int:
             if args.should_save:
                 save_adapter(trainer, tokenizer, options.out)
             trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
-            if trainer.state.global_step < trainer.state.max_steps:
-                say("stopped", f"saved step {trainer.state.global_step}; run the same command to resume")
+            if trainer.run_step() < trainer.total_steps:
+                say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
                 return 128 + (trainer.checkpoints.signal or signal.SIGINT)
             if not args.should_save:
                 return 0
@@ -121,7 +140,9 @@ def build_arguments(options: argparse.Namespace, examples: int) -> TrainingArgum
     logging_steps = max(1, steps // 2000, min(10, steps // 10) * (world_size > 1))
     args = TrainingArguments(
         str(checkpoints_in(options.out)),
-        max_steps=steps,
+        # An elastic run's epochs count the examples of all workers. Trainer rounds their steps up.
+        max_steps=-1 if is_elastic(options) and not options.max_steps else steps,
+        num_train_epochs=(steps - 0.5) / per_epoch,
         per_device_train_batch_size=batch_size,
         learning_rate=options.learning_rate,
         lr_scheduler_type=options.lr_scheduler_type,
@@ -148,13 +169,17 @@ def build_trainer(options: argparse.Namespace, args: TrainingArguments, data: Sp
     device = torch.device("cpu") if args.use_cpu else args.device
     model = load_model(options, device, choose_dtype(options.dtype, device))
     collator = Collator(model, data.longest, options.micro_batch_tokens)
-    trainer = AdapterTrainer(model=model, args=args, train_dataset=data.train, data_collator=collator)
+    worker = ElasticWorker(options.coordinator, options.out) if is_elastic(options) else None
+    trainer = AdapterTrainer(worker, model=model, args=args, train_dataset=data.train, data_collator=collator)
     if data.held_out:
         # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
-        interval = max(args.max_steps // 8, math.ceil(10 * len(data.held_out) / args.train_batch_size))
-        trainer.add_callback(HeldOutLoss(lambda: trainer.mean_loss(data.held_out), interval))
-    if args.world_size > 1 or options.coordinator or any(map(os.environ.get, COORDINATOR_VARIABLES)):
-        trainer.add_callback(SyncCallback(coordinator=options.coordinator))
+        interval = max(trainer.total_steps // 8, math.ceil(10 * len(data.held_out) / args.train_batch_size))
+        measure = functools.partial(trainer.mean_loss, data.held_out)
+        trainer.add_callback(
+            HeldOutLoss(measure, interval, trainer.run_step, lambda: not worker or worker.has_full_batch)
+        )
+    if worker or args.world_size > 1:
+        trainer.add_callback(worker or SyncCallback())
     else:  # SyncCallback restores diverged weights from the other workers
         trainer.add_callback(StopOnNonFinite())
     return trainer
@@ -173,15 +198,22 @@ def train(trainer: AdapterTrainer, out: Path) -> None:
             f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
             "to every machine and pass --save-on-each-node"
         )
-    if checkpoint is not None and step >= args.max_steps:
+    if checkpoint is not None:
+        trainer.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
+    step = trainer.run_step()
+    if checkpoint is not None and step >= trainer.total_steps:
         say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
         set_peft_model_state_dict(trainer.model, load_peft_weights(str(checkpoint), device="cpu"))
-        trainer.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
-        trainer.state.max_steps = step
         return
-    size = args.train_batch_size * args.world_size
-    plan = f"{counted(args.max_steps, 'step')} of {counted(size, 'example')}"
-    epochs = args.max_steps / math.ceil(len(trainer.train_dataset) / size)
+    if trainer.worker is not None and (run_id := gather_object([noted_run(out, trainer.total_steps)])[0]):
+        result = trainer.worker.find_result(run_id)
+        if all(gather_object([result is not None])) and result is not None:
+            say("finished", f"the other workers have completed run {result.id}; taking its adapter")
+            load_result(result, trainer.model)
+            trainer.state.global_step = trainer.total_steps
+            return
+    plan = f"{counted(trainer.total_steps, 'step')} of {counted(args.train_batch_size * args.world_size, 'example')}"
+    epochs = trainer.total_steps / trainer.epoch_steps
     say("plan", f"{plan} ({epochs:.3g} epoch{'s' * (epochs != 1)})" + f", resuming after step {step}" * (step > 0))
     with trainer.checkpoints.catching_signals(), contextlib.closing(trainer.progress):
         try:
@@ -200,13 +232,13 @@ def report_loss(trainer: AdapterTrainer, data: Splits, options: argparse.Namespa
     """Print the final held-out loss, and write the plot and its numbers."""
     history, progress = list(trainer.state.log_history), trainer.progress
     results: dict[str, Any] = {
-        "steps": trainer.state.global_step,
+        "steps": trainer.run_step(),
         "tokens": progress.tokens,
         "seconds": progress.seconds,
     }
     if data.held_out:
         before, after = curve(history, "eval_loss").get(0), trainer.mean_loss(data.held_out)
-        history.append({"step": trainer.state.global_step, "eval_loss": after})
+        history.append({"step": trainer.run_step(), "eval_loss": after})
         say("held-out", f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after")
     results |= {"loss": curve(history, "loss"), "held_out_loss": curve(history, "eval_loss")}
     (options.out / "train_results.json").write_text(json.dumps(results) + "\n", encoding="utf-8")
