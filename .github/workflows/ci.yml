@@ -29,3 +29,33 @@ jobs:
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/
       - run: make ${{ matrix.target }}
+
+  cross:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
+        with: { persist-credentials: false }
+      - run: sudo apt-get update && sudo apt-get install --yes qemu-user g++-aarch64-linux-gnu
+      - run: rustup target add aarch64-unknown-linux-gnu aarch64-apple-darwin
+      - run: make test-aarch64 check-macos
+
+  # Builds the wheel that `pip install` builds on each platform, and uses it.
+  install:
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, build: native }
+          - { runner: ubuntu-24.04-arm, build: native }
+          - { runner: macos-15, build: python }
+          - { runner: windows-2025, build: python }
+    steps:
+      - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
+        with: { persist-credentials: false }
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with: { python-version: "3.13" }
+      - run: pip install --no-cache-dir ".[train]"
+      - run: python tests/project/installed.py ${{ matrix.build }}

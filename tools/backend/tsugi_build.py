@@ -70,6 +70,7 @@ def _temporary_tools(build: str) -> Iterator[None]:
 
 
 def _backend() -> Any:
+    os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"
     return importlib.import_module("hatchling.build" if selected_build() == "python" else "maturin")
 
 

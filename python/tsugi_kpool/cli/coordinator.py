@@ -74,10 +74,11 @@ def _serve_folder(
     stack.callback(server.close)
     host, where = advertised_host(options.host)
     print(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
-    # Scripts that start `meet` may parse this line.
     variable = "TSUGI_KPOOL_MEET" if options.command == "meet" else "TSUGI_KPOOL_COORDINATOR"
     address = f"{f'[{host}]' if ':' in host else host}:{server.port}#{key}"
-    print(f"    {shell_assignment(variable, address)}\n")
+    is_parsed = options.command == "meet" and os.name == "posix"  # scripts that start `meet` may look for `export`
+    line = f"export {variable}='{address}'" if is_parsed else shell_assignment(variable, address)
+    print(f"    {line}\n")
     print("The part after # is the key; anyone who has it can join and read the adapter.")
     print(f"Runs are stored in {server.folder}, and continue after a restart.", flush=True)
     return server.services.values

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from .. import ops
 from .._version import __version__
 from ..backend.calls import CALLS, count_calls
 from ..warn import warn_user
@@ -294,7 +295,8 @@ class Pool(ABC):
         elif any(CALLS in layer.__dict__ for layer in self._layers):
             rows.append(("LoRA layers", "no call was counted (calls inside torch.compile are not)"))
         else:
-            rows.append(("LoRA layers", "computed by PEFT: tsugi_kpool.use_backend(model) makes them faster"))
+            note = ops.unavailable_reason or "tsugi_kpool.use_backend(model) makes them faster"
+            rows.append(("LoRA layers", f"computed by PEFT: {note}"))
         if self.world_size > 1:
             sent, saved, waited = (self.scalars()[f"kpool/{key}"] for key in ("bytes_sent", "bytes_saved", "waited_ms"))
             traffic = f"{sent / 1e6:,.1f} MB sent by each process, {saved / 1e6:,.1f} MB saved"
