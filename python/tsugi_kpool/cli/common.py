@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from pathlib import PureWindowsPath
 
 from ..texts import first_line
 
-__all__ = ["CommandError", "colored", "first_line", "shell_assignment"]
+__all__ = ["CommandError", "colored", "first_line", "is_run_address", "shell_assignment", "without_key"]
 
 _COLORS = {"red": 31, "green": 32, "yellow": 33}
 
@@ -22,6 +23,16 @@ def colored(text: str, color: str) -> str:
     if not sys.stdout.isatty() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m"
+
+
+def is_run_address(text: str) -> bool:
+    """Return whether ``text`` has the form of a URL or of ``host:port``."""
+    return re.match(r"\w+://|(\[.*\]|[^/\\:#]+):[0-9]+($|[/#])", text) is not None
+
+
+def without_key(text: str) -> str:
+    """Remove anything from an address that could be a key."""
+    return re.sub("[0-9a-fA-F]{32,}", "...", text.partition("#")[0])
 
 
 def shell_assignment(name: str, value: str) -> str:

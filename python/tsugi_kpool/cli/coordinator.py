@@ -19,8 +19,10 @@ from ..comm.keyfile import read_key
 from ..ops.kinds import cache_folder
 from ..sync.coordinator.address import KEY_FILE, BucketAddress, parse_address
 from ..sync.coordinator.clock import Clock
+from ..sync.coordinator.ledger import Ledger
 from ..sync.coordinator.server import Server
 from ..sync.coordinator.service import AggregationService
+from ..sync.coordinator.status import metrics_of
 from ..sync.coordinator.store import check_conditional_writes
 from .common import CommandError, shell_assignment
 
@@ -33,14 +35,13 @@ _UNROUTED = "192.0.2.1", "2001:db8::1"
 def main(options: argparse.Namespace) -> NoReturn:
     with contextlib.ExitStack() as stack:
         services = (_serve_folder if options.bucket is None else _serve_bucket)(options, stack)
-        steps: dict[str, tuple[str, int]] = {}  # worker id -> its name and steps
+        seen: dict[str, tuple[int, float]] = {}
         while True:
             time.sleep(LOG_S)
-            for ledger in filter(None, [service.ledger for service in list(services())]):
-                steps |= {worker: (each.name, each.steps) for worker, each in ledger.workers.items() if each.steps}
-            if options.log is not None and steps:
+            ledgers = [ledger for service in list(services()) if (ledger := service.ledger) and ledger.steps]
+            if options.log is not None and ledgers:
                 try:
-                    _append_row(options.log, steps.values())
+                    _append_rows(options.log, ledgers, seen)
                 except OSError as error:  # a full disk must not stop the coordinator
                     _announce(f"--log {options.log} cannot be written ({error.strerror}): logging is turned off")
                     options.log = None
@@ -51,12 +52,17 @@ def _announce(line: str) -> None:
         print(f"{time.strftime('%H:%M:%S')}  {line}", flush=True)
 
 
-def _append_row(file: Path, steps: Collection[tuple[str, int]]) -> None:
-    added: dict[str, int] = {}
-    for name, count in steps:
-        added[name] = added.get(name, 0) + count
+def _append_rows(file: Path, ledgers: Collection[Ledger], seen: dict[str, tuple[int, float]]) -> None:
+    """Log each run that has or just had workers. ``seen`` holds each run's version, and when it was first seen."""
     with file.open("a", encoding="utf-8") as stream:
-        stream.write(json.dumps({"time": round(time.time(), 1), "added": added}) + "\n")
+        for ledger in ledgers:
+            if is_new := ledger.id not in seen or seen[ledger.id][0] != ledger.version:
+                seen[ledger.id] = ledger.version, time.monotonic()
+            now = ledger.run_time + time.monotonic() - seen[ledger.id][1]
+            if is_new or ledger.present(now - 2 * LOG_S):
+                added = {w.name: w.steps for w in ledger.workers.values() if w.steps}
+                row = metrics_of(ledger._replace(run_time=now)) | {"time": round(time.time(), 1), "added": added}
+                stream.write(json.dumps(row | {"run": ledger.id}) + "\n")
 
 
 def _serve_folder(
@@ -105,7 +111,7 @@ def _serve_bucket(
     return lambda: [service]
 
 
-def load_key(file: Path | None) -> str:
+def load_key(file: Path | None, create: bool = True) -> str:
     """Return the key in ``file`` or ``KPOOL_PSK_FILE``, or else the user's cached key, which is created on first use."""
     path = file or os.environ.get(KEY_FILE)
     if path:
@@ -114,6 +120,8 @@ def load_key(file: Path | None) -> str:
         except (OSError, ValueError) as error:
             raise CommandError(f"the key file {path} cannot be used: {error}") from error
     cached = cache_folder() / "meet-key"
+    if not (create or cached.exists()):
+        raise CommandError(f"the address has no key: append #key, pass --key-file or set {KEY_FILE}")
     try:
         if not cached.exists():
             cached.parent.mkdir(parents=True, exist_ok=True)

@@ -94,7 +94,8 @@ def read_options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version and exit")
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
     for add in (
-        add_train, add_demo, add_doctor, add_coordinator, add_merge, add_verify, add_report, add_bench, add_export, add_simulate
+        add_train, add_demo, add_doctor, add_coordinator, add_status, add_pull, add_merge, add_verify, add_report,
+        add_bench, add_export, add_simulate
     ):  # fmt: skip
         add(commands)
     if not (sys.argv[1:] if arguments is None else arguments):
@@ -275,7 +276,7 @@ def add_coordinator(commands: argparse._SubParsersAction) -> None:
         "run the coordinator for elastic multi-node training of one adapter",
         "Run the coordinator until Ctrl-C, and print the setting that workers need to connect. Workers can join and leave at "
         "any time, and each trains at its own speed.",
-        ["", "--host 0.0.0.0 --state runs", "s3://bucket/run"],
+        ["--host 0.0.0.0 --state runs", "s3://bucket/run"],
         aliases=["meet"],
     )
     parser.add_argument(
@@ -293,8 +294,62 @@ def add_coordinator(commands: argparse._SubParsersAction) -> None:
         help="file with the shared key: 64 hex digits, mode 600 (default: generate a key and cache it)",
     )
     parser.add_argument(
-        "--log", type=Path, metavar="FILE", help="log each worker's contribution, for `tsugi-kpool report FILE`"
+        "--log",
+        type=Path,
+        metavar="FILE",
+        help="log each run's workers, progress and loss, for `tsugi-kpool report FILE`",
     )
+
+
+def add_key_file(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--key-file",
+        type=Path,
+        metavar="FILE",
+        help="for an address without #key (default: the coordinator's cached key)",
+    )
+
+
+def add_run(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments that select an elastic run."""
+    parser.add_argument(
+        "address",
+        nargs="?",
+        metavar="ADDRESS",
+        help="host:port#key, s3://bucket/run#key or a coordinator's state folder (default: $TSUGI_KPOOL_COORDINATOR)",
+    )
+    parser.add_argument("--run", metavar="ID", help="a run that `status` lists (default: the newest)")
+    add_key_file(parser)
+
+
+def add_status(commands: argparse._SubParsersAction) -> None:
+    parser = add_command(
+        commands,
+        "status",
+        "show the workers and progress of an elastic run",
+        "Show an elastic run's state, progress and loss, each worker's speed, staleness and share of the updates, and the "
+        "stored runs and snapshots. Waits a few seconds to see whether a recent run is alive.",
+        ["", "s3://bucket/run --key-file key --json"],
+    )
+    add_run(parser)
+    add_json(parser)
+
+
+def add_pull(commands: argparse._SubParsersAction) -> None:
+    parser = add_command(
+        commands,
+        "pull",
+        "write the adapter of an elastic run as a PEFT checkpoint",
+        "Write the global adapter of an elastic run, or an earlier snapshot, during the run or after every process has ended. "
+        "The base model is not needed.",
+        ["--into my-lora", "state-folder --into earlier --version 120"],
+    )
+    add_run(parser)
+    parser.add_argument("--into", type=Path, required=True, metavar="DIR", help="output folder")
+    parser.add_argument(
+        "--version", type=whole, metavar="N", help="a snapshot that `status` lists (default: the newest)"
+    )
+    parser.add_argument("--overwrite", action="store_true", help="replace an adapter in DIR that is not from this run")
 
 
 def add_merge(commands: argparse._SubParsersAction) -> None:
@@ -351,10 +406,11 @@ def add_report(commands: argparse._SubParsersAction) -> None:
     parser.add_argument(
         "paths",
         nargs="+",
-        type=Path,
         metavar="PATH",
-        help="a diagnostics_dir, a coordinator log, or results of `bench link`, `bench ablation` or `simulate --json`",
+        help="a diagnostics_dir, an elastic run's address or state folder, a coordinator log, or results of `bench link`, "
+        "`bench ablation` or `simulate --json`",
     )
+    add_key_file(parser)
     parser.add_argument("--out", type=Path, default=Path("report.html"), help="output file")
 
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from .._version import __version__
 from .charts import BYTES, SECONDS, Axis, Line, Unit, figure, legend, number, plot, table, text, timeline, unit_of
-from .common import CommandError
-from .runs import Benchmark, CoordinatorLog, Decision, Run, Simulation, Source, Step, read
+from .common import CommandError, is_run_address
+from .runs import Benchmark, CoordinatorLog, Decision, Run, Simulation, Source, Step, history, read
 
 MAX_ADAPTERS = 32  # in the timeline; the table lists all
 MAX_LAYERS = 16  # shown without expanding the table
@@ -19,15 +20,30 @@ LOSS = Axis("loss")
 
 
 def main(options: argparse.Namespace) -> int:
-    sources = read(options.paths)
+    sources = [source for path in options.paths for source in _read(path, options.key_file)]
     if options.out.is_dir():
         raise CommandError(f"--out {options.out} is a folder; pass a file, such as {options.out / 'report.html'}")
-    if options.out.exists() and any(options.out.samefile(path) for path in options.paths):
+    if options.out.exists() and any(os.path.exists(path) and options.out.samefile(path) for path in options.paths):
         raise CommandError(f"--out {options.out} would overwrite an input; pass a different file")
     options.out.parent.mkdir(parents=True, exist_ok=True)
     options.out.write_text(page(sources), encoding="utf-8")
     print(f"Written to {options.out} ({len(sources)} source{'s' if len(sources) > 1 else ''}); open it in a browser.")
     return 0
+
+
+def _read(path: str, key_file: Path | None) -> list[Source]:
+    """Read files, or the history of the newest run at an address."""
+    exists = os.path.exists(path)
+    folder = Path(path if exists else path.partition("#")[0])
+    is_store = any(any(folder.glob(f"{each}index/000001")) for each in ("", "runs/*/"))
+    if not (is_store or (is_run_address(path) and not exists)):
+        return read([Path(path)])
+    from ..sync.coordinator.status import read_history
+    from .elastic import open_runs
+
+    with open_runs(path, key_file) as runs:
+        ledger = runs.ledger(runs.find(None))
+        return [history(f"run {ledger.id}", read_history(runs.objects, ledger))]
 
 
 def page(sources: Sequence[Source]) -> str:
@@ -273,13 +289,36 @@ def _simulation(simulation: Simulation) -> str:
 
 
 def _coordinator(log: CoordinatorLog) -> str:
-    """Plot each worker's contribution over time."""
-    longest = max(points[-1][0] for points in log.added.values())
+    """Plot an elastic run, and each worker's contribution to it."""
+    longest = max(points[-1][0] for points in (*log.added.values(), *log.metrics.values()))
     time = Axis("time", unit_of(SECONDS, longest), from_zero=True)
+    series = {"throughput": _rates(log.metrics.get("samples", ()), longest / 50), **log.metrics}
+    charts = [
+        _curve(title, caption, [Line(key, series.get(key, ()))], time, Axis(unit, from_zero=key != "loss"))
+        for key, title, unit, caption in (
+            ("loss", "Loss", "loss", "Mean training loss of the workers."),
+            ("steps", "Progress", "steps", "Steps of the global adapter."),
+            ("workers", "Workers", "workers", "Workers that are alive, including paused ones."),
+            ("throughput", "Throughput", "samples/s", "Samples committed per second, by all workers."),
+            ("staleness", "Staleness", "steps", "Mean steps of the run from a worker's step to its commit."),
+        )
+        if log.metrics
+    ]
     total = sum(points[-1][1] for points in log.added.values()) or 1.0
     lines = [Line(name, points, key) for key, (name, points) in enumerate(log.added.items())]
     rows = [(name, f"{points[-1][1]:,.0f}", f"{points[-1][1] / total:.1%}") for name, points in log.added.items()]
-    caption = "Steps that each worker contributed to the global adapter. A flat line means that it was offline."
-    chart = _curve("Contribution per worker", caption, lines, time, Axis("steps", from_zero=True))
+    caption = "Steps that each worker contributed. Its line is flat or ends when it is offline."
+    charts.append(_curve("Contribution per worker", caption, lines, time, Axis("steps", from_zero=True)))
+    pairs = [_pair(*charts[i : i + 2]) for i in range(0, len(charts), 2)]
     data = table(["", "steps", "share"], rows)
-    return _section(log.name, f"{len(rows)} workers.", legend(list(log.added)), chart, data)
+    return _section(log.name, f"{len(rows)} workers.", *pairs, legend(list(log.added)), data)
+
+
+def _rates(totals: Sequence[tuple[float, float]], seconds: float) -> list[tuple[float, float]]:
+    """Return the growth per second of a total, over intervals longer than ``seconds``."""
+    rates, start = [], 0
+    for i, (time, total) in enumerate(totals):
+        if (elapsed := time - totals[start][0]) > seconds:
+            rates.append((time, (total - totals[start][1]) / elapsed))
+            start = i
+    return rates

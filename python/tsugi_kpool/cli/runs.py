@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ..texts import encoding_of
-from .common import CommandError
+from .common import CommandError, without_key
 
 _FILE = re.compile(r"(decisions|steps)-rank(\d+)\.jsonl")
 
@@ -89,10 +89,11 @@ class Simulation:
 
 @dataclass(frozen=True)
 class CoordinatorLog:
-    """For each worker, (seconds, steps contributed so far)."""
+    """The history of an elastic run, as (seconds, value)."""
 
     name: str
-    added: Mapping[str, Sequence[tuple[float, float]]]
+    added: Mapping[str, Sequence[tuple[float, float]]]  # each worker's steps so far
+    metrics: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)  # none in older logs
 
 
 Source = Run | Benchmark | Simulation | CoordinatorLog
@@ -107,9 +108,9 @@ def read(paths: Sequence[Path]) -> list[Source]:
     found: list[Source] = []
     for path in paths:
         if not path.exists():
-            raise CommandError(f"{path} does not exist")
+            raise CommandError(f"{without_key(str(path))} does not exist")
         if path.is_file() and not _FILE.fullmatch(path.name):
-            found.append(_results(path))
+            found += _results(path)
             continue
         below = [path] if path.is_file() else sorted(path.rglob("*.json*"))
         folders = dict.fromkeys(file.parent for file in below if _FILE.fullmatch(file.name))
@@ -117,7 +118,7 @@ def read(paths: Sequence[Path]) -> list[Source]:
         for file in below:
             if file.parent == path and not _FILE.fullmatch(file.name):
                 try:
-                    here.append(_results(file))
+                    here += _results(file)
                 except CommandError:
                     continue  # a folder may contain unrelated files
         if not here:
@@ -236,7 +237,7 @@ def _layers(layers: Any) -> dict[str, tuple[float, ...]]:
     return {name: tuple(n or 0.0 for n in row) for name, row in numbers.items() if len(row) == 3 and None not in row}
 
 
-def _results(path: Path) -> Benchmark | Simulation | CoordinatorLog:
+def _results(path: Path) -> Sequence[Source]:
     text = path.read_text(encoding=encoding_of(path), errors="replace")
     if not text.strip():
         raise CommandError(f"{path} is empty")
@@ -245,9 +246,9 @@ def _results(path: Path) -> Benchmark | Simulation | CoordinatorLog:
     if document is None and not lines:
         raise CommandError(f"{path} is not JSON")
     if isinstance(document, dict) and (simulated := _simulated(document.get("simulated"))):
-        return Simulation(path.stem, simulated)
-    if contributions := _contributions(lines or [document]):
-        return CoordinatorLog(path.stem, contributions)
+        return [Simulation(path.stem, simulated)]
+    if logs := _coordinator_logs(path.stem, lines or [document]):
+        return logs
     if isinstance(document, dict) and isinstance(document.get("rows"), list):  # the first format of `benches link`
         lines = document["rows"]
     results = _methods(lines or [document])
@@ -255,7 +256,7 @@ def _results(path: Path) -> Benchmark | Simulation | CoordinatorLog:
         raise CommandError(
             f"{path} has nothing to plot: expected a coordinator log, or results of `benches link`, `benches ablation` or `simulate --json`"
         )
-    return Benchmark(path.stem, results)
+    return [Benchmark(path.stem, results)]
 
 
 def _simulated(rows: Any) -> dict[str, list[tuple[float, ...]]]:
@@ -269,16 +270,26 @@ def _simulated(rows: Any) -> dict[str, list[tuple[float, ...]]]:
     return found
 
 
-def _contributions(rows: Sequence[Any]) -> dict[str, list[tuple[float, float]]]:
-    found: dict[str, list[tuple[float, float]]] = {}
-    known = [
-        row for row in rows if isinstance(row, dict) and isinstance(row.get("added"), dict) and _number(row.get("time"))
-    ]
-    for row in known:
-        for name, steps in row["added"].items():
-            if (value := _number(steps)) is not None:
-                found.setdefault(str(name), []).append((row["time"] - known[0]["time"], value))
-    return found
+def _coordinator_logs(name: str, rows: Sequence[Any]) -> list[CoordinatorLog]:
+    """Return one history per run. Rows of older releases name no run."""
+    by_run: dict[str, list[dict[str, Any]]] = {}
+    for row in rows:
+        if isinstance(row, dict) and isinstance(row.get("added"), dict) and _number(row.get("time")):
+            by_run.setdefault(f"{name}, run {row['run']}" if "run" in row else name, []).append(row)
+    return [log for title, own in by_run.items() if (log := history(title, own)).added]
+
+
+def history(name: str, rows: Sequence[Mapping[str, Any]]) -> CoordinatorLog:
+    """Collect rows of ``sync.coordinator.status.metrics_of``."""
+    added: dict[str, list[tuple[float, float]]] = {}
+    metrics: dict[str, list[tuple[float, float]]] = {}
+    for row in rows:
+        known = {each: row.get(each) for each in ("workers", "steps", "samples", "loss", "staleness")}
+        for series, values in ((added, row["added"]), (metrics, known)):
+            for key, value in values.items():
+                if (number := _number(value)) is not None:
+                    series.setdefault(str(key), []).append((row["time"] - rows[0]["time"], number))
+    return CoordinatorLog(name, added, metrics)
 
 
 def _methods(rows: Sequence[Any]) -> list[Result]:

@@ -25,6 +25,7 @@ from .codec import ENCODINGS, SPARSE, Part, add_, check_sparse, encode_, square_
 from .ledger import Ledger, WorkerRecord, mix
 from .log import RunLog
 from .objects import Contents, Head
+from .status import StatusWriter
 from .store import InvalidObject
 
 #: A worker is rejected if its deltas are this many times larger per step than those of the others have ever been.
@@ -46,6 +47,7 @@ class Aggregator:
     def __init__(self, log: RunLog, name: str, announce: Callable[[str], None] = lambda line: None):
         self.log, self._name, self._announce = log, name, announce
         self._objects, self._inbox = log.objects, f"{log.id}/inbox"
+        self._status = StatusWriter(log.objects, log.id)
         self._residuals: dict[int, Tensor] = {}
 
     def step(self) -> float | None:
@@ -101,6 +103,7 @@ class Aggregator:
             self._residuals = total.values
             for line in _news(before, self.log.state.ledger):
                 self._announce(line)
+            self._status.publish(before, self.log.state.ledger)
             self.log.snapshot_if_due()
 
     def _read(self, name: str) -> Contents | None:

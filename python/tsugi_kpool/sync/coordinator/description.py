@@ -86,6 +86,9 @@ def _describe_checkpoint(model: nn.Module, names: dict[int, str]) -> Head | None
         return None
     prefix = "" if any(name.startswith("base_model.") for name in params) else "base_model.model."
     config = configs[active[0]].to_dict() | {"inference_mode": True}
+    if config.get("task_type") is None:  # as save_pretrained does, for AutoPeftModel
+        base: Any = getattr(model, "get_base_model", lambda: model)()
+        config["auto_mapping"] = {"base_model_class": type(base).__name__, "parent_library": type(base).__module__}
     return {"config": config, "keys": {prefix + key: names.get(id(value)) for key, value in saved.items()}}
 
 

@@ -13,6 +13,9 @@ from torch import Tensor
 
 from .objects import Head
 
+#: The files that :func:`write_adapter` creates or removes.
+FILES = "adapter_model.safetensors", "adapter_config.json", "parameters.safetensors"
+
 
 def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) -> list[str]:
     """Write ``weights``, and return the keys of a full checkpoint that the run does not have, such as frozen buffers.
@@ -24,13 +27,17 @@ def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) ->
     tensors = {name: each.view(shapes[name]) for (name, _), each in zip(description["names"], values)}
     folder.mkdir(parents=True, exist_ok=True)
     keys = {} if description["peft"] is None else description["peft"]["keys"]
+    adapter, config, parameters = (folder / name for name in FILES)
     if keys:
-        saved = {key: tensors[name].clone() for key, name in keys.items() if name in tensors}
-        _save(saved, folder / "adapter_model.safetensors")
-        config = json.dumps(description["peft"]["config"], indent=2, sort_keys=True)
-        (folder / "adapter_config.json").write_text(config, encoding="utf-8")
+        _save({key: tensors[name].clone() for key, name in keys.items() if name in tensors}, adapter)
+        config.write_text(json.dumps(description["peft"]["config"], indent=2, sort_keys=True), encoding="utf-8")
+    else:
+        adapter.unlink(missing_ok=True)
+        config.unlink(missing_ok=True)
     if others := {name: tensors[name].clone() for name in tensors.keys() - keys.values()}:
-        _save(others, folder / "parameters.safetensors")
+        _save(others, parameters)
+    else:
+        parameters.unlink(missing_ok=True)
     return [key for key, name in keys.items() if name not in tensors]
 
 

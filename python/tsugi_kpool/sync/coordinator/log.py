@@ -94,7 +94,7 @@ class RunLog:
         """Load a run, by default the newest, or return None if it has no snapshot. Never writes.
 
         Args:
-            version: Load this snapshot, and no entries after it.
+            version: Stop at this version, which must be a snapshot or beyond the horizon.
 
         Raises:
             SyncError: If no snapshot is valid.
@@ -103,10 +103,12 @@ class RunLog:
         run_id, max_bytes = read_header(objects, number or index.latest) if index.latest else (None, 0)
         if run_id not in index.snapshots:
             return None
-        versions = index.snapshots[run_id][-2:] if version is None else [version]
+        versions = index.snapshots[run_id][-2:]
+        if version is not None:
+            versions = [max(each for each in index.snapshots[run_id] if each <= version)]
         log = RunLog(objects, number or index.latest, *_load_snapshot(objects, run_id, versions, max_bytes))
-        if version is None:
-            log.catch_up(is_latest=number is None)
+        if version != log.state.ledger.version:
+            log.catch_up(is_latest=number is None, until=version)
         log.updated_at -= max(log._clock.unix_time() - log.state.ledger.unix_time, 0.0)
         return log
 
@@ -152,11 +154,11 @@ class RunLog:
         self._advance(state)
         return self.state is not before
 
-    def catch_up(self, is_latest: bool = True) -> None:
+    def catch_up(self, is_latest: bool = True, until: int | None = None) -> None:
         """Like :meth:`follow`, but compare with a listing of the log, to notice entries that the store has lost."""
         while True:
             newest = max(self._entries(), default=0)
-            state = self._read_entries(self.state, 0.0, lambda ledger: ledger.version >= newest, newest)
+            state = self._read_entries(self.state, 0.0, lambda ledger: ledger.version >= (until or newest), newest)
             snapshots = self._snapshots(is_latest)
             if max(newest, snapshots[-1]) < self.state.ledger.version:
                 raise Superseded
@@ -308,6 +310,8 @@ class RunLog:
             self.objects.delete([_snapshot_name(self.id, version)])
         for folder in (f"{self.id}/log", f"{self.id}/inbox"):
             self.objects.delete([f"{folder}/{name}" for name in self.objects.list(folder)])
+        if not ledger.steps:
+            self.objects.delete([f"{self.id}/status", f"{self.id}/history"])
 
 
 def read_header(objects: Objects, number: int) -> tuple[str | None, float]:

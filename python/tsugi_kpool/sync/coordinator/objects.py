@@ -115,6 +115,9 @@ class Objects:
         #: The error of the current outage, once it has lasted ``UNREACHABLE_S``.
         self.outage: str | None = None
 
+    def without_retries(self) -> Objects:
+        return Objects(self.store, self._key, self.clock, self.warn, retries=False)
+
     def write(self, name: str, contents: Contents, exclusive: bool = False) -> bool:
         """False means that an exclusive object exists, which may be this call's own, if a reply was lost."""
         return self.retry(lambda: self.store.put_chunks(name, _seal_chunks(self._key, name, contents), exclusive))
