@@ -92,7 +92,7 @@ class StatusWriter:
     def _write(self, ledger: Ledger, must_reload: bool) -> None:
         if must_reload:
             self._earlier, self._recent = _read_rows(self._objects, self._id)
-        row, last = metrics_of(ledger), (self._recent or self._earlier or [None])[-1]
+        row, last = metrics_of(ledger), next(reversed(self._recent or self._earlier), None)
         span_s = row["time"] - (self._earlier or self._recent or [row])[0]["time"]
         if last is None or row["workers"] != last["workers"] or row["time"] - last["time"] >= span_s / HISTORY_ROWS:
             self._recent.append(row)
