@@ -30,6 +30,7 @@ PYTHON = {
     "machines": "training.machines",
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
+    "elastic-train": "training.elastic_train",
     "users": "training.users",
     "faults": "training.faults",
 }
