@@ -13,7 +13,7 @@ import torch.distributed as dist
 from benches.training.simulated import Process, World
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from peft_models import tiny_llama
@@ -136,6 +136,15 @@ def test_an_epoch_counts_the_samples_of_all_workers(world, tmp_path, order):
 def test_workers_divide_a_stream(world, tmp_path):
     first, second = run(world, *(Worker(tmp_path, Stream(400), max_steps=20) for _ in range(2)))
     assert len(set(first.samples) & set(second.samples)) <= 8 and max(first.samples + second.samples) < 180
+
+
+def test_custom_loader_is_left_unchanged_and_identical_data_is_reported(world, tmp_path):
+    workers = [Worker(tmp_path, num_train_epochs=1) for _ in range(2)]
+    for worker in workers:
+        worker.trainer.get_train_dataloader = lambda: list(DataLoader(rows(80), 4))
+    with pytest.warns(UserWarning, match="began with the same batch"):
+        run(world, *workers)
+    assert all(worker.samples[:8] == list(range(8)) and 10 <= len(worker.batches) <= 12 for worker in workers)
 
 
 def test_slow_and_late_workers_follow_the_run_and_end_with_it(world, tmp_path, caplog):

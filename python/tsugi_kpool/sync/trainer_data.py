@@ -19,7 +19,7 @@ from .data_share import MAX_LAG, DataShare
 
 def batch_source(loader: Any) -> BatchSampler | None:
     """Return the loader's batch sampler before it was divided among ranks, or None if it has a custom order."""
-    source = loader.batch_sampler
+    source = getattr(loader, "batch_sampler", None)
     if isinstance(source, BatchSamplerShard) and not source.split_batches:
         source = source.batch_sampler
     if isinstance(loader, DataLoaderDispatcher) or type(source) is not BatchSampler:
@@ -68,7 +68,7 @@ class SharedBatches:
 
     def consume(self, batches: int) -> int:
         """Note that the next ``batches`` were trained on, and return their number of samples."""
-        return sum(len(self._loaded.popleft()) for _ in range(batches))
+        return sum(len(self._loaded.popleft()) if self._loaded else self.sizer.size for _ in range(batches))
 
     def _run_position(self) -> int:
         epoch, samples = divmod(round(self._engine.run_samples), self.epoch_samples)

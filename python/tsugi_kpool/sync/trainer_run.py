@@ -16,7 +16,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerControl, TrainerState, TrainingArguments, set_seed
 
 from ..warn import warn_user
@@ -44,7 +44,7 @@ class SharedRun:
         self._batches: SharedBatches | None = None
         self._share: DataShare | None = None
         self._job = _from_all_ranks(engine.worker_index, args)
-        if isinstance(loader.dataset, IterableDataset):
+        if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
             self._share = DataShare(self._job)
             SharedStream(loader, self._share, 0 if state.global_step else round(engine.run_samples))
         elif (source := batch_source(loader)) is not None and length:
