@@ -97,7 +97,7 @@ class SharedBatches:
         return iter(self._source)
 
 
-class SharedStream(IterableDataset):  # type: ignore[type-arg]
+class SharedStream(IterableDataset):
     """Replaces the iterable dataset of ``loader``. An epoch keeps its length, and reads the dataset repeatedly for that.
 
     Args:
