@@ -31,6 +31,8 @@ PYTHON = {
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
     "elastic-train": "training.elastic_train",
+    "elastic-faults": "training.elastic_faults",
+    "elastic-scale": "training.elastic_scale",
     "users": "training.users",
     "faults": "training.faults",
 }

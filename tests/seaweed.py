@@ -19,15 +19,17 @@ PROGRAM = Path(os.environ.get("SEAWEEDFS") or Path(__file__).parents[1] / "build
 BUCKET = "runs"
 _SERVICES = ("master", "volume", "filer", "s3")
 _START_SECONDS = 180
+_returned_ports: set[int] = set()
 
 
 def free_ports(count: int) -> list[int]:
-    """Return free ports below the ephemeral range, so that no outgoing connection takes one during a restart."""
+    """Return new free ports below the ephemeral range, so that nothing else takes one during a restart."""
     ports: set[int] = set()
     while len(ports) < count:
         with contextlib.suppress(OSError), socket.socket() as probe:
             probe.bind(("127.0.0.1", random.SystemRandom().randrange(10_000, 28_000)))
-            ports.add(probe.getsockname()[1])
+            ports |= {probe.getsockname()[1]} - _returned_ports
+    _returned_ports.update(ports)
     return list(ports)
 
 
