@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
+from tsugi_kpool.cli.coordinator import load_key
 from tsugi_kpool.sync.coordinator.server import Server
 
 SCRIPT = """
@@ -133,3 +134,18 @@ def test_invalid_coordinator_arguments_raise(monkeypatch):
     monkeypatch.setenv("TSUGI_KPOOL_MEET", "desktop")
     with pytest.raises(ValueError, match="TSUGI_KPOOL_MEET is 'desktop', expected host:port#key"):
         tsugi_kpool.attach(model())
+
+
+@pytest.mark.parametrize("released_key", [None, "ab" * 32])
+def test_default_key_outlives_the_cache(monkeypatch, tmp_path, released_key):
+    monkeypatch.delenv("KPOOL_PSK_FILE", raising=False)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    cached = tmp_path / "cache/tsugi-kpool/meet-key"
+    if released_key:
+        cached.parent.mkdir(parents=True)
+        cached.touch(0o600)
+        cached.write_text(released_key)
+    key = load_key(None)
+    cached.unlink(missing_ok=True)
+    assert load_key(None) == load_key(None, create=False) == (released_key or key)

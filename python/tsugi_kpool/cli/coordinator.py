@@ -17,7 +17,7 @@ from typing import NoReturn
 from ..comm.errors import SyncError
 from ..comm.keyfile import read_key
 from ..ops.kinds import cache_folder
-from ..sync.coordinator.address import KEY_FILE, BucketAddress, parse_address
+from ..sync.coordinator.address import KEY_FILE, BucketAddress, parse_address, state_home
 from ..sync.coordinator.clock import Clock
 from ..sync.coordinator.ledger import Ledger
 from ..sync.coordinator.server import Server
@@ -86,7 +86,7 @@ def _serve_folder(
     line = f"export {variable}='{address}'" if is_parsed else shell_assignment(variable, address)
     print(f"    {line}\n")
     print("The part after # is the key; anyone who has it can join and read the adapter.")
-    print(f"Runs are stored in {server.folder}, and continue after a restart.", flush=True)
+    print(f"Runs are stored in {server.folder}.", flush=True)
     return server.services.values
 
 
@@ -112,24 +112,27 @@ def _serve_bucket(
 
 
 def load_key(file: Path | None, create: bool = True) -> str:
-    """Return the key in ``file`` or ``KPOOL_PSK_FILE``, or else the user's cached key, which is created on first use."""
+    """Return the key in ``file`` or ``KPOOL_PSK_FILE``, or else the user's default key, which is created on first use."""
     path = file or os.environ.get(KEY_FILE)
     if path:
         try:
             return read_key(path)
         except (OSError, ValueError) as error:
             raise CommandError(f"the key file {path} cannot be used: {error}") from error
-    cached = cache_folder() / "meet-key"
-    if not (create or cached.exists()):
+    # Earlier releases kept it only in the cache, but stored runs must stay readable after the cache is cleared.
+    kept, cached = state_home() / "key", cache_folder() / "meet-key"
+    source = next((each for each in (cached, kept) if each.exists()), None)
+    if source is None and not create:
         raise CommandError(f"the address has no key: append #key, pass --key-file or set {KEY_FILE}")
     try:
-        if not cached.exists():
-            cached.parent.mkdir(parents=True, exist_ok=True)
-            with open(os.open(cached, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new:
-                new.write(secrets.token_hex(32))
-        return read_key(cached)
+        key = secrets.token_hex(32) if source is None else read_key(source)
+        if create and not kept.exists():
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            with open(os.open(kept, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new:
+                new.write(key)
     except (OSError, ValueError) as error:
-        raise CommandError(f"the cached key {cached} cannot be used: {error}") from error
+        raise CommandError(f"the default key {source or kept} cannot be used: {error}") from error
+    return key
 
 
 def advertised_host(host: str) -> tuple[str, str]:

@@ -291,7 +291,7 @@ def add_coordinator(commands: argparse._SubParsersAction) -> None:
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="file with the shared key: 64 hex digits, mode 600 (default: generate a key and cache it)",
+        help="file with the shared key: 64 hex digits, mode 600 (default: generate a key once and keep it)",
     )
     parser.add_argument(
         "--log",
@@ -306,7 +306,7 @@ def add_key_file(parser: argparse.ArgumentParser) -> None:
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="for an address without #key (default: the coordinator's cached key)",
+        help="for an address without #key (default: the coordinator's default key)",
     )
 
 

@@ -243,7 +243,7 @@ class RunLog:
         """
         if self._clock.now() - self._checked_at > CHECK_S:
             self.check_is_latest()
-        previous = self.state.ledger
+        previous, committed_at = self.state.ledger, self.updated_at + ledger.run_time - self.state.ledger.run_time
         ledger = ledger._replace(
             version=previous.version + 1, token=secrets.token_hex(6), unix_time=self._clock.unix_time()
         )
@@ -256,7 +256,9 @@ class RunLog:
             self.follow()
         else:
             self._advance(state if self.objects.store.aggregates else self._confirm(state, self._snapshots()))
-        return self.state.ledger.token == ledger.token
+        if is_committed := self.state.ledger.token == ledger.token:
+            self.updated_at = committed_at  # otherwise the run's time would stand still during each commit
+        return is_committed
 
     def snapshot_if_due(self) -> None:
         """Write a snapshot and compact the log, in the background unless the run has finished."""

@@ -9,6 +9,7 @@ import re
 import shutil
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -92,8 +93,12 @@ class Server:
         while True:
             try:
                 client, _ = self._socket.accept()
-            except OSError:  # closed
-                return
+            except OSError as error:
+                if self._is_closed:
+                    return
+                _log.warning("cannot accept a connection: %s", error)  # for example, too many open files
+                time.sleep(1.0)
+                continue
             if self._handshakes.acquire(blocking=False):
                 threading.Thread(target=self._serve, args=(client,), name="tsugi_kpool connection", daemon=True).start()
             else:

@@ -5,7 +5,7 @@ takes the newest global weights of these fragments:
 
     local += (new global - global) - sent
 
-The delta looks ahead along the momentum, as in ``../collective.py``. Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
+The delta looks ahead along the momentum, half as far as in ``../collective.py``. Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
 """
 
 from __future__ import annotations
@@ -125,6 +125,10 @@ class CoordinatorSync(LocalSGD):
             action = f"joined {others} other worker{'s' * (others > 1)} in" if others else "continuing the unfinished"
             line = f"{action} run {ledger.id} at {self._address}, from its adapter of step {ledger.steps:,}"
             self._tell_once(f"joined {ledger.id}", line)
+        elif self._own is not None and self._own.ledger.id not in ledger.ancestors:
+            self._tell_once(
+                f"joined {ledger.id}", f"joined run {ledger.id} at {self._address}, from its initial adapter"
+            )
 
     # ---- The run -------------------------------------------------------------------------------------------------------
 
@@ -222,7 +226,7 @@ class CoordinatorSync(LocalSGD):
         for f in fragments:
             delta = f.values()
             if f.previous is not None and not is_flush:
-                delta.lerp_(f.previous, -lookahead_steps(f.steps))
+                delta.lerp_(f.previous, -lookahead_steps(f.steps) / 2)
             if not bool(all_finite(delta.sub_(f.global_params))):
                 self._recover_from_nan("this worker")
                 return
