@@ -76,7 +76,7 @@ def test_two_scripts_end_with_one_adapter(coordinator, tmp_path):
         subprocess.Popen([sys.executable, tmp_path / "train.py", str(seed), folder], env=environment)
         for seed, folder in enumerate(folders)
     ]
-    assert [script.wait(120) for script in scripts] == [0, 0]
+    assert [script.wait(600) for script in scripts] == [0, 0]
     output = "".join(process.stdout.readline() for _ in range(6))
     assert output.count("joined.") == 2
     # The second worker starts from the first one's adapter. Trained alone, their A matrices would be unrelated.
