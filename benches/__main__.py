@@ -27,7 +27,6 @@ PYTHON = {
     "link": "training.link",
     "ablation": "training.ablation",
     "trigger": "training.trigger",
-    "machines": "training.machines",
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
     "elastic-train": "training.elastic_train",

@@ -1,4 +1,4 @@
-"""A byte-level GPT with LoRA adapters, and its distributed training loop. Used by link, ablation and machines.
+"""A byte-level GPT with LoRA adapters, and its distributed training loop. Used by the benchmarks of local SGD.
 
 The base model is briefly pretrained on three plays and frozen. The adapters (r=16 on every linear layer, K=2 of N=4,
 round-robin) train on a different text. The loss is next-byte cross-entropy in nats on the last 10% of that text.

@@ -15,7 +15,7 @@ from torch import nn
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.comm.checkpoint import Resumed
 from tsugi_kpool.sync.coordinator import log as log_
-from tsugi_kpool.sync.coordinator.codec import Part
+from tsugi_kpool.sync.coordinator.codec import ENCODINGS, Part, encode, square_sum
 from tsugi_kpool.sync.coordinator.ledger import WorkerRecord, mix
 from tsugi_kpool.sync.coordinator.objects import Contents, seal, unseal
 from tsugi_kpool.sync.coordinator.store import InvalidObject
@@ -218,6 +218,15 @@ def test_worker_with_huge_deltas_is_rejected(world, counted, is_first):
             train(world, [good], 1)
     assert counts(good)[0] == good.steps
     assert is_first or counts(good)[1] == 0
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("numel", [300, 100_001])
+def test_size_of_a_delta_is_estimated(encoding, numel):
+    values = 3 * torch.randn(numel)
+    assert square_sum(encode(0, values, encoding)[0], numel) == pytest.approx(9 * numel, rel=0.3)
+    values[-1] = math.inf
+    assert not math.isfinite(square_sum(encode(0, values, encoding)[0], numel))
 
 
 def test_warmup_is_not_rejected(world):

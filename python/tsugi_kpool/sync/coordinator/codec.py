@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import ops
-from ...ops.messages import GROUP, SPARSE_BLOCK, message_bytes
+from ...ops.messages import BLOCK, GROUP, SPARSE_BLOCK, message_bytes
 
 #: From the least to the most precise.
 ENCODINGS = ("int4", "int8", "float32")
@@ -63,8 +63,16 @@ def add_(total: Tensor, part: Part, factor: float) -> None:
 
 
 def square_sum(part: Part, numel: int) -> float:
-    """Return the sum of the squares of the decoded values. Raises ValueError for a malformed part."""
-    return sum(float(values.dot(values)) for values in _decode_chunks(part, numel))
+    """Estimate the sum of the squares of the values; not finite if one is not. Raises ValueError for a malformed part."""
+    if part.encoding not in _BITS:
+        return sum(float(values.dot(values)) for values in _decode_chunks(part, numel))
+    _check(part, numel)
+    # The scales suffice, which saves decoding twice: the largest of 64 normal values is about 2.6 standard deviations.
+    bits = _BITS[part.encoding]
+    scales = (
+        part.data.view(-1, message_bytes(GROUP, bits))[:, : 2 * GROUP // BLOCK].flatten().clone().view(torch.bfloat16)
+    )
+    return BLOCK * (float(scales.double().norm()) * 2 ** (bits - 1) / 2.6) ** 2
 
 
 def _decode_chunks(part: Part, numel: int) -> Iterator[Tensor]:

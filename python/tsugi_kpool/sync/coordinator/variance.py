@@ -26,7 +26,8 @@ from ..optimizers import momentum_of
 from .client import View
 from .codec import SPARSE, Part, encoded_bytes
 from .ledger import WorkerRecord, mix
-from .worker import SLOW, CoordinatorSync
+from .notices import SLOW
+from .worker import CoordinatorSync
 
 #: About what a message and its share of an entry take besides their parts.
 _OVERHEAD = 450
@@ -123,7 +124,7 @@ class VarianceCoordinatorSync(CoordinatorSync):
         share = self._scale_lr(sync, group)
         cost = {"bytes": len(message), "waited_ms": waited_s * 1e3, "nonfinite": 0}
         self._log(sync, planned=sync.steps, machines=len(group), share=share, **cost)
-        self._advise(group[me])
+        self._notices.synced(group[me], self.peers, self._slowdown())
 
     def _scale_lr(self, sync: PendingSparse, group: dict[str, WorkerRecord]) -> float:
         """Estimate the factor from the workers' sketches, and return this worker's share of the update."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import math
 import secrets
 from collections.abc import Callable, Iterator, Sequence
@@ -44,11 +43,9 @@ from .export import write_adapter
 from .joining import Conflict
 from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
 from .log import RunState
+from .notices import SLOW, Notices
 from .objects import Head
 
-_log = logging.getLogger(__name__)
-#: A worker whose steps take this many times as long as the fastest one's, in this many consecutive syncs, is told so.
-SLOW, _SLOW_SYNCS = 1.75, 16
 _LEAVE_S = 10.0
 #: A worker that sends this many messages after another one has ended is not about to end too.
 _LAST_MESSAGES = 8
@@ -95,19 +92,18 @@ class CoordinatorSync(LocalSGD):
         self._synced_in = [0] * len(self._fragments)  # per fragment, its last sync
         self._next: list[Fragment] = []  # chosen one step ahead
         self._sent_at, self._sent_bytes, self._unsent_samples = -math.inf, 0, 0.0
-        self._slow_syncs = self._run_step = 0
-        self._told: set[str] = set()
+        self._run_step, self._notices = 0, Notices(address)
         #: The weights that the model had before it took the run's, until the first step or resume.
         self._own: RunState | None = self._as_state(Ledger(secrets.token_hex(6), is_pretrained=_is_trained(model)))
         self._client = Client(address.open(), address.key, self._description, self._own, self._clock)
-        self._join("attach", 0)
+        self._join("attach", self._own.ledger)
         self._activity = Activity(model, self._clock)
 
     def _as_state(self, ledger: Ledger) -> RunState:
         return RunState(ledger, tuple(f.values().cpu() for f in self._fragments))
 
     @outside_autograd
-    def _join(self, call: str, own_steps: int) -> None:
+    def _join(self, call: str, own: Ledger) -> None:
         try:
             if not self._client.wait_until_joined(self._timeout_s):
                 cause = self._client.objects.outage or "no reply"
@@ -119,16 +115,7 @@ class CoordinatorSync(LocalSGD):
             self._client.close()
             raise
         self._restart(self._client.poll())
-        ledger = self.ledger
-        if ledger.steps > own_steps:
-            others = len(self.peers)
-            action = f"joined {others} other worker{'s' * (others > 1)} in" if others else "continuing the unfinished"
-            line = f"{action} run {ledger.id} at {self._address}, from its adapter of step {ledger.steps:,}"
-            self._tell_once(f"joined {ledger.id}", line)
-        elif self._own is not None and self._own.ledger.id not in ledger.ancestors:
-            self._tell_once(
-                f"joined {ledger.id}", f"joined run {ledger.id} at {self._address}, from its initial adapter"
-            )
+        self._notices.joined(self.ledger, own, len(self.peers))
 
     # ---- The run -------------------------------------------------------------------------------------------------------
 
@@ -264,9 +251,7 @@ class CoordinatorSync(LocalSGD):
         elif self._pending and view.committed >= self._number:
             self._apply_sync(view, self._clock.now() - started)
         elif self._pending and started - self._sent_at > self._timeout_s and not self._client.is_unreachable:
-            self._tell_once(
-                "stalled", f"{self._address} has not committed a delta in {self._timeout_s:g} s; check its log"
-            )
+            self._notices.stalled(self._timeout_s)
 
     def _apply_sync(self, view: View, waited_s: float) -> None:
         syncs, moves = self._pending, []
@@ -288,7 +273,7 @@ class CoordinatorSync(LocalSGD):
             cost = {"bytes": sync.size, "waited_ms": waited_s * 1e3 / len(syncs)}
             self._log(sync, planned=1, nonfinite=0, machines=len(group), share=shares[me], **cost)
             self._update_lr_factor(sync, sync.sent, moved, weights)
-        self._advise(record)
+        self._notices.synced(record, self.peers, self._slowdown())
 
     def _restart(self, view: View) -> None:
         """Take the weights of a run that the local weights do not belong to."""
@@ -301,43 +286,11 @@ class CoordinatorSync(LocalSGD):
             self._run_step, self._is_in_step, self._number = view.state.ledger.steps, False, 0
             self._sent_samples = self._unsent_samples = 0.0
 
-    # ---- Messages to the user ------------------------------------------------------------------------------------------
-
-    def _tell_once(self, topic: str, line: str) -> None:
-        if topic not in self._told:
-            self._told.add(topic)
-            _log.warning("%s", line)
-
-    def _advise(self, record: WorkerRecord) -> None:
-        twin = next((peer for peer in self.peers if peer.data and peer.data == self._activity.data), None)
-        if twin is not None and "data" not in self._told:
-            self._told.add("data")
-            warn_user(
-                f"this worker began with the same batch as {twin.name}, and training on the same data gains nothing. Add "
-                "sync.worker_index to the seed of the data order"
-            )
-        self._slow_syncs = self._slow_syncs + 1 if (slowdown := self._slowdown()) > SLOW else 0
-        if self._slow_syncs == _SLOW_SYNCS:
-            better = record.batch_size / slowdown
-            size = (
-                f"{better:.0f} instead of {record.batch_size:.0f}"
-                if better >= 1
-                else f"1/{slowdown:.0f} of the current one"
-            )
-            self._tell_once(
-                "slow",
-                f"this worker's steps take {slowdown:.1f} times as long as the fastest worker's, so its deltas are stale and "
-                f"count less. It would help more with a batch size of {size}",
-            )
-
     def _warn_if_replaced(self) -> None:
         own, self._own = self._own, None
         if own is not None and own.ledger.is_pretrained and own.ledger.id not in self.ledger.ancestors:
             if not all(torch.equal(a, b) for a, b in zip(own.weights, self._client.view.state.weights)):
-                warn_user(
-                    f"the adapter that this worker had loaded was replaced by that of run {self.ledger.id} at "
-                    f"{self._address} (step {self.ledger.steps:,}). To train it separately, add a run name to the address"
-                )
+                self._notices.replaced("the adapter that this worker had loaded", self.ledger)
 
     def _keep_adapter(self, error: Conflict) -> SyncError:
         """Save the local weights, which would otherwise end with the process."""
@@ -400,12 +353,7 @@ class CoordinatorSync(LocalSGD):
         is_in_order = error is None and not any(self.held)
         self._client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
         if is_in_order and (others := sum(not peer.is_done for peer in self.peers)) and self.step >= 0:
-            _log.warning(
-                "this worker has finished, but %d more may still train, so its adapter is not final. `tsugi-kpool pull "
-                "ADDRESS --into DIR` writes the result of run %s",
-                others,
-                self.ledger.id,
-            )
+            self._notices.finished_early(self.ledger, others)
         if self._diagnostics is not None:
             self._diagnostics.close()
 
@@ -452,12 +400,9 @@ class CoordinatorSync(LocalSGD):
         stored, self._own = resumed.head.get("run"), None
         ledger = Ledger(UNKNOWN_RUN, steps=resumed.step + 1) if stored is None else Ledger.from_json(json.loads(stored))
         self._client.rejoin(self._as_state(ledger))
-        self._join("load", ledger.steps)
+        self._join("load", ledger)
         if not ledger.is_related(self.ledger) and ledger.steps:
-            warn_user(
-                f"the checkpoint of step {ledger.steps:,} belongs to no elastic run, so its adapter was replaced by that of run "
-                f"{self.ledger.id} (step {self.ledger.steps:,}). To continue it, add a run name to the address"
-            )
+            self._notices.replaced("the checkpoint belongs to no elastic run, so its adapter", self.ledger)
         self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
 
 
