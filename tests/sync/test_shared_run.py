@@ -164,6 +164,13 @@ def test_slow_and_late_workers_follow_the_run_and_end_with_it(world, tmp_path, c
     assert fast.seconds < 12 and "not final" not in caplog.text
 
 
+def test_workers_with_their_own_datasets_train_on_all_of_them(world, tmp_path):
+    shards = rows(120)[:60], rows(120)[60:]
+    workers = run(world, *(Worker(tmp_path / str(i), shard, num_train_epochs=1) for i, shard in enumerate(shards)))
+    for i, worker in enumerate(workers):
+        assert len(worker.samples) == 60 and len(set(worker.samples) & set(range(60 * i, 60 * i + 60))) >= 52
+
+
 def test_worker_with_a_shorter_schedule_is_told_and_does_not_wait(world, tmp_path, caplog):
     short, _ = run(world, Worker(tmp_path, max_steps=5), Worker(tmp_path, max_steps=30))
     assert short.seconds < 4 and "its adapter is not final" in caplog.text

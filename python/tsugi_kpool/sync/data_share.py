@@ -50,7 +50,8 @@ class DataShare:
         workers = [
             w
             for w in ledger.present().values()
-            if w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s
+            if (w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s)
+            and (not engine.dataset or w.dataset in ("", engine.dataset))
         ]
         rates = {w.worker_index: w.step_s and w.batch_size / w.step_s for w in workers}
         self.divide(dict.fromkeys(expected, 0.0) | rates)

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
+import hashlib
 import itertools
 import math
+import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
+import numpy as np
 import torch
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, IterableDatasetShard
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler, get_worker_info
@@ -25,6 +29,34 @@ def batch_source(loader: Any) -> BatchSampler | None:
     if isinstance(loader, DataLoaderDispatcher) or type(source) is not BatchSampler:
         return None
     return source if isinstance(source.sampler, (RandomSampler, SequentialSampler, LengthGroupedSampler)) else None
+
+
+def fingerprint_of(dataset: Any) -> str:
+    """Hash a dataset's length and its first and last sample, with the same random augmentations on every worker."""
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return sorted((str(key), plain(item)) for key, item in value.items())
+        if isinstance(value, (list, tuple)):
+            return [plain(item) for item in value]
+        if hasattr(value, "tolist"):
+            return plain(value.flatten()[:4096].tolist()) if hasattr(value, "flatten") else None
+        if dataclasses.is_dataclass(value) and hasattr(value, "__dict__"):
+            return plain(vars(value))
+        return value if isinstance(value, (int, str)) else None  # floats may differ between processors
+
+    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    try:
+        for seed in (random.seed, np.random.seed, torch.default_generator.manual_seed):
+            seed(0)
+        samples = [plain(dataset[i]) for i in (0, len(dataset) - 1)]
+    except (NotImplementedError, TypeError, KeyError):  # it serves only whole batches, or has other indices
+        return ""
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+        torch.set_rng_state(states[2])
+    return hashlib.sha256(repr((len(dataset), samples)).encode()).hexdigest()[:8]
 
 
 class SharedBatches:
@@ -71,7 +103,7 @@ class SharedBatches:
         return sum(len(self._loaded.popleft()) if self._loaded else self.sizer.size for _ in range(batches))
 
     def _run_position(self) -> int:
-        epoch, samples = divmod(round(self._engine.run_samples), self.epoch_samples)
+        epoch, samples = divmod(round(self._engine.dataset_samples), self.epoch_samples)
         return int(epoch * len(self._source) + math.ceil(samples / self.batch_size))
 
     def _scan(self, done: int) -> Iterator[list[int]]:

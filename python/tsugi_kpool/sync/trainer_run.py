@@ -22,7 +22,7 @@ from transformers import TrainerControl, TrainerState, TrainingArguments, set_se
 from ..warn import warn_user
 from .batch_sizer import BatchSizer, Pace
 from .data_share import DataShare, peer_paces
-from .trainer_data import SharedBatches, SharedStream, batch_source
+from .trainer_data import SharedBatches, SharedStream, batch_source, fingerprint_of
 
 
 class SharedRun:
@@ -48,6 +48,7 @@ class SharedRun:
             self._share = DataShare(self._job)
             SharedStream(loader, self._share, 0 if state.global_step else round(engine.run_samples))
         elif (source := batch_source(loader)) is not None and length:
+            engine.set_dataset(fingerprint_of(loader.dataset))
             epoch, steps = divmod(state.global_step, self._epoch_steps)
             done = epoch * len(source) + steps * accumulated * args.world_size
             seed = args.seed if args.data_seed is None else args.data_seed
@@ -121,7 +122,7 @@ class SharedRun:
     def _run_step(self) -> int:
         if self._args.max_steps > 0:
             return int(self._engine.run_steps)
-        return int(round(self._engine.run_samples) * self._epoch_steps // self._epoch_samples)
+        return int(round(self._engine.dataset_samples) * self._epoch_steps // self._epoch_samples)
 
     def _agreed(self, step: int) -> int:
         """Return the largest value of this job's ranks, which must save, evaluate and stop together."""

@@ -203,7 +203,11 @@ def _with_progress(ledger: Ledger, before: Ledger, heads: Mapping[str, Head]) ->
     elif accepted:
         status = "training"
     samples = before.samples + sum(head.get("samples", 0) for head in accepted)
-    return ledger._replace(steps=steps, samples=samples, round=before.round + (steps > before.steps), status=status)
+    by_dataset = dict(before.samples_by_dataset)
+    for head in (head for head in accepted if head.get("dataset")):
+        by_dataset[head["dataset"]] = by_dataset.get(head["dataset"], 0.0) + head.get("samples", 0)
+    ledger = ledger._replace(steps=steps, samples=samples, samples_by_dataset=by_dataset)
+    return ledger._replace(round=before.round + (steps > before.steps), status=status)
 
 
 def _news(before: Ledger, after: Ledger) -> list[str]:

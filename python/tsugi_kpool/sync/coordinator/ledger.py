@@ -38,6 +38,7 @@ class WorkerRecord(NamedTuple):
     is_done: bool = False  # whether it has sent its last delta
     link: float | None = None  # bytes per second, once an upload has been slow enough to tell
     sketch: Sequence[float] = ()  # of its last steps, under the variance trigger
+    dataset: str = ""  # a fingerprint of its dataset, if it is known
 
     @property
     def heartbeat_s(self) -> float:
@@ -62,6 +63,7 @@ class Ledger(NamedTuple):
     run_time: float = 0.0  # seconds; independent of the hosts' clocks
     steps: int = 0  # of the global adapter, which advances with the fastest worker
     samples: float = 0.0  # of all workers
+    samples_by_dataset: Mapping[str, float] = {}
     round: int = 0  # lets workers choose the same fragments
     #: "training"; "ending" after a worker has finished, until another one is heard from; or "finished".
     status: str = "training"

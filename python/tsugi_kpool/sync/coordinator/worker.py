@@ -66,6 +66,8 @@ class CoordinatorSync(LocalSGD):
 
     #: No other process has to complete anything before a checkpoint is whole.
     progress = 0, math.inf
+    #: A fingerprint of this worker's dataset. Only workers with the same one divide it among them.
+    dataset = ""
 
     def __init__(
         self,
@@ -142,6 +144,16 @@ class CoordinatorSync(LocalSGD):
         view = self._client.view
         in_flight = self._sent_samples if view.committed < self._number else 0.0
         return view.state.ledger.samples + in_flight + self._unsent_samples
+
+    @property
+    def dataset_samples(self) -> float:
+        """:attr:`run_samples` without those of workers that are known to have another dataset."""
+        others = (count for name, count in self.ledger.samples_by_dataset.items() if self.dataset not in ("", name))
+        return self.run_samples - sum(others)
+
+    def set_dataset(self, fingerprint: str) -> None:
+        self.dataset = fingerprint
+        self._client.send({"dataset": fingerprint})
 
     @property
     def last_step_s(self) -> float:
@@ -233,7 +245,7 @@ class CoordinatorSync(LocalSGD):
     def _send(self, pending: Sequence[PendingSync], parts: Sequence[Part], fields: Head) -> None:
         optimizer = self._optimizer
         is_normalized = optimizer is not None and any(is_adam_like(optimizer, g) for g in optimizer.param_groups)
-        head = self._activity.report(is_normalized) | fields | {"run_step": self._run_step}
+        head = self._activity.report(is_normalized) | fields | {"run_step": self._run_step, "dataset": self.dataset}
         self._pending, self._sent_at = list(pending), self._clock.now()
         self._sent_bytes = sum(len(part.data) for part in parts)
         self._sent_samples, self._unsent_samples = self._unsent_samples, 0.0
