@@ -29,7 +29,7 @@ help:
 	@echo "make test-all      all lints and tests, and all of PEFT's LoRA suite"
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
-	@echo "make fuzz          fuzz the sideband's parsers for FUZZ_SECONDS=60 per target"
+	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
 	@echo "make mutants       mutation testing of the sideband crate, or of FILES=\"src/trigger.rs ...\" (needs cargo-mutants)"
 	@echo "make gpu           verify, benchmark and sanitize the CUDA kernels on this machine's GPU (needs no Rust)"
 	@echo "make doctor        check the installation and each device"
@@ -91,7 +91,7 @@ PYTEST := $(PY) -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 # The tests run many small layers in parallel processes, so idle OpenMP threads must not spin.
 test test-python test-peft: export OMP_WAIT_POLICY ?= passive
 
-# Runs each sideband fuzz target for a minute in the background. In a new checkout, longer runs would outlast
+# Runs each fuzz target for a minute in the background. In a new checkout, longer runs would outlast
 # the tests.
 test-python: setup build/seaweedfs build/ray
 	@FUZZ_SECONDS=60 tools/beside "tools/fuzz" $(PYTEST)

@@ -18,6 +18,7 @@ PYTHON = {
     "dora": "kernels.dora",
     "names": "kernels.names",
     "buffer": "kernels.buffer",
+    "sparse": "kernels.sparse",
     "gpu": "device.main",
     "launches": "kernels.launches",
     "moe": "training.moe",

@@ -1428,6 +1428,16 @@ fn sparse_messages_and_sums_have_the_bits_of_the_cpu() {
     }
 }
 
+#[cfg(feature = "cuda")]
+#[test]
+fn sparse_ptx_has_the_bits_of_the_cpu() {
+    sparse_messages_on(&Executor {
+        code: Code::Ptx,
+        processors: 1,
+        ..Executor::default()
+    });
+}
+
 fn sparse_messages_on(machine: &Executor) {
     let changes: [fn(usize, f32) -> f32; 5] = [
         |_, value| value,

@@ -20,6 +20,7 @@ from tsugi_kpool.cli import bench
 #: Small sizes for the benchmarks that need neither a GPU nor several processes.
 SMALL = {
     "buffer": ["--numel", "1000", "--window", "3", "--seconds", "0.01"],
+    "sparse": ["--numel", "100000", "--seconds", "0.01"],
     "pool": ["--few", "2", "--many", "3", "--active", "1", "--seconds", "0.01"],
     "layer": ["--tokens", "2", "--adapters", "1", "2", "--dtypes", "float32", "--features", "32", "--seconds", "0.01"],
     "models": ["--families", "Llama", "--variants", "DoRA", "--tokens", "8", "--seconds", "0.01"],
@@ -67,6 +68,18 @@ def test_benchmark_writes_results_and_hardware(name, tmp_path, capsys):
     results = json.loads((tmp_path / "new" / "rows.json").read_text())
     assert results["machine"]["torch"] == torch.__version__ and results["machine"]["processor"]
     assert results[name] and results["machine"]["processor"] in capsys.readouterr().out
+
+
+@pytest.mark.long("pretrains the small GPT")
+def test_trigger_benchmark_trains_every_method(tmp_path, capsys):
+    arguments = (
+        "trigger --tasks experts --ranks 2 --steps 40 --seeds 0 --methods DDP round_robin/50 variance/50".split()
+    )
+    benches.main([*arguments, "--json", str(tmp_path / "runs.jsonl")])
+    ddp, *others = (json.loads(line)[-1] for line in (tmp_path / "runs.jsonl").read_text().splitlines())
+    assert [ddp["megabytes"] / each["megabytes"] for each in others] == pytest.approx([50, 50], rel=0.2)
+    assert [each["loss"] for each in others] == pytest.approx([ddp["loss"]] * 2, abs=0.2)
+    assert "| experts | 2 | 40 | 0.008 | variance/50 |" in capsys.readouterr().out
 
 
 def test_wrong_result_is_not_timed(monkeypatch):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -224,10 +224,11 @@ def _decisions(rows: Iterator[dict[str, Any]], last: int | None) -> list[Decisio
         if step is None or adapter is None or (last is not None and step > last):
             continue
         reason, held, sent = row.get("reason"), _count(row.get("m")) or 0, _number(row.get("bytes")) or 0.0
-        compared = (_number(row.get(name)) for name in ("V", "signal", "statistic", "threshold", "fired"))
+        names = "V", "signal", "statistic", "threshold", "fired"
+        variance, signal, statistic, threshold, share = (_number(row.get(name)) for name in names)
+        compared = variance, signal, statistic, threshold, share, _layers(row.get("layers"))
         fired, planned = row.get("decision") == "FIRE", bool(row.get("planned"))
-        decision = Decision(step, adapter, fired, held, planned, sent, *compared)
-        found[step, adapter, reason == "fire_flush"] = replace(decision, layers=_layers(row.get("layers")))
+        found[step, adapter, reason == "fire_flush"] = Decision(step, adapter, fired, held, planned, sent, *compared)
     return sorted(found.values(), key=lambda decision: decision.step)
 
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from . import reference
 from .messages import message_bytes
+from .sparse import check_length
 
 
 def _labelled(op, args, kwargs):
@@ -202,6 +203,11 @@ def _unpacked(codes, numel, bits):
     return codes.new_empty((numel,), dtype=torch.float32)
 
 
+def _sparse_packed(values, nbytes):
+    check_length(nbytes)
+    return values.new_empty((nbytes,), dtype=torch.uint8), values.new_empty((3,))
+
+
 def _written(*args):
     """Fake kernel of an in-place operator."""
 
@@ -233,6 +239,6 @@ SHAPES: dict[str, Callable[..., Any]] = {
         sum.new_empty(sum.shape),
     ),
     "wire_unpack": _unpacked,
-    "sparse_pack": lambda values, nbytes: (values.new_empty((nbytes,), dtype=torch.uint8), values.new_empty((3,))),
+    "sparse_pack": _sparse_packed,
     "sparse_add_": _written,
 }

@@ -26,8 +26,7 @@ def sparse_pack(values: Tensor, nbytes: int) -> tuple[Tensor, Tensor]:
     smaller than the largest.
     """
     _check_values("sparse_pack", "values", values)
-    if not SPARSE_HEADER <= nbytes < 2**32:
-        raise RuntimeError(f"sparse_pack: nbytes is {nbytes}; it must be {SPARSE_HEADER} to 2^32 - 1")
+    check_length(nbytes)
     numel, device = values.numel(), values.device
     capacity, low_bits, marks = _layout(numel, nbytes)
     blocks = F.pad(values.flatten(), (0, -numel % SPARSE_BLOCK)).view(-1, SPARSE_BLOCK)
@@ -80,6 +79,11 @@ def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
     blocks = F.pad(sum.flatten(), (0, -numel % width)).view(-1, width)
     blocks[indices] += torch.where(entries[:, :width].bool(), -magnitudes, magnitudes)
     sum.copy_(blocks.flatten()[:numel].view(sum.shape))
+
+
+def check_length(nbytes: int) -> None:
+    if not SPARSE_HEADER <= nbytes < 2**32:
+        raise RuntimeError(f"sparse_pack: nbytes is {nbytes}; it must be {SPARSE_HEADER} to 2^32 - 1")
 
 
 def _layout(numel: int, nbytes: int) -> tuple[int, int, slice]:
