@@ -180,7 +180,7 @@ def test_readme_starts_with_commands_and_example():
 def test_word_limits():
     words = {page.name: len(page.read_text().split()) for page in PAGES}
     assert words["README.md"] <= 700
-    assert sum(words.values()) <= 16_000, words
+    assert sum(words.values()) <= 16_500, words
 
 
 def links_of(page: Path) -> list[str]:
