@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
+import errno
 import os
 import re
 import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +21,7 @@ import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.coordinator import load_key
+from tsugi_kpool.cli.coordinator import main as serve
 from tsugi_kpool.sync.coordinator.server import Server
 
 SCRIPT = """
@@ -149,3 +153,13 @@ def test_default_key_outlives_the_cache(monkeypatch, tmp_path, released_key):
     key = load_key(None)
     cached.unlink(missing_ok=True)
     assert load_key(None) == load_key(None, create=False) == (released_key or key)
+
+
+def test_coordinator_survives_output_that_cannot_be_written(monkeypatch, tmp_path):
+    monkeypatch.setattr("builtins.print", mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    monkeypatch.setattr("tsugi_kpool.cli.coordinator.time", mock.Mock(sleep=mock.Mock(side_effect=ZeroDivisionError)))
+    options = argparse.Namespace(
+        command="meet", bucket=None, host="127.0.0.1", port=0, key_file=None, state=tmp_path, log=None
+    )
+    with pytest.raises(ZeroDivisionError):  # it has reached its main loop
+        serve(options)

@@ -47,9 +47,13 @@ def main(options: argparse.Namespace) -> NoReturn:
                     options.log = None
 
 
+def _say(line: str) -> None:
+    with contextlib.suppress(OSError):  # a full disk under the output must not stop the coordinator
+        print(line, flush=True)
+
+
 def _announce(line: str) -> None:
-    with contextlib.suppress(OSError):
-        print(f"{time.strftime('%H:%M:%S')}  {line}", flush=True)
+    _say(f"{time.strftime('%H:%M:%S')}  {line}")
 
 
 def _append_rows(file: Path, ledgers: Collection[Ledger], seen: dict[str, tuple[int, float]]) -> None:
@@ -79,14 +83,14 @@ def _serve_folder(
         ) from error
     stack.callback(server.close)
     host, where = advertised_host(options.host)
-    print(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
+    _say(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
     variable = "TSUGI_KPOOL_MEET" if options.command == "meet" else "TSUGI_KPOOL_COORDINATOR"
     address = f"{f'[{host}]' if ':' in host else host}:{server.port}#{key}"
     is_parsed = options.command == "meet" and os.name == "posix"  # scripts that start `meet` may look for `export`
     line = f"export {variable}='{address}'" if is_parsed else shell_assignment(variable, address)
-    print(f"    {line}\n")
-    print("The part after # is the key; anyone who has it can join and read the adapter.")
-    print(f"Runs are stored in {server.folder}.", flush=True)
+    _say(f"    {line}\n")
+    _say("The part after # is the key; anyone who has it can join and read the adapter.")
+    _say(f"Runs are stored in {server.folder}.")
     return server.services.values
 
 
@@ -106,8 +110,8 @@ def _serve_bucket(
         raise CommandError(str(error)) from error
     service = AggregationService(store, address.key, Clock(), _announce)
     stack.callback(service.close)
-    print("Aggregating for the workers that have this setting. If this process stops, one of them takes over.\n")
-    print(f"    {shell_assignment('TSUGI_KPOOL_COORDINATOR', f'{address}#{address.key.hex()}')}\n", flush=True)
+    _say("Aggregating for the workers that have this setting. If this process stops, one of them takes over.\n")
+    _say(f"    {shell_assignment('TSUGI_KPOOL_COORDINATOR', f'{address}#{address.key.hex()}')}\n")
     return lambda: [service]
 
 
