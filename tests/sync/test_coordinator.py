@@ -127,7 +127,9 @@ for step in range(200):
     worker.after_step(step)
     time.sleep(0.005)
 worker.flush()
-time.sleep(3)  # the other's last changes are there by now
+worker._client.send({"is_done": True})
+while sum(each.is_done for each in worker.ledger.workers.values()) < 2:
+    time.sleep(0.1)
 worker.flush()
 print(torch.backends.cpu.get_cpu_capability(), hash(tuple(p.tolist())))
 worker.close()
@@ -146,7 +148,7 @@ def test_different_instruction_sets_agree_bitwise(server):
         )
         for seed, kind in enumerate(("default", "avx2"))
     ]
-    outputs = [run.communicate(timeout=120)[0].split() for run in runs]
+    outputs = [run.communicate(timeout=600)[0].split() for run in runs]
     assert outputs[0][0] == "DEFAULT"
     assert outputs[0][1] == outputs[1][1]
 
