@@ -33,9 +33,14 @@ pub fn kernel(files: &[&str], name: &str) -> Kernel {
     let slot = reader.special(Special::Parameters);
     let parameter = HashMap::from([(format!("{name}_param_0"), slot)]);
     reader.names.push(parameter);
-    let of_all = before
-        .lines()
-        .filter(|line| line.starts_with(".extern .shared"));
+    // A variable that several kernels use is declared before them.
+    let is_used = |line: &str| {
+        line.split([' ', '['])
+            .any(|word| word.starts_with("_Z") && body.contains(word))
+    };
+    let of_all = before.lines().filter(|line| {
+        line.starts_with(".extern .shared") || (line.starts_with(".shared") && is_used(line))
+    });
     let own = body
         .lines()
         .filter(|line| line.trim_start().starts_with(".shared"));
