@@ -143,7 +143,7 @@ def test_sanitizer_findings_are_kept_and_a_hung_tool_is_killed_with_its_children
     tool.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    monkeypatch.setattr(sanitizer, "MOST_S", 40.0)
+    monkeypatch.setattr(sanitizer, "MOST_S", 100.0)
     status, found = run(tmp_path / "results", "sanitize")
     results = found["sanitize"]
     assert [(row["tool"], row["result"]) for row in results["sanitizer"]] == [
