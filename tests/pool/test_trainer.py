@@ -582,12 +582,13 @@ def test_model_without_adapter_raises(tmp_path):
 
 def test_trainer_is_imported_lazily():
     """Importing it takes seconds."""
+    users = {"trainer", "trainer_data", "trainer_run", "train"}  # modules, and the package of the train command
     for path in Path(tsugi_kpool.__file__).parent.rglob("*.py"):
         for node in ast.parse(path.read_text()).body:
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
-            roots = {name.split(".")[0] for name in names}
-            assert path.name == "trainer.py" or not {"trainer", "transformers", "accelerate"} & roots, path
+            parts = {part for name in names for part in name.split(".")}
+            assert users & {path.stem, path.parent.name} or not {*users, "transformers", "accelerate"} & parts, path
     assert tsugi_kpool.KPoolCallback is KPoolCallback
     with pytest.raises(AttributeError, match="no attribute 'KPoolCallBack'"):
         tsugi_kpool.KPoolCallBack  # noqa: B018
