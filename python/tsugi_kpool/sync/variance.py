@@ -34,10 +34,10 @@ from .engine import PendingSync
 from .lr_scale import MixingWeights, estimate_factor
 from .optimizers import momentum_of
 
-_MAX_LOOKAHEAD = 6.0  # steps
+MAX_LOOKAHEAD = 6.0  # steps
 _SYNCS_PER_HOLD = 8  # more frequent syncs cost time and gain nothing
-_SKETCHES = 16  # syncs from which the learning-rate factor is estimated
-_MIN_STEPS = 4  # momentum averages gradients over at least this many steps, however short a sync
+SKETCHES = 16  # syncs from which the learning-rate factor is estimated
+MIN_STEPS = 4  # momentum averages gradients over at least this many steps, however short a sync
 _LAYERS_EVERY = 32  # syncs between the diagnostics' views of the layers
 #: After the report, a record has the link's latency in steps, and the sketch in bfloat16.
 _LATENCY, _SKETCH = RECORD_END, slice(RECORD_LENGTH - SKETCH // 4, RECORD_LENGTH)
@@ -109,7 +109,7 @@ class VarianceSync(CollectiveSync):
         self._buffer = buffer = DriftBuffer(self._fragments, self._parts)
         numel = len(buffer.drift) // self._parts
         self._carried = buffer.drift.new_zeros(numel) if self._parts > 1 else None  # see SparsePayload
-        self._sketches: deque[Tensor] = deque(maxlen=_SKETCHES)  # this rank's and the mean, [2, SKETCH]
+        self._sketches: deque[Tensor] = deque(maxlen=SKETCHES)  # this rank's and the mean, [2, SKETCH]
         self._last_sent: tuple[int, int] | None = None  # bytes of the last applied sync, and the steps allowed for it
         self._last_step = step - max(f.steps for f in self._fragments)  # of the last sync
         self._sweep_began = self._last_step
@@ -138,7 +138,7 @@ class VarianceSync(CollectiveSync):
         if weight < 1e-6 * self._max_weight:  # this rank has had no data for long, and its buffer is drained
             weight = 0.0
         momentum = momentum_of(self._optimizer)
-        lookahead = min(_MAX_LOOKAHEAD, plan.hold / 2, momentum / max(1 - momentum, 1e-3))
+        lookahead = min(MAX_LOOKAHEAD, plan.hold / 2, momentum / max(1 - momentum, 1e-3))
         transfer = max(math.ceil(sent_bytes(plan.nbytes, self.world_size) / self._link), self._min_interval)
         with uninterrupted():
             span, ends_sweep = buffer.next_span(plan.nbytes)
@@ -193,8 +193,8 @@ class VarianceSync(CollectiveSync):
         self._sketches.append(torch.stack((sketches[self.rank], torch.tensor(shares) @ sketches)))
         own, mean = torch.cat(tuple(self._sketches), 1)
         weights = MixingWeights(shares[self.rank], 1 - shares[self.rank], sum(share**2 for share in shares))
-        fraction = min(steps / _MIN_STEPS, 1.0)
-        self._lr_scaler.update(estimate_factor(own, mean, weights, max(steps, _MIN_STEPS)), fraction)
+        fraction = min(steps / MIN_STEPS, 1.0)
+        self._lr_scaler.update(estimate_factor(own, mean, weights, max(steps, MIN_STEPS)), fraction)
 
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
         if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire

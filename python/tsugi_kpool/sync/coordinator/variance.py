@@ -23,6 +23,7 @@ from ..buffer import DriftBuffer, local_share
 from ..engine import PendingSync
 from ..lr_scale import MixingWeights, estimate_factor
 from ..optimizers import momentum_of
+from ..variance import MAX_LOOKAHEAD, MIN_STEPS, SKETCHES
 from .client import View
 from .codec import SPARSE, Part, encoded_bytes
 from .ledger import WorkerRecord, mix
@@ -33,9 +34,7 @@ from .worker import CoordinatorSync
 _OVERHEAD = 450
 #: The fraction of a measured link that is used. Uploads and downloads take turns.
 _LINK_USE = 0.8
-_MAX_LOOKAHEAD = 6.0  # steps
 _MAX_SAVED = 16  # steps whose budget may be spent at once, after an outage
-_SKETCHES, _MIN_STEPS = 16, 4  # see ../variance.py
 
 
 @dataclass
@@ -55,7 +54,7 @@ class VarianceCoordinatorSync(CoordinatorSync):
         self._rounds = max(len(sizes) / self._config.fragments_per_sync, 1.0)  # syncs per round-robin cycle
         self._dense_bytes = sum(encoded_bytes(size, self._encoding) for size in sizes) / self._rounds
         self._budget = Budget(self._config, ddp_bytes=8 * sum(sizes), dense_bytes=2 * self._dense_bytes)
-        self._sketches: deque[Tensor] = deque(maxlen=_SKETCHES)  # this worker's and the mean, [2, SKETCH]
+        self._sketches: deque[Tensor] = deque(maxlen=SKETCHES)  # this worker's and the mean, [2, SKETCH]
 
     def _start_round(self, step: int) -> None:
         active, step_s = self.ledger.active(), self._activity.step_s or math.inf
@@ -80,7 +79,7 @@ class VarianceCoordinatorSync(CoordinatorSync):
 
     def _start_sparse(self, step: int, nbytes: int, steps: int, hold: float) -> None:
         momentum = momentum_of(self._optimizer) * (self._slowdown() < SLOW)
-        lookahead = min(_MAX_LOOKAHEAD, hold / 4, momentum / max(1 - momentum, 1e-3))
+        lookahead = min(MAX_LOOKAHEAD, hold / 4, momentum / max(1 - momentum, 1e-3))
         with uninterrupted():
             for f in self._fragments:
                 f.previous = None
@@ -134,8 +133,8 @@ class VarianceCoordinatorSync(CoordinatorSync):
         self._sketches.append(torch.stack((sync.sketch, mean)))
         weights = MixingWeights(shares[me], sum(shares[k] for k in others), noise)
         own, mean = torch.cat(tuple(self._sketches), 1)
-        factor = estimate_factor(own, mean, weights, max(sync.steps, _MIN_STEPS))
-        self._lr_scaler.update(factor, min(sync.steps / _MIN_STEPS, 1.0))
+        factor = estimate_factor(own, mean, weights, max(sync.steps, MIN_STEPS))
+        self._lr_scaler.update(factor, min(sync.steps / MIN_STEPS, 1.0))
         return shares[me]
 
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
