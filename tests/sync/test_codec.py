@@ -14,7 +14,8 @@ from tsugi_kpool.sync.coordinator.objects import Contents, seal, unseal
 def test_chunks_match_the_whole_fragment(encoding, numel):
     values, total = torch.randn(2, numel)
     whole, residual = codec.encode(3, values.clone(), encoding)
-    (part,) = unseal(b"key", "name", seal(b"key", "name", Contents({}, [codec.encode_(3, values, encoding)]))).parts
+    sealed = b"".join(seal(b"key", "name", Contents({}, [codec.encode_(3, values, encoding)])))
+    (part,) = unseal(b"key", "name", sealed).parts
     assert part[:2] == whole[:2] and torch.equal(part.data, whole.data)
     assert torch.equal(values, residual)
 

@@ -364,8 +364,8 @@ DAMAGE = {
     "truncated": lambda name, data: data[: len(data) // 2],
     "empty": lambda name, data: b"",
     "oversized": lambda name, data: data + bytes(1 << 23),
-    "another key": lambda name, data: bytes(seal(b"another key", name, unseal(KEY, name, data))),
-    "moved": lambda name, data: bytes(seal(KEY, "elsewhere", unseal(KEY, name, data))),
+    "another key": lambda name, data: b"".join(seal(b"another key", name, unseal(KEY, name, data))),
+    "moved": lambda name, data: b"".join(seal(KEY, "elsewhere", unseal(KEY, name, data))),
 }
 
 
@@ -432,7 +432,7 @@ def test_wrong_key_is_named_at_once():
 
 def test_objects_are_encrypted_and_versioned():
     secret = torch.tensor(list(b"weights of the adapter" * 10), dtype=torch.uint8)
-    data = bytearray(seal(KEY, "a/b", Contents({"host": "laptop"}, [Part(3, "int8", secret)])))
+    data = bytearray().join(seal(KEY, "a/b", Contents({"host": "laptop"}, [Part(3, "int8", secret)])))
     head, (part,) = unseal(KEY, "a/b", data)
     assert head == {"host": "laptop"} and part[:2] == (3, "int8") and torch.equal(part.data, secret)
     assert b"weights" not in data and b"laptop" not in data

@@ -1,16 +1,19 @@
 """A worker's unsent drift, which the variance trigger selects from.
 
-The buffer is the sum of this worker's steps, minus what it has sent. Only a share of it is in the weights:
+The buffer is the sum of this worker's steps, minus what it has sent. Before each step, the weights are set to
 
-    local = global + share * buffer
+    local = global + share * buffer + (1 - share) * last step
 
 Held drift is mostly noise of this worker's data, and the raised learning rate (``lr_scale.py``) amplifies it. A share
-below 1 keeps the replicas close, while the global weights still advance at the raised rate.
+below 1 keeps the replicas close, while the global weights still advance at the raised rate. It also delays the effect of a
+worker's steps on its own gradients, which causes oscillations. Counting the last step in full damps them. Counting it more
+than once would be unstable if the user masks or clamps the weights, as AdaLoRA does.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,7 +22,7 @@ from ..comm.tensors import unflatten
 from ..ops.messages import SPARSE_BLOCK, sparse_numel
 from .fragments import Fragment
 
-#: Elements of the sketch that :meth:`DriftBuffer.collect` returns.
+#: Elements of the sketch that :meth:`DriftBuffer.take_summary` returns.
 SKETCH = 24
 #: One sync in this many sends the next window of the buffer, whatever its drift.
 SWEEP_EVERY = 16
@@ -34,57 +37,67 @@ def local_share(lr_factor: float) -> float:
     return lr_factor**-1.5
 
 
+class Summary(NamedTuple):
+    """Statistics of the steps since the last sync, on the buffer's device."""
+
+    sketch: Tensor  # a linear sketch of their sum, float32 [SKETCH]
+    norm: Tensor  # the sum of their norms
+
+
 class DriftBuffer:
     """The buffer of all fragments, whose ``global_params`` become views of one tensor until :meth:`release`.
 
-    Flat tensors are float32, on the first fragment's device, and padded with zeros to a multiple of ``parts`` blocks. All
-    updates are in place, because a sync touches the whole adapter.
+    Flat tensors are float32, on the first fragment's device, and padded with zeros to a multiple of ``parts`` blocks. A sync
+    adds to ``global_params`` and ``drift``, and reaches the weights with the next :meth:`publish`.
     """
 
     def __init__(self, fragments: Sequence[Fragment], parts: int = 1):
         self._fragments, self._unit = fragments, parts * SPARSE_BLOCK
         self.params: list[Tensor] = [p for f in fragments for p in f.params]
         pieces = [f.global_params.to(self.params[0].device) for f in fragments]
-        padding = pieces[0].new_zeros(-sum(map(len, pieces)) % self._unit)
-        self.global_params = torch.cat([*pieces, padding])
+        self._numel = sum(map(len, pieces))
+        self.global_params = torch.cat([*pieces, pieces[0].new_zeros(-self._numel % self._unit)])
         for f, view in zip(fragments, unflatten(self.global_params, pieces)):
             f.global_params = view
-        self.drift, self._work = torch.zeros_like(self.global_params), torch.zeros_like(self.global_params)
-        self._views = unflatten(self._work, self.params)
-        self._padding = slice(len(self._work) - len(padding), None)
-        self._share = 1.0
+        self.drift, self._step, self._weights = (torch.empty_like(self.global_params) for _ in range(3))
+        self._views = unflatten(self._weights, self.params)
+        self._is_rounded = any(p.dtype != torch.float32 for p in self.params)
         self._syncs = self._swept = 0
+        self.clear()
+        self.collect()
+        self._step /= max(1, *(f.steps for f in fragments))
 
-    def collect(self) -> Tensor:
-        """Add the steps since :meth:`publish` to the buffer, and return a linear sketch of them, float32 [SKETCH]."""
-        progress = self._read_weights().sub_(self.global_params).sub_(self.drift, alpha=self._share)
-        progress[self._padding] = 0.0
-        self.drift += progress
-        return progress[: len(progress) // SKETCH * SKETCH].view(SKETCH, -1).sum(1)
+    def clear(self) -> None:
+        """Empty the buffer. The weights must be the global ones."""
+        self.drift.zero_()
+        self._step.zero_()
+        self._weights.copy_(self.global_params)
+        self._summary = Summary(self.drift.new_zeros(SKETCH), self.drift.new_zeros(()))
 
-    def collected_rms(self) -> float:
-        """Return the root mean square of the collected steps. Call between :meth:`collect` and :meth:`outgoing`."""
-        return float(self._work.norm()) / len(self._work) ** 0.5
+    def collect(self) -> None:
+        """Add the change of the weights since the last :meth:`collect` or :meth:`publish` to the buffer."""
+        step = torch.neg(self._weights, out=self._step)
+        torch._foreach_copy_(self._views, self.params)
+        self.drift += step.add_(self._weights)
+        self.drift[self._numel :] = 0.0
+        self._summary.sketch.add_(step[: len(step) // SKETCH * SKETCH].view(SKETCH, -1).sum(1))
+        self._summary.norm.add_(step.dot(step).sqrt())
 
-    def outgoing(self, lookahead: float, weight: float) -> Tensor:
-        """Return weight * (buffer + lookahead * collected steps). Call after :meth:`collect`; valid until the next call."""
-        return self._work.mul_(lookahead * weight).add_(self.drift, alpha=weight)
+    def take_summary(self) -> Summary:
+        """Return the statistics of the steps that were collected since the last call."""
+        summary, self._summary = self._summary, Summary(*map(torch.zeros_like, self._summary))
+        return summary
+
+    def outgoing(self, lookahead: float, weight: float = 1.0) -> Tensor:
+        """Return weight * (buffer + lookahead * last step)."""
+        return torch.add(self.drift, self._step, alpha=lookahead).mul_(weight)
 
     def publish(self, share: float) -> None:
         """Set the local weights from the buffer. Call after :meth:`collect`."""
-        self._share = share
-        torch.add(self.global_params, self.drift, alpha=share, out=self._work)
+        torch.lerp(self._step, self.drift, share, out=self._weights).add_(self.global_params)
         torch._foreach_copy_(self.params, self._views)
-
-    def apply(self, add_mean: Add, add_sent: Add) -> None:
-        """Add a sync's mean delta to the weights and take what was sent out of the buffer. Later steps are preserved."""
-        local = self._read_weights()
-        add_mean(self.global_params, 1.0)
-        add_mean(local, 1.0)
-        add_sent(self.drift, -1.0)
-        add_sent(local, -self._share)
-        self.drift[self._padding] = 0.0
-        torch._foreach_copy_(self.params, self._views)
+        if self._is_rounded:  # or the rounding error would count as a step
+            torch._foreach_copy_(self._views, self.params)
 
     def release(self) -> None:
         """Move the whole buffer into the local weights, and give each fragment its own global weights again."""
@@ -109,11 +122,8 @@ class DriftBuffer:
 
     def by_parameter(self, add_sent: Add) -> list[tuple[float, float]]:
         """Return for each parameter how many of its elements a sync sent, and the squared norm of its buffer."""
-        add_sent(self._work.zero_(), 1.0)
-        fired = torch.stack([view.count_nonzero() for view in self._views])
+        sent = torch.zeros_like(self.drift)
+        add_sent(sent, 1.0)
+        fired = torch.stack([view.count_nonzero() for view in unflatten(sent, self.params)])
         held = torch.stack(torch._foreach_norm(unflatten(self.drift, self.params))).square()
         return list(zip(fired.tolist(), held.tolist()))
-
-    def _read_weights(self) -> Tensor:
-        torch._foreach_copy_(self._views, self.params)
-        return self._work

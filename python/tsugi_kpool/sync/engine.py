@@ -79,6 +79,10 @@ class LocalSGD:
         in_flight = {sync.fragment.index: sync.steps for sync in self._pending}
         return [f.steps + in_flight.get(f.index, 0) for f in self._fragments]
 
+    def before_step(self, step: int) -> None:
+        """Apply and start the syncs that are due."""
+        raise NotImplementedError
+
     def after_step(self, step: int, weight: float = 1.0) -> None:
         """Count a local step, before the optimizer applies it."""
         if step <= self.step:

@@ -7,7 +7,7 @@ Each sync looks at the whole adapter. Blocks of 8 values FIRE if their drift exc
     global += mean
     buffer -= sent / n
 
-Here n is the weight of the steps in the buffer and d is the mean of the last steps. ``buffer.py`` relates the buffer to
+Here n is the weight of the steps in the buffer and d is the last step. ``buffer.py`` relates the buffer to
 the local weights. All ranks derive the size of the messages and their interval from the same reports.
 """
 
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -28,16 +27,12 @@ from ..comm.records import RECORD_LENGTH
 from ..comm.rollback import uninterrupted
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
-from .buffer import SKETCH, Add, DriftBuffer, local_share
+from .buffer import SKETCH, Add, DriftBuffer
+from .buffered import BufferedSync
 from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
-from .engine import PendingSync
-from .lr_scale import MixingWeights, estimate_factor
-from .optimizers import momentum_of
+from .lr_scale import MixingWeights
 
-MAX_LOOKAHEAD = 6.0  # steps
 _SYNCS_PER_HOLD = 8  # more frequent syncs cost time and gain nothing
-SKETCHES = 16  # syncs from which the learning-rate factor is estimated
-MIN_STEPS = 4  # momentum averages gradients over at least this many steps, however short a sync
 _LAYERS_EVERY = 32  # syncs between the diagnostics' views of the layers
 #: After the report, a record has the link's latency in steps, and the sketch in bfloat16.
 _LATENCY, _SKETCH = RECORD_END, slice(RECORD_LENGTH - SKETCH // 4, RECORD_LENGTH)
@@ -80,7 +75,7 @@ class PendingSparse(PendingCollective):
     weight: float
 
 
-class VarianceSync(CollectiveSync):
+class VarianceSync(BufferedSync, CollectiveSync):
     """Synchronizes by the variance trigger once the budget has chosen it, and round-robin until then."""
 
     def __init__(self, *args: Any, **kwargs: Any):
@@ -91,7 +86,6 @@ class VarianceSync(CollectiveSync):
         self._link = self._allowed = math.inf  # bytes per step: measured, and by max_mbit_s
         self._latency_s: float | None = None
         self._min_interval = 1  # that the latency requires
-        self._buffer: DriftBuffer | None = None  # from the first sparse sync until the next flush
 
     @property
     def in_flight(self) -> list[int]:
@@ -103,19 +97,16 @@ class VarianceSync(CollectiveSync):
     def held(self) -> list[int]:
         return super().held if self._buffer is None else [f.steps for f in self._fragments]
 
-    def _open_buffer(self, step: int) -> DriftBuffer:
+    def _switch_to_buffer(self, step: int) -> DriftBuffer:
         if self._latency_s is None:
             self._latency_s = min(self._time_barrier() for _ in range(3)) if self._config.overlap else 0.0
-        self._buffer = buffer = DriftBuffer(self._fragments, self._parts)
+        buffer = self._open_buffer(self._parts)
         numel = len(buffer.drift) // self._parts
         self._carried = buffer.drift.new_zeros(numel) if self._parts > 1 else None  # see SparsePayload
-        self._sketches: deque[Tensor] = deque(maxlen=SKETCHES)  # this rank's and the mean, [2, SKETCH]
         self._last_sent: tuple[int, int] | None = None  # bytes of the last applied sync, and the steps allowed for it
         self._last_step = step - max(f.steps for f in self._fragments)  # of the last sync
         self._sweep_began = self._last_step
         self._max_weight, self._applied = 0.0, 0
-        for f in self._fragments:
-            f.previous = None
         return buffer
 
     def _time_barrier(self) -> float:
@@ -128,7 +119,7 @@ class VarianceSync(CollectiveSync):
     def _start_round(self, step: int) -> None:
         if not self._budget.fires_by_variance(self._link):
             return super()._start_round(step)
-        buffer = self._buffer or self._open_buffer(step)
+        buffer = self._buffer or self._switch_to_buffer(step)
         rate = self._budget.per_step(min(self._link, self._allowed))
         if self._config.compression is None:
             rate = min(rate, self._budget.dense_bytes)
@@ -137,16 +128,12 @@ class VarianceSync(CollectiveSync):
         self._max_weight = max(self._max_weight, weight)
         if weight < 1e-6 * self._max_weight:  # this rank has had no data for long, and its buffer is drained
             weight = 0.0
-        momentum = momentum_of(self._optimizer)
-        lookahead = min(MAX_LOOKAHEAD, plan.hold / 2, momentum / max(1 - momentum, 1e-3))
         transfer = max(math.ceil(sent_bytes(plan.nbytes, self.world_size) / self._link), self._min_interval)
         with uninterrupted():
             span, ends_sweep = buffer.next_span(plan.nbytes)
             nbytes = min(plan.nbytes, sparse_bytes((span.stop - span.start) // self._parts))
-            sketch = buffer.collect()
-            values = buffer.outgoing(lookahead / max(steps, 1), weight)
+            values = buffer.outgoing(self._lookahead(plan.hold / 2), weight)
             payload = SparsePayload(values, span, nbytes, self.world_size, self._carried)
-            buffer.publish(local_share(self._lr_scaler.factor))
             for f in self._fragments:
                 f.weight = weight * (1 - plan.interval / plan.hold / 2)  # a FIRE sends about half of a block's variance
                 f.steps = min(f.steps, step - self._sweep_began) if ends_sweep else f.steps
@@ -158,7 +145,7 @@ class VarianceSync(CollectiveSync):
             header = self._header(self._fragments, step, nbytes, span)
             record = pack_record(header, report, payload.statistics[1].isfinite(), buffer.global_params)
             record[_LATENCY].fill_((self._latency_s or 0.0) / self._limit.step_s)
-            record[_SKETCH].view(torch.bfloat16).copy_(sketch)
+            record[_SKETCH].view(torch.bfloat16).copy_(buffer.take_summary().sketch)
             payload.send(self._ranks, record)
 
     def _extrapolated(self) -> list[Any]:
@@ -171,39 +158,24 @@ class VarianceSync(CollectiveSync):
         reports = self._read_reports(sync, records.tolist())
         total, own = math.fsum(report.weight for report in reports), reports[self.rank].weight
 
-        def add_mean(flat: Tensor, factor: float) -> None:
-            sync.payload.add_sum(flat, factor / total if total else 0.0)
-
         def add_sent(flat: Tensor, factor: float) -> None:
             sync.payload.add_own(flat, factor / own if own else 0.0)
 
         with uninterrupted():
-            self._buffer.apply(add_mean, add_sent)
+            sync.payload.add_sum(self._buffer.global_params, 1 / total if total else 0.0)
+            add_sent(self._buffer.drift, -1.0)
             self._nonfinite_steps = [self._streak(f.index, sync, reports) for f in self._fragments]
             self._pending, self._last_duration = [], max(sync.duration, 1)
         if total:
-            self._scale_lr(records[:, _SKETCH], [report.weight / total for report in reports], sync.steps)
+            self._read_sketches(records[:, _SKETCH], [report.weight / total for report in reports], sync.steps)
         self._plan_next(sync, reports, records[:, _LATENCY].nan_to_num(0.0).max().item())
         self._log_sparse(sync, self._buffer, add_sent, reports, waited_s)
         return reports
 
-    def _scale_lr(self, sketches: Tensor, shares: list[float], steps: int) -> None:
-        """Estimate the factor from sketches of the raw steps. What fires is nearly uncorrelated between ranks."""
+    def _read_sketches(self, sketches: Tensor, shares: list[float], steps: int) -> None:
         sketches = sketches.contiguous().view(torch.bfloat16).float().nan_to_num(0.0, 0.0, 0.0)
-        self._sketches.append(torch.stack((sketches[self.rank], torch.tensor(shares) @ sketches)))
-        own, mean = torch.cat(tuple(self._sketches), 1)
         weights = MixingWeights(shares[self.rank], 1 - shares[self.rank], sum(share**2 for share in shares))
-        fraction = min(steps / MIN_STEPS, 1.0)
-        self._lr_scaler.update(estimate_factor(own, mean, weights, max(steps, MIN_STEPS)), fraction)
-
-    def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
-        if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire
-            super()._update_lr_factor(sync, sent, moved, weights)
-
-    def _recover_from_nan(self, who: str) -> None:
-        if self._buffer is not None:
-            self._buffer.drift.zero_()
-        super()._recover_from_nan(who)
+        self._scale_lr(sketches[self.rank], torch.tensor(shares) @ sketches, weights, steps)
 
     # ---- The budget ----------------------------------------------------------------------------------------------------
 
@@ -229,18 +201,14 @@ class VarianceSync(CollectiveSync):
         super()._begin_flush()
         if self._buffer is None:
             return
-        buffer, carried = self._buffer, None
+        carried: Any = ()
         if self._carried is not None:
             carried, exchange = self._ranks.all_gather(self._carried)
             self._ranks.wait(exchange)
-
-        def add_carried(flat: Tensor, _: float) -> None:
-            for part, values in zip(split(flat, self._parts), () if carried is None else carried):
-                part += values.view_as(part)
-
         with uninterrupted():
-            buffer.apply(add_carried, lambda *_: None)
-            buffer.release()
+            for part, values in zip(split(self._buffer.global_params, self._parts), carried):
+                part += values.view_as(part)
+            self._buffer.release()
             self._buffer = None
 
     def resume(self, resumed: Resumed) -> None:

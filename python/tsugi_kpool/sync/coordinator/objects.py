@@ -50,11 +50,8 @@ class Closed(Exception):
     """Ends a background thread that was using a closed store."""
 
 
-def seal(key: bytes, name: str, contents: Contents) -> bytes:
-    return b"".join(_seal_chunks(key, name, contents))
-
-
-def _seal_chunks(key: bytes, name: str, contents: Contents) -> Iterator[bytes]:
+def seal(key: bytes, name: str, contents: Contents) -> Iterator[bytes]:
+    """Yield an encrypted object in chunks."""
     listed = [[part.fragment, part.encoding, len(part.data), *part[3:]] for part in contents.parts]
     head = zlib.compress(json.dumps(contents.head | {"parts": listed}, separators=(",", ":")).encode())
     prefix = MAGIC + bytes([FORMAT]) + os.urandom(_SALT)
@@ -120,7 +117,7 @@ class Objects:
 
     def write(self, name: str, contents: Contents, exclusive: bool = False) -> bool:
         """False means that an exclusive object exists, which may be this call's own, if a reply was lost."""
-        return self.retry(lambda: self.store.put_chunks(name, _seal_chunks(self._key, name, contents), exclusive))
+        return self.retry(lambda: self.store.put_chunks(name, seal(self._key, name, contents), exclusive))
 
     def read(self, name: str, max_bytes: float = math.inf, wait_s: float = 0.0) -> Contents | None:
         """Return an object whose parts have at most ``max_bytes``, or None. Raises InvalidObject with its name."""

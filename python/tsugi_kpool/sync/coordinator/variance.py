@@ -7,7 +7,6 @@ follows the slowest link in the run.
 from __future__ import annotations
 
 import math
-from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,11 +18,9 @@ from ...comm.rollback import uninterrupted
 from ...comm.tensors import outside_autograd
 from ...ops.messages import SPARSE_HEADER, sparse_bytes
 from ..budget import Budget
-from ..buffer import DriftBuffer, local_share
+from ..buffered import BufferedSync
 from ..engine import PendingSync
-from ..lr_scale import MixingWeights, estimate_factor
-from ..optimizers import momentum_of
-from ..variance import MAX_LOOKAHEAD, MIN_STEPS, SKETCHES
+from ..lr_scale import MixingWeights
 from .client import View
 from .codec import SPARSE, Part, encoded_bytes
 from .ledger import WorkerRecord, mix
@@ -43,10 +40,8 @@ class PendingSparse(PendingSync):
     sketch: Tensor  # of the steps in it, per step
 
 
-class VarianceCoordinatorSync(CoordinatorSync):
+class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
     """Synchronizes by the variance trigger once the budget has chosen it, and round-robin until then."""
-
-    _buffer: DriftBuffer | None = None  # from the first sparse sync until the next flush
 
     def __init__(self, *args: Any, **kwargs: Any):
         super().__init__(*args, **kwargs)
@@ -54,16 +49,14 @@ class VarianceCoordinatorSync(CoordinatorSync):
         self._rounds = max(len(sizes) / self._config.fragments_per_sync, 1.0)  # syncs per round-robin cycle
         self._dense_bytes = sum(encoded_bytes(size, self._encoding) for size in sizes) / self._rounds
         self._budget = Budget(self._config, ddp_bytes=8 * sum(sizes), dense_bytes=2 * self._dense_bytes)
-        self._sketches: deque[Tensor] = deque(maxlen=SKETCHES)  # this worker's and the mean, [2, SKETCH]
 
     def _start_round(self, step: int) -> None:
         active, step_s = self.ledger.active(), self._activity.step_s or math.inf
         count, steps = len({*active, self._client.id}), self._activity.steps
         link = _LINK_USE * step_s * min((w.link for w in active.values() if w.link), default=math.inf)
         upload = step_s / self._limit.link_s(1) if self._config.max_mbit_s else math.inf
-        dense_ratio = 1 + min(
-            count, self._rounds
-        )  # of all traffic to uploads; deltas of one fragment share their bytes
+        # The ratio of all traffic to uploads. Deltas of one fragment share their bytes.
+        dense_ratio = 1 + min(count, self._rounds)
         self._budget.dense_bytes = dense_ratio * self._dense_bytes
         if not self._budget.fires_by_variance(min(link, dense_ratio * upload)):
             if not steps or dense_ratio * self._sent_bytes <= steps * self._budget.per_step():
@@ -78,21 +71,16 @@ class VarianceCoordinatorSync(CoordinatorSync):
             self._start_sparse(step, max(nbytes, SPARSE_HEADER), steps, hold=steps * whole / nbytes)
 
     def _start_sparse(self, step: int, nbytes: int, steps: int, hold: float) -> None:
-        momentum = momentum_of(self._optimizer) * (self._slowdown() < SLOW)
-        lookahead = min(MAX_LOOKAHEAD, hold / 4, momentum / max(1 - momentum, 1e-3))
+        buffer = self._buffer or self._open_buffer()
         with uninterrupted():
-            for f in self._fragments:
-                f.previous = None
-            buffer = self._buffer = self._buffer or DriftBuffer(self._fragments)
             span, _ = buffer.next_span(nbytes)
-            sketch = buffer.collect().cpu() / steps
-            scale = buffer.collected_rms() / steps
-            values = buffer.outgoing(lookahead / steps, 1.0)[span]
+            sketch, norm = (each.cpu() / steps for each in buffer.take_summary())
+            scale = float(norm) / math.sqrt(len(buffer.drift))
+            values = buffer.outgoing(self._lookahead(hold / 4 if self._slowdown() < SLOW else 0.0))[span]
             message, statistics = ops.sparse_pack(values, min(nbytes, sparse_bytes(len(values))))
             if not bool(statistics[1].isfinite() & sketch.isfinite().all()):
                 self._recover_from_nan("this worker")
                 return
-            buffer.publish(local_share(self._lr_scaler.factor))
             part = Part(-1, SPARSE, message.cpu(), span.start, span.stop)
             fields = {"scale": scale, "sketch": [float(f"{value:.2g}") for value in sketch.tolist()]}
             self._send([PendingSparse(self._fragments[0], step, steps, part, sketch)], [part], fields)
@@ -104,47 +92,27 @@ class VarianceCoordinatorSync(CoordinatorSync):
     def _apply_sync(self, view: View, waited_s: float) -> None:
         if (buffer := self._buffer) is None:
             return super()._apply_sync(view, waited_s)
-        (sync,), device = self._pending, buffer.drift.device
-        moved = torch.cat(view.state.weights).to(device)
-        moved -= buffer.global_params[: len(moved)]
-        message = sync.part.data.to(device)
-
-        def add_moved(flat: Tensor, factor: float) -> None:
-            flat[: len(moved)].add_(moved, alpha=factor)
-
-        def add_sent(flat: Tensor, factor: float) -> None:
-            ops.sparse_add_(flat[sync.part.start : sync.part.stop], message, factor)
-
+        (sync,) = self._pending
+        message = sync.part.data.to(buffer.drift.device)
         with uninterrupted():
-            buffer.apply(add_moved, add_sent)
+            torch._foreach_copy_([f.global_params for f in self._fragments], list(view.state.weights))
+            ops.sparse_add_(buffer.drift[sync.part.start : sync.part.stop], message, -1.0)
             self._pending = []
         ledger, me = view.state.ledger, self._client.id
         group = ledger.active() | {me: ledger.workers.get(me, WorkerRecord())}
-        share = self._scale_lr(sync, group)
+        share = self._read_sketches(sync, group)
         cost = {"bytes": len(message), "waited_ms": waited_s * 1e3, "nonfinite": 0}
         self._log(sync, planned=sync.steps, machines=len(group), share=share, **cost)
         self._notices.synced(group[me], self.peers, self._slowdown())
 
-    def _scale_lr(self, sync: PendingSparse, group: dict[str, WorkerRecord]) -> float:
-        """Estimate the factor from the workers' sketches, and return this worker's share of the update."""
+    def _read_sketches(self, sync: PendingSparse, group: dict[str, WorkerRecord]) -> float:
+        """Update the learning-rate factor, and return this worker's share of the update."""
         me, (_, shares, noise) = self._client.id, mix(group)
         others = {k: torch.tensor(w.sketch) for k, w in group.items() if w.sketch and k != me}
         mean = sum((shares[k] * sketch for k, sketch in others.items()), shares[me] * sync.sketch)
-        self._sketches.append(torch.stack((sync.sketch, mean)))
         weights = MixingWeights(shares[me], sum(shares[k] for k in others), noise)
-        own, mean = torch.cat(tuple(self._sketches), 1)
-        factor = estimate_factor(own, mean, weights, max(sync.steps, MIN_STEPS))
-        self._lr_scaler.update(factor, min(sync.steps / MIN_STEPS, 1.0))
+        self._scale_lr(sync.sketch, mean, weights, sync.steps)
         return shares[me]
-
-    def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
-        if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire
-            super()._update_lr_factor(sync, sent, moved, weights)
-
-    def _recover_from_nan(self, who: str) -> None:
-        if self._buffer is not None:
-            self._buffer.drift.zero_()
-        super()._recover_from_nan(who)
 
     def _restart(self, view: View) -> None:
         self._buffer = None
