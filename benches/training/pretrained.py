@@ -21,6 +21,7 @@ class PretrainedLM(nn.Module):
     def __init__(self, name: str, adapters: int):
         super().__init__()
         self.names = [f"adapter_{i}" for i in range(adapters)]
+        self.active: tuple[int, ...] = ()
         base = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
         config = LoraConfig(r=small_gpt.R, lora_alpha=2 * small_gpt.R, target_modules="all-linear")
         self.model: Any = get_peft_model(base, config, adapter_name=self.names[0])
@@ -36,7 +37,9 @@ class PretrainedLM(nn.Module):
         return [[p for name, p in named if f".{adapter}." in name] for adapter in self.names]
 
     def activate(self, active: tuple[int, ...]) -> None:
-        self.model.base_model.set_adapter([self.names[i] for i in active])
+        if active != self.active:  # set_adapter visits every module
+            self.model.base_model.set_adapter([self.names[i] for i in active])
+            self.active = active
 
 
 def local(name: str) -> str:

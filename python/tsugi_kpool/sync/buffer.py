@@ -59,7 +59,8 @@ class DriftBuffer:
         self.global_params = torch.cat([*pieces, pieces[0].new_zeros(-self._numel % self._unit)])
         for f, view in zip(fragments, unflatten(self.global_params, pieces)):
             f.global_params = view
-        self.drift, self._step, self._weights = (torch.empty_like(self.global_params) for _ in range(3))
+        self.drift, self._weights = torch.empty_like(self.global_params), torch.empty_like(self.global_params)
+        self._step, self._step_before = torch.empty_like(self.drift), torch.empty_like(self.drift)
         self._views = unflatten(self._weights, self.params)
         self._is_rounded = any(p.dtype != torch.float32 for p in self.params)
         self._syncs = self._swept = 0
@@ -76,6 +77,7 @@ class DriftBuffer:
 
     def collect(self) -> None:
         """Add the change of the weights since the last :meth:`collect` or :meth:`publish` to the buffer."""
+        self._step, self._step_before = self._step_before, self._step
         step = torch.neg(self._weights, out=self._step)
         torch._foreach_copy_(self._views, self.params)
         self.drift += step.add_(self._weights)
@@ -89,8 +91,14 @@ class DriftBuffer:
         return summary
 
     def outgoing(self, lookahead: float, weight: float = 1.0) -> Tensor:
-        """Return weight * (buffer + lookahead * last step)."""
-        return torch.add(self.drift, self._step, alpha=lookahead).mul_(weight)
+        """Return weight * (buffer + lookahead * last step), with that step limited to between 0 and twice the one before.
+
+        Momentum makes consecutive steps similar. A jump, as from masking a weight, does not continue, and extrapolating
+        it would cause a larger one. Call once after :meth:`collect`; the result is valid until the next.
+        """
+        limit = self._step_before.mul_(2)
+        step = torch.clamp(self._step, limit.clamp(max=0.0), limit.clamp_(min=0.0), out=limit)
+        return step.mul_(lookahead * weight).add_(self.drift, alpha=weight)
 
     def publish(self, share: float) -> None:
         """Set the local weights from the buffer. Call after :meth:`collect`."""

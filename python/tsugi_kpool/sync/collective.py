@@ -157,8 +157,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             if not self._config.overlap:
                 self._apply_pending(step)
         if step + 1 == self._next_sync:
-            for f in self._extrapolated():
-                f.previous = f.values()
+            self._keep_for_lookahead(self._extrapolated())
 
     @outside_autograd
     def after_step(self, step: int, weight: float = 1.0) -> None:

@@ -93,6 +93,15 @@ class LocalSGD:
             self.step = step
         self._limit.end_step()
 
+    def _keep_for_lookahead(self, fragments: Sequence[Fragment]) -> None:
+        """Keep the weights, so that the next sync can extrapolate the coming step.
+
+        A fragment that is sent in every step is not extrapolated, because masked or clamped weights would diverge.
+        """
+        for f in fragments:
+            if f.steps or f.index not in self.in_flight:
+                f.previous = f.values()
+
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
         if sync.steps:
             fraction = sent.numel() / sum(f.global_params.numel() for f in self._fragments)

@@ -199,8 +199,7 @@ class CoordinatorSync(LocalSGD):
 
     def _prepare_lookahead(self) -> None:
         self._next = self._next or self._scheduled()
-        for f in self._next:
-            f.previous = f.values()
+        self._keep_for_lookahead(self._next)
 
     def _slowdown(self) -> float:
         """Return this worker's step time divided by the fastest worker's."""
