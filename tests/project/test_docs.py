@@ -180,7 +180,7 @@ def test_readme_starts_with_commands_and_example():
 def test_word_limits():
     words = {page.name: len(page.read_text().split()) for page in PAGES}
     assert words["README.md"] <= 700
-    assert sum(words.values()) <= 16_500, words
+    assert sum(words.values()) <= 16_000, words
 
 
 def links_of(page: Path) -> list[str]:
@@ -269,6 +269,16 @@ def test_train_table_matches_results():
     assert f"starts at {untrained['held_out']:.3f}" in text
     for row in rows:
         assert f"| {row['tokens_per_s']:.0f} | {row['over_fastest_trl']:.2f}× | {row['held_out']:.3f} |" in text
+
+
+def test_trigger_table_matches_results():
+    runs = [json.loads(line) for line in (RESULTS / "sync" / "trigger-epyc.jsonl").read_text().splitlines()]
+    methods = [f"round_robin/{n}" for n in (50, 100, 200, 400)] + [f"variance/{n}" for n in (100, 400, 1600)]
+    text = (ROOT / "docs" / "benchmark.md").read_text()
+    for task, ranks in {(run[0], run[1]) for run in runs}:
+        ddp, *others = ([r[-1]["loss"] for r in runs if (*r[:2], r[4]) == (task, ranks, m)] for m in ("DDP", *methods))
+        gaps = "".join(f" {(sum(each) - sum(ddp)) / len(ddp):+.3f} |" if each else " |" for each in others)
+        assert f"| {task.split('/')[-1]} | {ranks} | {len(ddp)} |{gaps}\n" in text
 
 
 def test_figure_and_headline_tables_match_results():
