@@ -51,7 +51,10 @@ def dequantized(layer):
         return bnb.functional.int8_vectorwise_dequant(
             weight.data, weight.SCB if weight.SCB is not None else layer.state.SCB
         )
-    return bnb.functional.dequantize_4bit(weight.data, weight.quant_state)
+    # As one row, because bitsandbytes' AVX-512 kernel is wrong for blocks that cross rows.
+    state = copy.copy(weight.quant_state)
+    state.shape = torch.Size((1, state.shape.numel()))
+    return bnb.functional.dequantize_4bit(weight.data, state).view(weight.quant_state.shape)
 
 
 def build(format, inputs=192, outputs=136, compute_dtype=torch.float32):
