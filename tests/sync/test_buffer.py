@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from tsugi_kpool.sync.buffer import DriftBuffer, local_share
+from tsugi_kpool.sync.buffer import DriftBuffer
+from tsugi_kpool.sync.buffered import local_share
 from tsugi_kpool.sync.fragments import Fragment
 
 

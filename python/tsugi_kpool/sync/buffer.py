@@ -21,20 +21,11 @@ from torch import Tensor
 from ..comm.tensors import unflatten
 from ..ops.messages import SPARSE_BLOCK, sparse_numel
 from .fragments import Fragment
+from .lr_scale import SKETCH
 
-#: Elements of the sketch that :meth:`DriftBuffer.take_summary` returns.
-SKETCH = 24
 #: One sync in this many sends the next window of the buffer, whatever its drift.
 SWEEP_EVERY = 16
 Add = Callable[[Tensor, float], None]  # adds a delta, times a factor, to a flat tensor
-
-
-def local_share(lr_factor: float) -> float:
-    """Return the share of the buffer to keep in the weights: all for pure signal, n^-3/4 for the pure noise of n workers.
-
-    1 / n would be the closest to the mean of the replicas, but delays a worker's own corrections too much.
-    """
-    return lr_factor**-1.5
 
 
 class Summary(NamedTuple):

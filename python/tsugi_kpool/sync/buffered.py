@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -11,14 +11,24 @@ from torch import Tensor
 from ..comm.rollback import uninterrupted
 from ..comm.tensors import outside_autograd
 from .budget import Budget
-from .buffer import DriftBuffer, local_share
 from .engine import LocalSGD, PendingSync
 from .lr_scale import MixingWeights, estimate_factor
 from .optimizers import momentum_of
 
+if TYPE_CHECKING:
+    from .buffer import DriftBuffer
+
 _MAX_LOOKAHEAD = 5.0  # steps
 _SKETCHES = 16  # syncs from which the learning-rate factor is estimated
 _MIN_STEPS = 4  # momentum averages gradients over at least this many steps, however short a sync
+
+
+def local_share(lr_factor: float) -> float:
+    """Return the share of the buffer to keep in the weights: all for pure signal, n^-3/4 for the pure noise of n workers.
+
+    1 / n would be the closest to the mean of the replicas, but delays a worker's own corrections too much.
+    """
+    return lr_factor**-1.5
 
 
 class BufferedSync(LocalSGD):
@@ -42,6 +52,8 @@ class BufferedSync(LocalSGD):
                 self._buffer.publish(local_share(self._lr_scaler.factor))
 
     def _open_buffer(self, parts: int = 1) -> DriftBuffer:
+        from .buffer import DriftBuffer
+
         with uninterrupted():
             self._buffer = DriftBuffer(self._fragments, parts)
             self._sketches.clear()

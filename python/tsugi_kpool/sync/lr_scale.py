@@ -23,6 +23,8 @@ from torch import Tensor
 
 from .optimizers import has_decoupled_decay, is_adam_like
 
+#: Elements of the sketch from which the variance trigger estimates the factor.
+SKETCH = 24
 #: Per optimizer that is inside its step: (group, key, original value, scaled value).
 _scaled: weakref.WeakKeyDictionary[torch.optim.Optimizer, list[tuple[dict[str, Any], str, Any, Any]]]
 _scaled = weakref.WeakKeyDictionary()

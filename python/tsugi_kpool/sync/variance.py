@@ -17,7 +17,7 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -27,10 +27,12 @@ from ..comm.records import RECORD_LENGTH
 from ..comm.rollback import uninterrupted
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
-from .buffer import SKETCH, Add, DriftBuffer
 from .buffered import BufferedSync
 from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
-from .lr_scale import MixingWeights
+from .lr_scale import SKETCH, MixingWeights
+
+if TYPE_CHECKING:
+    from .buffer import Add, DriftBuffer
 
 _SYNCS_PER_HOLD = 8  # more frequent syncs cost time and gain nothing
 _LAYERS_EVERY = 32  # syncs between the diagnostics' views of the layers
