@@ -344,7 +344,7 @@ def test_diverged_adapter_is_isolated(rows_are_told_apart_by):
         expected = gradients()
     assert of_runs.called == (rows_are_told_apart_by == "runs")
     with torch.no_grad():
-        trained["base_model.model.model.layers.0.self_attn.q_proj.lora_B.b.weight"].fill_(torch.nan)
+        trained["base_model.model.model.layers.0.self_attn.v_proj.lora_B.b.weight"].fill_(torch.nan)
     for key, gradient in gradients().items():
         if ".b." in key:
             assert not gradient.isfinite().all(), key

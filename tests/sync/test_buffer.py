@@ -78,8 +78,10 @@ def test_masked_weights_settle_at_zero(workers):
 
 def test_clear_forgets_a_nonfinite_step():
     weights, buffer = buffered()
-    step(weights, buffer, torch.nan, 0.5)
+    for _ in range(2):
+        step(weights, buffer, torch.nan, 0.5)
     weights.fill_(1.0)
     buffer.clear()
+    assert not buffer.outgoing(3.0).any()
     step(weights, buffer, 1.0, 0.5)
     assert weights.unique().tolist() == [2] and all(each.isfinite().all() for each in buffer.take_summary())

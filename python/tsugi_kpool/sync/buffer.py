@@ -61,8 +61,8 @@ class DriftBuffer:
 
     def clear(self) -> None:
         """Empty the buffer. The weights must be the global ones."""
-        self.drift.zero_()
-        self._step.zero_()
+        for each in (self.drift, self._step, self._step_before):
+            each.zero_()
         self._weights.copy_(self.global_params)
         self._summary = Summary(self.drift.new_zeros(SKETCH), self.drift.new_zeros(()))
 

@@ -95,7 +95,8 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
         (sync,) = self._pending
         message = sync.part.data.to(buffer.drift.device)
         with uninterrupted():
-            torch._foreach_copy_([f.global_params for f in self._fragments], list(view.state.weights))
+            for f, weights in zip(self._fragments, view.state.weights):
+                f.global_params.copy_(weights)
             ops.sparse_add_(buffer.drift[sync.part.start : sync.part.stop], message, -1.0)
             self._pending = []
         ledger, me = view.state.ledger, self._client.id
