@@ -42,7 +42,7 @@ OTHERS = {"KeyError: 'KPOOL'", "SyncError"}
 def test_each_error_that_is_quoted_can_be_raised():
     known = sentences()
     errors = [error for error in quoted() if error not in OTHERS]
-    assert len(errors) >= 10
+    assert len(errors) >= 15
     for error in errors:
         pattern = re.compile(".*?".join(re.escape(part) for part in error.split("...")), re.DOTALL)
         assert any(pattern.search(sentence) for sentence in known), f"no error of the package reads {error!r}"
