@@ -16,7 +16,6 @@ from __future__ import annotations
 import weakref
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any
 
 import torch
@@ -25,7 +24,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops.arrays import array_of
-from ..ops.autograd import transformed
+from ..ops.autograd import cached_for_process, transformed
 from .adapters import Adapter, is_dora, is_hooked
 from .frozen import linear
 from .plan import (
@@ -241,12 +240,11 @@ def _takes_probe(x: Tensor, plan: DoraPlan) -> bool:
     )
 
 
-@lru_cache(maxsize=64)
+@cached_for_process
 def _probe(columns: int, dtype: torch.dtype) -> Tensor:
     """Return a fixed random row [1, columns], bounded away from zero so that every element of W affects the output."""
-    with torch.inference_mode(False):
-        drawn = torch.rand(2, columns, generator=torch.Generator().manual_seed(0), device="cpu")
-        return torch.where(drawn[:1] < 0.5, -0.5 - drawn[1:], 0.5 + drawn[1:]).to(dtype)
+    drawn = torch.rand(2, columns, generator=torch.Generator().manual_seed(0), device="cpu", dtype=torch.float32)
+    return torch.where(drawn[:1] < 0.5, -0.5 - drawn[1:], 0.5 + drawn[1:]).to(dtype)
 
 
 def _plain_mode(like: Tensor, inference: bool) -> ExitStack:

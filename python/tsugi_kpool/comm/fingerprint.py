@@ -15,6 +15,7 @@ from torch import Tensor
 
 from .. import ops
 from ..ops.arrays import array_of
+from ..ops.autograd import cached_for_process
 from .tensors import flatten
 
 _ROW = 4096  # words that share a factor
@@ -80,7 +81,7 @@ def _sum_on_device(words: Tensor, first_row: int) -> Tensor:
     return (sums * _mixed_many(sums.numel(), first_row, words.device)).sum()
 
 
-@lru_cache(maxsize=32)
+@cached_for_process
 def _columns(device: torch.device) -> Tensor:
     return _mixed_many(_ROW, 2**50, device)  # positions that no row has
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
 
 from . import fakes, reference
+
+T = TypeVar("T")
 
 
 def wants_grad(*arguments) -> bool:
@@ -36,6 +40,19 @@ def transformed() -> bool:
 def in_dispatch_mode() -> bool:
     """Return whether a dispatch mode is active. It may cache results (selective checkpointing): do not overwrite."""
     return torch._C._len_torch_dispatch_stack() > 0
+
+
+def cached_for_process(function: Callable[..., T]) -> Callable[..., T]:
+    """Cache a result that must not depend on the first caller, whose modes may retain, replace or fake tensors."""
+
+    @functools.lru_cache(maxsize=64)
+    @functools.wraps(function)
+    def cached(*arguments: Any) -> T:
+        with _disable_current_modes(), torch._C.DisableTorchFunction(), torch._C._DisableFuncTorch():
+            with torch.inference_mode(False):
+                return function(*arguments)
+
+    return cached
 
 
 _top_hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", None)
@@ -100,7 +117,7 @@ def refcounts(tensor) -> tuple[int, int]:
     return sys.getrefcount(tensor), tensor._use_count()
 
 
-@functools.cache
+@cached_for_process
 def unshared_refcounts() -> tuple[int, int]:
     """Return :func:`refcounts` of an incoming gradient that no hook has retained. It depends on the Python version."""
     found = []
