@@ -93,15 +93,15 @@ test test-python test-peft: export OMP_WAIT_POLICY ?= passive
 
 # Runs each fuzz target for a minute in the background. In a new checkout, longer runs would outlast
 # the tests.
-test-python: setup build/seaweedfs build/ray
+test-python: setup build/seaweedfs build/ollama build/ray
 	@FUZZ_SECONDS=60 tools/beside "tools/fuzz" $(PYTEST)
 
-# The S3 store of the long tests.
-build/seaweedfs: tools/requirements-conda.txt
+# The S3 store and the inference server of the long tests.
+build/seaweedfs build/ollama: tools/requirements-conda.txt
 	@command -v micromamba >/dev/null || \
-		{ echo "micromamba is missing: the long tests need it on PATH to install SeaweedFS (https://mamba.readthedocs.io)." >&2; exit 1; }
+		{ echo "micromamba is missing: the long tests need it on PATH to install $(@F) (https://mamba.readthedocs.io)." >&2; exit 1; }
 	rm -rf $@ && mkdir -p build
-	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge --file $< || { rm -rf $@; exit 1; }
+	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
 # Ray stays out of the environment, so that only its isolated test can start it.
 build/ray: tools/requirements-ray.txt | packages

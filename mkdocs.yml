@@ -35,6 +35,7 @@ nav:
   - Guides:
       - getting-started.md
       - train.md
+      - data.md
       - layers.md
       - distributed.md
       - elastic.md

@@ -31,8 +31,8 @@ from benches import measure
 from benches.training.sft import write_rows
 from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main as command
-from tsugi_kpool.cli.train import run
 from tsugi_kpool.cli.workload import silence_transformers
+from tsugi_kpool.finetuning import run
 from tsugi_kpool.sync.coordinator.server import Server
 
 #: Per process: its output folder, its speed, and the step in which it is killed.

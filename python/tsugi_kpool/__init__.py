@@ -1,5 +1,6 @@
 """Faster LoRA layers and low-bandwidth distributed fine-tuning for Hugging Face PEFT.
 
+- ``finetune(FinetuneConfig(model, data))`` trains an adapter on a table or on conversations, like ``tsugi-kpool train``.
 - ``use_backend(model)`` runs a PEFT model's LoRA layers on the fused kernels in :mod:`tsugi_kpool.ops`.
 - ``attach`` and ``SyncCallback`` train an ordinary adapter on several processes with local SGD, configured by ``SyncConfig``.
 - ``merge`` combines saved adapters.
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
     from .comm.errors import SyncError as SyncError
     from .comm.handle import AggregationDecision as AggregationDecision
     from .comm.handle import Pool as Pool
+    from .data.report import DataError as DataError
+    from .finetuning.api import finetune as finetune
+    from .finetuning.config import FinetuneConfig as FinetuneConfig
+    from .finetuning.errors import FinetuneError as FinetuneError
+    from .finetuning.result import FinetuneResult as FinetuneResult
     from .legacy import apply_kpool_step as apply_kpool_step
     from .legacy import get_runtime as get_runtime
     from .legacy import plesio_init as plesio_init
@@ -53,6 +59,11 @@ _HOMES = {
     ".backend": "BackendReport LayerReport adapter_rows use_backend",
     ".comm.errors": "NonFiniteError SyncError",
     ".comm.handle": "AggregationDecision Pool",
+    ".data.report": "DataError",
+    ".finetuning.api": "finetune",
+    ".finetuning.result": "FinetuneResult",
+    ".finetuning.config": "FinetuneConfig",
+    ".finetuning.errors": "FinetuneError",
     ".legacy": "apply_kpool_step get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
     ".ops": "_native",  # the library needs torch to be loaded first
     ".pool.config": "recommend_buffer_convergence_eps",

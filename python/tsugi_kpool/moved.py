@@ -16,11 +16,17 @@ from typing import Any
 PACKAGE = "tsugi_kpool."
 #: Old module -> the modules that have its names now, in order of precedence.
 HOMES: dict[str, tuple[str, ...]] = {
+    "cli.figures": ("figures",),
     "cli.meet": ("cli.coordinator",),
     "cli.pictures": ("cli.plots",),
     "cli.pool_run": ("cli.demo_training",),
     "cli.race": ("cli.comparison",),
     "cli.served": ("cli.client",),
+    **{
+        f"cli.train.{name}": (f"finetuning.{name}",)
+        for name in "batches callbacks dataset elastic folder model plot".split()
+    },
+    "cli.train.run": ("finetuning.run", "finetuning.trainer"),
     "config": ("pool.tuner", "pool.config"),
     "demo": ("cli.demo", "cli.comparison", "cli.workload"),
     "demo_pool": ("cli.demo_training", "cli.plots"),

@@ -46,7 +46,7 @@ IMPORTED = "raise SystemExit('torch was imported')"
     [
         (["--version"], 0, f"tsugi-kpool {tsugi_kpool.__version__}"),
         (["--help"], 0, "Faster LoRA layers for PEFT"),
-        ([], 2, "convert a saved K-of-N pool"),
+        ([], 2, "talk to an adapter or a model"),
         (["demon"], 2, "invalid choice: 'demon'"),
         (["demo", "--help"], 0, "--pool-active K"),
         (["demo", "--steps", "-3"], 2, "argument --steps: -3 is not a whole number of at least 1"),

@@ -10,7 +10,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import numpy as np
 import peft
 import pytest
 import torch
@@ -18,27 +17,16 @@ import transformers
 from safetensors.torch import load_file
 
 import tsugi_kpool
-from chat_models import VOCABULARY, byte_tokenizer
+from causal_models import tiny_model
+from chat_models import byte_tokenizer
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.cli.options import FIELDS, read_options
-from tsugi_kpool.cli.train import batches, callbacks, folder
+from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES
-from tsugi_kpool.data.tokens import Tokens
+from tsugi_kpool.finetuning import callbacks, folder
+from tsugi_kpool.readers import FIELDS
 from tsugi_kpool.sync.coordinator.server import Server
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
-
-
-def tiny_model(model_type: str = "llama", **fields):
-    sizes = dict(
-        hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=4, num_key_value_heads=2
-    )
-    sizes |= dict(head_dim=8, vocab_size=VOCABULARY, pad_token_id=0, bos_token_id=1, eos_token_id=2)
-    if model_type == "qwen3_moe":
-        sizes |= dict(num_experts=4, num_experts_per_tok=2, moe_intermediate_size=16)
-    torch.manual_seed(0)
-    config = transformers.AutoConfig.for_model(model_type, initializer_range=0.2, **sizes | fields)
-    return transformers.AutoModelForCausalLM.from_config(config).eval()
 
 
 @pytest.fixture(scope="module")
@@ -53,14 +41,16 @@ def model(tmp_path_factory) -> str:
 def workspace(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("qa.csv").write_text("question,answer\n" + "".join(f"Is {n**3} big?,Yes it is.\n" for n in range(40)))
-    precision, verbosity = torch.get_float32_matmul_precision(), transformers.logging.get_verbosity()
-    yield
-    torch.set_float32_matmul_precision(precision)
-    transformers.logging.set_verbosity(verbosity)
 
 
 def command(model: str, *options: str, data: str = "qa.csv") -> list[str]:
-    return ["train", model, data, "--use-cpu", "--dtype", "float32", "--learning-rate", "1e-2", *options]
+    return [
+        "train",
+        model,
+        data,
+        *"--use-cpu --dtype float32 --learning-rate 1e-2 --eval-fraction 0.05".split(),
+        *options,
+    ]
 
 
 def held_out_losses(out: str = "adapter") -> list[float]:
@@ -74,7 +64,9 @@ def test_trains_an_adapter_that_peft_loads_and_merges_it(model, capsys):
     out, err = capsys.readouterr()
     assert "38 for training" in out and "2 held out" in out and "14 of 14 LoRA layers accelerated" in out
     assert f"loss {before:.3f} before, {after:.3f} after" in out
-    assert re.search(r"prompt +Is \d+ big\?\n", out) and "after     Yes it is.\n" in out
+    assert re.search(r"prompt +Is \d+ big\?\nexpected  Yes it is.\n", out) and "after     Yes it is.\n" in out
+    assert "38 of 38 trained answers reproduced (0 before)" in out
+    assert out.endswith("ollama create adapter -f adapter/merged/Modelfile\n          ollama run adapter\n")
     assert re.search(r"30/30, loss [\d.]+, [\d,]+ tokens/s, 00:00 left", err)
     assert Path("adapter/loss.png").read_bytes().startswith(b"\x89PNG")
 
@@ -119,7 +111,7 @@ def test_finished_run_is_kept_extended_or_overwritten(model, capsys):
     assert Path("adapter/adapter_model.safetensors").read_bytes() == weights
     assert main(command(model, "--max-steps", "4")) == 0
     assert folder.last_checkpoint(Path("adapter"))[1] == 4
-    assert main(command(model, "--overwrite", data="other.csv")) == 0
+    assert main(command(model, "--overwrite", "--epochs", "3", data="other.csv")) == 0
     assert folder.last_checkpoint(Path("adapter"))[1] == 3 and held_out_losses() == []
 
 
@@ -154,7 +146,7 @@ def test_text_trains_a_model_without_packing_or_template(capsys):
     assert held_out_losses()[-1] < held_out_losses()[0] - 1
     assert main(["train", "base", "qa.csv", "--dry-run"]) == 0
     out, err = capsys.readouterr()
-    assert "no chat template" in err and "<s>User: Is 0 big?\n\nAssistant:[[ Yes it is.<end>\n\n]]" in out
+    assert "no chat template" in err and "<s>User: Is 0 big?\n\nAssistant:[[ Yes it is.<end>]]" in out
 
 
 def test_dry_run_marks_trained_tokens_without_weights(capsys):
@@ -213,31 +205,6 @@ def test_options_accept_trl_spellings():
     assert set(FIELDS) == set(NAMES)
 
 
-@pytest.mark.parametrize("max_tokens", [20, 1000])
-@pytest.mark.parametrize("model_type", [*sorted(batches.PACKABLE), "gpt_neox", "sliding"])
-def test_batch_has_the_loss_and_gradients_of_separate_examples(model_type, max_tokens):
-    model = tiny_model("mistral", sliding_window=4) if model_type == "sliding" else tiny_model(model_type)
-    random, examples = np.random.default_rng(0), []
-    for length, first in [(9, 6), (17, 2), (4, 3), (12, 8), (12, 5)]:  # labels also within the common prefix
-        ids = np.concatenate([[7, 8, 9, 10], random.integers(6, VOCABULARY, length - 4)])
-        examples.append(Tokens(ids, (np.arange(length) >= first) & (np.arange(length) != 10)))
-    collator = batches.Collator(model, 17, max_tokens)
-    assert collator.packs == (model_type in batches.PACKABLE)
-    batch = collator(examples)
-    if collator.packs and max_tokens == 1000:
-        assert [inputs["input_ids"].shape for inputs, _ in batch.parts] == [(1, batch.tokens - 4 * 4)]
-    with collator.attention():
-        loss = sum(batch.losses(model))
-        gradients = torch.autograd.grad(loss, model.parameters())
-
-    expected = 0
-    for ids, trained in (map(torch.from_numpy, example) for example in examples):
-        losses = torch.nn.functional.cross_entropy(model(ids[None]).logits[0, :-1], ids[1:], reduction="none")
-        expected += losses[trained[1:]].sum() / sum(example.trained.sum() for example in examples)
-    torch.testing.assert_close(loss, expected)
-    torch.testing.assert_close(gradients, torch.autograd.grad(expected, model.parameters()), atol=1e-4, rtol=1e-3)
-
-
 @pytest.fixture
 def coordinator():
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
@@ -260,9 +227,9 @@ def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordina
     def die(lora):
         (sync := tsugi_kpool.get_runtime(lora)).flush()
         sync._close(False, KeyError())
-        raise ZeroDivisionError
+        raise SystemExit
 
-    with pytest.raises(ZeroDivisionError):
+    with pytest.raises(SystemExit):
         train("killed", 4, die)
     assert train("interrupted", 2, lambda _: signal.raise_signal(signal.SIGINT)) == 130
     assert re.search(r"saved step [78];", capsys.readouterr().out)
@@ -283,7 +250,7 @@ def test_torchrun_stops_together_and_resumes(model):
     Path("worker.py").write_text(
         "import os, signal, sys\n"
         "from tsugi_kpool.__main__ import main\n"
-        "from tsugi_kpool.cli.train.callbacks import Progress\n"
+        "from tsugi_kpool.finetuning.callbacks import Progress\n"
         "def interrupt(self, args, state, *_, **kwargs):\n"
         "    if state.global_step == 3 and os.environ['RANK'] == '1':\n"
         "        signal.raise_signal(signal.SIGINT)\n"
@@ -298,3 +265,48 @@ def test_torchrun_stops_together_and_resumes(model):
         assert result.returncode == 0 and result.stdout.count(expected) == 1, result.stdout + result.stderr
     before, *_, after = held_out_losses()
     assert "20 steps of 16 examples" in result.stdout and after < before / 2
+
+
+def test_config_file_repeats_the_run_from_any_directory(model, monkeypatch, capsys):
+    Path("run.yaml").write_text(
+        f"model: {model}\ndata: qa.csv\nlr: 1e-2\nmax-steps: 9\nuse_cpu: true\ncolumns: {{answer: Answer}}"
+    )
+    assert main(["train", "--config", "run.yaml", "--max-steps", "4", "--lora-r", "4"]) == 0
+    first, saved = load_file("adapter/adapter_model.safetensors"), Path("adapter/train_config.yaml").resolve()
+    monkeypatch.chdir("adapter/checkpoints")
+    assert main(["train", "--config", str(saved), "--out", "again"]) == 0
+    torch.testing.assert_close(load_file("again/adapter_model.safetensors"), first, atol=0, rtol=0)
+    assert main(["train", "--config", str(saved), "--merge"]) == 0
+    assert "already holds all 4 steps" in capsys.readouterr().out and saved.with_name("merged").is_dir()
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("model: m\ndata: d\nlora_rr: 3", "run.yaml: 'lora_rr' is not an option. Did you mean 'lora_r'?"),
+        ("model: m\ndata: d\nlora_r: 2.5", "run.yaml: lora_r: 2.5 is not a whole number"),
+        ("model: m", "run.yaml: data must be given"),
+        ("- a", "run.yaml must hold options"),
+        ("a: [", "run.yaml is not valid YAML"),
+        (None, "--config run.yaml could not be read: No such file"),
+    ],
+)
+def test_bad_config_file_is_explained(text, message, capsys):
+    if text:
+        Path("run.yaml").write_text(text)
+    assert main(["train", "--config", "run.yaml"]) == 1
+    assert message in capsys.readouterr().err
+
+
+def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(
+        callbacks.Progress,
+        "on_pre_optimizer_step",
+        lambda self, args, state, *_, **__: 1 / (state.global_step - 2) and None,
+    )
+    assert main(command(model)) == 1
+    out, err = capsys.readouterr()
+    assert "saved     the adapter of step 2 in adapter" in out
+    assert "train: ZeroDivisionError" in err and "Traceback" not in err
+    assert "Traceback" in Path(err.split()[-1]).read_text()

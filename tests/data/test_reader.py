@@ -6,7 +6,9 @@ import csv
 import gzip
 import io
 import json
+import lzma
 import random
+import sys
 import tracemalloc
 import unicodedata
 from pathlib import Path
@@ -14,6 +16,11 @@ from pathlib import Path
 import pytest
 
 from tsugi_kpool.data import DataError, Report, json_files, read_examples
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 PAIRS = [("Where is the café?", 'In "Lisbon", by the river.'), ("Price; net?", "1.50"), ("List two", "one\ntwo")]
 
@@ -76,6 +83,13 @@ SAME = {
     **{f"{code}.csv": CSV.encode(code) for code in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252")},
     **{f"{code}.jsonl": JSONL.encode(code) for code in ("utf-8-sig", "utf-16", "utf-16-le", "cp1252")},
     "packed.csv.gz": gzip.compress(CSV.encode(), mtime=0),
+    "packed.jsonl.xz": lzma.compress(JSONL.encode()),
+    "packed.csv.zst": zstd.compress(CSV.encode()),
+    "packed-but-not-named-so.csv": lzma.compress(CSV.encode()),
+    "letters.csv": table(("Q", "A")),
+    "plural.csv": table(("Questions", "Answers")),
+    "no-header.csv": table(PAIRS[0], PAIRS[1:]),
+    "no-header.tsv": table(PAIRS[0], PAIRS[1:], delimiter="\t"),
     "messages.csv": table(["messages"], [[json.dumps(row["messages"])] for row in EXPECTED]),
     "pandas.csv": table(["id", "messages"], [[0, repr(row["messages"])] for row in EXPECTED]),
     "lines.json": JSONL,
@@ -96,7 +110,7 @@ SAME = {
     ),
     "alpaca.jsonl": lines({"instruction": q, "input": None, "output": a, "text": "ignored"} for q, a in PAIRS),
     "input.jsonl": lines({"input": q, "output": a, "system": float("nan")} for q, a in PAIRS),
-    "completion.jsonl": lines({"prompt": q, "completion": f" {a}\n"} for q, a in PAIRS),
+    "completion.jsonl": lines({"prompt": q, "completion": a} for q, a in PAIRS),
     "trl.jsonl": lines({"prompt": row["messages"][:1], "completion": row["messages"][1:]} for row in EXPECTED),
 }
 
@@ -125,6 +139,12 @@ VALUES = {
     "prose.txt": ("Text, images\nand more", [{"text": "Text, images\nand more"}]),
     "text.csv": ("id;text\n1;Hello", [{"text": "Hello"}]),
     "plain.txt": ("\nText \r\nb\r\n \r\n\r\n[c]\0\n", [{"text": "Text\nb\n\n[c]"}]),
+    "code-after-a-blank-line.csv": (QA + 'a,"\n    x = 1\n    y = 2"', [chat("a", "    x = 1\n    y = 2")]),
+    "verbatim.jsonl": (lines([{"prompt": " a\r\n", "completion": "\n  e\u0301\xa0\ufeff "}, chat("#N/A", " b")]), [chat(" a\r\n", "\n  e\u0301\xa0\ufeff "), chat("#N/A", " b")]),
+    "object.jsonl": ('{"question": "a", "answer": {"n": 2, "é": [1.5, null, "3"]}}', [chat("a", '{"n": 2, "é": [1.5, null, "3"]}')]),
+    "objects.jsonl": ('{"question": "a", "answer": [{"n": 2}]}', [chat("a", '[{"n": 2}]')]),
+    "squad.jsonl": ('{"question": "a", "answers": {"text": ["b", "c"], "answer_start": [0, 2]}}', [chat("a", "b")]),
+    "text-beside-letters.csv": ("text,a\nHello,1", [{"text": "Hello"}]),
     "separator.jsonl": ('{"text": "a\u2028b"}', [{"text": "a\u2028b"}]),
 }  # fmt: skip
 
@@ -146,7 +166,18 @@ ERRORS = {
     "unclosed-then-quoted.csv": (QA + 'a,"b\nc,"d"\n', "line 2: a quote in this row is not closed"),
     "inner-quotes.csv": (QA + 'a,"He said "hi" to me"\n', "line 2: text follows a closing quote"),
     "backslashes.csv": (QA + 'a,"Say \\"hi\\""\n', "line 2: text follows a closing quote"),
-    "no-header.csv": ("Where?,Here.\n", "line 1: unknown layout: found 'Where?', 'Here.'"),
+    "no-header.csv": ("Lima,Peru\n", "without a header, question=1,answer=2"),
+    "preferences.jsonl": ('{"prompt": "a", "chosen": "b", "rejected": "c"}', "line 1: this is preference data"),
+    "call.jsonl": (
+        '{"messages": [{"role": "assistant", "tool_calls": [{"id": "1"}]}]}',
+        "expected a name and arguments",
+    ),
+    "flag.jsonl": (
+        '{"messages": [{"role": "assistant", "train": "maybe"}]}',
+        "has train 'maybe', expected true or false",
+    ),
+    "cut.csv.xz": (lzma.compress(CSV.encode())[:-30] + b"0" * 30, "could not be read"),
+    "cut.csv.zst": (SAME["packed.csv.zst"][:-9], "could not be read"),
     "other-names.csv": ("Title\nFrage;Antwort\na, b;c\n", "line 2: unknown layout: found 'Frage', 'Antwort'"),
     "no-answer.csv": ("question,text\na,b\n", "line 1: no answer column"),
     "twice.csv": ("question,answer,Answer\na,b,c\n", "line 1: the columns 'answer', 'Answer' could each be"),
@@ -171,7 +202,7 @@ ERRORS = {
     "empty.csv": ("", "has no examples"),
     "header.csv": (QA, "has no examples"),
     "all-skipped.csv": (QA + "a,\n", "has no examples; skipped 1 row: empty answer"),
-    "sheet.csv": (b"PK\x03\x04...", "is an Excel"),
+    "sheet.csv": (b"PK\x03\x04...", "is a Word, OpenDocument or ZIP file"),
     "page.html": ("<p>Hello</p>", "unknown format"),
     "cut.csv.gz": (SAME["packed.csv.gz"][:-9], "could not be read"),
     "absent.csv": (None, "does not exist"),
@@ -204,11 +235,17 @@ def with_answer(**fields) -> dict:
         ({"messages": chat("a", "b")["messages"][1:]}, "no user turn before the answer"),
         ({"text": ""}, "empty text"),
         ({}, "no fields"),
-        ({"question": "a", "answer": "#NAME?"}, "a spreadsheet's error value"),
         ({"text": "a\0b"}, "NUL or invalid Unicode character"),
         ({"text": "a\ud83d"}, "NUL or invalid Unicode character"),
-        (with_answer(tool_calls=[{"id": "1"}]), "tool calls and reasoning fields are not supported"),
-        (with_answer(weight=0), "message weights are not supported"),
+        (with_answer(weight=0), "no answer is marked for training"),
+        (with_answer(weight=0.5), "message weights other than 0 and 1 are not supported"),
+        (with_answer(images=["cat.jpg"]), "images, audio and video are not supported"),
+        (
+            chat("a", "b") | {"images": ["cat.jpg"]},
+            "images, audio and video are not supported; remove the column 'images' to train on the text alone",
+        ),
+        (chat("a", "b") | {"label": False}, "'label' marks the answer as rejected"),
+        ({"prompt": "a", "completion": "b", "label": 0}, "'label' marks the answer as rejected"),
         (with_answer(content=[{"type": "image"}]), "content other than text is not supported"),
     ],
 )
@@ -230,6 +267,20 @@ def test_unusable_rows_are_skipped_with_a_count(row, cause):
             "decoded 1 file: not Unicode, so cp1252 is assumed; see --encoding (a.csv: 'café')",
         ),
         ("a.csv", QA + 'a,"Open\nHeight?,6"\n', "kept 1 row: a quoted field seems to contain other rows"),
+        ("a.csv", CSV + "a,#NAME?", "skipped 1 row: a spreadsheet's error value"),
+        ("a.csv", "question,answer,tools,image\na,b,a hammer,", "ignored 2 columns"),
+        (
+            "a.csv",
+            table(PAIRS[0], PAIRS[1:]),
+            "read 1 table: no header, so 'Where is the café?' starts the first example",
+        ),
+        ("a.jsonl", lines([with_answer(score=3, refusal=None)]), "ignored 1 message key: not understood ('score')"),
+        ("a.jsonl", lines([chat("a", "b") | {"images": [], "label": True}]), "ignored 2 columns"),
+        (
+            "a.jsonl",
+            lines([chat("a", "b") | {"rejected": "c"}]),
+            "ignored 1 column: not part of the layout ('rejected')\nkept 1 row: preference data",
+        ),
         ("a.jsonl", lines([chat(*"abc")]), "kept 1 row: messages after the last assistant turn are not trained on"),
     ],
 )
@@ -281,6 +332,11 @@ def test_columns_select_fields():
     assert read("a.csv", columns={"text": "answer"})[0] == [{"text": "c"}]
     with pytest.raises(DataError, match="--columns names 'body'"):
         read("a.csv", columns={"text": "body"})
+    assert read("b.csv", "7;b;a\n8;2;3\n", columns={"question": "3", "answer": "2"})[0] == [
+        chat("a", "b"),
+        chat("3", "2"),
+    ]
+    assert read("pandas.csv", "0,1\na,b\n", columns={"question": "0", "answer": "1"})[0] == [chat("a", "b")]
 
 
 @pytest.mark.parametrize("delimiter", ",;\t|")

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from chat_models import TEMPLATE, byte_tokenizer
-from tsugi_kpool.data import DataError, Report
+from tsugi_kpool.data import DataError, Report, tokens
 from tsugi_kpool.data.store import TokenStore
 from tsugi_kpool.data.tokens import Tokens, tokenize
 
@@ -36,7 +36,11 @@ def trained_runs(example: dict, template: str = TEMPLATE, max_length: int = 99) 
 
 @pytest.mark.parametrize("template", [TEMPLATE, *UNSTABLE.values()], ids=["stable", *UNSTABLE])
 def test_all_assistant_turns_are_trained_with_their_end_token(template):
-    assert trained_runs(CHAT, template) == (["é?<end>", "A<end>"], "")
+    runs, remarks = trained_runs(CHAT, template)
+    lead = "[think]" * (template == UNSTABLE["marks the last turn"])
+    assert runs == [f"{lead}é?<end>", f"{lead}A<end>"]
+    is_split = template in (UNSTABLE[name] for name in UNSTABLE if name != "closes the conversation")
+    assert remarks.startswith("split 1 conversation") if is_split else not remarks
 
 
 def test_long_conversation_is_truncated_or_skipped():
@@ -56,13 +60,28 @@ def test_long_text_is_split_and_each_token_trained_once():
 @pytest.mark.parametrize(
     ("template", "cause"),
     [
-        ("{{ raise_exception('No system role') }}", "No system role"),
-        (TEMPLATE.replace("in messages", "in messages[1:]"), "leaves out or changes the system message"),
+        ("{{ raise_exception('No such role') }}", "No such role"),
+        (TEMPLATE.replace("in messages", "in messages[2:]"), "leaves out the system message"),
+        (TEMPLATE.replace("m.content", "m.content if m.role != 'assistant'"), "leaves out or changes the answer"),
     ],
 )
 def test_row_that_the_template_cannot_render_is_an_error(template, cause):
-    with pytest.raises(DataError, match=f"line 1: .*{cause}"):
+    with pytest.raises(DataError, match=f"line 1: .*{cause}.*--chat-template"):
         trained_runs(CHAT, template)
+
+
+@pytest.mark.parametrize(
+    "example", [{"text": "a<user>b"}, {"messages": CHAT["messages"][:2] + [{"role": "assistant", "content": "<user>"}]}]
+)
+def test_special_tokens_in_the_data_are_reported(example):
+    assert trained_runs(example)[1].endswith("which the model reads as that token (line 1: <user>)")
+    assert trained_runs({"text": "<s>a<end>"}) == (["a<end>"], "")
+
+
+def test_huge_text_is_tokenized_in_pieces_without_loss(monkeypatch):
+    monkeypatch.setattr(tokens, "_PIECE", 7)
+    text = "one two  three\n" + "x" * 20
+    assert trained_runs({"text": text})[0] == [text[1:] + "<end>"]
 
 
 def split(numbers, fraction: float = 0.1, most: int = 99) -> list[list[int]]:
@@ -80,3 +99,11 @@ def test_held_out_examples_do_not_depend_on_order_and_do_not_leak():
 def test_held_out_size_is_bounded():
     assert [len(split(range(n), 0.05, most=4)[1]) for n in (1, 2, 60, 1000)] == [0, 1, 3, 4]
     assert split(range(50), 0)[1] == []
+
+
+def test_examples_of_one_conversation_stay_together():
+    store = TokenStore()
+    for row, part in itertools.product(range(20), range(3)):
+        store.add(Tokens(np.array([0, part]), np.array([False, True])), row, b"row %d" % row)
+    train, held_out = store.split(0.1, 99)
+    assert (len(train), len(held_out)) == (54, 6) and not set(train.rows) & set(held_out.rows)

@@ -59,7 +59,7 @@ def check_training() -> None:
     base().save_pretrained("model")
     byte_tokenizer().save_pretrained("model")
     Path("qa.csv").write_text("question,answer\n" + "".join(f"Is {n**3} big?,Yes it is.\n" for n in range(40)))
-    train = "train model qa.csv --use-cpu --dtype float32 --learning-rate 1e-2 --max-steps 20 --out".split()
+    train = "train model qa.csv --use-cpu --dtype float32 --learning-rate 1e-2 --max-steps 20 --eval-fraction 0.05 --out".split()
     assert main([*train, "alone"]) == 0
     with coordinator(dict(os.environ)) as address:
         assert main([*train, "joined", "--coordinator", address]) == 0

@@ -19,7 +19,10 @@ spec.loader.exec_module(backend)
 def host(monkeypatch):
     """Return a function that describes the build machine."""
 
-    def describe(machine="x86_64", libc="glibc", programs=("cargo", "c++"), build=""):
+    def describe(
+        machine="x86_64", libc="glibc", programs=("cargo", "c++"), build="", rust="1.95.0", standard="202002L"
+    ):
+        monkeypatch.setattr(backend, "_output", lambda name, *_, **__: f"cargo {rust}" if name == "cargo" else standard)
         monkeypatch.setattr(backend.platform, "machine", lambda: machine)
         monkeypatch.setattr(backend.platform, "libc_ver", lambda: (libc, ""))
         monkeypatch.setattr(backend.shutil, "which", lambda name: name if name in programs else None)
@@ -39,6 +42,9 @@ def host(monkeypatch):
         ({"build": "python"}, "python"),
         ({"programs": ["cargo"]}, "python"),
         ({"programs": ["c++"]}, "python"),
+        ({"rust": "1.75.0"}, "python"),
+        ({"rust": "1.100.0"}, "cuda"),
+        ({"standard": ""}, "python"),
         ({"libc": "musl"}, "python"),
         ({"machine": "arm64", "libc": ""}, "python"),
         ({"machine": "AMD64", "libc": ""}, "python"),

@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import CompileConfig
 
-from peft_models import tiny_llama
+from causal_models import save_model
 from tsugi_kpool import reference, use_backend
 
 FOLDER = Path(__file__).resolve().parents[2] / "examples"
@@ -32,46 +32,11 @@ def test_finetune_learns(capsys):
     assert "14 of 14 LoRA layers accelerated" in capsys.readouterr().out
 
 
-def chat_tokenizer():
-    """Return a character-level tokenizer with a chat template."""
-    from tokenizers import Tokenizer, models, pre_tokenizers
-    from transformers import PreTrainedTokenizerFast
-
-    letters = {letter: i for i, letter in enumerate(["<pad>", "<end>", "?", *map(chr, range(32, 93))])}
-    words = Tokenizer(models.WordLevel(letters, unk_token="?"))
-    words.pre_tokenizer = pre_tokenizers.Split("", "isolated")
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="<pad>", eos_token="<end>")
-    tokenizer.chat_template = (
-        "{% for m in messages %}{{ '#' if m.role == 'user' else '$' }}{{ m.content }}<end>{% endfor %}"
-        "{% if add_generation_prompt %}${% endif %}"
-    )
-    return tokenizer
-
-
-ROWS = {
-    "rows.csv": 'question,answer\r\n"SO, WHAT?",THIS\r\n',
-    "rows.jsonl": '\ufeff{"question": "SO, WHAT?", "answer": "THIS"}\n\n',
-    "chat.jsonl": '{"messages": [{"role": "user", "content": "SO, WHAT?"}, {"role": "assistant", "content": "THIS"}]}\n',
-}
-
-
-@pytest.mark.parametrize("name", ROWS)
-def test_instruct_trains_on_given_rows(name, tmp_path, monkeypatch, capsys):
-    import transformers
-
+def test_instruct_learns_the_given_rows(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    Path(name).write_text(ROWS[name], encoding="utf-8", newline="")
-    monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", lambda name: chat_tokenizer())
-    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", lambda name, dtype: tiny_llama())
-    module = load("instruct")
-    rows = module.read(Path(name))
-    assert rows == [module.chat("SO, WHAT?", "THIS")]
-    row = module.tokens(chat_tokenizer(), rows[0])
-    labels = [token for token in row["labels"] if token != -100]
-    assert chat_tokenizer().decode(labels).replace(" ", "") == "THIS<end>" and row["input_ids"][-5:] == labels
-    module.main(Path(name), steps=2)
-    assert "SO, WHAT?\n  before:" in capsys.readouterr().out
-    assert transformers.LlamaForCausalLM.from_pretrained("my-model").config.hidden_size == 32
+    Path("rows.csv").write_text("question,answer\nWho?,Me.\n")
+    load("instruct").main("rows.csv", save_model("base"), learning_rate=1e-2, max_steps=20, use_cpu=True)
+    assert "my-adapter/merged gives 1 of 1 answers" in capsys.readouterr().out
 
 
 def test_direct_ops_learns_and_measures():

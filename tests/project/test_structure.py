@@ -15,7 +15,8 @@ spec.loader.exec_module(imports)
 
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
-    "cli": {"data", "trainer", "training", "pool", "sync", "comm", "adapters", "backend", "ops"},
+    "finetuning": {"data", "trainer", "training", "sync", "comm", "backend", "ops"},
+    "cli": {"finetuning", "data", "trainer", "training", "pool", "sync", "comm", "adapters", "backend", "ops"},
     "trainer": {"training", "pool", "sync", "comm"},
     "legacy": {"training", "comm"},
     "training": {"pool", "sync", "comm", "ops"},
@@ -28,7 +29,7 @@ BELOW = {
     "ops": set(),
     "data": set(),
 }
-UTILITIES = {"warn", "texts", "_version", "moved"}
+UTILITIES = {"warn", "texts", "readers", "figures", "_version", "moved"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 

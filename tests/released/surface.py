@@ -23,7 +23,8 @@ MODULES = (
 
 #: Classes that users receive but never construct, and their internal methods.
 GIVEN = {
-    "AggregationDecision", "BackendReport", "Exported", "KPoolModel", "LayerReport", "Members", "NonFiniteError", "Pool",
+    "AggregationDecision", "BackendReport", "DataError", "Exported", "FinetuneError", "FinetuneResult",
+    "KPoolModel", "LayerReport", "Members", "NonFiniteError", "Pool",
 }  # fmt: skip
 INTERNAL = {
     "abandon", "activate", "begin", "drop_gradients", "end", "has_gradients_for_the_caller", "holds_what_is_saved_nowhere", "let_go",

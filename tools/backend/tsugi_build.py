@@ -28,10 +28,29 @@ CUDA_HEADERS = "nvidia-cuda-runtime==13.0.96"
 MATURIN = "maturin>=1.13,<2"
 
 
+def _output(*command: str, source: str = "") -> str:
+    try:
+        return subprocess.run(command, input=source, capture_output=True, text=True, timeout=60).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+
+
+def missing_compiler() -> str | None:
+    """Return which compiler is absent or too old for a native build, or None."""
+    needed = re.findall(r'rust-version = "(\d+)\.(\d+)', (PINS.parents[1] / "Cargo.toml").read_text(encoding="utf-8"))[
+        0
+    ]
+    found = re.findall(r"(\d+)\.(\d+)", _output("cargo", "--version") if shutil.which("cargo") else "")
+    if not found or [*map(int, found[0])] < [*map(int, needed)]:
+        return f"Rust {'.'.join(needed)} or later"
+    compiler = (os.environ.get("CXX") or "c++").split()
+    standard = shutil.which(compiler[0]) and _output(*compiler, "-std=c++20", "-xc++", "-E", "-", source="__cplusplus")
+    return None if re.search(r"^20(2\d|17)\d\dL", standard or "", re.MULTILINE) else "a C++20 compiler"
+
+
 def selected_build() -> str:
     supported = platform.machine() in ("x86_64", "aarch64") and platform.libc_ver()[0] == "glibc"
-    has_compilers = all(shutil.which(name) for name in ("cargo", (os.environ.get("CXX") or "c++").split()[0]))
-    build = os.environ.get(VARIABLE) or ("cuda" if supported and has_compilers else "python")
+    build = os.environ.get(VARIABLE) or ("cuda" if supported and not missing_compiler() else "python")
     if build not in ("cuda", "cpu", "python"):
         raise SystemExit(f"{VARIABLE} is {build!r}, expected 'cuda', 'cpu' or 'python'")
     if build != "python" and not supported:
@@ -77,6 +96,8 @@ def _backend() -> Any:
 def _build(hook: str, wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None) -> str:
     build = selected_build()
     print(f"tsugi-kpool: building with {VARIABLE}={build}", flush=True)
+    if build == "python" and not os.environ.get(VARIABLE) and (missing := missing_compiler()):
+        print(f"tsugi-kpool: the kernels are left out, because they need Linux and {missing}", flush=True)
     if build == "cpu":  # replaces the features in pyproject.toml
         arguments = [*_backend().get_maturin_pep517_args(config_settings), "--features", "extension"]
         config_settings = {"maturin.build-args": arguments}

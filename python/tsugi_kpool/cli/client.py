@@ -1,4 +1,4 @@
-"""A client that reads next-token log-probabilities from an OpenAI-compatible server."""
+"""A client that reads next-token log-probabilities and answers from an OpenAI-compatible server."""
 
 from __future__ import annotations
 
@@ -104,6 +104,15 @@ class Client:
         replies = [self._generate("/v1/chat/completions", "top_logprobs", None, body) for body in bodies]
         return list(map(self._parse, replies)), [(reply.get("usage") or {}).get("prompt_tokens") for reply in replies]
 
+    def reply(self, model: str, messages: list[dict[str, Any]], tools: Any, most: int) -> dict[str, Any]:
+        """Return the message with which ``model`` answers a chat under greedy decoding."""
+        body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": most}
+        response = self._request("/v1/chat/completions", body | ({"tools": tools} if tools else {}))
+        try:
+            return dict(response["choices"][0]["message"])
+        except (TypeError, KeyError, IndexError, ValueError) as error:
+            raise CommandError(f"{self.url} returned a response that is not in OpenAI's format: {error!r}") from error
+
     def _generate(self, path: str, field: str, adapter: str | None, body: dict[str, Any]) -> Any:
         """Request one token with log-probabilities, in the best of ``FORMATS`` that the server accepts."""
         body = {"max_tokens": 1, "temperature": 0} | self._select(adapter) | body
@@ -140,7 +149,7 @@ class Client:
         while True:
             try:
                 page = self._request(f"/v1/models{query}")
-                new = {str(each["id"]): each for each in page["data"] if str(each["id"]) not in models}
+                new = {str(each["id"]): each for each in page["data"] or () if str(each["id"]) not in models}
             except NotFoundError:  # not all servers list their models
                 return models
             except (TypeError, KeyError) as error:

@@ -1,19 +1,22 @@
-"""``python -m tsugi_kpool export``: convert a saved pool to ordinary LoRA, usually without the base model's weights."""
+"""``python -m tsugi_kpool export``: write an adapter's merged model, or convert a saved pool to ordinary LoRA."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
-from peft import PeftConfig, PeftModel
+from peft import LoraConfig, PeftConfig, PeftModel
 from safetensors import safe_open
 
 from ..adapters.exported import Exported
+from ..finetuning.console import Console
 from ..pool.export import export
 from ..pool.tuner import KPoolLoraConfig
 from .common import CommandError, first_line
+from .finetuning import config_from, explained
 from .outline import class_of, empty_model, kind_of, read_adapter
 from .workload import silence_transformers
 
@@ -52,12 +55,36 @@ def _sizes(pool: Path) -> dict[str, list[int]]:
         return {name: tensors.get_slice(name).get_shape() for name in tensors.keys()}  # noqa: SIM118
 
 
+@explained
+def write_model(options: argparse.Namespace) -> int:
+    from ..finetuning.merged import ollama_commands, write_merged
+
+    console, config = Console(file=sys.stderr if options.json else None), config_from(options, model=str(options.pool))
+    with console.capturing():
+        rounding = write_merged(config, options.pool, options.folder, console, options.base, options.dtype)
+    if options.json:
+        print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding}))
+    hint = "\ncompare the loss of both with `tsugi-kpool evaluate`, or pass --dtype float32" * (rounding > 0.25)
+    console.say("merged", f"{options.folder}; rounding changed the adapter's update by {rounding:.0%}{hint}")
+    console.say("next", "\n".join(ollama_commands(options.folder)), wrap=False)
+    return 0
+
+
 def main(options: argparse.Namespace) -> int:
     if not (options.pool / "adapter_config.json").is_file():
         raise CommandError(f"{options.pool} has no adapter_config.json: pass a folder written by save_pretrained")
     config = read_adapter(str(options.pool))
+    if options.mode == "merged":
+        if isinstance(config, KPoolLoraConfig) or not isinstance(config, LoraConfig):
+            raise CommandError(
+                f"--mode merged needs ordinary LoRA, but {options.pool} is {kind_of(config)}. Export a pool first"
+            )
+        return write_model(options)
     if not isinstance(config, KPoolLoraConfig):
-        raise CommandError(f"{options.pool} is a {kind_of(config)} adapter, not a pool; it needs no export")
+        raise CommandError(
+            f"{options.pool} is a {kind_of(config)} adapter, not a pool; it needs no export. For the full model, pass "
+            "--mode merged"
+        )
     base = options.base or config.base_model_name_or_path
     if not base:
         raise CommandError(f"{options.pool}/adapter_config.json has no base_model_name_or_path: pass --base")

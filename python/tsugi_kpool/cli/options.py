@@ -3,64 +3,23 @@
 from __future__ import annotations
 
 import argparse
-import io
-import math
+import dataclasses
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ..finetuning.config import FinetuneConfig, flag_of
+from ..readers import DTYPES, amount, factor, fraction, from_zero, port, positive, share, weight, whole
+
 MODEL = "HuggingFaceTB/SmolLM2-135M"  # the demo's default
 # Repeated here because the modules that define them import torch.
-DTYPES = ("float32", "bfloat16", "float16")
 ROUTING_STRATEGIES = ("round_robin", "random", "loss_aware")
 EXPORT_MODES = ("concat", "svd", "per_adapter")
-FIELDS = ("messages", "question", "answer", "context", "system", "history", "text")
+#: The fields of FinetuneConfig that `chat` and `evaluate` share with `train`.
+MODEL_OPTIONS = ("chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code")
+DATA_OPTIONS = ("max_length", "columns", "encoding", "dataset_config", "dataset_train_split")
 EXAMPLES = "examples:"
-
-
-def read_number(expected: str, allowed: Callable[[float], bool], kind: type = float) -> Callable[[str], Any]:
-    """Return an argparse ``type`` that accepts the finite numbers for which ``allowed`` is true."""
-
-    def read(text: str) -> Any:
-        try:
-            value = kind(text)
-            valid = math.isfinite(value) and allowed(value)
-        except (ValueError, OverflowError):  # isfinite overflows on huge integers
-            valid = False
-        if not valid:
-            raise argparse.ArgumentTypeError(f"{text} is not a {expected}")
-        return value
-
-    return read
-
-
-positive = read_number("whole number of at least 1 and below 2^31", lambda value: 1 <= value < 2**31, int)
-whole = read_number("whole number from 0 to 2^64 - 1", lambda value: 0 <= value < 2**64, int)
-port = read_number("port from 0 to 65535 (0 picks a free port)", lambda value: 0 <= value < 2**16, int)
-amount = read_number("number above 0", lambda value: value > 0)
-from_zero = read_number("number of at least 0", lambda value: value >= 0)
-weight = read_number("number other than 0", lambda value: value != 0)
-factor = read_number("number of at least 1", lambda value: value >= 1)
-share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
-fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
-seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
-length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
-
-
-def column_names(text: str) -> dict[str, str]:
-    pairs = [[part.strip() for part in pair.split("=", 1)] for pair in text.split(",")]
-    if not all(len(pair) == 2 and pair[0] in FIELDS and pair[1] for pair in pairs):
-        raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
-    return {field: name for field, name in pairs}
-
-
-def encoding(name: str) -> str:
-    try:
-        io.TextIOWrapper(io.BytesIO(), name)
-    except LookupError:
-        raise argparse.ArgumentTypeError(f"{name} is not a text encoding, such as cp1252 or shift-jis") from None
-    return name
 
 
 class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter):
@@ -94,8 +53,8 @@ def read_options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version and exit")
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
     for add in (
-        add_train, add_demo, add_doctor, add_coordinator, add_status, add_pull, add_merge, add_verify, add_report,
-        add_bench, add_export, add_simulate
+        add_train, add_chat, add_evaluate, add_demo, add_doctor, add_coordinator, add_status, add_pull, add_merge,
+        add_verify, add_report, add_bench, add_export, add_simulate
     ):  # fmt: skip
         add(commands)
     if not (sys.argv[1:] if arguments is None else arguments):
@@ -128,71 +87,87 @@ def add_json(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
 
 
+def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = ()) -> None:
+    """Add the flags of ``FinetuneConfig``'s fields, or of the named ones. Only flags that are given appear in the result."""
+    groups: dict[str, Any] = {"": parser}
+    for field in dataclasses.fields(FinetuneConfig)[2:]:
+        if names and field.name not in names:
+            continue
+        option, flag = field.metadata["option"], flag_of(field.name)
+        more: dict[str, Any] = {"dest": field.name, "default": argparse.SUPPRESS}
+        if isinstance(field.default, bool):
+            more["action"] = "store_true"
+        else:
+            more |= {"type": option.read, "choices": option.choices, "metavar": option.metavar}
+            more |= {"nargs": "+"} if isinstance(field.default, tuple) else {}
+        default = " ".join(field.default) if isinstance(field.default, tuple) else field.default
+        shown = "" if default is None or default is False or default == "" else f" (default: {default})"
+        title = "" if names else option.group
+        group = groups[title] = groups.get(title) or parser.add_argument_group(title)
+        group.add_argument(flag, help=(option.help + shown).replace("%", "%%"), **more)
+        # TRL's spellings, with underscores, are accepted but not listed.
+        flags = (flag, *map(flag_of, option.aliases))
+        if spellings := {*flags, *(f"--{each[2:].replace('-', '_')}" for each in flags)} - {flag}:
+            group.add_argument(*sorted(spellings), help=argparse.SUPPRESS, **more)
+
+
 def add_train(commands: argparse._SubParsersAction) -> None:
     parser = add_command(
         commands,
         "train",
         "fine-tune a LoRA adapter on your data, on one machine or several",
-        "Fine-tune a causal language model with LoRA, and write a PEFT adapter and a loss plot. Conversations are trained on "
-        "their assistant turns, and texts on all tokens. Ctrl-C saves, and the same command resumes.",
-        ["HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl", "MODEL faq.csv --dry-run"],
+        "Fine-tune a causal language model with LoRA, write a PEFT adapter, and count the answers that it has learned. "
+        "Conversations are trained on their assistant turns, and texts on all tokens. Ctrl-C saves, and the same command "
+        "resumes.",
+        ["HuggingFaceTB/SmolLM2-135M-Instruct builtin:faq --merge", "MODEL faq.xlsx --dry-run"],
     )
     parser.usage = "%(prog)s MODEL DATA [options]"
-
-    def add(group: Any, name: str, help: str, *aliases: str, **more: Any) -> None:
-        """Add an option that also has TRL's spelling, with underscores, which --help does not list."""
-        kind = more.get("type")
-        if kind is not None and "metavar" not in more:
-            more["metavar"] = "N" if kind in (positive, whole, seed, length) else "X"
-        action = group.add_argument(name, help=help, **more)
-        spellings = {*aliases, *(f"--{each[2:].replace('-', '_')}" for each in (name, *aliases))} - {name}
-        if spellings:
-            hidden = more | {"default": argparse.SUPPRESS, "dest": action.dest, "help": argparse.SUPPRESS}
-            group.add_argument(*sorted(spellings), **hidden)
-
-    parser.add_argument("model", metavar="MODEL", help="Hub name or folder")
-    # With --json, the only positional argument is DATA. nargs="?" would not allow options between the two.
+    # --config may supply both, and --json needs only DATA. nargs="?" would not allow options between the two.
+    for field in dataclasses.fields(FinetuneConfig)[:2]:
+        parser.add_argument(field.name, metavar=field.name.upper(), help=field.metadata["option"].help).required = False
+    parser.add_argument("--config", type=Path, metavar="FILE", help="YAML file of options; flags take precedence")
+    parser.add_argument("--dry-run", action="store_true", help="check the data, and show one row's trained tokens")
+    parser.add_argument("--dry_run", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument(
-        "data", metavar="DATA", help="CSV, TSV, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set"
-    ).required = False
-    add(parser, "--out", "output folder", "--output-dir", type=Path, default=Path("adapter"), metavar="DIR")
-    add(parser, "--merge", "also write the merged model to DIR/merged", action="store_true")
-    add(parser, "--overwrite", "start again instead of resuming the run in DIR", action="store_true")
-    add(parser, "--coordinator", "join an elastic run (default: $TSUGI_KPOOL_COORDINATOR)", metavar="ADDRESS")
-    add(parser, "--dry-run", "check the data, and show one example with its trained tokens", action="store_true")
-    add(parser, "--json", "with --dry-run: print only the examples; MODEL is optional", action="store_true")
-    data = parser.add_argument_group("data")
-    add(data, "--max-length", "tokens per example", type=length, default=1024)
-    add(data, "--columns", "such as question=Frage,answer=Antwort", type=column_names, metavar="FIELD=NAME,...")
-    add(data, "--encoding", "of files that are not Unicode (default: detected)", type=encoding, metavar="NAME")
-    add(data, "--eval-fraction", "share to hold out, at most 256 examples", type=fraction, default=0.05)
-    add(data, "--eval-data", "held-out data, instead of a share of DATA", metavar="DATA")
-    add(data, "--dataset-config", "configuration of a Hub data set", metavar="NAME")
-    add(data, "--dataset-train-split", "Hub split of DATA", default="train", metavar="NAME")
-    add(data, "--dataset-test-split", "Hub split of --eval-data", default="test", metavar="NAME")
-    model = parser.add_argument_group("model")
-    add(model, "--lora-r", "LoRA rank", type=positive, default=16)
-    add(model, "--lora-alpha", "LoRA alpha", type=positive, default=32)
-    add(model, "--lora-dropout", "LoRA dropout", type=fraction, default=0.0)
-    add(model, "--lora-target-modules", "layers to adapt", nargs="+", default=["all-linear"], metavar="NAME")
-    add(model, "--use-dora", "train DoRA", action="store_true")
-    add(model, "--load-in-4bit", "QLoRA with NF4 weights; needs bitsandbytes", action="store_true")
-    add(model, "--dtype", "of the base model (default: the fastest)", choices=DTYPES)
-    add(model, "--use-cpu", "ignore GPUs", action="store_true")
-    steps = parser.add_argument_group("training")
-    add(steps, "--num-train-epochs", "(default: 1, or up to 3 to reach 100 steps)", "--epochs", type=amount)
-    add(steps, "--max-steps", "overrides --num-train-epochs", type=positive)
-    add(steps, "--learning-rate", "peak learning rate of AdamW", "--lr", type=amount, default=2e-4)
-    schedules = ("linear", "cosine", "constant", "constant_with_warmup")
-    add(steps, "--lr-scheduler-type", ", ".join(schedules), choices=schedules, default="linear", metavar="NAME")
-    add(steps, "--warmup-steps", "(default: 5%% of the steps)", type=whole)
-    add(steps, "--per-device-train-batch-size", "examples per step", "--batch-size", type=positive, default=8)
-    add(steps, "--gradient-accumulation-steps", "multiplies the batch size", type=positive, default=1)
-    add(steps, "--micro-batch-tokens", "tokens per forward pass, which bounds memory", type=positive, default=1024)
-    add(steps, "--gradient-checkpointing", "recompute activations to save memory", action="store_true")
-    add(steps, "--save-steps", "steps between checkpoints, besides one every 5 minutes", type=positive)
-    add(steps, "--save-on-each-node", "for torchrun on machines without a shared folder", action="store_true")
-    add(steps, "--seed", "random seed", type=seed, default=42)
+        "--json", action="store_true", help="with --dry-run: print only the examples; MODEL is optional"
+    )
+    add_config_options(parser)
+
+
+def add_chat(commands: argparse._SubParsersAction) -> None:
+    parser = add_command(
+        commands,
+        "chat",
+        "talk to an adapter or a model",
+        "Answer MESSAGE or standard input once, or hold a conversation on a terminal. The system prompt is the one that "
+        "`train` saw in the data.",
+        ["my-adapter", 'my-adapter "When are you open?"'],
+    )
+    parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
+    parser.add_argument("message", metavar="MESSAGE", help="answer this and exit").required = False
+    parser.add_argument("--system", metavar="TEXT", help="use this system prompt instead")
+    parser.add_argument("--temperature", type=from_zero, default=0.0, metavar="X", help="0 takes the likeliest token")
+    parser.add_argument("--max-new-tokens", type=positive, default=512, metavar="N", help="tokens per answer")
+    parser.usage = "%(prog)s MODEL [MESSAGE] [options]"
+    add_config_options(parser, MODEL_OPTIONS)
+
+
+def add_evaluate(commands: argparse._SubParsersAction) -> None:
+    parser = add_command(
+        commands,
+        "evaluate",
+        "measure the loss of a model, and count the answers that it reproduces",
+        "Measure the loss on any data that `train` reads, and count the answers that greedy decoding reproduces word for "
+        "word. With --against, ask a server (Ollama, llama-server, vLLM) for its answers instead.",
+        ["my-adapter faq.csv", "my-model faq.csv --against http://127.0.0.1:11434"],
+    )
+    parser.usage = "%(prog)s MODEL DATA [options]"
+    parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model, or a model's name on the server")
+    parser.add_argument("data", metavar="DATA", help="file, folder or Hub data set")
+    parser.add_argument("--against", metavar="URL", help="URL of an OpenAI-compatible server")
+    parser.add_argument("--max-rows", type=positive, metavar="N", help="evaluate a fixed sample of the rows")
+    add_json(parser)
+    add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
 
 
 def add_demo(commands: argparse._SubParsersAction) -> None:
@@ -429,21 +404,25 @@ def add_export(commands: argparse._SubParsersAction) -> None:
     parser = add_command(
         commands,
         "export",
-        "convert a saved K-of-N pool to an ordinary LoRA adapter",
-        "Convert a pool saved by save_pretrained or Trainer to ordinary LoRA for PEFT, vLLM, SGLang, llama.cpp and other "
-        "engines. The base model's weights are not needed.",
-        ["out/checkpoint-100 my-lora", "my-pool my-lora --mode svd --r 16"],
+        "write an adapter's full model for Ollama, or convert a saved K-of-N pool",
+        "With --mode merged, merge a LoRA adapter into its base model, and add a Modelfile for Ollama. The other modes "
+        "convert a pool saved by save_pretrained or Trainer to ordinary LoRA for PEFT, vLLM, SGLang, llama.cpp and other "
+        "engines, without the base model's weights.",
+        ["my-adapter my-model --mode merged", "my-pool my-lora --mode svd --r 16"],
     )
-    parser.add_argument("pool", type=Path, help="folder with the pool's adapter_config.json")
-    parser.add_argument("folder", type=Path, help="output folder")
+    parser.add_argument("pool", type=Path, metavar="ADAPTER", help="folder with an adapter_config.json")
+    parser.add_argument("folder", type=Path, metavar="FOLDER", help="output folder")
     parser.add_argument(
         "--mode",
-        choices=EXPORT_MODES,
+        choices=(*EXPORT_MODES, "merged"),
         default="concat",
-        help="concat: one exact adapter. svd: one adapter of lower rank. per_adapter: N adapters, one folder each",
+        help="concat: one exact adapter. svd: one adapter of lower rank. per_adapter: N adapters, one folder each. "
+        "merged: the full model of an ordinary adapter",
     )
+    parser.add_argument("--dtype", choices=DTYPES, help="for --mode merged (default: the base model's)")
+    add_config_options(parser, ["trust_remote_code"])
     parser.add_argument("--r", type=positive, help="LoRA rank for --mode svd (default: the rank of one pool adapter)")
-    parser.add_argument("--base", metavar="PATH", help="base model (default: from the pool's config)")
+    parser.add_argument("--base", metavar="PATH", help="base model (default: from the adapter's config)")
     add_json(parser)
 
 

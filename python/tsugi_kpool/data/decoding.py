@@ -1,23 +1,28 @@
-"""Open text files in their encoding."""
+"""Open text files in their compression and encoding, and bound the length of their lines."""
 
 from __future__ import annotations
 
 import codecs
-import gzip
+import contextlib
 import io
 import json
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from .report import DataError, Report
+from .report import MAX_ROW, TOO_LONG, DataError, Report, require
 
 _CHUNK = 2**16
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+#: The first bytes of compressed files, and the module that opens each.
+_COMPRESSED = {b"\x1f\x8b": "gzip", b"\xfd7zXZ": "lzma", b"\x28\xb5\x2f\xfd": _ZSTD, b"\x50\x2a\x4d\x18": _ZSTD}
 #: The first bytes of files that are not text.
 _BINARY = {
-    b"PK\x03\x04": "an Excel, Word or ZIP file. Save it as CSV or text, or unpack it",
-    b"\xd0\xcf\x11\xe0": "an Excel or Word file. Save it as CSV or text",
+    b"PK\x03\x04": "a Word, OpenDocument or ZIP file. Save it as .xlsx, CSV or text, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an old or encrypted Excel or Word file. Save it as .xlsx, CSV or text",
+    b"BZh91AY": "a bzip2 file. Unpack it",
     b"%PDF-": "a PDF file. Extract its text first",
     b"{\\rtf": "an RTF file. Save it as plain text",
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
@@ -37,7 +42,17 @@ _NOT_WESTERN = re.compile(
 
 
 def open_binary(path: Path) -> IO[bytes]:
-    return cast(IO[bytes], gzip.open(path)) if path.suffix.lower() == ".gz" else path.open("rb")
+    with path.open("rb") as file:
+        start = file.read(8)
+    module = next((module for magic, module in _COMPRESSED.items() if start.startswith(magic)), None)
+    return path.open("rb") if module is None else cast(IO[bytes], require(module, path.name).open(path))
+
+
+def lines_of(file: IO[str], name: str) -> Iterator[str]:
+    for number, line in enumerate(iter(lambda: file.readline(MAX_ROW + 1), ""), 1):
+        if len(line) > MAX_ROW:
+            raise DataError(f"{name}, line {number}: {TOO_LONG}")
+        yield line
 
 
 def open_text(path: Path, encoding: str) -> IO[str]:
@@ -62,6 +77,7 @@ def find_encoding(path: Path, given: str | None, report: Report) -> str:
         if (line := _first_invalid_line(path, given)) is None:
             return given
         raise DataError(f"{path}, line {line}: not valid in --encoding {given}")
+    _first_invalid_line(path, "latin-1")  # reads to the end, and so refuses an endless row before the slow guess
     guess = _guess_code_page(path) if encoding == "utf-8" else None
     if guess is not None and _first_invalid_line(path, guess) is None:
         with open_text(path, guess) as text:
@@ -76,8 +92,15 @@ def find_encoding(path: Path, given: str | None, report: Report) -> str:
 
 
 def _chunks(path: Path) -> Iterator[bytes]:
+    """Yield the file's bytes. Stop early at an endless row, because a small file can unpack to any size."""
+    line, pending, is_json = 1, 0, None
     with open_binary(path) as file:
         while chunk := file.read(_CHUNK):
+            is_json = b'{"' in chunk.translate(None, b"\0 \t") if is_json is None else is_json
+            ends_row = b"\n" in chunk or b"\r" in chunk or (is_json and b"}" in chunk)
+            line, pending = line + chunk.count(b"\n"), 0 if ends_row else pending + len(chunk)
+            if pending > 4 * MAX_ROW:
+                raise DataError(f"{path}, line {line}: {TOO_LONG}")
             yield chunk
 
 
@@ -87,11 +110,12 @@ def _first_invalid_line(path: Path, encoding: str) -> int | None:
             pass
     except UnicodeError:
         codecs.register_error("tsugi-mark", lambda error: ("\udc00", cast(UnicodeDecodeError, error).end))
-        with io.TextIOWrapper(open_binary(path), encoding, "tsugi-mark") as file:
-            try:
-                return next(number for number, line in enumerate(file, 1) if "\udc00" in line)
-            except UnicodeError:  # UTF-16 without its byte order mark
-                return 1
+        line = 1
+        with io.TextIOWrapper(open_binary(path), encoding, "tsugi-mark") as file, contextlib.suppress(UnicodeError):
+            while (text := file.read(_CHUNK)) and "\udc00" not in text:  # raises for UTF-16 without a byte order mark
+                line += text.count("\n")
+            line += text.partition("\udc00")[0].count("\n")
+        return line
     return None
 
 

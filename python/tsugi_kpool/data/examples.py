@@ -1,21 +1,32 @@
-"""``read_examples``: from a path or a Hub name to checked examples."""
+"""``read_examples``: from a path, a Hub name or rows in memory to checked examples."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from .columns import Columns, normalize
-from .layouts import Example, to_example
+from .layouts import Example, to_example, trained_turns
+from .messages import MEDIA
 from .report import DataError, Report, SkipRow, shorten
-from .sources import Sources, is_hub_name, read_hub
+from .sources import Row, Sources, is_hub_name, read_hub, read_rows
+from .values import as_flag, is_blank
+
+#: A path or a Hub name, or rows such as a list of dicts or a ``datasets.Dataset``.
+Source = str | os.PathLike[str] | Iterable[Any]
 
 #: Some files have a different key in every row.
-_MAX_IGNORED_COLUMNS = 100
+_MAX_IGNORED = 100
+_MEDIA_COLUMN = re.compile(r"(image|img|audio|video)s?(_(url|path|file)s?)?")
+#: The table that ships in the package, so that the quickstart needs no file.
+BUILTIN = "builtin:faq"
 
 
 def read_examples(
-    source: str | Path,
+    source: Source,
     report: Report,
     *,
     columns: Mapping[str, str] | None = None,
@@ -23,55 +34,103 @@ def read_examples(
     config: str | None = None,
     split: str = "train",
     exclude: Path | None = None,
+    convert: Callable[[dict[str, Any]], Example] | None = None,
 ) -> Iterator[tuple[str, Example]]:
     """Yield the location and the content of each example, as ``{"messages": [...]}`` or ``{"text": ...}``.
 
     Args:
-        source: A file, a folder, or the name of a data set on the Hugging Face Hub.
+        source: A file, a folder, the name of a data set on the Hugging Face Hub, or an iterable of rows.
         report: Receives the counts of examples, and of everything that is skipped or ignored.
         columns: The columns of fields that have unusual names, such as ``{"answer": "Antwort"}``.
         encoding: The encoding of files that are not Unicode.
         config: The configuration of a Hub data set.
         split: The split of a Hub data set.
         exclude: A subfolder to leave out.
+        convert: Builds an example from a row's fields, in place of the usual rules.
 
     Raises:
         DataError: The data is invalid or ambiguous, or has no examples.
     """
-    path, matcher = Path(source).expanduser(), Columns(columns or {})
-    if path.is_dir():
-        rows = Sources(matcher, report, encoding).folder(path, exclude)
-    elif path.is_file():
-        rows = Sources(matcher, report, encoding).file(path)
-    elif isinstance(source, str) and is_hub_name(source):
-        rows = read_hub(source, config, split)
-    else:
-        problem = "is not a regular file" if path.exists() else "does not exist"
-        raise DataError(f"{source} {problem}. Pass a file, a folder, or a Hub data set as owner/name")
+    matcher, ignored, is_empty = Columns(columns or {}), set[tuple[str, str]](), True
 
-    is_empty, ignored, last_names = True, set[str](), None
-    for where, names, values in rows:
+    def ignore(noun: str, cause: str, names: Iterable[str]) -> None:
+        for name in names:
+            if name.strip() and (noun, name) not in ignored and len(ignored) < _MAX_IGNORED:
+                ignored.add((noun, name))
+                report.add("ignored", noun, cause, shorten(repr(name)))
+
+    for where, names, values in _rows(source, Sources(matcher, report, encoding), config, split, exclude):
         try:
-            indexes = matcher.match(names)
-            example = to_example({field: values[index] for field, index in indexes.items()})
-        except SkipRow as cause:
-            report.add("skipped", "row", str(cause), where)
+            indexes, unknown_keys = matcher.match(names), set[str]()
+            if "tools" in indexes and not re.search(r"^\W*$|^(None|nan)$|name['\"]", str(values[indexes["tools"]])):
+                indexes = {field: i for field, i in indexes.items() if field != "tools"}  # an ordinary column
+            fields = {field: values[index] for field, index in indexes.items()}
+            others = {name: values[i] for i, name in enumerate(names) if i not in indexes.values()}
+            layout = "/".join(normalize(names[i]) for field, i in indexes.items() if field in Columns.REQUIRED)
+            remark = None if convert else _check_other_columns(others, layout)
+            example = convert(fields) if convert else to_example(fields, unknown_keys)
+        except SkipRow as skip:
+            report.add("skipped", "row", str(skip), where)
             continue
+        except RecursionError:
+            raise DataError(f"{where}: the row is nested too deeply") from None
         except DataError as error:
             raise DataError(f"{where}: {error}") from None
-        if names != last_names:
-            last_names = names
-            layout = "/".join(
-                normalize(names[i]) for f, i in indexes.items() if f not in ("system", "context", "history")
-            )
-            for name in (name for i, name in enumerate(names) if i not in indexes.values() and name.strip()):
-                if name not in ignored and len(ignored) < _MAX_IGNORED_COLUMNS:
-                    ignored.add(name)
-                    report.add("ignored", "column", "not part of the layout", shorten(repr(name)))
-        if "messages" in example and example["messages"][-1]["role"] != "assistant":
-            report.add("kept", "row", "messages after the last assistant turn are not trained on", where)
+        ignore("column", "not part of the layout", others)
+        ignore("message key", "not understood", sorted(unknown_keys))
+        for cause in () if convert else filter(None, [remark, *_untrained(example)]):
+            report.add("kept", "row", cause, where)
         report.layouts[layout] += 1
         is_empty = False
         yield where, example
     if is_empty:
-        raise DataError("; ".join([f"{source} has no examples", *report.pop_remarks()]))
+        raise DataError("; ".join([f"{name_of(source)} has no examples", *report.pop_remarks()]))
+
+
+def is_named(source: Source) -> bool:
+    return isinstance(source, (str, os.PathLike))
+
+
+def name_of(source: Source) -> str:
+    return str(source) if is_named(source) else f"the {type(source).__name__}"
+
+
+def _rows(source: Source, sources: Sources, config: str | None, split: str, exclude: Path | None) -> Iterator[Row]:
+    if not isinstance(source, (str, os.PathLike)):
+        return read_rows(source[split] if isinstance(source, Mapping) and split in source else source, sources)
+    if source == BUILTIN:
+        file = Path(__file__).with_name("faq.csv")
+        return ((where.replace(str(file), BUILTIN), *row) for where, *row in sources.file(file))  # type: ignore[misc]
+    path = Path(source).expanduser()
+    if path.is_dir():
+        return sources.folder(path, exclude)
+    if path.is_file():
+        return sources.file(path)
+    if isinstance(source, str) and is_hub_name(source):
+        return read_hub(source, config, split)
+    problem = "is not a regular file" if path.exists() else "does not exist"
+    raise DataError(f"{source} {problem}. Pass a file, a folder, or a Hub data set as owner/name")
+
+
+def _check_other_columns(others: Mapping[str, Any], layout: str) -> str | None:
+    """Skip a row that its remaining columns make unfit for training. Return a remark if they only raise a doubt."""
+    remark = None
+    for name, value in others.items():
+        key = normalize(name)
+        if _MEDIA_COLUMN.fullmatch(key) and not (is_blank(value) or (isinstance(value, str) and value == "[]")):
+            raise SkipRow(f"{MEDIA}; remove the column {name!r} to train on the text alone")
+        if key in ("label", "kto_tag") and layout != "text" and as_flag(value) is False:
+            if str(value).strip().lower() == "false" or key == "kto_tag" or layout == "prompt/completion":
+                raise SkipRow(f"{name!r} marks the answer as rejected")
+            remark = f"{name!r} is 0; remove such rows if that marks a rejected answer"
+        if key.startswith(("chosen", "rejected")) and not is_blank(value):
+            remark = f"preference data, of which only {layout} is trained, without any comparison"
+    return remark
+
+
+def _untrained(example: Example) -> Iterator[str]:
+    messages = example.get("messages", [])
+    if messages and messages[-1]["role"] != "assistant":
+        yield "messages after the last assistant turn are not trained on"
+    if messages and any(m["role"] == "assistant" and "train" not in m for m in messages[: trained_turns(messages)[0]]):
+        yield "an assistant turn before the first user turn is not trained on"

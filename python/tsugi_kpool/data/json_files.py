@@ -10,8 +10,8 @@ from typing import IO, Any
 from .report import DataError
 
 _CHUNK = 2**16
-#: The most characters in one row, which bounds memory.
-MAX_ROW = 2**26
+#: The most characters in one value, which may wrap many rows.
+_MAX_VALUE = 2**26
 #: Whitespace, commas, byte order marks of concatenated files, comments and Markdown fences.
 _FILLER = re.compile(r"(?:[\s,\ufeff\x1e]+|(?://|#|```).*)*")
 _MESSAGE_LIST = re.compile(r'\[\s*\{\s*"(?:role|from|content|value)"', re.IGNORECASE)
@@ -23,6 +23,12 @@ class RepeatedKeys(dict):
     pairs: list[tuple[str, Any]]
 
 
+class Number(str):
+    """A number in its own spelling, so that the answer 1.50 is the same as in a table."""
+
+    __slots__ = ()
+
+
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     result = dict(pairs)
     if len(result) < len(pairs):
@@ -31,8 +37,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-#: Numbers keep their spelling, so that the answer 1.50 is the same as in a table.
-DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_int=str, parse_float=str)
+DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_int=Number, parse_float=Number)
 
 
 def looks_like_json(start: str) -> bool:
@@ -118,8 +123,8 @@ class _Cursor:
 
     def _read_more(self) -> bool:
         pending = len(self.text) - self.position
-        if pending > MAX_ROW:
-            raise DataError(f"{self.where}: one JSON value has over {MAX_ROW:,} characters. Write one row per line")
+        if pending > _MAX_VALUE:
+            raise DataError(f"{self.where}: one JSON value has over {_MAX_VALUE:,} characters. Write one row per line")
         more = self.file.read(max(_CHUNK, pending))
         if more:
             self.text, self.position = self.text[self.position :] + more, 0

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from typing import Any
 
 #: The number of locations that are listed for each cause.
 _LISTED = 3
+#: The most characters in a line or a value, which bounds memory. A long novel has a tenth of that.
+MAX_ROW = 2**24
+TOO_LONG = f"a row has more than {MAX_ROW:,} characters. Split it, or check that this is the right file"
 
 
 class DataError(ValueError):
@@ -25,6 +30,13 @@ def shorten(text: str, width: int = 60) -> str:
     return text if len(text) <= width else text[: width - 3] + "..."
 
 
+def require(module: str, purpose: str) -> Any:
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise DataError(f'reading {purpose} needs {error.name}: pip install "tsugi-kpool[train]"') from None
+
+
 class Report:
     """Counts examples by layout, and remarks by cause. Its size does not depend on the number of rows."""
 
@@ -32,6 +44,11 @@ class Report:
         self.layouts: Counter[str] = Counter()
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._locations: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
+        #: Remarks that concern no particular row, and whether each is still to be shown.
+        self._warnings: dict[str, bool] = {}
+
+    def warn(self, sentence: str) -> None:
+        self._warnings.setdefault(sentence, True)
 
     def add(self, action: str, noun: str, cause: str, where: str) -> None:
         """Count one remark, such as ``add("skipped", "row", "empty answer", "qa.csv, line 3")``."""
@@ -45,6 +62,8 @@ class Report:
 
     def pop_remarks(self) -> Iterator[str]:
         """Yield one sentence for each cause, and forget it."""
+        yield from [sentence for sentence, is_new in self._warnings.items() if is_new]
+        self._warnings = dict.fromkeys(self._warnings, False)
         for key in list(self._counts):
             (action, noun, cause), count = key, self._counts.pop(key)
             locations = self._locations.pop(key) + ["..."] * (count > _LISTED)

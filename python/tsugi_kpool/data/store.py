@@ -5,6 +5,7 @@ from __future__ import annotations
 import array
 import copy
 import hashlib
+import os
 import tempfile
 from collections.abc import Iterable
 
@@ -14,24 +15,33 @@ from .tokens import Tokens
 
 
 class TokenStore:
-    """A map-style data set of ``Tokens``. Only an index of 24 bytes per example stays in memory."""
+    """A map-style data set of ``Tokens``. Only an index of 32 bytes per example stays in memory."""
 
-    def __init__(self, examples: Iterable[Tokens]):
-        self._file = tempfile.TemporaryFile()
-        index = array.array("q")
-        for ids, trained in examples:
-            data = np.where(trained, ids, ~ids).astype("<i4").tobytes()
-            digest = int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
-            index.extend((self._file.tell(), len(ids), digest))
-            self._file.write(data)
-        #: The file offset, length and hash of each example.
-        self._index = np.frombuffer(index, np.int64).reshape(-1, 3)
+    def __init__(self, examples: Iterable[Tokens] = ()):
+        self._file, self._entries = tempfile.TemporaryFile(), array.array("q")
+        self._selected: np.ndarray | None = None
+        self.trained_tokens = 0
+        for row, example in enumerate(examples):
+            self.add(example, row)
+
+    def add(self, example: Tokens, row: int, identity: bytes | None = None) -> None:
+        """Append an example from the data's row number ``row``. It is hashed by ``identity``, or else by its tokens."""
+        data = np.where(example.trained, example.ids, ~example.ids).astype("<i4").tobytes()
+        digest = int.from_bytes(hashlib.blake2b(identity or data, digest_size=8).digest(), "little", signed=True)
+        self._entries.extend((self._file.seek(0, os.SEEK_END), len(example.ids), digest, row))
+        self._file.write(data)
+        self.trained_tokens += int(example.trained.sum())
+
+    @property
+    def _index(self) -> np.ndarray:
+        """The file offset, length, hash and row number of each example."""
+        return np.frombuffer(self._entries, np.int64).reshape(-1, 4) if self._selected is None else self._selected
 
     def __len__(self) -> int:
         return len(self._index)
 
     def __getitem__(self, index: int) -> Tokens:
-        offset, length, _ = self._index[index].tolist()
+        offset, length, *_ = self._index[index].tolist()
         self._file.seek(offset)
         data = np.frombuffer(self._file.read(4 * length), "<i4")
         return Tokens(np.where(data < 0, ~data, data).astype(np.int64), data >= 0)
@@ -40,6 +50,10 @@ class TokenStore:
     def lengths(self) -> np.ndarray:
         return self._index[:, 1]
 
+    @property
+    def rows(self) -> np.ndarray:
+        return self._index[:, 3]
+
     def fingerprint(self) -> str:
         return hashlib.blake2b(self._index[:, 2].astype("<i8").tobytes(), digest_size=8).hexdigest()
 
@@ -47,14 +61,17 @@ class TokenStore:
         """Return the training and the held-out examples.
 
         The examples with the smallest hashes are held out. So the split is the same on every worker and for every seed and
-        row order, and no copy of a held-out example is trained on.
+        row order, no copy of a held-out example is trained on, and the examples of one conversation stay together.
         """
-        hashes = self._index[:, 2]
+        hashes, rows = self._index[:, 2], self.rows
         distinct, first = np.unique(hashes, return_index=True)
         count = min(max(round(fraction * len(distinct)), 1), most, len(distinct) - 1) if fraction else 0
-        return self._select(hashes >= distinct[count]), self._select(first[:count])
+        held_out = [
+            i for start in first[:count] for i in np.flatnonzero((hashes == hashes[start]) & (rows == rows[start]))
+        ]
+        return self._select(hashes >= distinct[count]), self._select(np.array(held_out, np.int64))
 
     def _select(self, rows: np.ndarray) -> TokenStore:
         subset = copy.copy(self)
-        subset._index = self._index[rows]
+        subset._selected = self._index[rows]
         return subset

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import csv
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import IO
 
 from .columns import Columns, UnknownLayout, normalize
-from .report import DataError, Report, counted, shorten
+from .decoding import lines_of
+from .report import MAX_ROW, DataError, Report, counted, shorten
 
 _DELIMITERS = ",;\t|"
 #: The delimiter of a table with one column, where commas are part of the text.
 _NO_DELIMITER = "\x1f"
-#: The most characters in one field, which bounds the memory that an unclosed quote takes.
-_MAX_FIELD = 2**23
+#: The lines at the start of a table in which the header is searched.
+HEADER_LINES = 100
 #: Blank rows, DOS end-of-file marks and Markdown fences.
 _NO_CONTENT = re.compile(r"[\s\x1a]*|```")
 _QUOTING = 'Put the field in double quotes, and write each quote inside it as ""'
@@ -23,44 +25,78 @@ _QUOTING = 'Put the field in double quotes, and write each quote inside it as ""
 
 @dataclass(frozen=True)
 class Header:
+    #: The line's number, or 0 if the table has no header.
     line: int
     delimiter: str
     names: tuple[str, ...]
     #: The number of columns that belong to the layout.
     known: int
+    remark: str = ""
 
 
 def find_header(lines: Sequence[str], name: str, columns: Columns) -> Header:
-    """Return the first of ``lines`` that names the most known columns."""
+    """Return the header among the first ``lines`` of a file, with its delimiter."""
     declared = re.match(r'"?sep=(.)', lines[0], re.IGNORECASE) if lines else None  # written for Excel
-    headers, errors = [], []
+    candidates = []
     for number, line in enumerate(lines, 1):
         delimiters = [d for d in (declared.group(1) if declared else _DELIMITERS) if d in line]
         for delimiter in delimiters or [_NO_DELIMITER]:
-            names = tuple(
-                next(csv.reader([line[:10_000].replace("\0", "")], delimiter=delimiter, skipinitialspace=True), ())
-            )
-            try:
-                headers.append(Header(number, delimiter, names, len(columns.match(names))))
-            except DataError as error:
-                rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
-                errors.append((rank, f"{name}, line {number}: {error}"))
+            cells = csv.reader([line[:10_000].replace("\0", "")], delimiter=delimiter, skipinitialspace=True)
+            candidates.append((number, delimiter, tuple(next(cells, ()))))
+    return choose_header(candidates, f"{name}, line", columns)
+
+
+def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place: str, columns: Columns) -> Header:
+    """Return the first candidate (line, delimiter and cells) that names the most known columns."""
+    headers, errors = [], []
+    rows = [candidate for candidate in candidates if "".join(candidate[2]).strip()]
+    for number, delimiter, names in candidates:
+        if columns.is_numbered and rows and number > rows[0][0]:  # numbers further down are data
+            break
+        try:
+            headers.append(Header(number, delimiter, names, len(columns.match(names))))
+        except DataError as error:
+            rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
+            errors.append((rank, f"{place} {number}: {error}"))
     best = max(headers, key=lambda header: header.known, default=None)
     is_ambiguous = any(rank[0] for rank, _ in errors)
+    if best is None and rows and not is_ambiguous:
+        best = _without_header(rows, columns)
     if best is None or (is_ambiguous and len(best.names) == 1):  # a title such as "Text" is not the header
         raise DataError(max(errors)[1])
     return best
 
 
+def _without_header(rows: Sequence[tuple[int, str, tuple[str, ...]]], columns: Columns) -> Header | None:
+    """Name the columns by number if the user does, or as question and answer if the first of two cells is a sentence."""
+    shapes = Counter((delimiter, len(cells)) for _, delimiter, cells in rows)
+    firsts = [(delimiter, cells) for number, delimiter, cells in rows if number == rows[0][0]]
+    delimiter, cells = max(firsts, key=lambda first: (shapes[first[0], len(first[1])], first[0] != ","))
+    if columns.is_numbered:
+        names = tuple(str(number) for number in range(1, len(cells) + 1))
+    elif len(cells) == 2 and not columns.is_chosen and re.search(r"\S\s.*[?.!]$|[？。]$", cells[0].strip()):
+        names = ("question", "answer")
+    else:
+        return None
+    try:
+        known = len(columns.match(names))
+    except UnknownLayout:
+        return None
+    return Header(0, delimiter, names, known, f"no header, so {shorten(repr(cells[0]), 40)} starts the first example")
+
+
 def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iterator[tuple[str, list[str]]]:
     """Yield the location and the cells of each row below the header."""
+    if not header.line:
+        report.add("read", "table", header.remark, name)
+    lines = lines_of(file, name)
     for number in range(1, header.line + 1):
-        if file.readline().strip(_DELIMITERS + ' "\n') and number < header.line:
+        if next(lines, "").strip(_DELIMITERS + ' "\n') and number < header.line:
             report.add("ignored", "line", "above the header", f"{name}, line {number}")
     width = max(i for i, column in enumerate(header.names, 1) if column.strip())
     keys = [normalize(column) for column in header.names[:width]]
     first_of_kind: dict[bool, tuple[str, list[str]]] = {}
-    for where, cells in _split_rows(file, name, header):
+    for where, cells in _split_rows(lines, name, header):
         content = "".join(cells)
         is_markdown_rule = header.delimiter == "|" and "---" in content and not content.strip(" :-")
         if is_markdown_rule or _NO_CONTENT.fullmatch(content):
@@ -71,7 +107,7 @@ def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iter
         first_of_kind.setdefault(len(cells) > len(header.names), (where, cells))
         if len(first_of_kind) > 1 or (True in first_of_kind and width > min(header.known, 2)):
             raise _wrong_width(*first_of_kind[True], width, header)
-        if all(len(cell) < 100 and normalize(cell) == key for cell, key in zip(cells, keys)):
+        if header.line and all(len(cell) < 100 and normalize(cell) == key for cell, key in zip(cells, keys)):
             report.add("skipped", "row", "repeats the header", where)
             continue
         if any(_holds_rows(cell, header.delimiter, width) for cell in cells):
@@ -79,8 +115,8 @@ def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iter
         yield where, (cells + [""] * len(header.names))[: len(header.names)]
 
 
-def _split_rows(file: IO[str], name: str, header: Header) -> Iterator[tuple[str, list[str]]]:
-    csv.field_size_limit(max(csv.field_size_limit(), _MAX_FIELD))
+def _split_rows(file: Iterator[str], name: str, header: Header) -> Iterator[tuple[str, list[str]]]:
+    csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW))
     last_line = ""
 
     def lines() -> Iterator[str]:
@@ -128,7 +164,7 @@ def _holds_rows(cell: str, delimiter: str, width: int) -> bool:
 
 
 def _wrong_width(where: str, cells: list[str], width: int, header: Header) -> DataError:
-    problem = f"{where}: {counted(len(cells), 'field')}, but the header has {width}"
+    problem = f"{where}: {counted(len(cells), 'field')}, but the {'header' if header.line else 'first row'} has {width}"
     if len(cells) < width:
         missing = header.names[len(cells)].strip()
         return DataError(f"{problem}, so {missing!r} is missing. Add it, or quote a field that spans lines")

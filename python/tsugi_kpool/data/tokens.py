@@ -1,27 +1,29 @@
-"""Tokenize examples, and mark the tokens that are trained: all assistant turns, or all of a text."""
+"""Tokenize examples, and mark the tokens that are trained: the answers of a conversation, or all of a text.
+
+Each answer follows exactly the tokens of its generation prompt, and ends in a token on which the model stops. A
+conversation becomes several examples where a prompt does not continue the previous answer's tokens.
+"""
 
 from __future__ import annotations
 
-import itertools
-import os
+import functools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ..texts import first_line
-from .layouts import Example, Message
+from .layouts import Example, trained_turns
 from .report import DataError, Report
+from .templates import PLAIN_TEMPLATE, ChatTemplate
+from .turns import Turn, split_turn
 
-#: The chat template for models that have none.
-PLAIN_TEMPLATE = (
-    "{{ bos_token or '' }}{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
-    "{{ eos_token if message.role == 'assistant' else '' }}{{ '\\n\\n' }}{% endfor %}"
-    "{{ 'Assistant:' if add_generation_prompt else '' }}"
-)
-_PLACEHOLDER = "\ue000\ue001"  # from Unicode's private use area
-_BATCH = 256
+__all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "tokenize"]
+
+#: The most characters that are tokenized at once. Tokenizers need over 100 bytes for each.
+_PIECE = 2**18
+_LAST_TAG = re.compile(r"(<[^<>]+>|\[[^\[\]]+\])$")
 
 
 class Tokens(NamedTuple):
@@ -33,75 +35,175 @@ class Tokens(NamedTuple):
 def tokenize(
     examples: Iterable[tuple[str, Example]], tokenizer: Any, max_length: int, report: Report
 ) -> Iterator[Tokens]:
-    """Tokenize located examples. Long conversations are truncated, and long texts are split."""
-    remaining, limit = iter(examples), f"--max-length {max_length}"
-    while batch := list(itertools.islice(remaining, _BATCH)):
-        for (where, example), (ids, trained) in zip(batch, _encode(batch, tokenizer)):
-            if len(ids) > max_length:
-                if "text" in example:
-                    report.add("split", "text", f"longer than {limit}", where)
-                elif trained[1:max_length].any():
-                    report.add("truncated", "row", f"longer than {limit}", where)
-                else:
-                    report.add("skipped", "row", f"truncated before the answer by {limit}", where)
-            # Consecutive windows share one token, because the first token of a window is not predicted.
-            for start in range(0, len(ids) - 1, max_length - 1) if "text" in example else [0]:
-                window = trained[start : start + max_length].copy()
-                window[0] = False
-                if window.any():
-                    end = np.flatnonzero(window)[-1] + 1
-                    yield Tokens(ids[start : start + end], window[:end])
+    """Tokenize located examples, for a model that stops on its template's end token."""
+    encoder = Encoder(tokenizer, max_length, report)
+    for where, example in examples:
+        yield from encoder.encode(where, example)
 
 
-def _encode(batch: list[tuple[str, Example]], tokenizer: Any) -> Iterator[Tokens]:
-    texts, answers = [], []
-    for where, example in batch:
+def windows(tokens: Tokens, is_text: bool, max_length: int) -> Iterator[Tokens]:
+    """Split a long text, or truncate a long conversation."""
+    # Consecutive windows share one token, because the first token of a window is not predicted.
+    for start in range(0, len(tokens.ids) - 1, max_length - 1) if is_text else [0]:
+        trained = tokens.trained[start : start + max_length].copy()
+        trained[0] = False
+        if trained.any():
+            end = np.flatnonzero(trained)[-1] + 1
+            yield Tokens(tokens.ids[start : start + end], trained[:end])
+
+
+class Encoder:
+    """Turns examples into ``Tokens``.
+
+    Args:
+        stops: The tokens on which the model stops, best first. By default, these are the template's own end tokens.
+        unlearned: Tokens that the model cannot learn to write, and that are therefore left out after an answer.
+    """
+
+    def __init__(
+        self,
+        tokenizer: Any,
+        max_length: int,
+        report: Report,
+        stops: Sequence[str] | None = None,
+        unlearned: Collection[str] = (),
+    ):
+        self.tokenizer, self.max_length, self.report = tokenizer, max_length, report
+        self._given_stops, self._unlearned = stops, unlearned
+        #: The markup and the stop token after answers, whether any example was too long, and whether any needed thinking.
+        self.endings, self.has_cut, self.has_thought = set[tuple[str, str]](), False, False
+        self._added = tokenizer.get_added_vocab()
+        special = [str(token) for token in tokenizer.added_tokens_decoder.values() if token.special]
+        self._special = _any_of(token for token in special if token not in ("<think>", "</think>"))
+        self._bos = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+
+    @functools.cached_property
+    def template(self) -> ChatTemplate:
+        return ChatTemplate(self.tokenizer, self.report.warn)
+
+    def added_tokens_in(self, text: str) -> list[str]:
+        return _any_of(token for token in self._added if token.strip() and token in text).findall(text)
+
+    def encode(self, where: str, example: Example) -> list[Tokens]:
+        """Return the tokens of a text, or of a conversation in as few examples as the template allows."""
+        limit = f"--max-length {self.max_length}"
+        if "text" in example:
+            inner = example["text"].removeprefix(self.tokenizer.bos_token or "").rstrip()
+            self._check_markup(where, [inner.removesuffix(self.tokenizer.eos_token or "")])
+            tokens = self._text(example["text"])
+            if len(tokens.ids) > self.max_length:
+                self.has_cut = True
+                self.report.add("split", "text", f"longer than {limit}", where)
+            return list(windows(tokens, True, self.max_length))
+        self._check_markup(where, [m.get(k, "") for m in example["messages"] for k in ("content", "reasoning_content")])
         try:
-            text, spans = (example["text"], []) if "text" in example else _render(example["messages"], tokenizer)
+            whole, is_cut = self._conversation(where, example)
         except Exception as error:  # a template is a program, and can raise anything
-            raise DataError(f"{where}: the model's chat template rejects this row: {first_line(error)}") from None
-        texts.append(text)
-        answers.append(spans)
-    encoded = tokenizer(texts, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
-    bos = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
-    eos = [] if tokenizer.eos_token_id is None else [tokenizer.eos_token_id]
-    for ids, offsets, spans in zip(encoded["input_ids"], encoded["offset_mapping"], answers):
-        if spans:
-            ends = np.array([end for _, end in offsets])
-            trained = np.any([(start < ends) & (ends <= end) for start, end in spans], axis=0)
-            yield Tokens(np.array(ids[: np.flatnonzero(trained).max(initial=0) + 1], np.int32), np.asarray(trained))
-        else:
-            ids = bos * (ids[:1] != bos) + ids + eos * (ids[-1:] != eos)
-            yield Tokens(np.array(ids, np.int32), np.ones(len(ids), bool))
+            raise DataError(
+                f"{where}: the model's chat template rejects this row: {first_line(error).rstrip('.')}. Change the row, "
+                "or pass another template with --chat-template"
+            ) from None
+        result = [window for tokens in whole for window in windows(tokens, False, self.max_length)]
+        self.has_cut |= is_cut
+        if not result:
+            self.report.add("skipped", "row", f"truncated before the answer by {limit}", where)
+        elif is_cut:
+            self.report.add("truncated", "row", f"longer than {limit}", where)
+        if len(result) > 1:
+            cause = "the chat template rewrites earlier turns, so their answers get their own examples"
+            self.report.add("split", "conversation", cause, where)
+        return result
+
+    def _check_markup(self, where: str, texts: list[str]) -> None:
+        if match := next(filter(None, map(self._special.search, texts)), None):
+            cause = "the text spells a special token, which the model reads as that token"
+            self.report.add("kept", "row", cause, f"{where}: {match[0]}")
+
+    def _ids(self, text: str) -> list[int]:
+        return self.tokenizer.encode(text, add_special_tokens=False, verbose=False)
+
+    def _text(self, text: str) -> Tokens:
+        pieces = re.findall(rf".{{1,{_PIECE}}}(?:\Z|(?<=\S)(?=\s))|.{{1,{_PIECE}}}", text, re.DOTALL)
+        ids = [token for piece in pieces for token in self._ids(piece)]
+        eos = [] if self.tokenizer.eos_token_id is None else [self.tokenizer.eos_token_id]
+        ids = self._bos * (ids[:1] != self._bos) + ids + eos * (ids[-1:] != eos)
+        return Tokens(np.array(ids, np.int32), np.ones(len(ids), bool))
+
+    def _conversation(self, where: str, example: Example) -> tuple[list[Tokens], bool]:
+        """Return the examples before truncation, and whether one is too long."""
+        self.template.prepare_for(example)
+        messages, most = example["messages"], max(_PIECE, 100 * self.max_length)
+        finished, ids, trained, text, stop = list[Tokens](), list[int](), list[bool](), "", ""
+        needs_thinking = is_cut = is_joined = False
+        for index in trained_turns(messages):
+            turn = split_turn(self.template, messages[:index], messages[index], example.get("tools"))
+            if is_joined and turn.prompt.startswith(text) and stop in self._added:
+                # An added token is a boundary for the tokenizer, so the text before it need not be tokenized again.
+                prompt = ids[:-1] + self._ids(stop + turn.prompt[len(text) : most])
+            else:
+                prompt = self._ids(turn.prompt[:most])
+            if len(prompt) >= self.max_length or len(turn.prompt) > most:
+                is_cut = True
+                break
+            if prompt[: len(ids)] != ids:
+                finished.append(Tokens(np.array(ids, np.int32), np.array(trained)))
+                trained = []
+            tail, stop = self._ending(turn, "tool_calls" in messages[index])
+            answer, is_joined = self._following(turn.prompt, turn.body[:most] + tail + stop)
+            if answer[-1] != self.tokenizer.convert_tokens_to_ids(stop):
+                raise ValueError(f"the tokenizer does not read {stop} as one token")
+            ids, text = prompt + answer, turn.prompt + turn.body + tail + stop
+            trained += [False] * (len(prompt) - len(trained)) + [True] * len(answer)
+            is_cut, needs_thinking = is_cut or len(ids) > self.max_length, needs_thinking or turn.needs_thinking
+            self.endings.add(("" if "tool_calls" in messages[index] else tail, stop))
+        if needs_thinking:
+            self.has_thought = True
+            cause = "the default prompt turns reasoning off, so use enable_thinking=True at inference, as training does"
+            self.report.add("kept", "row", cause, where)
+        return finished + [Tokens(np.array(ids, np.int32), np.array(trained))] * bool(ids), is_cut
+
+    def _following(self, prompt: str, text: str) -> tuple[list[int], bool]:
+        """Return the tokens of ``text`` after those of ``prompt``, and whether the joined strings have the same tokens."""
+        for before in (prompt[-256:], "\ue000", "\n"):  # alone, the text might get a leading space from the tokenizer
+            start, ids = self._ids(before), self._ids(before + text)
+            if ids[: len(start)] == start:
+                return ids[len(start) :], before == prompt[-256:]
+        return self._ids(text), False
+
+    @functools.cached_property
+    def _stops(self) -> list[str]:
+        stops = self._given_stops
+        if stops is None:
+            own = self.added_tokens_in(self.template.closing)[-1:]
+            own = own or [
+                t for call in (False, True) for t in self.added_tokens_in(self.template.before_reply(call))[:1]
+            ]
+            stops = [self.tokenizer.eos_token, *own]
+        return [token for token in stops if token and token not in self._unlearned]
+
+    def _ending(self, turn: Turn, is_call: bool) -> tuple[str, str]:
+        """Return the markup that closes an answer, and the stop token after it."""
+        tail, closing, stops = turn.tail, self.template.closing, _any_of(self._stops)
+        if match := stops.search(tail):
+            return self._learnable(tail[: match.start()]), match[0]
+        tail = self.template.without_next_turn(tail)
+        if not self._stops:
+            raise ValueError("the model has no end-of-sequence token to end the answer with")
+        if not closing:  # as in GLM, where the token that starts the reply ends the answer
+            for before_reply in (self.template.before_reply(is_call), self.template.before_reply(False)):
+                if match := stops.search(before_reply):
+                    return tail, match[0]
+        stop, end = self._stops[0], "".join(_LAST_TAG.findall(closing))
+        if end and tail.endswith(end) and (end != self.tokenizer.eos_token or end in self._unlearned):
+            cause = "has never learned" if end in self._unlearned else "does not stop on"
+            self.report.warn(f"the model {cause} its chat template's end token {end}, so answers end in {stop} instead")
+            return self._learnable(tail.removesuffix(end)).rstrip(), stop
+        self.report.warn(f"the chat template does not end answers in a stop token of the model, so {stop} is added")
+        return self._learnable(tail), stop
+
+    def _learnable(self, markup: str) -> str:
+        return _any_of(self._unlearned).sub("", markup) if self._unlearned else markup
 
 
-def _render(messages: list[Message], tokenizer: Any) -> tuple[str, list[tuple[int, int]]]:
-    """Apply the chat template. Return the text, and the span of each assistant turn with its end-of-turn token."""
-
-    def render(part: list[Message], prompt: bool = False) -> str:
-        return tokenizer.apply_chat_template(part, tokenize=False, add_generation_prompt=prompt)
-
-    text, spans = render(messages), []
-    for i, message in enumerate(messages):
-        if message["role"] != "assistant":
-            if message["content"].strip() not in text:
-                raise ValueError(f"it leaves out or changes the {message['role']} message")
-            continue
-        if i > 0:
-            before, through = render(messages[:i], True), text if i + 1 == len(messages) else render(messages[: i + 1])
-            if text.startswith(through) and through.startswith(before):
-                spans.append((len(before), len(through)))
-                continue
-        # Some templates render a turn differently once others follow. Locate it by replacing its content.
-        replaced = render([*messages[:i], message | {"content": _PLACEHOLDER}, *messages[i + 1 :]])
-        before, found, after = replaced.partition(_PLACEHOLDER)
-        if not (found and text.endswith(after)):
-            raise ValueError(f"message {i + 1} cannot be located in its output")
-        special = "|".join(
-            re.escape(token) for token in tokenizer.get_added_vocab() if token.strip() and token in after
-        )
-        closing = re.match(rf"\s*(?:{special})", after)
-        spans.append(
-            (len(os.path.commonprefix([before, text])), len(text) - len(after) + (closing.end() if closing else 0))
-        )
-    return text, spans
+def _any_of(tokens: Iterable[str]) -> re.Pattern[str]:
+    return re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))) or "(?!)")

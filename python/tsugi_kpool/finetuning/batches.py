@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from transformers import AttentionInterface
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from ...data.tokens import Tokens
+from ..data.tokens import Tokens
 
 #: Model types whose tokens interact only through causal attention, and which take their positions from ``position_ids``.
 PACKABLE = frozenset("gemma gemma3_text gpt2 granite llama mistral olmo2 phi3 qwen2 qwen3 qwen3_moe smollm3".split())
@@ -46,6 +46,9 @@ class Collator:
     def __init__(self, model: Any, longest: int, max_tokens: int):
         config = model.config
         self.model, self.max_tokens = model, max_tokens
+        rope = getattr(config.get_text_config(), "rope_parameters", None) or {}
+        #: LongRoPE rotates a whole forward pass differently once one position exceeds this length.
+        self._short = rope.get("original_max_position_embeddings", 0) if rope.get("rope_type") == "longrope" else 0
         self.packs = (
             config.model_type in PACKABLE
             and config._attn_implementation == "sdpa"
@@ -58,12 +61,36 @@ class Collator:
         parts = [(build(group), _count_trained(group) / total) for group in self._groups(examples)]
         return Batch(parts, sum(len(example.ids) for example in examples), total)
 
+    @torch.no_grad()
+    def predict(self, examples: Sequence[Tokens]) -> tuple[float, list[np.ndarray]]:
+        """Return the summed loss, and for each example the likeliest token at each of its trained positions."""
+        total, likeliest, build = 0.0, dict[int, Tensor](), _pack if self.packs else _pad
+        self.model.eval()
+        for group in self._groups(examples):
+            inputs = {name: value.to(self.model.device) for name, value in build(group).items()}
+            labels = inputs.pop("labels")
+            inputs.pop("shift_labels", None)
+            with self.attention():
+                logits = self.model(**inputs, use_cache=False).logits
+            if not self.packs:
+                is_trained = labels[:, 1:] != -100
+                logits, labels = logits[:, :-1][is_trained], labels[:, 1:][is_trained]
+            logits, labels = logits.flatten(0, -2), labels.flatten()
+            for rows, wanted in zip(logits.split(256), labels.split(256)):
+                total += nn.functional.cross_entropy(rows.float(), wanted, reduction="sum").item()
+            counts = [int(example.trained.sum()) for example in group]
+            likeliest |= dict(zip(map(id, group), logits.argmax(-1).cpu().split(counts)))
+        return total, [likeliest[id(example)].numpy() for example in examples]
+
     @contextlib.contextmanager
     def attention(self) -> Iterator[None]:
         """Make the model accept this collator's batches. Keep the backward pass inside the block."""
+        if not self.packs:
+            yield
+            return
         config, original = self.model.config, self.model.config._attn_implementation
         AttentionInterface.register(_PACKED_ATTENTION, _packed_attention)
-        config._attn_implementation = _PACKED_ATTENTION if self.packs else original
+        config._attn_implementation = _PACKED_ATTENTION
         try:
             yield
         finally:
@@ -75,7 +102,8 @@ class Collator:
             lengths = [len(each.ids) for each in (*group, example)]
             real, padded = sum(lengths), len(lengths) * lengths[0]
             size, max_padding = (real, 3.0) if self.packs else (padded, 1.2)
-            if group and (size > self.max_tokens or padded > max_padding * real):
+            is_mixed = lengths[-1] <= self._short < lengths[0]
+            if group and (size > self.max_tokens or padded > max_padding * real or is_mixed):
                 yield group
                 group = []
             group.append(example)
@@ -93,7 +121,7 @@ def _rows(examples: Sequence[Tokens]) -> tuple[Tensor, Tensor, Tensor]:
         return nn.utils.rnn.pad_sequence([torch.from_numpy(row) for row in rows], batch_first=True)
 
     real = padded(np.ones_like(example.trained) for example in examples)
-    return padded(example.ids for example in examples), real, padded(example.trained for example in examples)
+    return padded(example.ids for example in examples).long(), real, padded(example.trained for example in examples)
 
 
 def _pad(examples: Sequence[Tokens]) -> dict[str, Tensor]:

@@ -1,4 +1,4 @@
-"""``Trainer`` callbacks for the progress bar, the held-out loss, and checkpoints on a timer or a signal."""
+"""``Trainer`` callbacks for the progress bar, the held-out loss, divergence, and checkpoints on a timer or a signal."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ import torch.distributed as dist
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from ..common import CommandError
-from .console import is_printing, say
+from .console import Console
+from .errors import FinetuneError
 
 _SAVE_INTERVAL_S = 300
 
@@ -29,14 +29,15 @@ class Progress(TrainerCallback):
         run_step: Returns the progress of the whole run, which other workers may advance too.
     """
 
-    def __init__(self, run_step: Callable[[], int]) -> None:
+    def __init__(self, run_step: Callable[[], int], console: Console) -> None:
+        self._console = console
         self.tokens, self.seconds = 0, 0.0
         self._run_step, self._loss, self._printed_at = run_step, "", -math.inf
         self._first_step: int | None = None
         self._bar: Any = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        if is_printing() and sys.stderr.isatty():
+        if self._console.is_animated:
             layout = "training  |{bar}| {desc}"
             self._bar = tqdm(total=state.max_steps, initial=state.global_step, dynamic_ncols=True, bar_format=layout)
             self._bar.set_description_str(f"{state.global_step}/{state.max_steps}")
@@ -73,50 +74,83 @@ class Progress(TrainerCallback):
             self._bar.set_description_str(text)
         elif time.monotonic() - self._printed_at > 30 or step >= state.max_steps:
             self._printed_at = time.monotonic()
-            say("training", text, sys.stderr)
+            self._console.say("training", text, sys.stderr)
 
 
-class HeldOutLoss(TrainerCallback):
-    """Adds the held-out loss to the log history, before the first step and then every ``interval`` steps.
+class HeldOutSchedule(TrainerCallback):
+    """Asks for an evaluation every ``interval`` steps, and with ``saves`` for a checkpoint at each.
 
     Args:
         run_step: See :class:`Progress`.
         is_fast: Returns False on a slow worker, where an evaluation would take too many steps' time.
     """
 
-    def __init__(
-        self, measure: Callable[[], float], interval: int, run_step: Callable[[], int], is_fast: Callable[[], bool]
-    ):
-        self.measure, self.interval, self._run_step, self._is_fast = measure, interval, run_step, is_fast
+    def __init__(self, interval: int, saves: bool, run_step: Callable[[], int], is_fast: Callable[[], bool]):
+        self.interval, self._saves, self._run_step, self._is_fast = interval, saves, run_step, is_fast
 
-    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        if state.global_step == 0:
-            state.log_history.append({"step": 0, "eval_loss": self.measure()})
-
-    def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         step = self._run_step()
-        if state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps and self._is_fast():
-            state.log_history.append({"step": step, "eval_loss": self.measure()})
+        is_due = state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps
+        control.should_evaluate = (is_due and self._is_fast()) or step >= state.max_steps
+        control.should_save |= control.should_evaluate and self._saves
 
 
 class StopOnNonFinite(TrainerCallback):
-    """Stops before a diverged adapter replaces the last checkpoint."""
+    """Stops on a NaN loss, before a diverged adapter replaces the last checkpoint.
+
+    Args:
+        is_synchronized: Whether ``SyncCallback`` restores diverged weights from other workers. Then only a loss that is
+            not finite three times in ten, or never finite, stops the run.
+    """
+
+    def __init__(self, is_synchronized: bool):
+        self._limit, self._recent = 3 if is_synchronized else 1, list[bool]()
+        self._parameters: list[torch.Tensor] = []
+        #: The last weights that gave a finite loss, and the number of steps that they were trained for.
+        self._good: list[torch.Tensor] = []
+        self.good_step = 0
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        self._parameters = [p.detach() for p in kwargs["model"].parameters() if p.requires_grad]
+        self._good, self.good_step = [p.clone() for p in self._parameters], state.global_step
+
+    def see(self, loss: torch.Tensor, step: int) -> None:
+        """Take the loss of the weights after ``step`` steps."""
+        if math.isfinite(loss):
+            torch._foreach_copy_(self._good, self._parameters)
+            self.good_step = step
+        elif self._limit == 1:
+            self._stop(float(loss), step + 1)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
     ) -> None:
-        if not math.isfinite(logs.get("loss", 0)):
-            raise CommandError(
-                f"the loss is {logs['loss']} at step {state.global_step}. Lower --learning-rate, or use --dtype float32"
-            )
+        if "loss" in logs:  # the mean of all ranks, which therefore stop together
+            self._recent = [*self._recent[-9:], not math.isfinite(logs["loss"])]
+            is_last = logs.get("run_step", state.global_step) >= state.max_steps
+            if sum(self._recent) >= self._limit or (is_last and all(self._recent)):
+                self._stop(logs["loss"], state.global_step)
+
+    def check_result(self, step: int) -> None:
+        if not all(p.isfinite().all() for p in self._parameters):
+            self._stop(math.nan, step)
+
+    def _stop(self, loss: float, step: int) -> None:
+        torch._foreach_copy_(self._parameters, self._good)
+        raise Diverged(f"the loss is {loss} at step {step}. Lower --learning-rate, or use --dtype float32")
+
+
+class Diverged(FinetuneError):
+    """The loss is not finite. The model has the last weights for which it was."""
 
 
 class Checkpoints(TrainerCallback):
     """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step."""
 
-    def __init__(self) -> None:
-        #: The signal that this process received, if any.
-        self.signal = 0
+    def __init__(self, console: Console) -> None:
+        #: The signal that this process received, if any, and whether a signal to any rank has stopped training.
+        self.signal, self.has_stopped = 0, False
+        self._console = console
         self._saved_at = time.monotonic()
         self._group = dist.new_group(backend="gloo") if dist.is_available() and dist.is_initialized() else None
         self._vote: tuple[Any, torch.Tensor] | None = None
@@ -127,7 +161,7 @@ class Checkpoints(TrainerCallback):
             if self.signal == number == signal.SIGINT:
                 raise KeyboardInterrupt
             self.signal = number
-            if is_printing():
+            if self._console.is_printing:
                 print("\nsaving after this step; press Ctrl-C again to quit now", file=sys.stderr, flush=True)
 
         numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
@@ -146,6 +180,7 @@ class Checkpoints(TrainerCallback):
         control.should_save |= save or stop
         control.should_log |= control.should_save  # so that the loss is checked first
         control.should_training_stop |= stop
+        self.has_stopped |= stop
 
     def on_save(self, *_: Any, **kwargs: Any) -> None:
         self._saved_at = time.monotonic()

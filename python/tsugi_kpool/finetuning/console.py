@@ -1,42 +1,81 @@
-"""Terminal output. Under ``torchrun``, only the first process of each machine prints."""
+"""Terminal output, if it is asked for. Under ``torchrun``, only the first process of each machine prints."""
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
 import shutil
 import sys
 import textwrap
 import time
+import warnings
 from collections.abc import Iterable, Iterator
 from typing import TextIO, TypeVar
 
 T = TypeVar("T")
 _LABEL_WIDTH = 10
+#: Libraries whose log messages a user cannot act on.
+_NOISY = ("bitsandbytes", "torchao", "accelerate", "huggingface_hub", "datasets", "kernels")
 
 
-def is_printing() -> bool:
-    return os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
+class Console:
+    """Prints labeled lines if ``verbose``, and collects the warnings in any case."""
 
+    def __init__(self, verbose: bool = True, file: TextIO | None = None):
+        self.is_printing = verbose and os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
+        self.is_animated = self.is_printing and sys.stderr.isatty()
+        self.warnings: list[str] = []
+        self._verbose, self._file = verbose, file
 
-def say(label: str, text: str, file: TextIO | None = None) -> None:
-    """Print labeled text. On a terminal, it wraps below itself."""
-    file = file or sys.stdout
-    if is_printing():
-        width = shutil.get_terminal_size().columns - _LABEL_WIDTH - 1 if file.isatty() else sys.maxsize
-        wrapper = textwrap.TextWrapper(max(width, 20), break_long_words=False, break_on_hyphens=False)
-        lines = [part for line in text.split("\n") for part in wrapper.wrap(line) or [""]]
-        print(label.ljust(_LABEL_WIDTH) + f"\n{'':{_LABEL_WIDTH}}".join(lines), file=file, flush=True)
+    def say(self, label: str, text: str, file: TextIO | None = None, wrap: bool = True) -> None:
+        """Print labeled text. On a terminal, it wraps below itself, unless it is a command to be copied."""
+        file = file or self._file or sys.stdout
+        if self.is_printing:
+            width = shutil.get_terminal_size().columns - _LABEL_WIDTH - 1 if wrap and file.isatty() else sys.maxsize
+            wrapper = textwrap.TextWrapper(max(width, 20), break_long_words=False, break_on_hyphens=False)
+            lines = [part for line in text.split("\n") for part in wrapper.wrap(line) or [""]]
+            print(label.ljust(_LABEL_WIDTH) + f"\n{'':{_LABEL_WIDTH}}".join(lines), file=file, flush=True)
 
+    def warn(self, *sentences: str) -> None:
+        for sentence in sentences:
+            if sentence not in self.warnings:
+                self.warnings.append(sentence)
+                self.say("warning", sentence, sys.stderr)
 
-def counting(rows: Iterable[T], label: str) -> Iterator[T]:
-    """Show a row count on a terminal, once ``rows`` has taken a second."""
-    due, line = time.monotonic() + 1 if is_printing() and sys.stderr.isatty() else float("inf"), ""
-    try:
-        for count, row in enumerate(rows):
-            if time.monotonic() > due:
-                due, line = time.monotonic() + 0.2, f"{label} ... {count:,} rows"
-                print(f"\r{line}", end="", file=sys.stderr, flush=True)
-            yield row
-    finally:
-        if line:
-            print(f"\r{' ' * len(line)}\r", end="", file=sys.stderr, flush=True)
+    def counting(self, rows: Iterable[T], label: str) -> Iterator[T]:
+        """Show a row count on a terminal, once ``rows`` has taken a second."""
+        due, line = time.monotonic() + 1 if self.is_animated else float("inf"), ""
+        try:
+            for count, row in enumerate(rows):
+                if time.monotonic() > due:
+                    due, line = time.monotonic() + 0.2, f"{label} ... {count:,} rows"
+                    print(f"\r{line}", end="", file=sys.stderr, flush=True)
+                yield row
+        finally:
+            if line:
+                print(f"\r{' ' * len(line)}\r", end="", file=sys.stderr, flush=True)
+
+    @contextlib.contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Take over Python's warnings and silence the libraries, until the block ends. This imports transformers."""
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(warnings.catch_warnings())
+            from transformers.utils import logging as output
+
+            for category in (FutureWarning, DeprecationWarning, ResourceWarning):
+                warnings.simplefilter("ignore", category)
+            warnings.filterwarnings("ignore", "Glyph")  # file names in scripts that the plot's font lacks
+            # PEFT's remarks on what it saves, and on tied weights, which merging unties.
+            warnings.filterwarnings("ignore", "Could not find a config|Setting `save_emb|.*tie_word_emb|fan_in_fan_out")
+            warnings.showwarning = lambda message, *_, **__: self.warn(str(message))
+            for logger in map(logging.getLogger, ("transformers", *_NOISY)):
+                stack.callback(logger.setLevel, logger.level)
+                logger.setLevel(logging.ERROR)
+            if not self._verbose:  # without any handler, logging prints the warnings of an elastic run
+                logging.getLogger("tsugi_kpool").addHandler(handler := logging.NullHandler())
+                stack.callback(logging.getLogger("tsugi_kpool").removeHandler, handler)
+            if not self.is_animated and output.is_progress_bar_enabled():
+                output.disable_progress_bar()
+                stack.callback(output.enable_progress_bar)
+            yield

@@ -1,8 +1,9 @@
-"""Train as one worker of an elastic run, or fetch the result if that run has finished without this worker."""
+"""Train as one of several ranks or workers, or fetch the result of an elastic run that finished without this worker."""
 
 from __future__ import annotations
 
-import sys
+import contextlib
+import io
 import tempfile
 import threading
 from pathlib import Path
@@ -11,23 +12,43 @@ from typing import Any
 from peft import load_peft_weights, set_peft_model_state_dict
 from transformers import TrainerState, TrainingArguments
 
-from ...sync.config import SyncConfig
-from ...sync.coordinator.clock import Clock
-from ...sync.coordinator.export import write_adapter
-from ...sync.coordinator.log import Index, RunLog, Superseded, read_header
-from ...sync.coordinator.objects import Closed, Objects
-from ...trainer import SyncCallback
-from ...training import _coordinator_address
-from ..common import CommandError
-from .console import say
+from ..sync.config import SyncConfig
+from ..sync.coordinator.clock import Clock
+from ..sync.coordinator.export import write_adapter
+from ..sync.coordinator.log import Index, RunLog, Superseded, read_header
+from ..sync.coordinator.objects import Closed, Objects
+from ..trainer import SyncCallback
+from ..training import _coordinator_address
+from .console import Console
+from .errors import FinetuneError
 from .folder import note_run
 
 
-class ElasticWorker(SyncCallback):
+class Synchronized(SyncCallback):
+    """Prints its summary through the console, and does not flush for an evaluation."""
+
+    def __init__(self, console: Console, **arguments: Any):
+        super().__init__(flush_on_evaluate=False, **arguments)
+        self._console = console
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        with contextlib.redirect_stdout(io.StringIO()) as summary:
+            super().on_train_end(args, state, **kwargs)
+        if summary.getvalue():
+            self._console.say("sync", summary.getvalue().strip())
+
+    def abandon(self, error: BaseException) -> None:
+        """Tell the others that this process has failed, and leave an elastic run open."""
+        if self.pool is not None and not self.pool.is_closed:
+            self.pool._close(False, error)
+        self._release()
+
+
+class ElasticWorker(Synchronized):
     """Notes the run in the folder ``out``, and leaves the run open if training stops before its end."""
 
-    def __init__(self, coordinator: str | None, out: Path):
-        super().__init__(coordinator=coordinator, balance_batches=True)
+    def __init__(self, console: Console, coordinator: str | None, out: Path):
+        super().__init__(console, coordinator=coordinator, balance_batches=True)
         self._out = out
 
     @property
@@ -46,13 +67,13 @@ class ElasticWorker(SyncCallback):
     def find_result(self, run_id: str) -> RunLog | None:
         """Return the log of this run, or of its successor, if it has finished."""
         address, timeout_s = _coordinator_address(self.coordinator, None, True, None), SyncConfig.sync_timeout_s
-        objects = Objects(address.open(), address.key, Clock(), lambda line: say("warning", line, sys.stderr))
+        objects = Objects(address.open(), address.key, Clock(), self._console.warn)
         deadline = threading.Timer(timeout_s, objects.close)
         deadline.start()
         try:
             log = _open_run(objects, run_id)
         except Closed:
-            raise CommandError(
+            raise FinetuneError(
                 f"could not read run {run_id} at {address} in {timeout_s:g} s. {address.advice}"
             ) from None
         finally:

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import datetime
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from filelock import FileLock, Timeout
-
-from ..common import CommandError
+from .config import FinetuneConfig
+from .dataset import Examples
+from .errors import FinetuneError
 
 _SETTINGS, _RUN = "train_settings.json", "elastic_run.json"
+CONFIG, RESULTS = "train_config.yaml", "train_results.json"
+#: Format 1 has no such key, and identifies the data by its tokens.
+_FORMAT = 2
 
 
 def checkpoints_in(out: Path) -> Path:
@@ -23,23 +29,67 @@ def checkpoints_in(out: Path) -> Path:
 @contextlib.contextmanager
 def claim(out: Path, settings: dict[str, Any], overwrite: bool) -> Iterator[None]:
     """Lock the folder for a run with these settings. Refuse it if it holds anything of another run."""
+    from filelock import FileLock, Timeout
+
     if out.exists() and not out.is_dir():
-        raise CommandError(f"--out {out} is a file, expected a folder")
+        raise FinetuneError(f"--out {out} is a file, expected a folder")
     out.mkdir(parents=True, exist_ok=True)
     try:
         lock = FileLock(out / ".lock").acquire(timeout=0)
     except Timeout:
-        raise CommandError(f"--out {out} is in use by another process. Give each worker its own folder") from None
+        raise FinetuneError(f"--out {out} is in use by another process. Give each worker its own folder") from None
     with lock:
         if not overwrite and (conflict := _conflict(out, settings)):
-            raise CommandError(f"--out {out} {conflict}. Choose another folder, or pass --overwrite to start again")
+            raise FinetuneError(f"--out {out} {conflict}. Choose another folder, or pass --overwrite to start again")
         if overwrite and checkpoints_in(out).exists():
             for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
                 shutil.rmtree(checkpoint)
             (checkpoints_in(out) / _RUN).unlink(missing_ok=True)
         if not _has_run(out):
-            (out / _SETTINGS).write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+            header = {"format": _FORMAT, "model folder": os.path.abspath(settings.get("model", ""))}
+            (out / _SETTINGS).write_text(json.dumps(header | settings, indent=2) + "\n", encoding="utf-8")
         yield
+
+
+def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
+    """Return the settings of the run that this config would resume, if there is one."""
+    out = Path(config.out)
+    return _read_json(out / _SETTINGS) if not config.overwrite and _has_run(out) else {}
+
+
+def is_from_earlier_version(config: FinetuneConfig) -> bool:
+    stored = stored_settings(config)
+    return bool(stored) and "format" not in stored
+
+
+def began_at(out: Path) -> datetime.datetime:
+    return datetime.datetime.fromtimestamp((out / _SETTINGS).stat().st_mtime)
+
+
+def note_failure(out: Path) -> None:
+    """Mark the adapter as that of a failed run. Without a checkpoint, the next run may replace it."""
+    if not _has_run(out):
+        (out / _SETTINGS).write_text(json.dumps(_read_json(out / _SETTINGS) | {"failed": True}), encoding="utf-8")
+
+
+def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples | None) -> None:
+    """Write the config that repeats the run from any directory. Rows that came from memory are saved beside it."""
+    import yaml
+
+    values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
+    for name, rows in (("data", examples), ("eval_data", held_out)):
+        if rows is not None and not isinstance(values[name], (str, os.PathLike)):
+            values[name] = Path(config.out, "train_data.jsonl" if name == "data" else "eval_data.jsonl")
+            with values[name].open("w", encoding="utf-8", newline="\n") as file:
+                rows.write_json_lines(file)
+            values["columns"] = values["columns"] if name == "eval_data" else None
+    for name in ("model", "data", "out", "eval_data", "chat_template"):
+        if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
+            values[name] = os.path.abspath(path)
+    # The coordinator's address contains its key, and the other two should not happen again unasked.
+    kept = {name: value for name, value in values.items() if name not in ("coordinator", "overwrite", "push_to_hub")}
+    text = yaml.safe_dump(json.loads(json.dumps(kept)), sort_keys=False, allow_unicode=True)
+    Path(config.out, CONFIG).write_text(f"# tsugi-kpool train --config {CONFIG}\n{text}", encoding="utf-8")
 
 
 def _has_run(out: Path) -> bool:
@@ -47,14 +97,22 @@ def _has_run(out: Path) -> bool:
 
 
 def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
+    stored = _read_json(out / _SETTINGS)
     if not _has_run(out):
         has_model = (out / "adapter_config.json").exists() or (out / "config.json").exists()
-        return "already holds an adapter or a model" if has_model else None
-    stored = _read_json(out / _SETTINGS)
+        return "already holds an adapter or a model" if has_model and not stored.get("failed") else None
+    if stored.get("format", 1) > _FORMAT:
+        return f"holds a run of a newer version of tsugi-kpool (format {stored['format']})"
     for name, value in settings.items():
-        if stored.get(name) != value:
-            change = "other data" if name == "data" else f"{name} {stored.get(name)}, not {value}"
-            return f"holds a run with {change}"
+        # A model's folder may be spelled differently, or the command may run in another directory.
+        spellings = (
+            [stored.get(name), os.path.abspath(stored.get(name, "")), stored.get("model folder")]
+            if name == "model"
+            else []
+        )
+        if stored.get(name) != value and not (spellings and os.path.abspath(value) in spellings):
+            hashed = {"data": "other data", "chat template": "another chat template"}
+            return f"holds a run with {hashed.get(name, f'{name} {stored.get(name)}, not {value}')}"
     return None
 
 

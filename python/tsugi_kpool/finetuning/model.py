@@ -1,58 +1,44 @@
-"""Load the tokenizer and the model in the fastest configuration for this machine, generate, and merge."""
+"""Load a model's weights in the checkpoint's own class, in the fastest configuration for this machine."""
 
 from __future__ import annotations
 
-import argparse
 import contextlib
+import warnings
+from collections import Counter
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from peft import LoraConfig, PeftModel, get_peft_model
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig
+import transformers
+from peft import PeftModel, get_peft_model_state_dict, load_peft_weights
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
-from ... import ops
-from ...backend import frozen, use_backend
-from ...data.report import counted
-from ...data.tokens import Tokens
-from ...ops.selftest import dtype_name
-from ..common import CommandError, first_line
-from ..workload import silence_transformers
-from .console import say
+from .. import ops
+from ..backend import frozen, use_backend
+from ..data.report import counted
+from ..ops.selftest import dtype_name
+from .config import FinetuneConfig
+from .errors import FinetuneError, loading
+from .source import ModelSource
 
-_SAMPLE_TOKENS = 48
-
-
-@contextlib.contextmanager
-def _loading(name: str) -> Iterator[None]:
-    try:
-        yield
-    except (OSError, ValueError, ImportError) as error:
-        raise CommandError(f"the model {name} could not be loaded: {first_line(error)}") from error
+#: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
+#: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
+_UNLEARNED_DISTANCE = 0.05
 
 
-def load_tokenizer(options: argparse.Namespace) -> tuple[Any, int]:
-    """Return the tokenizer, and ``--max-length`` limited to the model's context."""
-    silence_transformers()
-    if Path(options.model, "adapter_config.json").exists():
-        raise CommandError(f"{options.model} is an adapter. Pass its base model, or a model written by --merge")
-    with _loading(options.model):
-        config = AutoConfig.from_pretrained(options.model).get_text_config()
-        tokenizer = AutoTokenizer.from_pretrained(options.model)
-    if not getattr(tokenizer, "is_fast", False):
-        raise CommandError(f"{options.model} has no fast tokenizer, which is needed to locate the assistant's tokens")
-    context = getattr(config, "max_position_embeddings", None) or 0
-    return tokenizer, min(options.max_length, context) if context > 1 else options.max_length
+def find_device(config: FinetuneConfig) -> torch.device:
+    device = None if config.use_cpu else torch.accelerator.current_accelerator(check_available=True)
+    return device or torch.device("cpu")
 
 
-def choose_dtype(name: str | None, device: torch.device) -> torch.dtype:
-    """Return the named dtype, or else 16 bits wherever they are fast."""
+def choose_dtype(name: str | None, device: torch.device, model_type: str) -> torch.dtype:
+    """Return the named dtype, or else 16 bits wherever they are fast and safe."""
     if name is not None:
         return getattr(torch, name)
     if device.type == "cuda":
-        return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float16
+        if torch.cuda.is_bf16_supported(including_emulation=False):
+            return torch.bfloat16
+        return torch.float32 if model_type.startswith("gemma3") else torch.float16  # its activations overflow
     if device.type == "mps":
         return torch.bfloat16 if torch.backends.mps.is_macos_or_newer(14, 0) else torch.float32
     if device.type == "cpu" and ops.available():
@@ -61,87 +47,112 @@ def choose_dtype(name: str | None, device: torch.device) -> torch.dtype:
     return torch.float32
 
 
-def load_model(options: argparse.Namespace, device: torch.device, dtype: torch.dtype) -> Any:
-    """Load the base model, add a new adapter, and switch to the fused kernels."""
-    arguments: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}}
-    if options.load_in_4bit:
-        arguments["quantization_config"] = BitsAndBytesConfig(
-            load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype
+def model_class(source: ModelSource, text_only: bool = False) -> Any:
+    """Return the class in ``config.architectures``. ``AutoModelForCausalLM`` would rename a multimodal model's layers."""
+    config, names = source.config, source.config.architectures or ()
+    if source.adapter is not None:  # it may have been trained on the text-only class
+        text_only = not any("language_model" in key or "text_model" in key for key in _adapter_keys(source.adapter))
+    if text_only and type(config) in AutoModelForCausalLM._model_mapping or config.get_text_config() is config:
+        return AutoModelForCausalLM
+    if source.trust_remote_code and "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ()):
+        return AutoModelForCausalLM
+    own = getattr(transformers, names[0], None) if names else None
+    return own if own is not None and own.can_generate() else transformers.AutoModelForImageTextToText
+
+
+def _adapter_keys(adapter: str) -> list[str]:
+    with loading(adapter):
+        return list(load_peft_weights(adapter, device="cpu"))
+
+
+def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
+    """Load the weights, and refuse a checkpoint that does not fit its class exactly."""
+    dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
+    # Kernels from the Hub need the network, and would replace layers with code that the backend has not been tested with.
+    arguments: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}, "use_kernels": False}
+    if cls.__name__.startswith("Auto"):
+        arguments["trust_remote_code"] = source.trust_remote_code
+    with loading(source.base):
+        if options.load_in_4bit:
+            arguments["quantization_config"] = BitsAndBytesConfig(
+                load_in_4bit=True,
+                bnb_4bit_quant_type="nf4",
+                bnb_4bit_use_double_quant=True,
+                bnb_4bit_compute_dtype=dtype,
+            )
+        model, found = cls.from_pretrained(
+            source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
         )
-    with _loading(options.model):
-        base = AutoModelForCausalLM.from_pretrained(options.model, **arguments)
-    targets = [name for names in options.lora_target_modules for name in names.split(",") if name]
-    modules = [f".{name}" for name, _ in base.named_modules()]
-    for target in set(targets) - {"all-linear"}:  # PEFT ignores a name that matches nothing
-        if not any(name.endswith(f".{target}") for name in modules):
-            raise CommandError(f"--lora-target-modules {target}: {options.model} has no such layer")
-    config = LoraConfig(
-        r=options.lora_r,
-        lora_alpha=options.lora_alpha,
-        lora_dropout=options.lora_dropout,
-        target_modules="all-linear" if targets == ["all-linear"] else targets,
-        use_dora=options.use_dora,
-        task_type="CAUSAL_LM",
-    )
-    torch.manual_seed(options.seed)
-    try:
-        model = get_peft_model(base, config)
-    except ValueError as error:
-        raise CommandError(f"--lora-target-modules {' '.join(targets)}: {first_line(error)}") from error
-    if ops.available():
-        torch.set_float32_matmul_precision("high")  # lets float32 models use the int16 GEMM, or TF32 on a GPU
-    report = use_backend(model)
-    precision = f"{'NF4, ' * options.load_in_4bit}{dtype_name(dtype)} on {device}"
-    kernels = "".join(
-        f", {kernel}" for kernel in sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
-    )
-    layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
-    say("model", f"{options.model}, {precision}\n{layers}{kernels}")
+    problems = {"missing": found["missing_keys"], "misshapen": [key[0] for key in found["mismatched_keys"]]}
+    problems["unexpected"] = () if is_earlier else found["unexpected_keys"]
+    if listed := [
+        f"{counted(len(keys), f'{kind} weight')}, such as {min(keys)}" for kind, keys in problems.items() if keys
+    ]:
+        raise FinetuneError(
+            f"the checkpoint of {source.base} does not fit {type(model).__name__}: it has {', and '.join(listed)}. Save the "
+            "whole model with save_pretrained, without wrappers such as torch.compile's or PEFT's"
+        )
     return model
 
 
+def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
+    """Put a saved adapter on ``base``. PEFT would only warn about layers for which it finds no weights."""
+    with loading(adapter):
+        model = PeftModel.from_pretrained(base, adapter, torch_device="cpu", **arguments)
+    count = len(get_peft_model_state_dict(model, save_embedding_layers=False))
+    if count > len(keys := _adapter_keys(adapter)) or any(
+        p.is_meta for n, p in model.named_parameters() if "lora_" in n
+    ):
+        raise FinetuneError(f"the adapter {adapter} does not fit its base model: check the name of {keys[0]}")
+    return model
+
+
+@contextlib.contextmanager
+def fast_matmuls() -> Iterator[None]:
+    """Let float32 models use the int16 GEMM, or TF32 on a GPU."""
+    previous = torch.get_float32_matmul_precision()
+    torch.set_float32_matmul_precision("high" if ops.available() else previous)
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(previous)
+
+
+def accelerate(model: Any, options: FinetuneConfig) -> str:
+    """Switch to the fused kernels, and describe the result."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # the description has the reason
+        report = use_backend(model)
+    kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
+    reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
+    layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
+    layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
+    dtype = dtype_name(model.get_input_embeddings().weight.dtype)
+    return f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {model.device}" + f"\n{layers}" * bool(
+        report.layers
+    )
+
+
 @torch.no_grad()
-def sample(model: Any, tokenizer: Any, example: Tokens) -> dict[str, str]:
-    """Continue the example's first prompt, or the start of its text, without and with the adapter."""
-    is_text = bool(example.trained[1:].all())
-    length = min((len(example.ids) + 1) // 2, 32) if is_text else int(np.argmax(example.trained))
-    prompt = torch.tensor(example.ids[None, :length], device=model.device)
-    stops = [tokenizer.eos_token_id, *np.ravel(model.generation_config.eos_token_id or []).tolist()]
-    context = getattr(model.config, "max_position_embeddings", None) or 0
-    count = min(_SAMPLE_TOKENS, context - length) if context > length else _SAMPLE_TOKENS
-
-    def generate() -> str:
-        output = model.generate(
-            input_ids=prompt,
-            attention_mask=torch.ones_like(prompt),
-            max_new_tokens=count,
-            do_sample=False,
-            use_cache=True,
-            eos_token_id=[token for token in stops if token is not None] or None,
-        )[0, length:]
-        return tokenizer.decode(output, skip_special_tokens=True).strip() + " ..." * (output[-1].item() not in stops)
-
-    model.eval()
-    with model.disable_adapter():
-        before = generate()
-    return {"prompt": _question(tokenizer, prompt[0].tolist()), "before": before, "after": generate()}
+def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
+    """Return the tokens that the frozen output layer cannot tell from others, so that no adapter can learn to write them."""
+    weight = getattr(model.get_output_embeddings(), "weight", None)
+    if weight is None or not weight.is_floating_point() or not tokens:
+        return set()
+    ids = [min(token, len(weight) - 1) for token in tokenizer.convert_tokens_to_ids(tokens)]
+    chunks = [(torch.cdist(weight[ids].float(), rows.float()), rows.float().norm(dim=1)) for rows in weight.split(8192)]
+    distances, norms = (torch.cat(parts, -1) for parts in zip(*chunks))
+    nearest = distances.topk(2, largest=False).values[:, 1] / norms.median()  # the first is the token itself
+    return {
+        token
+        for token, distance in zip(tokens, nearest.tolist())
+        if 0 <= distance < _UNLEARNED_DISTANCE and norms.any()
+    }
 
 
-def _question(tokenizer: Any, ids: list[int]) -> str:
-    """Decode a prompt, without the chat template's markup and system prompt where they can be recognized."""
-    text = tokenizer.decode(ids)
-    with contextlib.suppress(Exception):  # no template, or one that rejects this conversation
-        message = {"role": "user", "content": "\ue000"}
-        before, after = tokenizer.apply_chat_template([message], tokenize=False, add_generation_prompt=True).split(
-            "\ue000"
-        )
-        text = text.removesuffix(after).rpartition(before[-16:])[2]
-    return text.strip() if len(text) <= 300 else "... " + text[-300:].strip()
-
-
-def write_merged(name: str, adapter: Path, tokenizer: Any, folder: Path) -> None:
-    """Merge the saved adapter into the original weights, which are never quantized for this."""
-    with _loading(name):
-        base = AutoModelForCausalLM.from_pretrained(name, dtype="auto")
-    PeftModel.from_pretrained(base, adapter, torch_device="cpu").merge_and_unload().save_pretrained(folder)
-    tokenizer.save_pretrained(folder)
+def load_for_inference(source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
+    """Return the model on the fused kernels, and its description."""
+    model = load_base(source, options, find_device(options))
+    model = load_adapter(model, source.adapter) if source.adapter else model
+    source.add_stops(source.stops)
+    return model.eval(), accelerate(model, options)

@@ -1,48 +1,59 @@
-"""``tsugi-kpool train``: check the data, tokenize it, and only then load the model. ``--json`` does not import torch."""
+"""``tsugi-kpool train``: call ``finetune``, or with ``--dry-run`` show what it would train. ``--json`` does not import torch."""
 
 from __future__ import annotations
 
 import argparse
-import importlib.util
-import io
+import itertools
 import sys
 
-from ...data import DataError
-from ..common import CommandError
-from .dataset import Examples, prepare, show_example
+from ...finetuning.api import finetune
+from ...finetuning.config import FinetuneConfig
+from ...finetuning.console import Console
+from ...finetuning.dataset import read_data
+from ...finetuning.errors import Interrupted
+from ..common import CommandError, colored
+from ..finetuning import config_from, explained
 
 
+@explained
 def main(options: argparse.Namespace) -> int:
     if options.json and not options.dry_run:
         raise CommandError("--json prints the examples instead of training on them, and needs --dry-run")
-    if options.data is None and not options.json:
-        raise CommandError(f"expected MODEL and DATA, but got only {options.model!r}")
-    if isinstance(sys.stdout, io.TextIOWrapper):  # JSON is always UTF-8, and a terminal may not show every character
-        sys.stdout.reconfigure(encoding="utf-8" if options.json else None, errors="backslashreplace")
-    try:
-        return _run(options)
-    except DataError as error:
-        raise CommandError(str(error)) from None
-
-
-def _run(options: argparse.Namespace) -> int:
-    examples = Examples(options.model if options.data is None else options.data, options)
+    if options.json and options.data is None and options.config is None:
+        options.data = options.model
+    if options.config is None and options.data is None:
+        raise CommandError(
+            f"expected MODEL and DATA or --config, but got {f'only {options.model!r}' if options.model else 'neither'}"
+        )
+    config = config_from(options, options.config)
     if options.json:
-        examples.print_json()
-        return 0
-    held_out = Examples(options.eval_data, options, options.dataset_test_split) if options.eval_data else None
-    needed = ["matplotlib"] * (not options.dry_run) + ["bitsandbytes"] * options.load_in_4bit
-    if missing := [name for name in needed if importlib.util.find_spec(name) is None]:
-        raise CommandError(f"{' and '.join(missing)} must be installed: pip install {' '.join(missing)}")
+        read_data(config, Console(file=sys.stderr))[0].write_json_lines(sys.stdout)
+    elif options.dry_run:
+        _show_first_row(config, Console())
+    else:
+        try:
+            finetune(config, verbose=True)
+        except Interrupted as interruption:
+            return 128 + interruption.signal
+    return 0
 
-    from .model import load_tokenizer
 
-    tokenizer, max_length = load_tokenizer(options)
-    data = prepare(examples, held_out, tokenizer, max_length, options.eval_fraction)
-    if options.dry_run:
-        show_example(data.train[0], tokenizer)
-        return 0
+def _show_first_row(config: FinetuneConfig, console: Console) -> None:
+    examples, held_out = read_data(config, console)
+    with console.capturing():
+        from ...finetuning.source import open_model
+        from ...finetuning.splits import prepare
 
-    from .run import run
-
-    return run(options, tokenizer, data)
+        source = open_model(config)
+        data = prepare(config, examples, held_out, source, console)
+    console.say("split", data.summary())
+    rows = data.train.rows
+    shown = [data.train[i] for i in range(1 if examples.texts else int((rows == rows[0]).sum()))]
+    trained, total = sum(each.trained.sum() for each in shown), sum(len(each.ids) for each in shown)
+    console.say("example", f"{trained} of {total} tokens are trained, marked [[like this]]:")
+    for ids, mask in shown:
+        text = ""
+        for is_trained, run in itertools.groupby(zip(ids.tolist(), mask), key=lambda token: token[1]):
+            part = source.tokenizer.decode([token for token, _ in run], clean_up_tokenization_spaces=False)
+            text += colored(f"[[{part}]]", "green") if is_trained else part
+        print(f"\n{text}")

@@ -1,0 +1,110 @@
+"""``tsugi-kpool chat``: answer one message, or hold a conversation on a terminal."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+from ..data.templates import THINKING, ChatTemplate
+from ..finetuning.console import Console
+from .common import CommandError, first_line
+from .finetuning import config_from, explained
+
+
+@explained
+def main(options: argparse.Namespace) -> int:
+    config, console = config_from(options), Console(file=sys.stderr)
+    is_interactive = options.message is None and sys.stdin.isatty()
+    message = "" if is_interactive else sys.stdin.read().strip() if options.message in (None, "-") else options.message
+    if not (is_interactive or message.strip()):
+        raise CommandError("the message is empty. Pass one as an argument, or on standard input")
+    with console.capturing():
+        from ..finetuning.model import fast_matmuls, load_for_inference
+        from ..finetuning.source import open_model
+
+        source = open_model(config)
+        model, description = load_for_inference(source, config)
+        conversation = Conversation(model, source, options, console)
+        if is_interactive:
+            console.say("model", description)
+            console.say("keys", "Ctrl-C stops an answer, /new forgets the conversation, Ctrl-D quits")
+        with fast_matmuls():
+            for text in _typed() if is_interactive else [message]:
+                if is_interactive and text == "/new":
+                    conversation.turns.clear()
+                    continue
+                with contextlib.suppress(*[KeyboardInterrupt] * is_interactive):
+                    try:
+                        conversation.answer(text)
+                    finally:
+                        print(flush=True)
+    return 0
+
+
+def _typed() -> Iterator[str]:
+    with contextlib.suppress(ImportError):
+        import readline  # noqa: F401  gives input() line editing and a history
+    with contextlib.suppress(EOFError):
+        while (text := input("\n> ").strip()) not in ("/exit", "/quit", "/bye"):
+            yield from filter(None, [text])
+    print()
+
+
+class Conversation:
+    def __init__(self, model: Any, source: Any, options: argparse.Namespace, console: Console):
+        self._model, self._source, self._options, self._console = model, source, options, console
+        self._template, settings = ChatTemplate(source.tokenizer, console.warn), source.chat_settings()
+        system = settings.get("system") if options.system is None else options.system
+        self._system = [{"role": "system", "content": system}] if system else []
+        self._variables = THINKING if settings.get("enable_thinking") else {}
+        self.turns: list[dict[str, str]] = []
+
+    def answer(self, text: str) -> None:
+        """Print the answer as it is generated, and add both to the conversation."""
+        from transformers import TextStreamer
+
+        from ..finetuning.generation import generate
+
+        source, options, question = self._source, self._options, {"role": "user", "content": text}
+        stops = list(dict.fromkeys([*source.stop_ids, source.tokenizer.eos_token_id]))
+        room = source.context - min(options.max_new_tokens, source.context // 4)
+        while len(prompt := self._prompt(question)) > room > 0 and self.turns:
+            del self.turns[:2]
+            self._console.warn("the conversation exceeds the model's context, so its oldest turns are forgotten")
+        if len(prompt) >= source.context > 1:
+            raise CommandError(
+                f"the message has {len(prompt):,} tokens, and the model takes {source.context:,}. Shorten it"
+            )
+        pieces: list[str] = []
+
+        def show(piece: str, stream_end: bool = False) -> None:
+            piece = piece if any(pieces) else piece.lstrip()
+            pieces.append(piece)
+            print(piece, end="", flush=True)
+
+        streamer = TextStreamer(source.tokenizer, skip_prompt=True, skip_special_tokens=True)
+        streamer.on_finalized_text = show
+        ids = generate(
+            self._model,
+            prompt,
+            [s for s in stops if s is not None],
+            options.max_new_tokens,
+            options.temperature,
+            streamer,
+        )
+        self.turns += [question, {"role": "assistant", "content": "".join(pieces)}]
+        print(" ..." * (ids[-1] not in stops), end="", file=sys.stderr, flush=True)
+
+    def _prompt(self, question: dict[str, str]) -> list[int]:
+        messages = [*self._system, *self.turns, question]
+        self._template.prepare_for({"messages": messages})
+        try:
+            text = self._template.render(messages, None, True, **self._variables)
+        except Exception as error:  # a template is a program, and can raise anything
+            raise CommandError(
+                f"the chat template failed: {first_line(error)}. Pass another with --chat-template"
+            ) from None
+        return self._source.tokenizer.encode(text, add_special_tokens=False, verbose=False)

@@ -1,0 +1,214 @@
+"""Find out by probing what a tokenizer's chat template can express, and extend it where the data needs more.
+
+An extension is Jinja code that runs before the template and rewrites its messages. It is saved with the tokenizer, so
+inference gets the same prompts as training. Conversations that do not need an extension are rendered as before.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import re
+from collections.abc import Callable
+from typing import Any
+
+from .layouts import Example
+from .messages import Message
+
+#: The chat template for models that have none.
+PLAIN_TEMPLATE = (
+    "{{ bos_token or '' }}{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
+    "{{ eos_token if message.role == 'assistant' else '' }}{{ '\\n\\n' }}{% endfor %}"
+    "{{ 'Assistant:' if add_generation_prompt else '' }}"
+)
+#: The variables with which templates turn reasoning on.
+THINKING = {"enable_thinking": True, "thinking": True}
+
+_CALLS_AS_TEXT = """
+{%- set rewritten = namespace(messages=[], after_tool=false) -%}
+{%- for m in messages -%}
+    {%- if m.role == 'tool' -%}
+        {%- set earlier = rewritten.messages[-1].content ~ '\\n' if rewritten.after_tool else '' -%}
+        {%- set text = earlier ~ '<tool_response>\\n' ~ m.content ~ '\\n</tool_response>' -%}
+        {%- set kept = rewritten.messages[:-1] if rewritten.after_tool else rewritten.messages -%}
+        {%- set rewritten.messages = kept + [{'role': 'user', 'content': text}] -%}
+    {%- elif m.tool_calls -%}
+        {%- set turn = namespace(text=m.content or '') -%}
+        {%- for call in m.tool_calls -%}
+            {%- set f = call.function or call -%}
+            {%- set arguments = f.arguments if f.arguments is string else f.arguments | tojson -%}
+            {%- set body = '{"name": "' ~ f.name ~ '", "arguments": ' ~ arguments ~ '}' -%}
+            {%- set turn.text = turn.text ~ ('\\n' if turn.text else '') ~ '<tool_call>\\n' ~ body ~ '\\n</tool_call>' -%}
+        {%- endfor -%}
+        {%- set rewritten.messages = rewritten.messages + [{'role': m.role, 'content': turn.text}] -%}
+    {%- else -%}
+        {%- set rewritten.messages = rewritten.messages + [m] -%}
+    {%- endif -%}
+    {%- set rewritten.after_tool = m.role == 'tool' -%}
+{%- endfor -%}
+{%- set messages = rewritten.messages -%}
+"""
+_TOOLS_IN_SYSTEM = """
+{%- if tools -%}
+    {%- set listing = 'You can call these tools:\\n<tools>\\n' ~ tools | tojson ~ '\\n</tools>' -%}
+    {%- if messages[0].role == 'system' -%}
+        {%- set messages = [{'role': 'system', 'content': messages[0].content ~ '\\n\\n' ~ listing}] + messages[1:] -%}
+    {%- else -%}
+        {%- set messages = [{'role': 'system', 'content': listing}] + messages -%}
+    {%- endif -%}
+{%- endif -%}
+"""
+_SYSTEM_IN_USER = """
+{%- if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' -%}
+    {%- set text = messages[0].content ~ '\\n\\n' ~ messages[1].content -%}
+    {%- set messages = [{'role': 'user', 'content': text}] + messages[2:] -%}
+{%- endif -%}
+"""
+_TEXT_AS_PARTS = """
+{%- set wrapped = namespace(messages=[]) -%}
+{%- for m in messages -%}
+    {%- set parts = [{'type': 'text', 'text': m.content}] if m.content is string else m.content -%}
+    {%- set wrapped.messages = wrapped.messages + [{'role': m.role, 'content': parts}] -%}
+{%- endfor -%}
+{%- set messages = wrapped.messages -%}
+"""
+#: The extensions in the order in which they run, with what the user is told.
+_EXTENSIONS = {
+    _CALLS_AS_TEXT: "has no tool calls, so they are written as <tool_call> and <tool_response> text",
+    _TOOLS_IN_SYSTEM: "does not list tools, so they are added to the system prompt",
+    _SYSTEM_IN_USER: "has no system role, so the system prompt starts the first user turn",
+    _TEXT_AS_PARTS: "takes only lists of content parts, so strings are wrapped in one",
+}
+
+# Probes use words that survive escaping, trimming and JSON.
+_SYSTEM, _USER, _ANSWER = ({"role": role, "content": f"zq0{role}0qz"} for role in ("system", "user", "assistant"))
+_CALL = {"type": "function", "function": {"name": "zq0called0qz", "arguments": {"key": "zq0argument0qz"}}}
+_TOOL_USE: list[Any] = [
+    _USER,
+    _ANSWER | {"content": "", "tool_calls": [_CALL]},
+    {"role": "tool", "content": "zq0result0qz"},
+]
+_SCHEMA = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": ["key"]}
+_TOOLS = [{"type": "function", "function": {"name": "zq0listed0qz", "description": "A tool.", "parameters": _SCHEMA}}]
+
+
+class ChatTemplate:
+    """Renders conversations with a tokenizer's template, which it extends in place. ``warn`` is told of each change."""
+
+    def __init__(self, tokenizer: Any, warn: Callable[[str], None]):
+        self._tokenizer, self._warn = tokenizer, warn
+        if tokenizer.chat_template is None:
+            tokenizer.chat_template = PLAIN_TEMPLATE
+            warn('the model has no chat template; using "User: ... Assistant: ...", which is saved with the adapter')
+        self._source, self._checked, self._added = tokenizer.chat_template, set[str](), set[str]()
+        #: Whether the template needs arguments as a JSON string, and ids of 9 characters.
+        self._dialect: tuple[bool, ...] = (False, False)
+        self._extend_unless(_TEXT_AS_PARTS, lambda: _USER["content"] in self._probe([_USER], True))
+
+    def render(self, messages: list[Message], tools: Any = None, prompt: bool = False, **variables: Any) -> str:
+        return self._tokenizer.apply_chat_template(
+            self._spell(messages), tools=tools, tokenize=False, add_generation_prompt=prompt, **variables
+        )
+
+    @property
+    def source(self) -> str:
+        return self._tokenizer.get_chat_template()
+
+    def prepare_for(self, example: Example) -> None:
+        """Add the extensions that this conversation needs."""
+        messages = example["messages"]
+        if "tools" in example or messages[0]["role"] == "system":
+            self._extend_unless(_SYSTEM_IN_USER, lambda: _SYSTEM["content"] in self._probe([_SYSTEM, _USER], True))
+        if "tools" in example:
+            self._extend_unless(_TOOLS_IN_SYSTEM, lambda: "zq0listed0qz" in self._probe([_USER], True, _TOOLS))
+        if any("tool_calls" in message or message["role"] == "tool" for message in messages):
+            self._extend_unless(_CALLS_AS_TEXT, self._find_dialect)
+
+    @functools.cached_property
+    def reasoning_key(self) -> str | None:
+        """The key of a message from which the template takes reasoning, if there is one."""
+        for key in ("reasoning_content", "thinking", "reasoning"):
+            if "zq0thought0qz" in self._probe([_USER, _ANSWER | {key: "zq0thought0qz"}], **THINKING):
+                return key
+        return None
+
+    @functools.cached_property
+    def closing(self) -> str:
+        """What the template writes after the last answer, such as ``<|im_end|>``."""
+        return self.without_next_turn(self._probe([_USER, _ANSWER]).partition(_ANSWER["content"])[2])
+
+    def without_next_turn(self, text: str) -> str:
+        """Remove trailing whitespace, and the generation prompt that some templates write although it is not asked for."""
+        return text.removesuffix(self._forced_prompt).rstrip()
+
+    @functools.cached_property
+    def _forced_prompt(self) -> str:
+        after_user = self._probe([_USER], True).partition(_USER["content"])[2]
+        if not self._probe([_USER, _ANSWER]).endswith(after_user):
+            return ""
+        return re.sub(r"^\s*(<[^<>]+>|\[[^\[\]]+\])", "", after_user)
+
+    def before_reply(self, after_call: bool) -> str:
+        """Return what precedes the user's reply to an answer, or a tool's reply to a call."""
+        if after_call:
+            return self._probe(_TOOL_USE, True, _TOOLS).partition("zq0argument0qz")[2].partition("zq0result0qz")[0]
+        text = self._probe([_USER, _ANSWER, _USER], True)
+        return text.partition(_ANSWER["content"])[2].partition(_USER["content"])[0]
+
+    def _probe(self, messages: list[Message], prompt: bool = False, tools: Any = None, **variables: Any) -> str:
+        try:
+            return self.render(messages, tools, prompt, **variables)
+        except Exception:  # a template is a program, and can raise anything
+            return ""
+
+    def _extend_unless(self, extension: str, works: Callable[[], bool]) -> None:
+        if extension in self._checked:
+            return
+        self._checked.add(extension)
+        if works():
+            return
+        self._set(self._added | {extension})
+        if works():
+            self._warn(f"the model's chat template {_EXTENSIONS[extension]}. The saved tokenizer does the same")
+        else:  # the rows that need it are refused with the template's own error
+            self._set(self._added - {extension})
+
+    def _set(self, extensions: set[str]) -> None:
+        self._added, source = extensions, self._source
+        prefix = "".join(extension.lstrip() for extension in _EXTENSIONS if extension in extensions)
+        is_named = isinstance(source, dict)
+        self._tokenizer.chat_template = {k: prefix + v for k, v in source.items()} if is_named else prefix + source
+
+    def _find_dialect(self) -> bool:
+        for self._dialect in itertools.product((False, True), repeat=2):  # noqa: B020
+            text = self._probe(_TOOL_USE, True, _TOOLS)
+            if all(word in text for word in ("zq0called0qz", "zq0argument0qz", "zq0result0qz")):
+                return True
+        self._dialect = (False, False)
+        return False
+
+    def _spell(self, messages: list[Message]) -> list[Message]:
+        """Return the messages with the keys and types that this template expects."""
+        as_string, short_ids = self._dialect
+        spelled, pending, count = [], list[tuple[str | None, str, str]](), 0
+        for original in messages:
+            message = {key: value for key, value in original.items() if key != "train"}
+            if "reasoning_content" in message and "zq0thought0qz" not in message["reasoning_content"]:
+                message[self.reasoning_key or "reasoning_content"] = message.pop("reasoning_content")
+            if "tool_calls" in message:
+                message["tool_calls"], pending = [dict(call) for call in message["tool_calls"]], []
+                for call in message["tool_calls"]:
+                    function, given, count = call["function"], call.get("id"), count + 1
+                    if as_string:
+                        call["function"] = function | {
+                            "arguments": json.dumps(function["arguments"], ensure_ascii=False)
+                        }
+                    if short_ids:
+                        call["id"] = given if given and re.fullmatch("[a-zA-Z0-9]{9}", given) else f"call{count:05}"
+                        pending.append((given, call["id"], function["name"]))
+            elif message["role"] == "tool" and pending:
+                index = next((i for i, call in enumerate(pending) if call[0] == message.get("tool_call_id")), 0)
+                _, message["tool_call_id"], message["name"] = pending.pop(index)
+            spelled.append(message)
+        return spelled

@@ -1,0 +1,62 @@
+"""``finetune``: check the data, and only then import torch and load the model."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from .config import FinetuneConfig
+from .console import Console
+from .dataset import read_data
+from .errors import FinetuneError
+from .folder import is_from_earlier_version
+from .result import FinetuneResult
+
+
+def finetune(
+    config: FinetuneConfig | Mapping[str, Any] | str | os.PathLike[str],
+    *,
+    callbacks: Iterable[Any] | None = None,
+    verbose: bool = False,
+) -> FinetuneResult:
+    """Train a LoRA adapter as ``tsugi-kpool train`` does, or resume the run in ``config.out``.
+
+    Args:
+        config: The settings, or their fields as a dict, or the path of a YAML file. ``data`` and ``eval_data`` may also be
+            a ``datasets.Dataset`` or a list of rows.
+        callbacks: Instances of transformers' ``TrainerCallback``.
+        verbose: Print the progress and the results.
+
+    Raises:
+        DataError: The data is invalid, or the chat template cannot express it.
+        FinetuneError: The model cannot be loaded, the folder holds another run, or training failed. What was trained
+            until then is saved.
+        KeyboardInterrupt: Ctrl-C or SIGTERM stopped the run after a checkpoint.
+
+    Example:
+        >>> rows = [{"question": "When are you open?", "answer": "From 9 to 5."}]
+        >>> result = finetune(FinetuneConfig("HuggingFaceTB/SmolLM2-135M-Instruct", rows, out="my-adapter"))
+        >>> result.reproduced, result.answers
+        (1, 1)
+    """
+    if isinstance(config, (str, os.PathLike)):
+        config = FinetuneConfig.from_yaml(config)
+    elif isinstance(config, Mapping):
+        config = FinetuneConfig.from_dict(config)
+    elif not isinstance(config, FinetuneConfig):
+        raise TypeError(f"config is {config!r}, expected a FinetuneConfig, a dict or the path of a YAML file")
+    console = Console(verbose)
+    examples, held_out = read_data(config, console, is_from_earlier_version(config))
+    needed = {"matplotlib": "matplotlib", "yaml": "pyyaml"} | (
+        {"bitsandbytes": "bitsandbytes"} if config.load_in_4bit else {}
+    )
+    if missing := [package for module, package in needed.items() if importlib.util.find_spec(module) is None]:
+        raise FinetuneError(f"{' and '.join(missing)} must be installed: pip install {' '.join(missing)}")
+    with console.capturing():
+        from .run import run
+
+        result = run(config, examples, held_out, list(callbacks or ()), console)
+    result.warnings = console.warnings
+    return result

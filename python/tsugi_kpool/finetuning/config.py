@@ -1,0 +1,161 @@
+"""``FinetuneConfig``: the arguments of ``finetune``, the flags of ``tsugi-kpool train`` and the keys of its YAML file."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from .. import readers
+from ..readers import amount, fraction, positive
+from ..texts import read_text
+
+_SCHEDULES = ("linear", "cosine", "constant", "constant_with_warmup")
+
+
+class Option(NamedTuple):
+    group: str
+    help: str
+    #: Converts and checks the value's text.
+    read: Callable[[str], Any] = str
+    metavar: str | None = None
+    aliases: tuple[str, ...] = ()
+    choices: tuple[str, ...] | None = None
+
+
+def _option(default: Any, *description: Any, **more: Any) -> Any:
+    return dataclasses.field(default=default, metadata={"option": Option(*description, **more)})
+
+
+def flag_of(name: str) -> str:
+    return "--" + name.replace("_", "-")
+
+
+# fmt: off
+@dataclass(frozen=True)
+class FinetuneConfig:
+    """The settings of :func:`finetune`. Each field is also a flag of ``tsugi-kpool train`` and a key of its ``--config``.
+
+    Args:
+    """
+
+    model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model, or of an adapter to continue")
+    data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set")
+    out: str | os.PathLike[str] = _option("adapter", "", "output folder", Path, "DIR", ("output_dir",))
+    merge: bool = _option(False, "", "also write the full model and an Ollama Modelfile to DIR/merged")
+    overwrite: bool = _option(False, "", "start again instead of resuming the run in DIR")
+    coordinator: str | None = _option(None, "", "join an elastic run (default: $TSUGI_KPOOL_COORDINATOR)", str, "ADDRESS")
+    report_to: Sequence[str] = _option((), "", "trackers of Trainer, such as tensorboard or wandb", str, "NAME")
+    push_to_hub: str | None = _option(None, "", "upload the adapter to this Hub repository; a new one is private", str, "OWNER/NAME")
+
+    max_length: int = _option(1024, "data", "tokens per example", readers.length, "N")
+    columns: Mapping[str, str] | None = _option(None, "data", "such as question=Frage,answer=Antwort, or question=1,answer=2 without a header", readers.column_names, "FIELD=NAME,...")
+    encoding: str | None = _option(None, "data", "of files that are not Unicode (default: detected)", readers.encoding, "NAME")
+    eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: 0.05, or 0 for a small table)", fraction, "X")
+    eval_data: str | os.PathLike[str] | Iterable[Any] | None = _option(None, "data", "held-out data, instead of a share of DATA", str, "DATA")
+    dataset_config: str | None = _option(None, "data", "configuration of a Hub data set", str, "NAME")
+    dataset_train_split: str = _option("train", "data", "Hub split of DATA", str, "NAME")
+    dataset_test_split: str = _option("test", "data", "Hub split of --eval-data", str, "NAME")
+
+    chat_template: str | None = _option(None, "model", "Jinja file or text, another model's name, or 'plain' (default: the model's own)", str, "TEMPLATE")
+    lora_r: int = _option(16, "model", "LoRA rank", positive, "N")
+    lora_alpha: int = _option(32, "model", "LoRA alpha", positive, "N")
+    lora_dropout: float = _option(0.0, "model", "LoRA dropout", fraction, "X")
+    lora_target_modules: Sequence[str] = _option(("all-linear",), "model", "layers of the language model to adapt", str, "NAME")
+    use_dora: bool = _option(False, "model", "train DoRA")
+    load_in_4bit: bool = _option(False, "model", "quantize the model to NF4 (QLoRA); needs bitsandbytes")
+    dtype: str | None = _option(None, "model", "of the base model (default: the fastest)", choices=readers.DTYPES)
+    use_cpu: bool = _option(False, "model", "ignore GPUs")
+    trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
+
+    num_train_epochs: float | None = _option(None, "training", "passes over the data (default: from its size)", amount, "X", ("epochs",))
+    max_steps: int | None = _option(None, "training", "overrides --num-train-epochs", positive, "N")
+    learning_rate: float | None = _option(None, "training", "peak learning rate of AdamW (default: from the model's width)", amount, "X", ("lr",))
+    lr_scheduler_type: str = _option("linear", "training", ", ".join(_SCHEDULES), str, "NAME", choices=_SCHEDULES)
+    warmup_steps: int | None = _option(None, "training", "steps of rising learning rate (default: 5% of all)", readers.whole, "N")
+    per_device_train_batch_size: int = _option(8, "training", "examples per step", positive, "N", ("batch_size",))
+    gradient_accumulation_steps: int = _option(1, "training", "multiplies the batch size", positive, "N")
+    micro_batch_tokens: int = _option(1024, "training", "tokens per forward pass, which bounds memory", positive, "N")
+    gradient_checkpointing: bool = _option(False, "training", "recompute activations to save memory")
+    keep_best: bool = _option(False, "training", "end with the checkpoint of the lowest held-out loss")
+    save_steps: int | None = _option(None, "training", "steps between checkpoints, besides one every 5 minutes", positive, "N")
+    save_on_each_node: bool = _option(False, "training", "for torchrun on machines without a shared folder")
+    seed: int = _option(42, "training", "random seed", readers.seed, "N")
+    # fmt: on
+
+    def __post_init__(self) -> None:
+        for field in dataclasses.fields(self):
+            value = getattr(self, field.name)
+            try:
+                object.__setattr__(self, field.name, _checked(field, value))
+            except argparse.ArgumentTypeError as error:
+                raise ValueError(f"{field.name}: {error}") from None
+        if self.keep_best and self.eval_fraction == 0 and self.eval_data is None:
+            raise ValueError("keep_best needs held-out data, but eval_fraction is 0")
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> FinetuneConfig:
+        """Build a config from keys in any spelling of the flags, such as ``lr`` or ``max-steps``."""
+        names = {name: f.name for f in dataclasses.fields(cls) for name in (f.name, *f.metadata["option"].aliases)}
+        fields = {}
+        for key, value in values.items():
+            if (name := names.get(str(key).lstrip("-").replace("-", "_"))) is None:
+                import difflib
+
+                guesses = difflib.get_close_matches(str(key), names, 1)
+                raise ValueError(f"{key!r} is not an option" + "".join(f". Did you mean {g!r}?" for g in guesses))
+            fields[name] = value
+        if missing := [name for name in ("model", "data") if name not in fields]:
+            raise ValueError(f"{' and '.join(missing)} must be given")
+        return cls(**fields)
+
+    @classmethod
+    def from_yaml(cls, path: str | os.PathLike[str], **overrides: Any) -> FinetuneConfig:
+        """Read a config file. Its relative paths start at the working directory, as those of flags do."""
+        import yaml
+
+        try:
+            values = yaml.safe_load(read_text(Path(path)))
+        except yaml.YAMLError as error:
+            raise ValueError(f"{path} is not valid YAML: {' '.join(str(error).split())}") from None
+        if not isinstance(values, dict):
+            raise ValueError(f"{path} must hold options as lines of `name: value`, but holds {values!r:.60}")
+        if "num_train_epochs" in overrides:  # the file's max_steps would override it
+            overrides = {"max_steps": None} | overrides
+        try:
+            return cls.from_dict(values | overrides)
+        except ValueError as error:
+            raise ValueError(f"{path}: {error}") from None
+
+
+def _checked(field: dataclasses.Field[Any], value: Any) -> Any:
+    option: Option = field.metadata["option"]
+    if value is None and field.default is None:
+        return None
+    if isinstance(field.default, bool):
+        if not isinstance(value, bool):
+            raise argparse.ArgumentTypeError(f"{value!r} is not true or false")
+        return value
+    if isinstance(field.default, tuple):
+        names = [value] if isinstance(value, str) else value
+        if not (isinstance(names, (list, tuple, set)) and all(isinstance(name, str) for name in names)):
+            raise argparse.ArgumentTypeError(f"{value!r} is not a list of names")
+        return tuple(sorted(names) if isinstance(names, set) else names)
+    if field.name in ("data", "eval_data") and isinstance(value, (os.PathLike, Iterable)):
+        return value
+    if field.name == "columns" and isinstance(value, Mapping):  # a name may contain a comma
+        return {next(iter(option.read(f"{key}=_"))): str(name) for key, name in value.items()} or None
+    if not isinstance(value, (str, os.PathLike)) and not hasattr(value, "__float__"):
+        raise argparse.ArgumentTypeError(f"{value!r} is not {'a name or a path' if option.read in (str, Path) else 'valid'}")
+    if option.choices and value not in option.choices:
+        raise argparse.ArgumentTypeError(f"{value!r} is not one of {', '.join(option.choices)}")
+    return option.read(os.fspath(value) if isinstance(value, os.PathLike) else str(value))
+
+
+FinetuneConfig.__doc__ = (FinetuneConfig.__doc__ or "").rstrip() + "".join(
+    f"\n        {field.name}: {field.metadata['option'].help}" for field in dataclasses.fields(FinetuneConfig)
+)

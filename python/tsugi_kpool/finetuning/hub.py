@@ -1,0 +1,84 @@
+"""Write an adapter's model card, and upload the adapter to the Hugging Face Hub."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from huggingface_hub import HfApi, ModelCardData
+
+from ..texts import first_line
+from .errors import FinetuneError
+from .model import model_class
+from .result import FinetuneResult
+from .source import CHAT_SETTINGS, ModelSource
+from .splits import Splits
+
+_MARK = "<!-- Written by tsugi-kpool. Remove this line to keep your own changes. -->"
+#: What is uploaded. The other files of the folder hold local paths or the user's data.
+_UPLOADED = (
+    "README.md loss.png adapter_* tokenizer* chat_template.jinja generation_config.json additional_chat_templates/*"
+)
+
+
+def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> None:
+    """Replace PEFT's card, which is a form without content. A card that the user has written stays."""
+    file, config, name = result.out / "README.md", result.config, result.config.push_to_hub or result.out.resolve().name
+    if file.exists() and not any(
+        text in file.read_text("utf-8", "replace") for text in (_MARK, "[More Information Needed]")
+    ):
+        return
+    is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
+    base = Path(source.base).resolve().name if is_local else source.base
+    metadata = ModelCardData(base_model=None if is_local else base, library_name="peft", pipeline_tag="text-generation")
+    metadata.tags = ["lora", "tsugi-kpool"]
+    facts = {
+        "Training examples": f"{len(data.train):,}",
+        "Steps": f"{result.steps:,}",
+        "Learning rate": config.learning_rate,
+    }
+    if losses := list(result.held_out_loss.values()):
+        facts["Held-out loss"] = f"{min(losses[1:] or losses) if config.keep_best else losses[-1]:.3f}"
+    if result.answers:
+        facts["Checked training answers that it reproduces"] = f"{result.reproduced} of {result.answers}"
+    table, cls = (
+        "".join(f"| {key} | {value} |\n" for key, value in facts.items()),
+        model_class(source, data.examples.is_earlier).__name__,
+    )
+    file.write_text(
+        f"---\n{metadata.to_yaml()}\n---\n{_MARK}\n\n# {name.rpartition('/')[2]}\n\n"
+        f"A LoRA adapter for `{base}`, trained with [tsugi-kpool](https://github.com/tsugiai/tsugi-kpool).\n\n"
+        f"```python\nfrom peft import PeftModel\nfrom transformers import {cls}, AutoTokenizer\n\n"
+        f'model = PeftModel.from_pretrained({cls}.from_pretrained("{base}"), "{name}")\n'
+        f'tokenizer = AutoTokenizer.from_pretrained("{name}")\n```\n\n'
+        f"Or talk to it with `tsugi-kpool chat {name}`.\n\n| Training | |\n| --- | ---: |\n{table}\n![Loss by step](loss.png)\n",
+        encoding="utf-8",
+    )
+
+
+@contextlib.contextmanager
+def _explained(repository: str, remedy: str) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # the HTTP clients have no common base class
+        raise FinetuneError(
+            f"--push-to-hub {repository}: {first_line(error).rstrip('.')}. Check the name and the network, and log in with "
+            f"`hf auth login` and a token that may write{remedy}"
+        ) from error
+
+
+def create(repository: str) -> None:
+    """Create the repository before training, so that a missing login does not cost a run."""
+    with _explained(repository, ""):
+        HfApi().create_repo(repository, private=True, exist_ok=True)
+
+
+def upload(repository: str, out: Path) -> str:
+    with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
+        url = HfApi().create_repo(repository, private=True, exist_ok=True)  # it adds the owner to a bare name
+        patterns = [*_UPLOADED.split(), CHAT_SETTINGS, "special_tokens_map.json", "vocab.*", "merges.txt"]
+        HfApi().upload_folder(
+            repo_id=url.repo_id, folder_path=out, allow_patterns=patterns, commit_message="Upload the adapter"
+        )
+    return str(url)

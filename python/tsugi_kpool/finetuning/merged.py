@@ -1,0 +1,107 @@
+"""Write a merged model's folder: new weights beside the base model's own files, which older tools can read."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import shlex
+import shutil
+from pathlib import Path
+from typing import Any
+
+import torch
+from huggingface_hub import snapshot_download
+
+from .config import FinetuneConfig
+from .console import Console
+from .errors import FinetuneError
+from .merged_weights import Merger
+from .modelfile import write_modelfile
+from .source import CHAT_SETTINGS, ModelSource, find_file, open_model
+
+_COPIED = ("*.json", "*.jinja", "*.model", "*.model.v*", "*.tiktoken", "*.txt", "*.py", "LICENSE*", "NOTICE*")
+
+
+def write_merged(
+    options: FinetuneConfig, adapter: Path, folder: Path, console: Console, base: str | None, dtype: str | None = None
+) -> float:
+    """Merge a saved adapter into its base. Return the error of rounding, relative to the adapter's update."""
+    source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
+    original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
+    is_ours = folder == adapter / "merged" or (folder / "Modelfile").exists()
+    if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
+        folder.exists() and not (folder.is_dir() and (is_ours or not any(folder.iterdir())))
+    ):
+        raise FinetuneError(f"{folder} already holds other files. Choose a new folder for the merged model")
+    merger = Merger(source, str(adapter), getattr(torch, dtype) if dtype else None)
+    partial = folder.with_name(f".{folder.name}.partial")  # a failure leaves the previous model whole
+    shutil.rmtree(partial, ignore_errors=True)
+    partial.mkdir(parents=True)
+    try:
+        merger.write(partial)
+        for file in _files_of(source.base):
+            shutil.copyfile(file, partial / file.name)
+        _update_files(partial, source, original, merger, dtype)
+        if settings := find_file(str(adapter), CHAT_SETTINGS):
+            shutil.copyfile(settings, partial / CHAT_SETTINGS)
+        console.warn(*write_modelfile(partial, source))
+        folder.mkdir(exist_ok=True)
+        for stale in [*folder.glob("model*.safetensors*"), *folder.glob("chat_template.*")]:
+            stale.unlink()
+        for file in partial.iterdir():
+            file.replace(folder / file.name)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+    return merger.rounding
+
+
+def ollama_commands(folder: Path) -> list[str]:
+    home = folder.resolve().parent if (folder.parent / "adapter_config.json").exists() else folder.resolve()
+    name = re.sub(r"[^a-z0-9]+", "-", home.name.lower()).strip("-") or "my-model"
+    return [f"ollama create {name} -f {shlex.quote(str(folder / 'Modelfile'))}", f"ollama run {name}"]
+
+
+def _files_of(model: str) -> list[Path]:
+    folder = Path(model)
+    if not folder.is_dir():
+        try:
+            folder = Path(snapshot_download(model, allow_patterns=list(_COPIED), ignore_patterns=["*/*"]))
+        except Exception:  # offline, the files that training needed are cached
+            folder = (find_file(model, "config.json") or folder).parent
+    files = {file for pattern in _COPIED for file in folder.glob(pattern) if file.is_file()}
+    return [
+        file
+        for file in files
+        if not re.search(r"\.index\.json$|^(adapter_config|train\w*|all_results|eval_results)\.json", file.name)
+    ]
+
+
+def _update_files(folder: Path, source: ModelSource, original: ModelSource, merger: Merger, dtype: str | None) -> None:
+    """Change in the copied files only what merging or training has changed."""
+
+    def update(name: str, changes: dict[str, Any], removed: tuple[str, ...] = ()) -> None:
+        file = folder / name
+        values = json.loads(file.read_bytes()) if file.exists() else {}
+        new = {key: value for key, value in (values | changes).items() if key not in removed}
+        if new != values:
+            file.write_text(json.dumps(new, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+
+    config, tokenizer = json.loads((folder / "config.json").read_bytes()), source.tokenizer
+    changes: dict[str, Any] = {"tie_word_embeddings": False} if merger.unties else {}
+    changes |= {key: dtype for key in ("dtype", "torch_dtype") if dtype and key in config}
+    changes |= {"text_config": config["text_config"] | changes} if "text_config" in config else {}
+    update("config.json", changes, ("quantization_config",) * merger.checkpoint.is_dequantized)
+    if source.stop_ids != original.stop_ids:
+        update("generation_config.json", {"eos_token_id": source.stop_ids})
+    if tokenizer.eos_token != original.tokenizer.eos_token:
+        for name in (
+            "tokenizer_config.json",
+            *["special_tokens_map.json"] * (folder / "special_tokens_map.json").exists(),
+        ):
+            update(name, {"eos_token": tokenizer.eos_token})
+    if tokenizer.chat_template != original.tokenizer.chat_template:
+        template = tokenizer.get_chat_template()
+        (folder / "chat_template.jinja").write_text(template, encoding="utf-8", newline="")
+        for name in ("tokenizer_config.json", *["chat_template.json"] * (folder / "chat_template.json").exists()):
+            update(name, {"chat_template": template})

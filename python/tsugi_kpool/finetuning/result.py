@@ -1,0 +1,30 @@
+"""``FinetuneResult``: what ``finetune`` returns."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from .config import FinetuneConfig
+
+
+@dataclass
+class FinetuneResult:
+    """What :func:`finetune` trained and wrote. Under ``torchrun``, ranks that do not save get only the first three fields."""
+
+    #: The folder of the adapter and its tokenizer.
+    out: Path
+    #: The config with the learning rate, epochs and held-out share that were chosen.
+    config: FinetuneConfig
+    steps: int
+    #: The training loss and the held-out loss per trained token, by step.
+    loss: dict[int, float] = field(default_factory=dict)
+    held_out_loss: dict[int, float] = field(default_factory=dict)
+    #: How many trained answers were checked, and how many of them greedy decoding reproduces before and after training.
+    answers: int = 0
+    reproduced_before: int = 0
+    reproduced: int = 0
+    #: The folder of the full model, with ``merge=True``.
+    merged: Path | None = None
+    #: Everything that was skipped, changed or doubtful, as the command prints it.
+    warnings: list[str] = field(default_factory=list)

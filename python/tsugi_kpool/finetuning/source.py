@@ -1,0 +1,125 @@
+"""Everything about a model that is known without its weights: its base, config, tokenizer and stop tokens."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from transformers import AutoConfig, AutoTokenizer, GenerationConfig
+from transformers.utils import cached_file
+
+from ..data.templates import PLAIN_TEMPLATE
+from ..texts import read_text
+from .config import FinetuneConfig
+from .errors import FinetuneError, loading
+
+#: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
+CHAT_SETTINGS = "chat_settings.json"
+
+
+@dataclass
+class ModelSource:
+    #: The model with the weights, and the adapter on top of it, if the user named one.
+    base: str
+    adapter: str | None
+    config: Any
+    tokenizer: Any
+    #: The chat template before any extension.
+    template: Any
+    generation: Any
+    #: ``--max-length``, limited to the model's context.
+    max_length: int
+    trust_remote_code: bool
+
+    @property
+    def context(self) -> int:
+        """The most tokens that the model takes, or 0 if it has no limit."""
+        return max(getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0, 0)
+
+    @property
+    def stop_ids(self) -> list[int]:
+        ids = self.generation.eos_token_id
+        return [] if ids is None else [ids] if isinstance(ids, int) else list(ids)
+
+    @property
+    def stops(self) -> list[str]:
+        """The tokens that end ``generate``, with the tokenizer's own end token first."""
+        added, eos = self.tokenizer.added_tokens_decoder, self.tokenizer.eos_token
+        stops = [str(added[token]) for token in self.stop_ids if token in added]
+        return sorted(stops, key=lambda token: token != eos) or [eos] * bool(eos)
+
+    def add_stops(self, tokens: list[str]) -> None:
+        if new := [token for token in self.tokenizer.convert_tokens_to_ids(tokens) if token not in self.stop_ids]:
+            self.generation.eos_token_id = self.stop_ids + new
+
+    def chat_settings(self) -> dict[str, Any]:
+        file = find_file(self.adapter or self.base, CHAT_SETTINGS)
+        return json.loads(file.read_bytes()) if file else {}
+
+
+def find_file(model: str, name: str) -> Path | None:
+    """Return a file of a local or a Hub model, if it has one."""
+    with contextlib.suppress(OSError, ValueError):
+        return Path(cached_file(model, name))
+    return None
+
+
+def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
+    """Open ``options.model``. An adapter's own tokenizer and stop tokens take precedence over those of its base."""
+    name, trust = (
+        str(Path(options.model).expanduser()) if options.model[:1] == "~" else options.model,
+        options.trust_remote_code,
+    )
+    adapter = None
+    with loading(name):
+        if Path(name).is_file():
+            raise FinetuneError(f"the model {name} is a file. Pass MODEL, a folder or a Hub name, before DATA")
+        if file := find_file(name, "adapter_config.json"):
+            adapter, base = name, base or json.loads(file.read_bytes()).get("base_model_name_or_path")
+            if not base:
+                raise FinetuneError(f"{file} names no base model. Set its base_model_name_or_path")
+    base = base or name
+    with loading(base):
+        config = AutoConfig.from_pretrained(base, trust_remote_code=trust)
+        if getattr(config, "is_encoder_decoder", False):
+            raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model")
+        home = adapter if adapter and find_file(adapter, "tokenizer_config.json") else base
+        tokenizer = AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
+        if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
+            raise FinetuneError(f"{home} has no tokenizer files. Copy them from the model that it was made from")
+        home = next((each for each in (adapter, base) if each and find_file(each, "generation_config.json")), "")
+        generation = GenerationConfig.from_pretrained(home) if home else GenerationConfig.from_model_config(config)
+        if tokenizer.chat_template is None and (file := find_file(base, "chat_template.json")):  # a processor's
+            tokenizer.chat_template = json.loads(file.read_bytes())["chat_template"]
+    if options.chat_template is not None:
+        tokenizer.chat_template = _read_template(options.chat_template, trust)
+    source = ModelSource(
+        base, adapter, config, tokenizer, tokenizer.chat_template, generation, options.max_length, trust
+    )
+    if source.context > 1:
+        source.max_length = min(options.max_length, source.context)
+    return source
+
+
+def _read_template(value: str, trust_remote_code: bool) -> Any:
+    if value == "plain":
+        return PLAIN_TEMPLATE
+    if "{{" in value or "{%" in value:
+        return value
+    try:
+        if not Path(value).is_file():
+            template = AutoTokenizer.from_pretrained(value, trust_remote_code=trust_remote_code).chat_template
+        elif value.endswith(".json"):
+            template = json.loads(read_text(Path(value)))["chat_template"]
+        else:
+            template = read_text(Path(value))
+    except Exception:  # the HTTP clients have no common base class
+        template = None
+    if not template or "messages" not in str(template):
+        raise FinetuneError(
+            f"--chat-template {value} has no chat template. Pass a Jinja file, the name of a model that has one, or 'plain'"
+        )
+    return template

@@ -1,0 +1,213 @@
+"""Train with transformers' ``Trainer``, from the start or from the last checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate.utils import gather_object
+from peft import load_peft_weights, set_peft_model_state_dict
+from torch import Tensor
+from torch.utils.data import DataLoader
+from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
+
+from ..data.report import counted
+from ..data.store import TokenStore
+from ..texts import first_line
+from ..training import COORDINATOR_VARIABLES
+from .batches import Batch, Collator
+from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
+from .config import FinetuneConfig
+from .console import Console
+from .elastic import ElasticWorker, Synchronized, load_result
+from .errors import FinetuneError
+from .folder import checkpoints_in, last_checkpoint, noted_run
+from .model import choose_dtype, find_device
+from .splits import Splits
+
+
+def is_elastic(config: FinetuneConfig) -> bool:
+    return bool(config.coordinator) or any(map(os.environ.get, COORDINATOR_VARIABLES))
+
+
+def steps_per_epoch(config: FinetuneConfig, examples: int) -> int:
+    ranks = int(os.environ.get("WORLD_SIZE", 1))
+    return math.ceil(examples / (config.per_device_train_batch_size * config.gradient_accumulation_steps * ranks))
+
+
+def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> TrainingArguments:
+    device, per_epoch = find_device(config), steps_per_epoch(config, len(data.train))
+    dtype = choose_dtype(config.dtype, device, model_type) if device.type == "cuda" else None
+    steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
+    # Logging makes the ranks wait for each other, and the history stays in memory.
+    logging_steps = max(1, steps // 2000, min(10, steps // 10) * (int(os.environ.get("WORLD_SIZE", 1)) > 1))
+    args = TrainingArguments(
+        str(checkpoints_in(Path(config.out))),
+        # An elastic run's epochs count the examples of all workers. Trainer rounds their steps up.
+        max_steps=-1 if is_elastic(config) and not config.max_steps else steps,
+        num_train_epochs=(steps - 0.5) / per_epoch,
+        per_device_train_batch_size=config.per_device_train_batch_size * config.gradient_accumulation_steps,
+        learning_rate=config.learning_rate,
+        lr_scheduler_type=config.lr_scheduler_type,
+        warmup_steps=steps // 20 if config.warmup_steps is None else config.warmup_steps,
+        seed=config.seed,
+        use_cpu=device.type == "cpu",
+        bf16=dtype is torch.bfloat16,  # autocast is for CUDA only
+        fp16=dtype is torch.float16,
+        gradient_checkpointing=config.gradient_checkpointing,
+        gradient_checkpointing_kwargs={"use_reentrant": False},
+        logging_steps=logging_steps,
+        logging_nan_inf_filter=False,
+        eval_strategy="steps" if data.held_out else "no",
+        eval_steps=steps,  # HeldOutSchedule decides
+        metric_for_best_model="eval_loss" if config.keep_best else None,
+        save_steps=config.save_steps or steps,
+        save_total_limit=2,
+        save_on_each_node=config.save_on_each_node,
+        disable_tqdm=True,
+        report_to="none",
+        run_name=Path(config.out).resolve().name,
+    )
+    args._n_gpu = min(args.n_gpu, 1)  # further GPUs need torchrun; Trainer would use DataParallel
+    return args
+
+
+def trackers(names: Sequence[str]) -> list[Any]:
+    """Return the callbacks of ``--report-to``. Creating them checks that their packages are installed."""
+    from transformers.integrations import get_reporting_integration_callbacks
+
+    names = [name for given in names for name in given.split(",") if name != "none"]
+    try:
+        return [tracker() for tracker in get_reporting_integration_callbacks("all" if "all" in names else names)]
+    except (ValueError, RuntimeError, ImportError) as error:
+        raise FinetuneError(f"--report-to {' '.join(names)}: {first_line(error)}") from error
+
+
+class AdapterTrainer(Trainer):
+    """Trains on a ``Batch`` per step. ``SyncCallback`` synchronizes the ranks, so the DDP wrapper is bypassed."""
+
+    def __init__(
+        self,
+        model: Any,
+        args: TrainingArguments,
+        data: Splits,
+        config: FinetuneConfig,
+        callbacks: list[Any],
+        console: Console,
+    ):
+        collator = Collator(model, data.longest, config.micro_batch_tokens)
+        super().__init__(model, args, collator, data.train, data.held_out or None, callbacks=callbacks)
+        self.out, self.console, self.identity = Path(config.out), console, data.identity
+        self.worker = ElasticWorker(console, config.coordinator, self.out) if is_elastic(config) else None
+        self.sync = self.worker or (Synchronized(console) if args.world_size > 1 else None)
+        self.progress, self.checkpoints = Progress(self.run_step, console), Checkpoints(console)
+        self.guard = StopOnNonFinite(self.sync is not None)
+        self.epoch_steps = steps_per_epoch(config, len(data.train))
+        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
+        self.remove_callback(PrinterCallback)
+        schedule = None
+        if data.held_out:
+            # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
+            interval = max(self.total_steps // 8, math.ceil(10 * len(data.held_out) / args.train_batch_size))
+            interval = min(interval, max(self.total_steps // 8, 1)) if config.keep_best else interval
+            worker = self.worker
+            schedule = HeldOutSchedule(
+                interval, config.keep_best, self.run_step, lambda: not worker or worker.has_full_batch
+            )
+        for callback in filter(None, (self.progress, self.checkpoints, self.sync, schedule, self.guard)):
+            self.add_callback(callback)
+
+    def run_step(self) -> int:
+        """Return the progress out of ``total_steps``, including the steps of other workers."""
+        run = self.worker and self.worker._run
+        if run:
+            return int(run.step)
+        logged = next((entry.get("run_step", 0) for entry in reversed(self.state.log_history) if "loss" in entry), 0)
+        return int(max(self.state.global_step, logged))
+
+    def get_train_dataloader(self) -> DataLoader:
+        """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
+        indexes: Any = range(len(self.train_dataset))
+        loader = DataLoader(
+            indexes, self.args.train_batch_size, shuffle=True, collate_fn=lambda batch: {"indexes": batch}
+        )
+        return self.accelerator.prepare(loader)
+
+    def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
+        batch: Batch = self.data_collator([self.train_dataset[index] for index in inputs["indexes"]])
+        total = torch.zeros((), device=self.args.device)
+        self.model.train()
+        with self.data_collator.attention():
+            for loss in batch.losses(self.model):
+                self.accelerator.backward(loss)
+                total += loss.detach()
+        self.progress.tokens += batch.tokens
+        self.guard.see(total, self.state.global_step)
+        return total
+
+    def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
+        metrics = {"eval_loss": self.mean_loss(self.eval_dataset)}
+        self.log(metrics | ({"run_step": self.run_step() * bool(self.state.global_step)} if self.worker else {}))
+        self.control: Any = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
+        return metrics
+
+    @torch.no_grad()
+    def mean_loss(self, examples: TokenStore) -> float:
+        """Return the loss per trained token. Every rank computes it on all examples."""
+        total, count = 0.0, 0
+        self.model.eval()
+        for start in range(0, len(examples), 64):
+            batch = self.data_collator([examples[i] for i in range(start, min(start + 64, len(examples)))])
+            with self.data_collator.attention():
+                total += sum(loss.item() for loss in batch.losses(self.model)) * batch.trained_tokens
+            count += batch.trained_tokens
+        return total / count
+
+    def load_weights(self, checkpoint: Path) -> None:
+        set_peft_model_state_dict(self.model, load_peft_weights(str(checkpoint), device="cpu"))
+
+    def train_or_resume(self) -> None:
+        """Train from the last checkpoint in the output folder. If that ended the run, only load it."""
+        args, out, say = self.args, self.out, self.console.say
+        self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
+        checkpoint, step = last_checkpoint(out)
+        steps, identities = zip(*gather_object([(step, self.identity)]))
+        if any(identity != self.identity for identity in identities):
+            raise FinetuneError("the ranks read different data. Give every machine the same files")
+        if len(set(steps)) > 1:
+            raise FinetuneError(
+                f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
+                "to every machine and pass --save-on-each-node"
+            )
+        if checkpoint is not None:
+            self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
+        step = self.run_step()
+        if checkpoint is not None and step >= self.total_steps:
+            say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
+            self.load_weights(checkpoint)
+            return
+        if self.worker is not None and (run_id := gather_object([noted_run(out, self.total_steps)])[0]):
+            result = self.worker.find_result(run_id)
+            if all(gather_object([result is not None])) and result is not None:
+                say("finished", f"the other workers have completed run {result.id}; taking its adapter")
+                load_result(result, self.model)
+                self.state.global_step = self.total_steps
+                return
+        plan = f"{counted(self.total_steps, 'step')} of {counted(args.train_batch_size * args.world_size, 'example')}"
+        epochs = self.total_steps / self.epoch_steps
+        plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
+        say("plan", plan + f", resuming after step {step}" * (step > 0))
+        args.eval_on_start = checkpoint is None and self.eval_dataset is not None
+        with self.checkpoints.catching_signals(), contextlib.closing(self.progress):
+            try:
+                self.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+            except BaseException as error:
+                if self.sync is not None:
+                    self.sync.abandon(error)
+                raise
+        self.guard.check_result(self.run_step())

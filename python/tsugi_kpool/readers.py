@@ -1,0 +1,57 @@
+"""Convert and check the values of options. Each reader takes a string, and is an argparse ``type``."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import math
+from collections.abc import Callable
+from typing import Any
+
+# Repeated here because the modules that use them import torch.
+DTYPES = ("float32", "bfloat16", "float16")
+FIELDS = ("messages", "question", "answer", "context", "system", "history", "tools", "reasoning", "text")
+
+
+def read_number(expected: str, allowed: Callable[[float], bool], kind: type = float) -> Callable[[str], Any]:
+    """Return an argparse ``type`` that accepts the finite numbers for which ``allowed`` is true."""
+
+    def read(text: str) -> Any:
+        try:
+            value = kind(text)
+            valid = math.isfinite(value) and allowed(value)
+        except (ValueError, OverflowError):  # isfinite overflows on huge integers
+            valid = False
+        if not valid:
+            raise argparse.ArgumentTypeError(f"{text} is not a {expected}")
+        return value
+
+    return read
+
+
+positive = read_number("whole number of at least 1 and below 2^31", lambda value: 1 <= value < 2**31, int)
+whole = read_number("whole number from 0 to 2^64 - 1", lambda value: 0 <= value < 2**64, int)
+port = read_number("port from 0 to 65535 (0 picks a free port)", lambda value: 0 <= value < 2**16, int)
+amount = read_number("number above 0", lambda value: value > 0)
+from_zero = read_number("number of at least 0", lambda value: value >= 0)
+weight = read_number("number other than 0", lambda value: value != 0)
+factor = read_number("number of at least 1", lambda value: value >= 1)
+share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
+fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
+seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
+length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
+
+
+def column_names(text: str) -> dict[str, str]:
+    pairs = [[part.strip() for part in pair.split("=", 1)] for pair in text.split(",")]
+    if not all(len(pair) == 2 and pair[0] in FIELDS and pair[1] for pair in pairs):
+        raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
+    return {field: name for field, name in pairs}
+
+
+def encoding(name: str) -> str:
+    try:
+        io.TextIOWrapper(io.BytesIO(), name)
+    except LookupError:
+        raise argparse.ArgumentTypeError(f"{name} is not a text encoding, such as cp1252 or shift-jis") from None
+    return name

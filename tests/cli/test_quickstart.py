@@ -1,0 +1,86 @@
+"""README's path with a pretrained model and real Ollama, and a pretrained base model that has to stop."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+OLLAMA = ROOT / "build/ollama/bin/ollama"
+CHATML = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+
+
+def run(*arguments, program=("-m", "tsugi_kpool")):
+    environment = {name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}  # other tests set it
+    environment |= {"PYTHONPATH": str(ROOT / "python"), "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(
+        [sys.executable, *program, *arguments], env=environment, capture_output=True, text=True, timeout=2400
+    )
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@contextlib.contextmanager
+def ollama(home):
+    """Serve on loopback, and yield the environment of the client."""
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    environment = {
+        "PATH": os.environ["PATH"],
+        "HOME": str(home),
+        "OLLAMA_HOST": f"127.0.0.1:{port}",
+        "OLLAMA_NO_CLOUD": "1",
+    }
+    with subprocess.Popen(
+        [OLLAMA, "serve"], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    ) as server:
+        try:
+            while subprocess.run([OLLAMA, "list"], env=environment, capture_output=True).returncode:
+                assert server.poll() is None
+                time.sleep(0.2)
+            yield environment
+        finally:
+            server.terminate()
+
+
+@pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it with Ollama")
+@pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/ollama`")
+def test_table_is_answered_by_chat_and_by_ollama(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", "builtin:faq", "--out", "faq", "--merge").stdout
+    reproduced = json.loads(Path("faq/train_results.json").read_text())["reproduced"]
+    assert reproduced >= 29 and "(0 before)" in output
+    assert run("chat", "faq", "Which bus goes there?").stdout == "Take bus 47 from Ostwick station.\n"
+    with open("faq/merged/Modelfile", "a") as file:  # its threads spin, which is very slow beside other tests
+        file.write("PARAMETER num_thread 1\n")
+    with ollama(tmp_path) as environment:
+        subprocess.run([OLLAMA, *output.splitlines()[-2].split()[1:]], env=environment, check=True, capture_output=True)
+        served = run("evaluate", "faq", "builtin:faq", "--against", f"http://{environment['OLLAMA_HOST']}", "--json")
+    assert json.loads(served.stdout)["reproduced"] >= reproduced - 2
+
+
+@pytest.mark.long("trains SmolLM2-135M")
+def test_base_model_with_a_chatml_template_stops(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("sums.csv").write_text(
+        "q,a\n" + "".join(f"What is {a} plus {b}?,It is {a + b}.\n" for a in range(9) for b in range(9))
+    )
+    done = run("train", "HuggingFaceTB/SmolLM2-135M", "sums.csv", "--chat-template", CHATML, "--max-steps", "12")
+    assert "end token <|im_end|>, so answers end in <|endoftext|>" in done.stderr
+    script = (
+        "import peft, transformers; t = transformers.AutoTokenizer.from_pretrained('adapter')\n"
+        "ids = t.apply_chat_template([{'role': 'user', 'content': 'What is 9 plus 1?'}], add_generation_prompt=True, return_tensors='pt')\n"
+        "print(t.decode(peft.AutoPeftModelForCausalLM.from_pretrained('adapter').generate(**ids, max_new_tokens=20)[0]))"
+    )
+    assert run(script, program=["-c"]).stdout.endswith("assistant\nIt is 10.<|endoftext|>\n")

@@ -1,0 +1,262 @@
+"""``finetune`` as a library: its inputs, result, defaults, identity and failures."""
+
+from __future__ import annotations
+
+import csv
+import datetime
+import json
+import logging
+import math
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+
+from causal_models import facts, save_model
+from chat_models import TEMPLATE
+from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
+from tsugi_kpool.finetuning import batches, defaults, folder
+from tsugi_kpool.sync.coordinator.server import Server
+
+
+def weights(out="adapter"):
+    return load_file(f"{out}/adapter_model.safetensors")
+
+
+def failed_answers(out="adapter"):
+    with open(f"{out}/failed_answers.csv", encoding="utf-8-sig", newline="") as file:
+        return list(csv.DictReader(file))
+
+
+def process_state():
+    handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
+    levels = logging.getLogger("transformers").level, transformers.logging.is_progress_bar_enabled()
+    return torch.get_float32_matmul_precision(), levels, handlers
+
+
+def test_returns_a_result_and_leaves_no_trace(train, capfd):
+    before, logs = process_state(), []
+    capfd.readouterr()
+    rows = [*facts(16), {"question": "Empty?", "answer": ""}]
+    result = train(
+        data=rows, max_steps=25, eval_data=facts(4), on_evaluate=lambda *_, metrics, **__: logs.append(metrics)
+    )
+    assert capfd.readouterr() == ("", "") and process_state() == before
+    assert (result.out, result.steps, list(result.loss)) == (Path("adapter"), 25, [*range(1, 26)])
+    assert logs == [{"eval_loss": loss} for loss in result.held_out_loss.values()] and logs[-1]["eval_loss"] < 3
+    assert (result.reproduced_before, result.reproduced, result.answers) == (0, 16, 16)
+    assert result.warnings == ["skipped 1 row: empty answer (row 17)"]
+
+
+def test_every_kind_of_data_gives_the_same_adapter_and_a_config_that_repeats_it(train):
+    datasets = pytest.importorskip("datasets")
+    rows = [{"Frage": row["question"], "Antwort": row["answer"]} for row in facts(16)]
+    Path("a.json").write_text(json.dumps(rows))
+    sources = {
+        "list": rows,
+        "generator": iter(rows),
+        "dataset": datasets.Dataset.from_list(rows),
+        "path": Path("a.json"),
+    }
+    for out, data in sources.items():
+        train(data=data, out=out, columns={"question": "Frage", "answer": "Antwort"})
+    finetune(FinetuneConfig.from_yaml("dataset/train_config.yaml", out="repeated"))
+    for out in (*sources, "repeated"):
+        torch.testing.assert_close(weights(out), weights("list"), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"lora_r": 0}, "lora_r: 0 is not a whole number of at least 1"),
+        ({"max_steps": True}, "max_steps: True is not a whole number"),
+        ({"learning_rate": math.nan}, "learning_rate: nan is not a number above 0"),
+        ({"merge": "no"}, "merge: 'no' is not true or false"),
+        ({"dtype": "int8"}, "dtype: 'int8' is not one of"),
+        ({"columns": {"query": "a"}}, "columns: query"),
+        ({"lora_target_modules": 3}, "lora_target_modules: 3 is not a list of names"),
+        ({"out": None}, "out: None is not a name or a path"),
+        ({"keep_best": True, "eval_fraction": 0}, "keep_best needs held-out data"),
+    ],
+)
+def test_bad_field_is_named_with_its_value(fields, message):
+    with pytest.raises(ValueError, match=message):
+        FinetuneConfig("model", "data", **fields)
+
+
+def test_bad_data_raises_a_value_error(train):
+    with pytest.raises(DataError, match="row 2: no answer column"):
+        train(data=[*facts(1), {"question": "Why?"}])
+
+
+@pytest.mark.parametrize(("rows", "expected"), [(20, (2e-3, 34, 0)), (600, (6.6e-4, 1.388, 0.05))])
+def test_defaults_follow_the_amount_of_data(train, rows, expected):
+    def stop(args, state, control, **_):
+        control.should_training_stop = True
+
+    result = train(data=facts(rows), learning_rate=None, max_steps=None, on_step_end=stop)
+    assert (result.config.learning_rate, result.config.num_train_epochs, result.config.eval_fraction) == expected
+    assert result.steps == 1 and result.answers == min(rows, 32)
+
+
+def test_default_learning_rate_falls_with_the_width():
+    assert [defaults.learning_rate(width, True) for width in (576, 960, 4096, 8192)] == [2e-3, 1.3e-3, 4.3e-4, 2.5e-4]
+    assert [defaults.learning_rate(width, False) for width in (576, 4096)] == [6.6e-4, 2e-4]
+
+
+def test_failed_answers_are_listed_with_advice(train, capsys):
+    result = train(data=[*facts(3), {"question": "Is 0 big?", "answer": "No."}], max_steps=40, verbose=True)
+    [row] = failed_answers()
+    assert result.reproduced == 3 and {row["expected"], row["answer"]} == {"Yes it is.", "No."}
+    assert "repeat a question with another answer" in capsys.readouterr().out
+    train(out="short", verbose=True)
+    assert "train longer: repeat the command with --max-steps 100" in capsys.readouterr().out
+
+
+def test_identity_does_not_depend_on_the_date(train, monkeypatch):
+    def on_day(day, **fields):
+        class Clock(datetime.datetime):
+            now = staticmethod(lambda: datetime.datetime(2026, 1, day))
+
+        monkeypatch.setattr("transformers.utils.chat_template_utils.datetime", Clock)
+        return train(chat_template="{{ strftime_now('%d') }}" + TEMPLATE, eval_fraction=0.5, **fields)
+
+    def trained_rows(out):
+        return [row["row"] for row in failed_answers(out)]
+
+    on_day(1)
+    assert list(on_day(2, max_steps=4).loss) == [1, 2, 3, 4]
+    on_day(3, out="other")
+    assert trained_rows("adapter") == trained_rows("other") and len(trained_rows("other")) == 8
+    with pytest.raises(FinetuneError, match="holds a run with another chat template"):
+        train(eval_fraction=0.5)
+
+
+def test_adapter_continues_on_new_data(train):
+    train(max_steps=25, lora_r=8)
+    first, rows = weights(), [{"question": "Who?", "answer": "Me."}, *facts(3)]
+    result = train("adapter", rows, out="second", max_steps=30, merge=True)
+    assert (result.reproduced_before, result.reproduced) == (3, 4)
+    assert {key: value.shape for key, value in weights("second").items()} == {k: v.shape for k, v in first.items()}
+    with pytest.raises(FinetuneError, match="keeps its own settings. Remove --lora-r"):
+        train("adapter", out="third", lora_r=4)
+    with pytest.raises(FinetuneError, match="is the folder of the model"):
+        train("adapter", overwrite=True)
+    torch.testing.assert_close(weights(), first)
+
+
+def test_keep_best_ends_with_the_lowest_held_out_loss(train):
+    fields = {"max_steps": 32, "keep_best": True, "eval_data": [{"question": "Is 5 big?", "answer": "Yes, it's not."}]}
+    losses = train(**fields).held_out_loss
+    best = min(list(losses)[1:], key=losses.get)
+    assert best < 32
+    for _ in range(2):  # also when the finished run is opened again
+        torch.testing.assert_close(weights(), weights(f"adapter/checkpoints/checkpoint-{best}"))
+        train(**fields)
+
+
+def test_report_to_reaches_trainers_trackers(train, monkeypatch):
+    logs = []
+
+    class Tracker(transformers.TrainerCallback):
+        def on_log(self, *_, **kwargs):
+            logs.append(kwargs["logs"])
+
+    monkeypatch.setitem(transformers.integrations.INTEGRATION_TO_CALLBACK, "list", Tracker)
+    train(report_to="list", eval_fraction=0.2)
+    assert [sum(key in entry for entry in logs) for key in ("loss", "eval_loss")] == [3, 2]
+    with pytest.raises(FinetuneError, match="--report-to nowhere: "):
+        train(report_to="nowhere")
+
+
+def test_ctrl_c_saves_and_raises(train):
+    with pytest.raises(KeyboardInterrupt):
+        train(on_optimizer_step=lambda *_, **__: signal.raise_signal(signal.SIGINT))
+    assert folder.last_checkpoint(Path("adapter"))[1] == 1 and weights()
+
+
+def fail_from(monkeypatch, step, failure):
+    """From this step on, pass each training loss through ``failure``."""
+    losses, calls = batches.Batch.losses, iter(range(1, 1000))
+
+    def failing(self, model):
+        fails = model.training and next(calls) >= step
+        return (failure(loss) if fails else loss for loss in losses(self, model))
+
+    monkeypatch.setattr(batches.Batch, "losses", failing)
+
+
+@pytest.mark.parametrize(
+    "error", [torch.OutOfMemoryError("CUDA"), RuntimeError("MPS backend out of memory"), MemoryError()]
+)
+def test_out_of_memory_saves_a_checkpoint(train, monkeypatch, error):
+    def run_out(_):
+        raise error
+
+    train(out="whole", max_steps=6)
+    with (
+        monkeypatch.context() as patch,
+        pytest.raises(FinetuneError, match="--gradient-checkpointing.* step 4 is saved"),
+    ):
+        fail_from(patch, 5, run_out)
+        train(max_steps=6)
+    train(max_steps=6)
+    torch.testing.assert_close(weights(), weights("whole"))
+
+
+def test_nan_loss_saves_the_last_good_weights(train, monkeypatch):
+    train(out="good", lr_scheduler_type="constant")
+    with monkeypatch.context() as patch, pytest.raises(FinetuneError, match="nan at step 5.* step 3 is saved"):
+        fail_from(patch, 5, lambda loss: loss * math.nan)
+        train(max_steps=9, lr_scheduler_type="constant")
+    torch.testing.assert_close(weights(), weights("good"))
+    assert train(learning_rate=1e-3).steps == 3  # the remedy works without --overwrite
+
+
+@pytest.mark.parametrize("steps", [2, 30])
+def test_worker_whose_loss_is_always_nan_stops(train, monkeypatch, steps):
+    """The weights stay finite, as they do when GradScaler skips every step."""
+    fail_from(monkeypatch, 1, lambda loss: loss * 0 + math.nan)
+    server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
+    try:
+        with pytest.raises(FinetuneError, match=f"the loss is nan at step {min(steps, 3)}"):
+            train(max_steps=steps, coordinator=f"127.0.0.1:{server.port}#{key.hex()}")
+    finally:
+        server.close()
+    assert key.hex() not in Path("adapter/train_config.yaml").read_text()
+
+
+def test_out_of_memory_while_loading(train, monkeypatch):
+    def run_out(*_, **__):
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", run_out)
+    with pytest.raises(FinetuneError, match="does not fit in memory. Pass --load-in-4bit"):
+        train()
+
+
+@pytest.mark.parametrize(
+    ("removed", "message"),
+    [("tokenizer*", "tokenizer"), ("model.safetensors", "complete causal language model"), ("*", "complete causal")],
+)
+def test_incomplete_model_folder(train, removed, message):
+    for file in Path(save_model("base")).glob(removed):
+        file.unlink()
+    with pytest.raises(FinetuneError, match=message):
+        train("base")
+
+
+@pytest.mark.parametrize("template", ["plain", "own.jinja", "donor"])
+def test_chat_template_is_replaced_and_saved(train, template):
+    Path("own.jinja").write_text(own := TEMPLATE.replace("<end>", "!<end>"))
+    transformers.AutoTokenizer.from_pretrained(save_model("donor"), chat_template=own).save_pretrained("donor")
+    result = train(chat_template=template, merge=True)
+    for home in (result.out, result.merged):
+        assert ("Assistant:" if template == "plain" else "!<end>") in transformers.AutoTokenizer.from_pretrained(
+            home
+        ).chat_template
+    with pytest.raises(FinetuneError, match="--chat-template ./absent has no chat template"):
+        train(chat_template="./absent")

@@ -1,0 +1,108 @@
+"""Uploads and download failures, against a mock of the Hub on loopback."""
+
+from __future__ import annotations
+
+import base64
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import huggingface_hub
+import pytest
+
+from tsugi_kpool import FinetuneError
+
+
+class Hub(BaseHTTPRequestHandler):
+    def reply(self, status, body=None, **headers):
+        data = json.dumps(body or {}).encode()
+        self.send_response(status)
+        for name, value in (headers | {"Content_Length": len(data)}).items():
+            self.send_header(name.replace("_", "-"), str(value))
+        self.end_headers()
+        self.wfile.write(data * (self.command != "HEAD"))
+
+    def do_GET(self):
+        self.reply(401, X_Error_Code="GatedRepo" if "gated" in self.path else "RepoNotFound")
+
+    do_HEAD = do_GET
+
+    def do_POST(self):
+        body, url = self.rfile.read(int(self.headers["Content-Length"])), f"{self.server.url}/me/shop"
+        if self.path.endswith("/repos/create"):
+            self.server.created.append(json.loads(body))
+            self.reply(200 if b"shop" in body else 401, {"url": url})
+        elif "/preupload/" in self.path:
+            self.reply(
+                200,
+                {
+                    "files": [
+                        each | {"uploadMode": "regular", "shouldIgnore": False} for each in json.loads(body)["files"]
+                    ]
+                },
+            )
+        elif "/commit/" in self.path:
+            files = [line["value"] for line in map(json.loads, body.splitlines()) if line["key"] == "file"]
+            self.server.files.update({file["path"]: base64.b64decode(file["content"]) for file in files})
+            self.reply(200, {"commitUrl": f"{url}/commit/{'0' * 40}", "commitOid": "0" * 40})
+        else:
+            self.reply(200)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def hub(monkeypatch, tmp_path):
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
+    server.url, server.files, server.created = f"http://127.0.0.1:{server.server_port}", {}, []
+    values = {
+        "ENDPOINT": server.url,
+        "HF_HUB_OFFLINE": False,
+        "HF_HUB_DISABLE_XET": True,
+        "HF_HUB_DISABLE_TELEMETRY": True,
+    }
+    values["HUGGINGFACE_CO_URL_TEMPLATE"] = server.url + "/{repo_id}/resolve/{revision}/{filename}"
+    for name, value in values.items():
+        monkeypatch.setattr(huggingface_hub.constants, name, value)
+    monkeypatch.setattr(huggingface_hub.hf_api.api, "endpoint", server.url)
+    monkeypatch.setenv("HF_TOKEN", "hf_made_up")
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    yield server
+    server.shutdown()
+    server.server_close()
+
+
+def test_push_uploads_the_adapter_and_a_complete_card(train, hub):
+    train(push_to_hub="me/shop", merge=True)
+    assert hub.created[0].get("private") or hub.created[0]["visibility"] == "private"
+    assert hub.files["adapter_model.safetensors"] == Path("adapter/adapter_model.safetensors").read_bytes()
+    assert {"adapter_config.json", "tokenizer.json", "chat_template.jinja", "loss.png"} <= set(hub.files)
+    assert not any(name.startswith(("train_", "failed", "merged", "checkpoints")) for name in hub.files)
+    card = huggingface_hub.ModelCard(hub.files["README.md"].decode())
+    assert card.data.library_name == "peft" and "| Steps | 3 |" in card.text and "More Information" not in card.text
+    Path("adapter/README.md").write_text("---\nlicense: mit\n---\nMy own words.")
+    train(push_to_hub="me/shop")
+    assert b"My own words." in hub.files["README.md"]
+
+
+def test_missing_login_is_reported_before_training(train, hub):
+    with pytest.raises(FinetuneError, match="--push-to-hub me/denied: .*hf auth login"):
+        train(push_to_hub="me/denied")
+    assert not Path("adapter").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("owner/gated", "Request access at https://huggingface.co/owner/gated, and log in with `hf auth login`"),
+        ("owner/absent", "the Hub does not have it"),
+        ("./absent", "there is no such folder"),
+        ("owner/offline", "the Hub is unreachable"),
+    ],
+)
+def test_model_that_cannot_be_fetched(train, hub, monkeypatch, name, message):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", "offline" in name)
+    with pytest.raises(FinetuneError, match=message):
+        train(name)
