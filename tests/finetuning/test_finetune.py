@@ -260,3 +260,23 @@ def test_chat_template_is_replaced_and_saved(train, template):
         ).chat_template
     with pytest.raises(FinetuneError, match="--chat-template ./absent has no chat template"):
         train(chat_template="./absent")
+
+
+def test_failure_before_the_checkpoint_is_loaded_keeps_the_adapter(train, monkeypatch):
+    train()
+    trained = {name: tensor.clone() for name, tensor in weights().items()}
+    monkeypatch.setattr(transformers.Trainer, "_load_from_checkpoint", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        train(max_steps=5)
+    torch.testing.assert_close(weights(), trained)
+
+
+def test_chat_logs_are_a_small_table_only_up_to_200_rows():
+    assert [defaults.is_small_table(rows, 9000, False) for rows in (200, 201)] == [True, False]
+    assert [defaults.is_small_table(500, tokens, True) for tokens in (20_000, 20_001)] == [True, False]
+
+
+def test_device_without_kernels_is_named(train, monkeypatch, capsys):
+    monkeypatch.setattr("tsugi_kpool.backend.inspection.DEVICE_TYPES", frozenset({"cuda"}))
+    train(verbose=True)
+    assert "0 of 14 LoRA layers accelerated; this build has no kernels for cpu" in capsys.readouterr().out

@@ -52,9 +52,6 @@ def unsupported_reason(layer: nn.Module, inside_attention: bool) -> str | None:
             return "forward is replaced on the instance (X-LoRA or a patch)"
     if reason := kind.refuse_layer(layer):
         return reason
-    devices = {p.device.type for p in layer.parameters()}
-    if devices and not devices & {*DEVICE_TYPES, "meta"}:
-        return f"this build has no kernels for {min(devices)}"
     # Compiled models do not check the self-test on every call. If it could not run yet, later calls retry it.
     where = next((p.device for p in layer.parameters() if p.device.type in DEVICE_TYPES), None)
     return None if where is None else selftest.lasting_fault("cpu" if where.type == "cpu" else where)
@@ -138,6 +135,9 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
         return None, reason
     if CALLS not in module.__dict__:
         return None, ""
+    devices = {p.device.type for p in module.parameters()}
+    if devices and not devices & {*DEVICE_TYPES, "meta"}:
+        return None, f"this build has no kernels for {min(devices)}"
     kind, plan = read_plan(module)
     if isinstance(plan, Plan):
         return plan.op, ""

@@ -30,20 +30,23 @@ _FLAGS = {"weight": False, "train": False, "training": False, "loss": False, "ma
 
 
 class _Keys:
-    """The values of a message by normalized key. What was never taken remains in ``pairs``."""
+    """The values of a message by normalized key. What was never taken remains in ``values``."""
 
     def __init__(self, item: Any, what: str):
         if not isinstance(item, dict):
             raise DataError(f"{what} is {shorten(repr(item))}, expected an object with a role and content")
-        pairs = getattr(item, "pairs", item.items())
-        self.what, self.pairs = what, [(normalize(str(key)), value) for key, value in pairs if value is not None]
+        self.what, self.values = what, dict[str, list[Any]]()
+        for key, value in getattr(item, "pairs", item.items()):
+            if not is_blank(value):
+                self.values.setdefault(normalize(str(key)), []).append(value)
 
     def take(self, *keys: str) -> Any:
-        values = [value for key, value in self.pairs if key in keys and not is_blank(value)]
-        self.pairs = [pair for pair in self.pairs if pair[0] not in keys]
-        if any(value != values[0] for value in values[1:]):
+        if self.values.keys().isdisjoint(keys):
+            return None
+        first, *others = [value for key in keys for value in self.values.pop(key, ())]
+        if any(value != first for value in others):
             raise DataError(f"{self.what} has more than one {keys[0]}")
-        return values[0] if values else None
+        return first
 
 
 def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
@@ -56,7 +59,7 @@ def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
         if (role := _ROLES.get(normalize(str(name)))) is None:
             raise DataError(f"{keys.what} has the role {name!r}, expected system, user, assistant or tool")
         message, last = _message(role, keys), messages[-1] if messages else {}
-        unknown_keys.update(key for key, value in keys.pairs if not is_blank(value))
+        unknown_keys.update(keys.values)
         if role == "call" and last.get("role") == "assistant" and last.get("train") == message.get("train"):
             calls = last.get("tool_calls", []) + message["tool_calls"]  # ShareGPT gives each call its own turn
             messages[-1] = message | last | {"tool_calls": calls}
@@ -66,7 +69,7 @@ def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
 
 
 def _message(role: str, keys: _Keys) -> Message:
-    if any(keys.take(key) is not None for key in _MEDIA_KEYS):
+    if not keys.values.keys().isdisjoint(_MEDIA_KEYS):
         raise SkipRow(MEDIA)
     content, what = keys.take("content", "value", "text"), f"the content of {keys.what}"
     if role == "tool":
@@ -81,7 +84,7 @@ def _message(role: str, keys: _Keys) -> Message:
         calls, content = _calls(content, keys.what), None
     if isinstance(content, list) and all(isinstance(part, dict) for part in content):
         content, reasoning = _parts(content)
-    flags = {key: keys.take(key) for key in _FLAGS}
+    flags = {key: keys.take(key) for key in _FLAGS if key in keys.values}
     if role in ("system", "user"):
         return {"role": role, "content": as_text(content, what)}
     message: Message = {"role": "assistant", "content": as_answer(content, what)}
@@ -90,7 +93,7 @@ def _message(role: str, keys: _Keys) -> Message:
     if calls := calls or _calls(keys.take("tool_calls", "function_call"), keys.what):
         message["tool_calls"] = calls
     for key, value in flags.items():
-        if value is not None and as_flag(value) is None:
+        if as_flag(value) is None:
             if key == "weight":
                 raise SkipRow("message weights other than 0 and 1 are not supported")
             raise DataError(f"{keys.what} has {key} {shorten(repr(value))}, expected true or false")

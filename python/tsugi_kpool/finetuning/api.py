@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
+import io
 import os
+import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -48,10 +51,10 @@ def finetune(
     elif not isinstance(config, FinetuneConfig):
         raise TypeError(f"config is {config!r}, expected a FinetuneConfig, a dict or the path of a YAML file")
     console = Console(verbose)
-    examples, held_out = read_data(config, console, is_from_earlier_version(config))
-    needed = {"matplotlib": "matplotlib", "yaml": "pyyaml"} | (
-        {"bitsandbytes": "bitsandbytes"} if config.load_in_4bit else {}
-    )
+    with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # the progress bars of a Hub data set
+        examples, held_out = read_data(config, console, is_from_earlier_version(config))
+    needed = {"matplotlib": "matplotlib", "yaml": "pyyaml"}
+    needed |= {"bitsandbytes": "bitsandbytes"} if config.load_in_4bit else {}
     if missing := [package for module, package in needed.items() if importlib.util.find_spec(module) is None]:
         raise FinetuneError(f"{' and '.join(missing)} must be installed: pip install {' '.join(missing)}")
     with console.capturing():

@@ -67,15 +67,14 @@ class Collator:
         total, likeliest, build = 0.0, dict[int, Tensor](), _pack if self.packs else _pad
         self.model.eval()
         for group in self._groups(examples):
-            inputs = {name: value.to(self.model.device) for name, value in build(group).items()}
+            inputs, device = build(group), self.model.device
             labels = inputs.pop("labels")
-            inputs.pop("shift_labels", None)
+            arguments = {name: value.to(device) for name, value in inputs.items() if name != "shift_labels"}
             with self.attention():
-                logits = self.model(**inputs, use_cache=False).logits
-            if not self.packs:
-                is_trained = labels[:, 1:] != -100
-                logits, labels = logits[:, :-1][is_trained], labels[:, 1:][is_trained]
-            logits, labels = logits.flatten(0, -2), labels.flatten()
+                logits = self.model(**arguments, use_cache=False).logits.flatten(0, 1)
+            if not self.packs:  # a row's first token is never trained, so no prediction comes from another row
+                logits = logits.index_select(0, (labels.flatten() != -100).nonzero()[:, 0].sub(1).to(device))
+            labels = labels[labels != -100].to(device)
             for rows, wanted in zip(logits.split(256), labels.split(256)):
                 total += nn.functional.cross_entropy(rows.float(), wanted, reduction="sum").item()
             counts = [int(example.trained.sum()) for example in group]

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import math
 
-#: A small table has at most this many conversations, and this many tokens in all answers. Its rows are facts to learn.
-_SMALL_ROWS, _SMALL_TOKENS = 500, 20_000
+#: The rows of a small table are facts to learn. It has at most this many tokens in its answers, and at most this many
+#: rows. Chat logs are more often examples of a style, which memorizing would harm, so their limit is lower.
+_SMALL_TOKENS, _SMALL_QUESTIONS, _SMALL_CHATS = 20_000, 500, 200
 #: Data is repeated to reach this many steps, within these bounds on the epochs for a small table and for other data.
 _MIN_STEPS, _SMALL_EPOCHS, _OTHER_EPOCHS = 100, (15, 50), (1, 3)
 HELD_OUT_FRACTION = 0.05
 
 
-def is_small_table(conversations: int, texts: int, trained_tokens: int) -> bool:
-    return not texts and conversations <= _SMALL_ROWS and trained_tokens <= _SMALL_TOKENS
+def is_small_table(rows: int, trained_tokens: int, has_question_column: bool) -> bool:
+    return rows <= (_SMALL_QUESTIONS if has_question_column else _SMALL_CHATS) and trained_tokens <= _SMALL_TOKENS
 
 
 def learning_rate(hidden_size: int, is_small: bool) -> float:

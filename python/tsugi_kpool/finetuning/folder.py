@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from ..data.examples import is_named
 from .config import FinetuneConfig
 from .dataset import Examples
 from .errors import FinetuneError
@@ -77,12 +78,12 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
     import yaml
 
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
-    for name, rows in (("data", examples), ("eval_data", held_out)):
-        if rows is not None and not isinstance(values[name], (str, os.PathLike)):
-            values[name] = Path(config.out, "train_data.jsonl" if name == "data" else "eval_data.jsonl")
+    if not is_named(config.data) or (held_out and not is_named(values["eval_data"])):
+        values["columns"] = None  # the saved rows have the usual names
+        for name, rows in {"data": examples, **({"eval_data": held_out} if held_out else {})}.items():
+            values[name] = Path(config.out, f"train_{name}.jsonl")
             with values[name].open("w", encoding="utf-8", newline="\n") as file:
                 rows.write_json_lines(file)
-            values["columns"] = values["columns"] if name == "eval_data" else None
     for name in ("model", "data", "out", "eval_data", "chat_template"):
         if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
             values[name] = os.path.abspath(path)

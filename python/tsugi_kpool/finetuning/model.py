@@ -139,15 +139,12 @@ def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
     weight = getattr(model.get_output_embeddings(), "weight", None)
     if weight is None or not weight.is_floating_point() or not tokens:
         return set()
-    ids = [min(token, len(weight) - 1) for token in tokenizer.convert_tokens_to_ids(tokens)]
-    chunks = [(torch.cdist(weight[ids].float(), rows.float()), rows.float().norm(dim=1)) for rows in weight.split(8192)]
-    distances, norms = (torch.cat(parts, -1) for parts in zip(*chunks))
-    nearest = distances.topk(2, largest=False).values[:, 1] / norms.median()  # the first is the token itself
-    return {
-        token
-        for token, distance in zip(tokens, nearest.tolist())
-        if 0 <= distance < _UNLEARNED_DISTANCE and norms.any()
-    }
+    wanted = torch.stack([weight[min(i, len(weight) - 1)].cpu() for i in tokenizer.convert_tokens_to_ids(tokens)])
+    chunks = (rows.cpu().float() for rows in weight.split(8192))  # a copy of all rows would take gigabytes
+    measured = [(torch.cdist(wanted.float(), rows), rows.norm(dim=1)) for rows in chunks]
+    distances, norms = (torch.cat(parts, -1) for parts in zip(*measured))
+    nearest = distances.topk(2, largest=False).values[:, 1]  # the first is the token itself
+    return {token for token, distance in zip(tokens, nearest) if distance < _UNLEARNED_DISTANCE * norms.median()}
 
 
 def load_for_inference(source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:

@@ -14,6 +14,7 @@ import torch
 from ..data import DataError, Example, Report
 from ..data.report import shorten
 from ..data.tokens import Encoder
+from . import defaults
 from .answers import Examiner
 from .config import FinetuneConfig
 from .console import Console
@@ -77,44 +78,29 @@ class Reporter:
             say("held-out", f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after")
         result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
         self._check_answers(self._examiner(trainer.model), result)
-        numbers |= {
-            name: getattr(result, name) for name in "loss held_out_loss answers reproduced_before reproduced".split()
-        }
+        for name in ("loss", "held_out_loss", "answers", "reproduced_before", "reproduced"):
+            numbers[name] = getattr(result, name)
         (result.out / RESULTS).write_text(json.dumps(numbers) + "\n", encoding="utf-8")
-        plot_loss(
-            history, f"{Path(config.model).name} on {Path(self._data.examples.name).name}", result.out / "loss.png"
-        )
+        title = f"{Path(config.model).name} on {Path(self._data.examples.name).name}"
+        plot_loss(history, title, result.out / "loss.png")
 
     def _check_answers(self, examiner: Examiner, result: FinetuneResult) -> None:
         say, is_small, file = self._console.say, self._data.is_small, result.out / _FAILED
         score = examiner.score((row for row in self._rows if "messages" in row[1]), _GENERATED * is_small)
-        result.answers, result.reproduced_before, result.reproduced = (
-            score.answers,
-            self._before.reproduced,
-            score.reproduced,
-        )
+        result.answers, result.reproduced = score.answers, score.reproduced
+        result.reproduced_before = before = self._before.reproduced
         if self._rows and self._console.is_printing:
             question, expected, prompt = examiner.first_prompt(*self._rows[0])
-            texts = {
-                "prompt": question,
-                "expected": expected,
-                "before": self._first_reply,
-                "after": examiner.reply(prompt),
-            }
-            for label, text in texts.items():
+            texts = question, expected, self._first_reply, examiner.reply(prompt)
+            for label, text in zip(("prompt", "expected", "before", "after"), texts):
                 say(label, shorten(text.strip(), 300))
         file.unlink(missing_ok=True)
-        if score.failures:
+        if rows := [*map(dataclasses.astuple, score.failures)]:
             with file.open("w", encoding="utf-8-sig", newline="") as table:  # Excel needs the byte order mark
-                csv.writer(table).writerows(
-                    [("row", "question", "expected", "answer"), *map(dataclasses.astuple, score.failures)]
-                )
+                csv.writer(table).writerows([("row", "question", "expected", "answer"), *rows])
         if score.answers:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
-            say(
-                "answers",
-                f"{counts} ({self._before.reproduced} before)" + f"\nthe others are in {file}" * bool(score.failures),
-            )
+            say("answers", f"{counts} ({before} before)" + f"\nthe others are in {file}" * bool(rows))
         if is_small and score.reproduced < _GOOD_SHARE * score.answers:
             say("advice", self._advice(result))
 
@@ -129,8 +115,10 @@ class Reporter:
         tenth = max(len(losses) // 10, 1)
         if len(losses) >= 10 and sum(losses[-tenth:]) > sum(losses[:tenth]):
             return f"the loss rose. Start again with --overwrite --learning-rate {(self._config.learning_rate or 0) / 4:.1g}"
-        chosen = "If you chose --learning-rate, try the default"
-        return f"train longer: repeat the command with --max-steps {max(2 * result.steps, 100)}. {chosen}"
+        usual = defaults.learning_rate(self._source.width, True)
+        if (self._config.learning_rate or usual) < usual / 2:
+            return f"the learning rate is low for facts. Start again with --overwrite --learning-rate {usual:g}"
+        return f"train longer: repeat the command with --max-steps {max(2 * result.steps, 100)}"
 
     def sample_loss(self, model: Any) -> float | None:
         return self._examiner(model).score(self._rows[:_MERGED_SAMPLE]).loss
@@ -139,9 +127,8 @@ class Reporter:
         """Print the merged model's loss. A model that was quantized for training may not fit, and is not loaded."""
         config = dataclasses.replace(self._config, model=str(folder), chat_template=None)
         line = f"{folder}; rounding changed the adapter's update by {rounding:.0%}"
-        if not (
-            config.load_in_4bit or getattr(self._source.config, "quantization_config", None) or adapter_loss is None
-        ):
+        is_quantized = config.load_in_4bit or hasattr(self._source.config, "quantization_config")
+        if adapter_loss is not None and not is_quantized:
             accelerate(model := load_base(open_model(config), config, device), config)
             loss = self.sample_loss(model) or 0.0
             line = f"{folder}; loss on trained rows {loss:.3f}, and {adapter_loss:.3f} with the adapter"

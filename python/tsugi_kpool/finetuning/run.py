@@ -82,7 +82,7 @@ def run(
                 _load_best(trainer, console)
             save_adapter(trainer, source, data)
         trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
-        if trainer.checkpoints.has_stopped and trainer.run_step() < trainer.total_steps:
+        if (trainer.checkpoints.has_stopped or trainer.worker) and trainer.run_step() < trainer.total_steps:
             console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
             raise Interrupted(trainer.checkpoints.signal or signal.SIGINT)
         result = FinetuneResult(out, config, trainer.run_step())
@@ -119,8 +119,7 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
 
 def _with_defaults(config: FinetuneConfig, data: Splits, source: ModelSource) -> FinetuneConfig:
     """Fill in what the user left open. A resumed run keeps the learning rate that it began with."""
-    width = getattr(source.config.get_text_config(), "hidden_size", 4096)
-    rate = stored_settings(config).get("--learning-rate") or defaults.learning_rate(width, data.is_small)
+    rate = stored_settings(config).get("--learning-rate") or defaults.learning_rate(source.width, data.is_small)
     epochs = None if config.max_steps else defaults.epochs(steps_per_epoch(config, len(data.train)), data.is_small)
     chosen: Any = {"learning_rate": config.learning_rate or rate, "num_train_epochs": config.num_train_epochs or epochs}
     return dataclasses.replace(config, eval_fraction=data.eval_fraction, **chosen)
@@ -130,9 +129,8 @@ def _replace_unlearned_stops(model: Any, source: ModelSource, data: Splits) -> s
     """If answers end in tokens that the model has never learned, give it a stop token that it has, and return them."""
     tokenizer = source.tokenizer
     used = {token for ending in data.encoder.endings for token in data.encoder.added_tokens_in("".join(ending))}
-    candidates = [
-        token for token in dict.fromkeys([*source.stops, *_DOCUMENT_ENDS]) if token in tokenizer.get_added_vocab()
-    ]
+    added = tokenizer.get_added_vocab()
+    candidates = [token for token in (*source.stops, *_DOCUMENT_ENDS) if token in added]
     unlearned = unlearned_tokens(model, tokenizer, sorted({*used, *candidates}))
     learned = [token for token in candidates if token not in unlearned]
     if not (used & unlearned and learned):
@@ -165,7 +163,8 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
     is_diverged, saved = isinstance(error, Diverged), ""
     step = trainer.guard.good_step if is_diverged else trainer.state.global_step
     is_finite = all(p.isfinite().all() for p in trainer.model.parameters() if p.requires_grad)
-    if trainer.args.should_save and is_finite and step >= max(last_checkpoint(trainer.out)[1], 1):
+    has_trained = trainer.progress.seconds > 0  # else the model may not even hold the checkpoint's weights yet
+    if trainer.args.should_save and has_trained and is_finite and step >= max(last_checkpoint(trainer.out)[1], 1):
         with contextlib.suppress(Exception):  # the first error is the one to report
             if trainer.sync is None and not is_diverged and step > last_checkpoint(trainer.out)[1]:
                 trainer._save_checkpoint(trainer.model, None)

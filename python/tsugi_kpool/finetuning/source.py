@@ -40,6 +40,10 @@ class ModelSource:
         return max(getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0, 0)
 
     @property
+    def width(self) -> int:
+        return getattr(self.config.get_text_config(), "hidden_size", 4096)
+
+    @property
     def stop_ids(self) -> list[int]:
         ids = self.generation.eos_token_id
         return [] if ids is None else [ids] if isinstance(ids, int) else list(ids)

@@ -64,7 +64,8 @@ def prepare(
         return _as_begun(config, examples, held_out, encoder, console)
     store = _tokenize(examples, encoder, encoder.encode, console)
     is_cut = encoder.has_cut
-    is_small = defaults.is_small_table(examples.count, examples.texts, store.trained_tokens)
+    is_asked = "question" in (config.columns or ()) or all(name.startswith("q") for name in examples.report.layouts)
+    is_small = not examples.texts and defaults.is_small_table(examples.count, store.trained_tokens, is_asked)
     fraction = config.eval_fraction
     if fraction is None:
         fraction = 0.0 if is_small and not config.keep_best else defaults.HELD_OUT_FRACTION
