@@ -110,7 +110,7 @@ class Encoder:
         elif is_cut:
             self.report.add("truncated", "row", f"longer than {limit}", where)
         if len(result) > 1:
-            cause = "the chat template rewrites earlier turns, so their answers get their own examples"
+            cause = "later prompts show an answer differently than it is trained, so it gets its own example"
             self.report.add("split", "conversation", cause, where)
         return result
 

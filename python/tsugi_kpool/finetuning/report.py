@@ -132,7 +132,7 @@ class Reporter:
             accelerate(model := load_base(open_model(config), config, device), config)
             loss = self.sample_loss(model) or 0.0
             line = f"{folder}; loss on trained rows {loss:.3f}, and {adapter_loss:.3f} with the adapter"
-            if loss > adapter_loss + _MERGED_TOLERANCE:
+            if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
                 self._console.warn(
                     f"rounding the merged weights to 16 bits raised the loss from {adapter_loss:.3f} to {loss:.3f}. To "
                     f"avoid that, run `tsugi-kpool export {config.out} {folder} --mode merged --dtype float32`"
