@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from causal_models import facts, save_model
 from chat_models import TEMPLATE
@@ -280,3 +280,11 @@ def test_device_without_kernels_is_named(train, monkeypatch, capsys):
     monkeypatch.setattr("tsugi_kpool.backend.inspection.DEVICE_TYPES", frozenset({"cuda"}))
     train(verbose=True)
     assert "0 of 14 LoRA layers accelerated; this build has no kernels for cpu" in capsys.readouterr().out
+
+
+def test_adapter_whose_weights_have_other_names_is_refused(train):
+    train()
+    renamed = {name.replace("model.layers", "_orig_mod.layers"): each.clone() for name, each in weights().items()}
+    save_file(renamed, "adapter/adapter_model.safetensors")
+    with pytest.raises(FinetuneError, match="has no weights for some of its layers"):
+        train("adapter", out="second")

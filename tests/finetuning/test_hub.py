@@ -106,3 +106,11 @@ def test_model_that_cannot_be_fetched(train, hub, monkeypatch, name, message):
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", "offline" in name)
     with pytest.raises(FinetuneError, match=message):
         train(name)
+
+
+def test_unreachable_hub_is_asked_once(train, hub, monkeypatch):
+    requests = []
+    monkeypatch.setattr(Hub, "do_HEAD", lambda self: requests.append(self.path))  # closes without a reply
+    with pytest.raises(FinetuneError, match="the Hub is unreachable"):
+        train("owner/model")
+    assert len(requests) == 1 and not huggingface_hub.constants.HF_HUB_OFFLINE

@@ -98,6 +98,8 @@ class Encoder:
         self._check_markup(where, [m.get(k, "") for m in example["messages"] for k in ("content", "reasoning_content")])
         try:
             whole, is_cut = self._conversation(where, example)
+        except DataError:
+            raise
         except Exception as error:  # a template is a program, and can raise anything
             raise DataError(
                 f"{where}: the model's chat template rejects this row: {first_line(error).rstrip('.')}. Change the row, "
@@ -188,7 +190,9 @@ class Encoder:
             return self._learnable(tail[: match.start()]), match[0]
         tail = self.template.without_next_turn(tail)
         if not self._stops:
-            raise ValueError("the model has no end-of-sequence token to end the answer with")
+            raise DataError(
+                "the model has no end-of-sequence token to end answers with. Choose a causal language model"
+            )
         if not closing:  # as in GLM, where the token that starts the reply ends the answer
             for before_reply in (self.template.before_reply(is_call), self.template.before_reply(False)):
                 if match := stops.search(before_reply):

@@ -38,10 +38,7 @@ def flag_of(name: str) -> str:
 # fmt: off
 @dataclass(frozen=True)
 class FinetuneConfig:
-    """The settings of :func:`finetune`. Each field is also a flag of ``tsugi-kpool train`` and a key of its ``--config``.
-
-    Args:
-    """
+    """The settings of :func:`finetune`. Each field is also a flag of ``tsugi-kpool train`` and a key of its ``--config``."""
 
     model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model, or of an adapter to continue")
     data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set")
@@ -156,6 +153,6 @@ def _checked(field: dataclasses.Field[Any], value: Any) -> Any:
     return option.read(os.fspath(value) if isinstance(value, os.PathLike) else str(value))
 
 
-FinetuneConfig.__doc__ = (FinetuneConfig.__doc__ or "").rstrip() + "".join(
-    f"\n        {field.name}: {field.metadata['option'].help}" for field in dataclasses.fields(FinetuneConfig)
+FinetuneConfig.__doc__ = f"{FinetuneConfig.__doc__}\n\nArgs:" + "".join(
+    f"\n    {field.name}: {field.metadata['option'].help}" for field in dataclasses.fields(FinetuneConfig)
 )

@@ -61,8 +61,10 @@ class Console:
         """Take over Python's warnings and silence the libraries, until the block ends. This imports transformers."""
         with contextlib.ExitStack() as stack:
             stack.enter_context(warnings.catch_warnings())
+            from huggingface_hub import constants
             from transformers.utils import logging as output
 
+            stack.callback(setattr, constants, "HF_HUB_OFFLINE", constants.HF_HUB_OFFLINE)
             for category in (FutureWarning, DeprecationWarning, ResourceWarning):
                 warnings.simplefilter("ignore", category)
             warnings.filterwarnings("ignore", "Glyph")  # file names in scripts that the plot's font lacks

@@ -27,6 +27,14 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
+def _kinds(error: BaseException) -> set[str]:
+    return {kind.__name__ for each in _chain(error) for kind in type(each).__mro__}
+
+
+def is_unreachable(error: BaseException) -> bool:
+    return bool(_kinds(error) & {"OfflineModeIsEnabled", "ConnectionError", "TransportError", "TimeoutError"})
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Recognize CUDA's exception, and the plain ``RuntimeError`` of the CPU and MPS allocators."""
     phrases = ("out of memory", "can't allocate memory", "cannot allocate memory", "not enough memory")
@@ -46,7 +54,7 @@ def loading(name: str) -> Iterator[None]:
 
 
 def _explain(name: str, error: Exception) -> str:
-    kinds = {kind.__name__ for each in _chain(error) for kind in type(each).__mro__}
+    kinds = _kinds(error)
     statuses = {getattr(getattr(each, "response", None), "status_code", None) for each in _chain(error)}
     text, page, cause = str(error), f"https://huggingface.co/{name}", first_line(error).rstrip(".")
     if any(map(is_out_of_memory, _chain(error))):
@@ -60,7 +68,7 @@ def _explain(name: str, error: Exception) -> str:
             f"it is not a folder, and the Hub does not have it or denies access. Check the name at {page}; for a private "
             "or gated model, log in with `hf auth login`"
         )
-    if kinds & {"LocalEntryNotFoundError", "OfflineModeIsEnabled", "ConnectionError", "TransportError", "TimeoutError"}:
+    if is_unreachable(error) or "LocalEntryNotFoundError" in kinds:
         return "it is not cached, and the Hub is unreachable. Check the network and HF_HUB_OFFLINE, or pass a folder"
     if "trust_remote_code" in text:
         return "it comes with its own Python code. Read that code, and if you trust it, pass --trust-remote-code"

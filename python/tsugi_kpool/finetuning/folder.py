@@ -104,14 +104,10 @@ def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
         return "already holds an adapter or a model" if has_model and not stored.get("failed") else None
     if stored.get("format", 1) > _FORMAT:
         return f"holds a run of a newer version of tsugi-kpool (format {stored['format']})"
+    # A model's folder may be spelled differently, or the command may run in another directory.
+    folders = os.path.abspath(stored.get("model", "")), stored.get("model folder")
     for name, value in settings.items():
-        # A model's folder may be spelled differently, or the command may run in another directory.
-        spellings = (
-            [stored.get(name), os.path.abspath(stored.get(name, "")), stored.get("model folder")]
-            if name == "model"
-            else []
-        )
-        if stored.get(name) != value and not (spellings and os.path.abspath(value) in spellings):
+        if stored.get(name) != value and not (name == "model" and os.path.abspath(value) in folders):
             hashed = {"data": "other data", "chat template": "another chat template"}
             return f"holds a run with {hashed.get(name, f'{name} {stored.get(name)}, not {value}')}"
     return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import re
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from huggingface_hub import snapshot_download
+from huggingface_hub import list_repo_files
 
 from .config import FinetuneConfig
 from .console import Console
@@ -20,7 +21,9 @@ from .merged_weights import Merger
 from .modelfile import write_modelfile
 from .source import CHAT_SETTINGS, ModelSource, find_file, open_model
 
-_COPIED = ("*.json", "*.jinja", "*.model", "*.model.v*", "*.tiktoken", "*.txt", "*.py", "LICENSE*", "NOTICE*")
+_COPIED = re.compile(
+    r"(?!adapter_|train|\w+_results|.*\.index\.json)([^/]+\.(json|jinja|model(\.v\d+)?|tiktoken|txt|py)|LICENSE|NOTICE)"
+)
 
 
 def write_merged(
@@ -63,18 +66,13 @@ def ollama_commands(folder: Path) -> list[str]:
 
 
 def _files_of(model: str) -> list[Path]:
-    folder = Path(model)
-    if not folder.is_dir():
-        try:
-            folder = Path(snapshot_download(model, allow_patterns=list(_COPIED), ignore_patterns=["*/*"]))
-        except Exception:  # offline, the files that training needed are cached
-            folder = (find_file(model, "config.json") or folder).parent
-    files = {file for pattern in _COPIED for file in folder.glob(pattern) if file.is_file()}
-    return [
-        file
-        for file in files
-        if not re.search(r"\.index\.json$|^(adapter_config|train\w*|all_results|eval_results)\.json", file.name)
-    ]
+    """Return the files of a model other than its weights, and than what an earlier training left beside them."""
+    if not Path(model).is_dir():
+        with contextlib.suppress(Exception):  # offline, the files that training needed are cached
+            for name in filter(_COPIED.fullmatch, list_repo_files(model)):
+                find_file(model, name)
+    folder = (find_file(model, "config.json") or Path(model, "config.json")).parent
+    return [file for file in folder.iterdir() if file.is_file() and _COPIED.fullmatch(file.name)]
 
 
 def _update_files(folder: Path, source: ModelSource, original: ModelSource, merger: Merger, dtype: str | None) -> None:

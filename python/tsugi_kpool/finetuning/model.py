@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 import transformers
-from peft import PeftModel, get_peft_model_state_dict, load_peft_weights
+from peft import PeftModel, load_peft_weights
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from .. import ops
@@ -51,18 +51,15 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
     """Return the class in ``config.architectures``. ``AutoModelForCausalLM`` would rename a multimodal model's layers."""
     config, names = source.config, source.config.architectures or ()
     if source.adapter is not None:  # it may have been trained on the text-only class
-        text_only = not any("language_model" in key or "text_model" in key for key in _adapter_keys(source.adapter))
-    if text_only and type(config) in AutoModelForCausalLM._model_mapping or config.get_text_config() is config:
+        with loading(source.adapter):
+            keys = load_peft_weights(source.adapter, device="cpu")
+        text_only = not any("language_model" in key or "text_model" in key for key in keys)
+    if config.get_text_config() is config or (text_only and type(config) in AutoModelForCausalLM._model_mapping):
         return AutoModelForCausalLM
     if source.trust_remote_code and "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ()):
         return AutoModelForCausalLM
     own = getattr(transformers, names[0], None) if names else None
     return own if own is not None and own.can_generate() else transformers.AutoModelForImageTextToText
-
-
-def _adapter_keys(adapter: str) -> list[str]:
-    with loading(adapter):
-        return list(load_peft_weights(adapter, device="cpu"))
 
 
 def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
@@ -85,9 +82,8 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
         )
     problems = {"missing": found["missing_keys"], "misshapen": [key[0] for key in found["mismatched_keys"]]}
     problems["unexpected"] = () if is_earlier else found["unexpected_keys"]
-    if listed := [
-        f"{counted(len(keys), f'{kind} weight')}, such as {min(keys)}" for kind, keys in problems.items() if keys
-    ]:
+    listed = [f"{counted(len(keys), kind + ' weight')}, such as {min(keys)}" for kind, keys in problems.items() if keys]
+    if listed:
         raise FinetuneError(
             f"the checkpoint of {source.base} does not fit {type(model).__name__}: it has {', and '.join(listed)}. Save the "
             "whole model with save_pretrained, without wrappers such as torch.compile's or PEFT's"
@@ -97,14 +93,15 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
 
 def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
     """Put a saved adapter on ``base``. PEFT would only warn about layers for which it finds no weights."""
-    with loading(adapter):
-        model = PeftModel.from_pretrained(base, adapter, torch_device="cpu", **arguments)
-    count = len(get_peft_model_state_dict(model, save_embedding_layers=False))
-    if count > len(keys := _adapter_keys(adapter)) or any(
-        p.is_meta for n, p in model.named_parameters() if "lora_" in n
-    ):
-        raise FinetuneError(f"the adapter {adapter} does not fit its base model: check the name of {keys[0]}")
-    return model
+    with loading(adapter), warnings.catch_warnings():
+        warnings.filterwarnings("error", "Found missing adapter keys")
+        try:
+            return PeftModel.from_pretrained(base, adapter, torch_device="cpu", **arguments)
+        except UserWarning as error:
+            raise FinetuneError(
+                f"the adapter {adapter} has no weights for some of its layers in {type(base).__name__}. Check that "
+                "base_model_name_or_path in its adapter_config.json names the model that it was trained on"
+            ) from error
 
 
 @contextlib.contextmanager
@@ -128,9 +125,8 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
     layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
     dtype = dtype_name(model.get_input_embeddings().weight.dtype)
-    return f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {model.device}" + f"\n{layers}" * bool(
-        report.layers
-    )
+    description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {model.device}"
+    return f"{description}\n{layers}" if report.layers else description
 
 
 @torch.no_grad()

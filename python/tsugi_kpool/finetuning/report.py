@@ -126,12 +126,12 @@ class Reporter:
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
         """Print the merged model's loss. A model that was quantized for training may not fit, and is not loaded."""
         config = dataclasses.replace(self._config, model=str(folder), chat_template=None)
-        line = f"{folder}; rounding changed the adapter's update by {rounding:.0%}"
+        line = f"{folder}\nrounding changed the adapter's update by {rounding:.0%}"
         is_quantized = config.load_in_4bit or hasattr(self._source.config, "quantization_config")
         if adapter_loss is not None and not is_quantized:
             accelerate(model := load_base(open_model(config), config, device), config)
             loss = self.sample_loss(model) or 0.0
-            line = f"{folder}; loss on trained rows {loss:.3f}, and {adapter_loss:.3f} with the adapter"
+            line = f"{folder}\nloss {loss:.3f} on trained rows, and {adapter_loss:.3f} with the adapter"
             if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
                 self._console.warn(
                     f"rounding the merged weights to 16 bits raised the loss from {adapter_loss:.3f} to {loss:.3f}. To "

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub
 from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 from transformers.utils import cached_file
 
 from ..data.templates import PLAIN_TEMPLATE
 from ..texts import read_text
 from .config import FinetuneConfig
-from .errors import FinetuneError, loading
+from .errors import FinetuneError, is_unreachable, loading
 
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
@@ -71,14 +73,20 @@ def find_file(model: str, name: str) -> Path | None:
     return None
 
 
+def _go_offline_if_unreachable(model: str) -> None:
+    """Use only the cache if the Hub does not answer. Otherwise every absent file would be retried for 20 s."""
+    try:
+        if not Path(model).exists():
+            huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(model, "config.json"))
+    except Exception as error:  # Console.capturing restores the setting
+        huggingface_hub.constants.HF_HUB_OFFLINE |= is_unreachable(error)
+
+
 def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
     """Open ``options.model``. An adapter's own tokenizer and stop tokens take precedence over those of its base."""
-    name, trust = (
-        str(Path(options.model).expanduser()) if options.model[:1] == "~" else options.model,
-        options.trust_remote_code,
-    )
-    adapter = None
+    name, trust, adapter = os.path.expanduser(options.model), options.trust_remote_code, None
     with loading(name):
+        _go_offline_if_unreachable(name)
         if Path(name).is_file():
             raise FinetuneError(f"the model {name} is a file. Pass MODEL, a folder or a Hub name, before DATA")
         if file := find_file(name, "adapter_config.json"):
@@ -87,6 +95,8 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
                 raise FinetuneError(f"{file} names no base model. Set its base_model_name_or_path")
     base = base or name
     with loading(base):
+        if adapter:
+            _go_offline_if_unreachable(base)
         config = AutoConfig.from_pretrained(base, trust_remote_code=trust)
         if getattr(config, "is_encoder_decoder", False):
             raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model")
