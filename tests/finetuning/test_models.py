@@ -139,3 +139,12 @@ def test_end_token_that_the_model_never_learned_is_replaced(train):
     assert saved.decode(load_own_class(result.merged).generate(**prompt, max_new_tokens=20)[0]).endswith(
         ">Yes it is.<|endoftext|>"
     )
+
+
+@pytest.mark.parametrize("name", ["llama", "qwen3_moe", "mixtral"])
+def test_default_adapter_starts_as_plain_pefts(train, name):
+    train(save_model("base", name), max_steps=1, warmup_steps=1)  # the first step's learning rate is 0
+    base = load_own_class("base")
+    torch.manual_seed(42)
+    plain = peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
+    torch.testing.assert_close(load_file("adapter/adapter_model.safetensors"), peft.get_peft_model_state_dict(plain))

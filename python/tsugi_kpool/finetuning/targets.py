@@ -36,7 +36,12 @@ def add_adapter(base: Any, options: FinetuneConfig, console: Console, is_earlier
             return get_peft_model(base, config)
         if _is_multimodal(base):  # PEFT then records the class, and AutoPeftModelForCausalLM loads that class
             config.task_type = None
-        modules, parameters = _select(base, names, options, console)
+        # On some MoE models, PEFT's all-linear includes the experts, with twice the rank for their fused matrices.
+        usual = LoraConfig(r=config.r, lora_alpha=config.lora_alpha, target_modules=_ALL)
+        convert_peft_config_for_transformers(usual, base, None)
+        modules, parameters = _select(base, names, usual.target_parameters or (), options, console)
+        if any(name.endswith("gate_up_proj") for name in parameters):
+            config.rank_pattern, config.alpha_pattern = usual.rank_pattern, usual.alpha_pattern
         config.target_modules, config.target_parameters = set(modules), sorted(parameters) or None
         model = get_peft_model(base, config)
     except ValueError as error:
@@ -50,7 +55,9 @@ def _is_multimodal(base: Any) -> bool:
     return base.config.get_text_config() is not base.config
 
 
-def _select(base: Any, names: list[str], options: FinetuneConfig, console: Console) -> tuple[set[str], set[str]]:
+def _select(
+    base: Any, names: list[str], usual_parameters: Collection[str], options: FinetuneConfig, console: Console
+) -> tuple[set[str], set[str]]:
     """Return PEFT's ``target_modules`` and ``target_parameters``."""
     is_multimodal, head = _is_multimodal(base), base.get_output_embeddings()
     language = {*(base.get_decoder() if is_multimodal else base).modules(), head}
@@ -73,9 +80,7 @@ def _select(base: Any, names: list[str], options: FinetuneConfig, console: Conso
         }
         if base.config.get_text_config().model_type in _MAMBA:
             linear -= _ending_in(linear, ["out_proj"])
-        peft_default = LoraConfig(target_modules=_ALL)
-        convert_peft_config_for_transformers(peft_default, base, None)
-        return linear, _ending_in(raw, peft_default.target_parameters or ())
+        return linear, _ending_in(raw, usual_parameters)
 
     if absent := [name for name in names if not any(matches(name))]:
         if not _USUAL <= set(names) or not set(absent) <= _USUAL:
