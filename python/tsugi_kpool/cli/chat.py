@@ -69,7 +69,7 @@ class Conversation:
         from ..finetuning.generation import generate
 
         source, options, question = self._source, self._options, {"role": "user", "content": text}
-        stops = list(dict.fromkeys([*source.stop_ids, source.tokenizer.eos_token_id]))
+        stops = list({*source.stop_ids, source.tokenizer.eos_token_id} - {None})
         room = source.context - min(options.max_new_tokens, source.context // 4)
         while len(prompt := self._prompt(question)) > room > 0 and self.turns:
             del self.turns[:2]
@@ -87,14 +87,7 @@ class Conversation:
 
         streamer = TextStreamer(source.tokenizer, skip_prompt=True, skip_special_tokens=True)
         streamer.on_finalized_text = show
-        ids = generate(
-            self._model,
-            prompt,
-            [s for s in stops if s is not None],
-            options.max_new_tokens,
-            options.temperature,
-            streamer,
-        )
+        ids = generate(self._model, prompt, stops, options.max_new_tokens, options.temperature, streamer)
         self.turns += [question, {"role": "assistant", "content": "".join(pieces)}]
         print(" ..." * (ids[-1] not in stops), end="", file=sys.stderr, flush=True)
 

@@ -40,12 +40,10 @@ def explained(command: Command) -> Command:
 
     @functools.wraps(command)
     def run(options: argparse.Namespace) -> int:
-        if isinstance(
-            sys.stdout, io.TextIOWrapper
-        ):  # JSON is always UTF-8, and a terminal may not show every character
-            sys.stdout.reconfigure(
-                encoding="utf-8" if getattr(options, "json", False) else None, errors="backslashreplace"
-            )
+        # JSON is always UTF-8, and a terminal may not show every character.
+        if isinstance(sys.stdout, io.TextIOWrapper):
+            encoding = "utf-8" if getattr(options, "json", False) else None
+            sys.stdout.reconfigure(encoding=encoding, errors="backslashreplace")
         try:
             return command(options)
         except (CommandError, BrokenPipeError):

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from .tokens import Encoder, Tokens
 
 _SKIPPED = "tool calls, reasoning fields and message weights were not supported when this run began"
+_PROMPTING = ("system", "developer", "user", "human", "prompter")
 _PLACEHOLDER = "\ue000\ue001"
 
 
@@ -37,7 +38,7 @@ def to_earlier_example(fields: dict[str, Any]) -> Example:
 
 def _cleaned(value: Any) -> Any:
     if isinstance(value, str):
-        return Cell(value.lstrip("\r\n") and (value.lstrip() if value.startswith(("\r", "\n")) else value))
+        return Cell(value.lstrip() if value.startswith(("\r", "\n")) else value)
     if isinstance(value, (list, tuple)):
         if value and all(isinstance(part, dict) and "role" not in part and "type" in part for part in value):
             texts = [part.get("text") for part in value]
@@ -50,9 +51,6 @@ def _cleaned(value: Any) -> Any:
     if is_weighted or keys.keys() & {"tool_calls", "function_call", "reasoning_content", "thinking"}:
         raise SkipRow(_SKIPPED)
     return {key: _cleaned(item) for key, item in keys.items() if key in ("role", "from", "content", "value", "text")}
-
-
-_PROMPTING = ("system", "developer", "user", "human", "prompter")
 
 
 def encode_earlier(encoder: Encoder, where: str, example: Example, today: datetime.datetime) -> list[Tokens]:

@@ -66,7 +66,7 @@ def ollama_commands(folder: Path) -> list[str]:
 
 
 def _files_of(model: str) -> list[Path]:
-    """Return the files of a model other than its weights, and than what an earlier training left beside them."""
+    """Return a model's files, without its weights and without what an earlier training left beside them."""
     if not Path(model).is_dir():
         with contextlib.suppress(Exception):  # offline, the files that training needed are cached
             for name in filter(_COPIED.fullmatch, list_repo_files(model)):
@@ -93,13 +93,12 @@ def _update_files(folder: Path, source: ModelSource, original: ModelSource, merg
     if source.stop_ids != original.stop_ids:
         update("generation_config.json", {"eos_token_id": source.stop_ids})
     if tokenizer.eos_token != original.tokenizer.eos_token:
-        for name in (
-            "tokenizer_config.json",
-            *["special_tokens_map.json"] * (folder / "special_tokens_map.json").exists(),
-        ):
-            update(name, {"eos_token": tokenizer.eos_token})
+        update("tokenizer_config.json", {"eos_token": tokenizer.eos_token})
+        if (folder / "special_tokens_map.json").exists():
+            update("special_tokens_map.json", {"eos_token": tokenizer.eos_token})
     if tokenizer.chat_template != original.tokenizer.chat_template:
         template = tokenizer.get_chat_template()
         (folder / "chat_template.jinja").write_text(template, encoding="utf-8", newline="")
-        for name in ("tokenizer_config.json", *["chat_template.json"] * (folder / "chat_template.json").exists()):
-            update(name, {"chat_template": template})
+        update("tokenizer_config.json", {"chat_template": template})
+        if (folder / "chat_template.json").exists():
+            update("chat_template.json", {"chat_template": template})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 import hashlib
 import json
 from collections.abc import Callable, Collection, Iterator
@@ -25,6 +26,7 @@ from .source import ModelSource
 
 #: More held-out rows would cost time and hardly change the loss.
 MAX_HELD_OUT = 256
+Encode = Callable[[str, Example], list[Tokens]]
 
 
 @dataclass(frozen=True)
@@ -69,10 +71,7 @@ def prepare(
     fraction = config.eval_fraction
     if fraction is None:
         fraction = 0.0 if is_small and not config.keep_best else defaults.HELD_OUT_FRACTION
-    if held_out is None:
-        train, rest = store.split(fraction, MAX_HELD_OUT)
-    else:
-        train, rest = store, _tokenize(held_out, encoder, encoder.encode, console)
+    train, rest = _split(store, held_out, fraction, encoder, encoder.encode, console)
     template = json.dumps(source.template) if examples.texts < examples.count else ""
     identity = {
         "data": examples.digest,
@@ -84,9 +83,15 @@ def prepare(
     return Splits(examples, encoder, train, rest, is_small, fraction, identity, copies)
 
 
-def _tokenize(
-    examples: Examples, encoder: Encoder, encode: Callable[[str, Example], list[Tokens]], console: Console
-) -> TokenStore:
+def _split(
+    store: TokenStore, held_out: Examples | None, fraction: float, encoder: Encoder, encode: Encode, console: Console
+) -> tuple[TokenStore, TokenStore]:
+    if held_out is None:
+        return store.split(fraction, MAX_HELD_OUT)
+    return store, _tokenize(held_out, encoder, encode, console)
+
+
+def _tokenize(examples: Examples, encoder: Encoder, encode: Encode, console: Console) -> TokenStore:
     store = TokenStore()
     for row, (where, example) in enumerate(console.counting(examples, "tokenizing")):
         # The tokens of a conversation may contain today's date.
@@ -106,18 +111,11 @@ def _as_begun(
 ) -> Splits:
     """Rebuild the splits of a run that an earlier version began. If the template prints the date, find that day."""
     fraction = defaults.HELD_OUT_FRACTION if config.eval_fraction is None else config.eval_fraction
-    for day in _days(
-        began_at(Path(config.out)), "strftime_now" in str(encoder.tokenizer.chat_template), examples.count
-    ):
-
-        def encode(where: str, example: Example) -> list[Tokens]:
-            return encode_earlier(encoder, where, example, day)
-
-        train = _tokenize(examples, encoder, encode, console)
-        if held_out is None:
-            train, rest = train.split(fraction, MAX_HELD_OUT)
-        else:
-            rest = _tokenize(held_out, encoder, encode, console)
+    is_dated = "strftime_now" in str(encoder.tokenizer.chat_template)
+    for day in _days(began_at(Path(config.out)), is_dated, examples.count):
+        encode = functools.partial(encode_earlier, encoder, today=day)
+        store = _tokenize(examples, encoder, encode, console)
+        train, rest = _split(store, held_out, fraction, encoder, encode, console)
         if train.fingerprint() == stored_settings(config).get("data"):
             console.say("note", "an earlier version began this run, so it keeps that version's examples and defaults")
             break

@@ -113,8 +113,8 @@ class AdapterTrainer(Trainer):
         schedule = None
         if data.held_out:
             # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
-            interval = max(self.total_steps // 8, math.ceil(10 * len(data.held_out) / args.train_batch_size))
-            interval = min(interval, max(self.total_steps // 8, 1)) if config.keep_best else interval
+            least = 1 if config.keep_best else math.ceil(10 * len(data.held_out) / args.train_batch_size)
+            interval = max(self.total_steps // 8, least)
             worker = self.worker
             schedule = HeldOutSchedule(
                 interval, config.keep_best, self.run_step, lambda: not worker or worker.has_full_batch
