@@ -89,6 +89,7 @@ def test_base_files_are_kept_byte_for_byte(capsys):
         assert (file.read_bytes() == Path("merged", file.name).read_bytes()) == (file.suffix != ".safetensors"), file
     assert capsys.readouterr().out.endswith("ollama create merged -f merged/Modelfile\n          ollama run merged\n")
     shutil.copytree("base", "other")
+    Path("other/Modelfile").write_text("FROM .")
     for folder in ("base", "adapter", "other"):
         assert main(["export", "adapter", folder, "--mode", "merged"]) == 1
         assert "already holds other files" in capsys.readouterr().err

@@ -18,7 +18,7 @@ from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
 from .merged_weights import Merger
-from .modelfile import write_modelfile
+from .modelfile import has_our_modelfile, write_modelfile
 from .source import CHAT_SETTINGS, ModelSource, find_file, open_model
 
 _COPIED = re.compile(
@@ -32,7 +32,7 @@ def write_merged(
     """Merge a saved adapter into its base. Return the error of rounding, relative to the adapter's update."""
     source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
     original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
-    is_ours = folder == adapter / "merged" or (folder / "Modelfile").exists()
+    is_ours = folder == adapter / "merged" or has_our_modelfile(folder)
     if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
         folder.exists() and not (folder.is_dir() and (is_ours or not any(folder.iterdir())))
     ):

@@ -85,6 +85,11 @@ def find_markup(tokenizer: Any, system: str | None, variables: dict[str, Any]) -
     return markup, None
 
 
+def has_our_modelfile(folder: Path) -> bool:
+    file = folder / "Modelfile"
+    return file.is_file() and b"`tsugi-kpool chat`" in file.read_bytes()
+
+
 def write_modelfile(folder: Path, source: ModelSource) -> Iterator[str]:
     """Write the file, and yield what the user should know about it."""
     settings, tokenizer = source.chat_settings(), source.tokenizer
