@@ -34,11 +34,11 @@ from benches.training.elastic_schedules import FRAGMENTS, WIDTH, CountingWorker,
 from benches.training.processes import KEY, SeaweedFS, coordinator_arguments, fork, free_ports, kill, preload
 from benches.training.proxy import Link
 from tsugi_kpool import __main__ as cli
-from tsugi_kpool.sync.coordinator.address import Address, BucketAddress
-from tsugi_kpool.sync.coordinator.clock import Clock
-from tsugi_kpool.sync.coordinator.codec import decode
-from tsugi_kpool.sync.coordinator.log import Index, RunLog
-from tsugi_kpool.sync.coordinator.objects import Contents, Objects
+from tsugi_kpool.runlog.address import Address, BucketAddress
+from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.codec import decode
+from tsugi_kpool.runlog.log import Index, RunLog
+from tsugi_kpool.runlog.objects import Contents, Objects
 
 STORES = "coordinator", "seaweedfs"
 FAULTS = (

@@ -30,13 +30,13 @@ from benches.measure import append_run
 from benches.training.processes import KEY, SeaweedFS, coordinator_arguments, fork, free_ports, kill, preload
 from benches.training.proxy import Link
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.sync.coordinator.address import Address, BucketAddress
-from tsugi_kpool.sync.coordinator.bucket import BucketStore
-from tsugi_kpool.sync.coordinator.clock import Clock
-from tsugi_kpool.sync.coordinator.codec import Part, encode
-from tsugi_kpool.sync.coordinator.ledger import Ledger, WorkerRecord
-from tsugi_kpool.sync.coordinator.log import Index, RunLog, RunState
-from tsugi_kpool.sync.coordinator.objects import Contents, Objects
+from tsugi_kpool.runlog.address import Address, BucketAddress
+from tsugi_kpool.runlog.bucket import BucketStore
+from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.codec import Part, encode
+from tsugi_kpool.runlog.ledger import Ledger, WorkerRecord
+from tsugi_kpool.runlog.log import Index, RunLog, RunState
+from tsugi_kpool.runlog.objects import Contents, Objects
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
 FRAGMENTS, PER_SYNC = SyncConfig.num_fragments, SyncConfig.fragments_per_sync

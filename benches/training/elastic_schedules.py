@@ -22,11 +22,11 @@ from torch import nn
 from benches.measure import append_run
 from benches.training.simulated import KEY, MemoryStore, Process, World
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.sync.coordinator import aggregator
-from tsugi_kpool.sync.coordinator.codec import decode
-from tsugi_kpool.sync.coordinator.ledger import Mix, WorkerRecord
-from tsugi_kpool.sync.coordinator.log import Index, RunLog, RunState
-from tsugi_kpool.sync.coordinator.objects import Objects, unseal
+from tsugi_kpool.runlog import aggregator
+from tsugi_kpool.runlog.codec import decode
+from tsugi_kpool.runlog.ledger import Mix, WorkerRecord
+from tsugi_kpool.runlog.log import Index, RunLog, RunState
+from tsugi_kpool.runlog.objects import Objects, unseal
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
 
 FRAGMENTS, WIDTH = 3, 64

@@ -33,7 +33,7 @@ from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main as command
 from tsugi_kpool.cli.workload import silence_transformers
 from tsugi_kpool.finetuning import run
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 #: Per process: its output folder, its speed, and the step in which it is killed.
 PROCESSES = {

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from unittest import mock
 
-from tsugi_kpool.sync.coordinator.clock import Clock
-from tsugi_kpool.sync.coordinator.service import AggregationService
-from tsugi_kpool.sync.coordinator.store import Buffer, Store, check_size
+from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.service import AggregationService
+from tsugi_kpool.runlog.store import Buffer, Store, check_size
 
 KEY = b"of a simulation."
 

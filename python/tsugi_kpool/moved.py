@@ -14,6 +14,8 @@ from types import ModuleType
 from typing import Any
 
 PACKAGE = "tsugi_kpool."
+_RUN_LOG = """address aggregator aws bucket client clock codec connection description export joining ledger log objects
+obstore_loader server service status store"""
 #: Old module -> the modules that have its names now, in order of precedence.
 HOMES: dict[str, tuple[str, ...]] = {
     "cli.figures": ("figures",),
@@ -53,10 +55,10 @@ HOMES: dict[str, tuple[str, ...]] = {
     "doctor": ("cli.doctor", "cli.machine"),
     "export": ("pool.export",),
     "machines": (),
-    "machines.line": ("sync.coordinator.connection", "sync.coordinator.address"),
-    "machines.link": ("sync.coordinator.client",),
-    "machines.place": ("sync.coordinator.aggregator",),
-    "machines.server": ("sync.coordinator.server",),
+    "machines.line": ("runlog.connection", "runlog.address"),
+    "machines.link": ("runlog.client",),
+    "machines.place": ("runlog.aggregator",),
+    "machines.server": ("runlog.server",),
     "machines.trader": ("sync.coordinator.worker",),
     "ops.trial": ("ops.selftest_cases",),
     "pool": ("pool.whole", "pool.tuner", "pool.members", "pool.attach", "training", "comm.wrappers", "comm.ddp"),
@@ -75,6 +77,7 @@ HOMES: dict[str, tuple[str, ...]] = {
     "reference": ("ops.reference",),
     "runtime": ("comm.handle", "training", "legacy"),
     "selftest": ("ops.selftest",),
+    **{f"sync.coordinator.{name}": (f"runlog.{name}",) for name in _RUN_LOG.split()},
     "sync": ("comm.errors", "comm.handle", "training", "pool.attach", "pool.stepwise"),
 }
 AGGREGATOR_NAMES = {("sync", "Aggregator"), ("distributed.released", "ReleasedAggregator")}

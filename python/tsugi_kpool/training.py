@@ -170,7 +170,7 @@ def _coordinator_address(coordinator: str | None, meet: str | None, is_local_sgd
         raise ValueError(f"{name} is set, but a K-of-N pool cannot use a coordinator; build it with all_learn=True")
     if group is not None:
         raise ValueError(f"{name} is set, and so is group; a coordinator's workers are in no process group")
-    from .sync.coordinator.address import parse_address
+    from .runlog.address import parse_address
 
     return parse_address(sources[name], name)
 

@@ -14,8 +14,8 @@ from transformers import LlamaForSequenceClassification, Qwen3MoeConfig, Qwen3Mo
 import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.sync.coordinator.address import parse_address
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.address import parse_address
+from tsugi_kpool.runlog.server import Server
 
 KEY = "0123456789abcdef" * 4
 

@@ -24,7 +24,7 @@ from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES
 from tsugi_kpool.finetuning import callbacks, folder
 from tsugi_kpool.readers import FIELDS
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
 

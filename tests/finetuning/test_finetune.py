@@ -19,7 +19,7 @@ from causal_models import facts, save_model
 from chat_models import TEMPLATE
 from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
 from tsugi_kpool.finetuning import batches, defaults, folder
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 
 def weights(out="adapter"):

@@ -20,7 +20,7 @@ from torch import nn
 
 import tsugi_kpool
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 HERE = Path(__file__).parents[1] / "released" / "340339c"
 KEY = "0123456789abcdef" * 4

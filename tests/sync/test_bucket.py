@@ -17,9 +17,9 @@ import pytest
 
 from seaweed import SeaweedFS
 from tsugi_kpool.comm.errors import SyncError
-from tsugi_kpool.sync.coordinator import aws, bucket, obstore_loader
-from tsugi_kpool.sync.coordinator.bucket import BucketStore
-from tsugi_kpool.sync.coordinator.store import InvalidObject, check_conditional_writes
+from tsugi_kpool.runlog import aws, bucket, obstore_loader
+from tsugi_kpool.runlog.bucket import BucketStore
+from tsugi_kpool.runlog.store import InvalidObject, check_conditional_writes
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 11), reason="obstore needs Python 3.11")
 real_store = pytest.mark.long("starts SeaweedFS")

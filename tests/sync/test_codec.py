@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from tsugi_kpool.sync.coordinator import codec
-from tsugi_kpool.sync.coordinator.objects import Contents, seal, unseal
+from tsugi_kpool.runlog import codec
+from tsugi_kpool.runlog.objects import Contents, seal, unseal
 
 
 @pytest.mark.parametrize("numel", [1, codec._CHUNK, 2 * codec._CHUNK + 77])

@@ -14,10 +14,10 @@ from benches.training.elastic_schedules import CountingWorker
 from torch import nn
 
 from tsugi_kpool import SyncConfig, SyncError
-from tsugi_kpool.sync.coordinator import objects
-from tsugi_kpool.sync.coordinator.address import Address, BucketAddress, parse_address
-from tsugi_kpool.sync.coordinator.server import Server
-from tsugi_kpool.sync.coordinator.store import InvalidObject
+from tsugi_kpool.runlog import objects
+from tsugi_kpool.runlog.address import Address, BucketAddress, parse_address
+from tsugi_kpool.runlog.server import Server
+from tsugi_kpool.runlog.store import InvalidObject
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
 KEY = b"0123456789abcdef"
@@ -113,7 +113,7 @@ SCRIPT = """
 import sys, time, torch
 from torch import nn
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.sync.coordinator.address import parse_address
+from tsugi_kpool.runlog.address import parse_address
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
 torch.manual_seed(int(sys.argv[1]))

@@ -22,7 +22,7 @@ from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.coordinator import load_key
 from tsugi_kpool.cli.coordinator import main as serve
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 SCRIPT = """
 import sys, time, torch

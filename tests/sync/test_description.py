@@ -11,7 +11,7 @@ from torch import nn
 from transformers import LlamaForSequenceClassification
 
 from peft_models import tiny_llama
-from tsugi_kpool.sync.coordinator.description import describe, difference
+from tsugi_kpool.runlog.description import describe, difference
 
 FORMATS = "float32", "bfloat16", "nf4", "int8", "torchao"
 

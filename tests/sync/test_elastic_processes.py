@@ -15,10 +15,10 @@ from peft import LoraConfig, get_peft_model
 import tsugi_kpool
 from peft_models import tiny_llama
 from seaweed import SeaweedFS
-from tsugi_kpool.sync.coordinator.bucket import BucketStore
-from tsugi_kpool.sync.coordinator.clock import Clock
-from tsugi_kpool.sync.coordinator.log import Index, RunLog
-from tsugi_kpool.sync.coordinator.objects import Objects
+from tsugi_kpool.runlog.bucket import BucketStore
+from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.log import Index, RunLog
+from tsugi_kpool.runlog.objects import Objects
 
 pytestmark = [
     pytest.mark.long("starts servers and waits for timeouts"),

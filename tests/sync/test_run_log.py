@@ -14,11 +14,11 @@ from torch import nn
 
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.comm.checkpoint import Resumed
-from tsugi_kpool.sync.coordinator import log as log_
-from tsugi_kpool.sync.coordinator.codec import ENCODINGS, Part, encode, square_sum
-from tsugi_kpool.sync.coordinator.ledger import WorkerRecord, mix
-from tsugi_kpool.sync.coordinator.objects import Contents, seal, unseal
-from tsugi_kpool.sync.coordinator.store import InvalidObject
+from tsugi_kpool.runlog import log as log_
+from tsugi_kpool.runlog.codec import ENCODINGS, Part, encode, square_sum
+from tsugi_kpool.runlog.ledger import WorkerRecord, mix
+from tsugi_kpool.runlog.objects import Contents, seal, unseal
+from tsugi_kpool.runlog.store import InvalidObject
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
 STEP_S = 0.2

@@ -11,7 +11,7 @@ from benches.training.simulated import Process, World
 from torch import nn
 
 from tsugi_kpool import SyncConfig, SyncError
-from tsugi_kpool.sync.coordinator.codec import SPARSE, Part
+from tsugi_kpool.runlog.codec import SPARSE, Part
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
 
 SIZES, STEP_S = (16384, 16384, 16384, 16381), 0.5

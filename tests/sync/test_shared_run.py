@@ -20,8 +20,8 @@ from peft_models import tiny_llama
 from sines import trained
 from sync_worker import launch
 from tsugi_kpool import SyncCallback, SyncConfig, SyncError, training
+from tsugi_kpool.runlog.server import Server
 from tsugi_kpool.sync.coordinator import worker as worker_
-from tsugi_kpool.sync.coordinator.server import Server
 
 RATE = 1e-2
 

@@ -12,8 +12,8 @@ from tsugi_kpool import SyncError
 from tsugi_kpool.cli import coordinator, report, runs
 from tsugi_kpool.cli.elastic import StoredRuns
 from tsugi_kpool.cli.status import _lines, read_status
-from tsugi_kpool.sync.coordinator import status as status_
-from tsugi_kpool.sync.coordinator.objects import Objects
+from tsugi_kpool.runlog import status as status_
+from tsugi_kpool.runlog.objects import Objects
 
 
 @pytest.fixture(params=["coordinator", "bucket"])

@@ -20,7 +20,7 @@ from pool_models import pool_model, two_linears
 from sines import adamw, batch, loss_of, train, trained
 from sync_worker import together
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, attach, keep_ddp_local
-from tsugi_kpool.sync.coordinator.server import Server
+from tsugi_kpool.runlog.server import Server
 
 EXACT = SyncConfig(overlap=False)
 

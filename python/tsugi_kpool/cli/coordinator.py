@@ -17,13 +17,13 @@ from typing import NoReturn
 from ..comm.errors import SyncError
 from ..comm.keyfile import read_key
 from ..ops.kinds import cache_folder
-from ..sync.coordinator.address import KEY_FILE, BucketAddress, parse_address, state_home
-from ..sync.coordinator.clock import Clock
-from ..sync.coordinator.ledger import Ledger
-from ..sync.coordinator.server import Server
-from ..sync.coordinator.service import AggregationService
-from ..sync.coordinator.status import metrics_of
-from ..sync.coordinator.store import check_conditional_writes
+from ..runlog.address import KEY_FILE, BucketAddress, parse_address, state_home
+from ..runlog.clock import Clock
+from ..runlog.ledger import Ledger
+from ..runlog.server import Server
+from ..runlog.service import AggregationService
+from ..runlog.status import metrics_of
+from ..runlog.store import check_conditional_writes
 from .common import CommandError, shell_assignment
 
 #: Interval between lines of --log.

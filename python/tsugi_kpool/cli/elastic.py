@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ..comm.errors import SyncError
-from ..sync.coordinator.address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, parse_address
-from ..sync.coordinator.clock import Clock
-from ..sync.coordinator.ledger import Ledger
-from ..sync.coordinator.log import Index, read_header
-from ..sync.coordinator.objects import Objects
-from ..sync.coordinator.status import read_ledger
-from ..sync.coordinator.store import FolderStore, Store
+from ..runlog.address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, parse_address
+from ..runlog.clock import Clock
+from ..runlog.ledger import Ledger
+from ..runlog.log import Index, read_header
+from ..runlog.objects import Objects
+from ..runlog.status import read_ledger
+from ..runlog.store import FolderStore, Store
 from ..training import COORDINATOR_VARIABLES
 from .common import CommandError, is_run_address, without_key
 from .coordinator import load_key

@@ -8,10 +8,10 @@ import hashlib
 import json
 from pathlib import Path
 
-from ..sync.coordinator.export import FILES, write_adapter
-from ..sync.coordinator.ledger import Ledger
-from ..sync.coordinator.log import Index, RunLog, Superseded
-from ..sync.coordinator.status import newest_entry
+from ..runlog.export import FILES, write_adapter
+from ..runlog.ledger import Ledger
+from ..runlog.log import Index, RunLog, Superseded
+from ..runlog.status import newest_entry
 from .common import CommandError
 from .elastic import StoredRuns, note, open_runs
 

@@ -38,7 +38,7 @@ def _read(path: str, key_file: Path | None) -> list[Source]:
     is_store = any(any(folder.glob(f"{each}index/000001")) for each in ("", "runs/*/"))
     if not (is_store or (is_run_address(path) and not exists)):
         return read([Path(path)])
-    from ..sync.coordinator.status import read_history
+    from ..runlog.status import read_history
     from .elastic import open_runs
 
     with open_runs(path, key_file) as runs:

@@ -281,7 +281,7 @@ def _coordinator_logs(name: str, rows: Sequence[Any]) -> list[CoordinatorLog]:
 
 
 def history(name: str, rows: Sequence[Mapping[str, Any]]) -> CoordinatorLog:
-    """Collect rows of ``sync.coordinator.status.metrics_of``."""
+    """Collect rows of ``runlog.status.metrics_of``."""
     added: dict[str, list[tuple[float, float]]] = {}
     metrics: dict[str, list[tuple[float, float]]] = {}
     for row in rows:

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..comm.errors import SyncError
-from ..sync.coordinator.ledger import HEARTBEAT_S, Ledger, WorkerRecord, mix
-from ..sync.coordinator.status import metrics_of, newest_entry
+from ..runlog.ledger import HEARTBEAT_S, Ledger, WorkerRecord, mix
+from ..runlog.status import metrics_of, newest_entry
 from .charts import SECONDS, Axis, number, unit_of
 from .elastic import StoredRuns, open_runs
 

@@ -12,11 +12,11 @@ from typing import Any
 from peft import load_peft_weights, set_peft_model_state_dict
 from transformers import TrainerState, TrainingArguments
 
+from ..runlog.clock import Clock
+from ..runlog.export import write_adapter
+from ..runlog.log import Index, RunLog, Superseded, read_header
+from ..runlog.objects import Closed, Objects
 from ..sync.config import SyncConfig
-from ..sync.coordinator.clock import Clock
-from ..sync.coordinator.export import write_adapter
-from ..sync.coordinator.log import Index, RunLog, Superseded, read_header
-from ..sync.coordinator.objects import Closed, Objects
 from ..trainer import SyncCallback
 from ..training import _coordinator_address
 from .console import Console

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from ...comm.handle import loss_in
 from ...comm.registry import watched_module
-from .clock import Clock
-from .objects import Head
+from ...runlog.clock import Clock
+from ...runlog.objects import Head
 
 _HISTORY = 5  # measurements whose median counts, so that an evaluation does not
 

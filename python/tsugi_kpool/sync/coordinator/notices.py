@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from ...runlog.ledger import Ledger, WorkerRecord
 from ...warn import warn_user
-from .ledger import Ledger, WorkerRecord
 
 _log = logging.getLogger(__name__)
 #: A worker is slow if its steps take this many times as long as the fastest one's.

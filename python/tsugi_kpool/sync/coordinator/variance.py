@@ -17,13 +17,13 @@ from ... import ops
 from ...comm.rollback import uninterrupted
 from ...comm.tensors import outside_autograd
 from ...ops.messages import SPARSE_HEADER, sparse_bytes
+from ...runlog.client import View
+from ...runlog.codec import SPARSE, Part, encoded_bytes
+from ...runlog.ledger import WorkerRecord, mix
 from ..budget import Budget
 from ..buffered import BufferedSync
 from ..engine import PendingSync
 from ..lr_scale import MixingWeights
-from .client import View
-from .codec import SPARSE, Part, encoded_bytes
-from .ledger import WorkerRecord, mix
 from .notices import SLOW
 from .worker import CoordinatorSync
 

@@ -26,6 +26,16 @@ from ...comm.checkpoint import Resumed
 from ...comm.errors import SyncError
 from ...comm.rollback import atomic, backup_tensors
 from ...comm.tensors import all_finite, outside_autograd, unflatten
+from ...runlog.address import Address, BucketAddress, state_home
+from ...runlog.client import Client, View
+from ...runlog.clock import Clock
+from ...runlog.codec import ENCODINGS, Part, encode
+from ...runlog.description import describe
+from ...runlog.export import write_adapter
+from ...runlog.joining import Conflict
+from ...runlog.ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
+from ...runlog.log import RunState
+from ...runlog.objects import Head
 from ...warn import warn_user
 from ..collective import lookahead_steps
 from ..config import SyncConfig
@@ -34,17 +44,7 @@ from ..fragments import Fragment
 from ..lr_scale import MixingWeights
 from ..optimizers import is_adam_like, momentum_of
 from .activity import Activity
-from .address import Address, BucketAddress, state_home
-from .client import Client, View
-from .clock import Clock
-from .codec import ENCODINGS, Part, encode
-from .description import describe
-from .export import write_adapter
-from .joining import Conflict
-from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
-from .log import RunState
 from .notices import SLOW, Notices
-from .objects import Head
 
 _LEAVE_S = 10.0
 #: A worker that sends this many messages after another one has ended is not about to end too.

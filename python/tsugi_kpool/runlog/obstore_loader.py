@@ -14,7 +14,7 @@ import tempfile
 import threading
 from typing import Any
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 
 # Both are keyed by process ID.
 _classes: dict[int, Any] = {}

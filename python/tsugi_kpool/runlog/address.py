@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ...comm.keyfile import read_key
+from ..comm.keyfile import read_key
 from .connection import RemoteStore
 from .store import Store
 

@@ -26,7 +26,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .codec import SPARSE, Part, add_sparse, decode, max_encoded_bytes
 from .ledger import Ledger, WorkerRecord
 from .objects import Closed, Contents, Head, Objects

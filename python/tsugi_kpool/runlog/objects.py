@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .clock import Clock
 from .codec import Part
 from .store import Buffer, InvalidObject, Store

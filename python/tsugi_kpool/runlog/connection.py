@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, cast
 
 import numpy as np
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .store import Buffer, InvalidObject, Store
 
 HELLO = b"tsugi-kpool machines 2\n"

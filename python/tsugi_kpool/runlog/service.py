@@ -6,7 +6,7 @@ import contextlib
 import traceback
 from collections.abc import Callable
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .aggregator import Aggregator
 from .clock import Clock
 from .ledger import Ledger

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import BinaryIO
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 
 Buffer = bytes | bytearray | memoryview
 

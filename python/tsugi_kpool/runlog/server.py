@@ -16,7 +16,7 @@ from typing import Any
 
 import filelock
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .address import RUN_NAME, default_state_folder
 from .clock import Clock
 from .connection import Connection, accept

@@ -7,7 +7,7 @@ import os
 import re
 from dataclasses import dataclass, field
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 
 #: Set this variable to 1 to let a worker without an access key use the role of its instance or container.
 INSTANCE_CREDENTIALS = "TSUGI_KPOOL_INSTANCE_CREDENTIALS"

@@ -13,7 +13,7 @@ Workers of a superseded run come here too, with that run's state. A run's traine
 
 from __future__ import annotations
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .description import difference
 from .ledger import UNKNOWN_RUN, Ledger
 from .log import Index, RunLog, RunState, Superseded

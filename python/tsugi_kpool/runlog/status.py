@@ -14,7 +14,7 @@ import statistics
 import threading
 from collections.abc import Sequence
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .ledger import Ledger
 from .objects import Contents, Head, Objects
 from .store import InvalidObject

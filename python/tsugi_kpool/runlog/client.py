@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .aggregator import Aggregator
 from .clock import Clock
 from .codec import Part

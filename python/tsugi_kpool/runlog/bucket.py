@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
-from ...comm.errors import SyncError
+from ..comm.errors import SyncError
 from .aws import Settings, read_settings
 from .obstore_loader import s3_store_class
 from .store import Buffer, InvalidObject, Store, check_size

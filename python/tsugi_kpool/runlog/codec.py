@@ -8,8 +8,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ... import ops
-from ...ops.messages import BLOCK, GROUP, SPARSE_BLOCK, message_bytes
+from .. import ops
+from ..ops.messages import BLOCK, GROUP, SPARSE_BLOCK, message_bytes
 
 #: From the least to the most precise.
 ENCODINGS = ("int4", "int8", "float32")
