@@ -31,6 +31,10 @@ class Store(ABC):
     aggregates = False
     #: How many calls should be made at a time, to hide latency.
     concurrency = 1
+    #: Bytes moved so far in either direction. The count grows during a transfer whose progress can be observed.
+    transferred: int = 0
+    #: Whether an upload whose progress cannot be observed is running and has not yet timed out.
+    is_uploading: bool = False
 
     @abstractmethod
     def put(self, name: str, data: Buffer, exclusive: bool = False) -> bool:
