@@ -19,6 +19,7 @@ def pure(monkeypatch):
     def call(function, *args):
         with monkeypatch.context() as patch:
             patch.setattr(ops, "unavailable_reason", ops._PURE_PYTHON)
+            patch.setattr(ops, "native", None)
             patch.setattr(ops, "_native", None)
             patch.setattr(torch.ops, "tsugi", None)
             return function(*args)

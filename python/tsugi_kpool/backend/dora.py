@@ -279,7 +279,7 @@ def _norms(weight: Tensor, a: Tensor, b: Tensor, s: float) -> Tensor:
     shrunk = ops.lora_shrink(weight, [a]) if weight.is_contiguous() else (a @ _wide(weight).mT).mT
     if weight.is_cpu and shrunk.dtype is torch.float32:
         known = (squares, shrunk.contiguous(), ops.lora_shrink(a, [a]), b.contiguous())
-        norms = ops._native.dora_norms(*(array_of(each).reshape(each.shape) for each in known), s, _CANCELLED)
+        norms = ops.native.dora_norms(*(array_of(each).reshape(each.shape) for each in known), s, _CANCELLED)
         return _direct_norms(weight, a, b, s).to(dtype) if norms is None else torch.from_numpy(norms).to(dtype)
     inner = torch.addmm(shrunk, b, a @ a.mT, beta=2.0, alpha=s)
     total = squares + inner.mul_(b).sum(dim=1).double().mul_(s)

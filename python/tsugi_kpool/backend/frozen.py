@@ -38,7 +38,7 @@ from .plan import (
 )
 from .quantized import is_quantized, read_layout
 
-_INFO: dict[str, Any] = ops._native.build_info() if ops.available() else {}
+_INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
 #: The instruction set of the int16 GEMM, or None if it is not used on this CPU.
 INT16_KERNEL: str | None = _INFO.get("int16_kernel")
 _HALF = (torch.bfloat16, torch.float16)

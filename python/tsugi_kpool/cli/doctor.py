@@ -76,13 +76,13 @@ def is_slow(dtype: torch.dtype | None) -> bool:
     name = str(dtype).removeprefix("torch.")
     if not ops.available() or torch.cuda.is_available() or name not in ("bfloat16", "float16"):
         return False
-    return not ops._native.build_info()[f"torch_{name}_product_is_fast"]
+    return not ops.native.build_info()[f"torch_{name}_product_is_fast"]
 
 
 def facts() -> Iterator[tuple[str, str]]:
     yield "tsugi-kpool", f"{__version__} in {Path(__file__).parent.parent}"
     if ops.available():
-        info = ops._native.build_info()
+        info = ops.native.build_info()
         yield "native", f"loaded, version {info['version']}, using {info['instruction_set']}"
         fix = "; run `make setup` to build them" if checkout() else ""
         missing = f"not in this build, so GPU layers fall back to PEFT{fix}"

@@ -59,13 +59,14 @@ _PURE_PYTHON = "this is the pure Python build of tsugi-kpool"
 
 try:
     # Importing registers torch.ops.tsugi. `from .. import _native` would hide the loader's error message.
-    _native: Any = importlib.import_module("tsugi_kpool._native")
+    native: Any = importlib.import_module("tsugi_kpool._native")
     unavailable_reason: str | None = None
 except ImportError as error:
-    _native = None
+    native = None
     unavailable_reason = f"the native library of tsugi-kpool could not be loaded: {error}"
     if not any(Path(__file__).parents[1].glob("_native*.so")):
         unavailable_reason = _PURE_PYTHON
+_native = native  # its earlier name
 
 
 def available() -> bool:
@@ -382,13 +383,10 @@ def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
 def _register() -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
 
-    def native(name: str) -> Any:
-        return getattr(torch.ops.tsugi, name).default
-
     linears.define(library)
     differentiated = autograd.KERNELS | {"lora_experts": experts.lora_experts}
     for name in sorted({*OPERATIONS, *fakes.SHAPES}):
-        op = native(name)
+        op = getattr(torch.ops.tsugi, name).default
         if name in MEASUREMENTS or name.startswith("_"):
             library.impl(name, torch.library.fallthrough_kernel, "Autograd")
         else:
@@ -405,7 +403,7 @@ def _register() -> torch.library.Library:
             library.impl(name, fakes.composed(op), "FuncTorchBatched")
     for device_type, key in (("cpu", "AutocastCPU"), ("cuda", "AutocastCUDA")):
         for name in ("lora_linear", "lora_shrink", "lora_delta", "lora_experts"):
-            library.impl(name, autograd.autocast(native(name), device_type, key), key)
+            library.impl(name, autograd.autocast(getattr(torch.ops.tsugi, name).default, device_type, key), key)
     return library
 
 

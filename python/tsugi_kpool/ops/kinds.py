@@ -63,7 +63,7 @@ def verdict_on(device: torch.device) -> Verdict | None:
 def _kind(device: torch.device) -> dict[str, str]:
     """Return everything that a verdict depends on."""
     driver = DRIVER.read_text().splitlines()[0] if DRIVER.exists() else ""
-    build = hashlib.blake2b(Path(ops._native.__file__).read_bytes(), digest_size=16).hexdigest()
+    build = hashlib.blake2b(Path(ops.native.__file__).read_bytes(), digest_size=16).hexdigest()
     return {"device": torch.cuda.get_device_name(device), "driver": driver, "torch": torch.__version__, "build": build}
 
 

@@ -166,12 +166,12 @@ def cases(device: torch.device) -> Iterator[tuple[Layer, Dtypes]]:
     try:
         for size, ranks, dropout_p in layers:
             if on_cuda:
-                ops._native.plan_for(MULTIPROCESSORS if size is LARGE else 0)
+                ops.native.plan_for(MULTIPROCESSORS if size is LARGE else 0)
             layer = Layer(device, size, ranks, dropout_p)
             yield from ((layer, dtypes) for dtypes in DTYPES)
     finally:
         if on_cuda:
-            ops._native.plan_for(0)
+            ops.native.plan_for(0)
 
 
 def run_selftest(device: torch.device) -> Verdict:
