@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+import contextlib
+import datetime
 import http.server
+import ipaddress
+import json
 import multiprocessing
 import os
 import secrets
+import shlex
+import ssl
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from seaweed import SeaweedFS
 from tsugi_kpool.comm.errors import SyncError
@@ -92,8 +102,21 @@ def test_variables_override_files(configure):
     assert aws.read_settings() == aws.Settings("https://d", "a", aws.Credentials("id", SECRET, TOKEN))
     configure(AWS_REGION="auto", AWS_ENDPOINT_URL_S3="https://e")
     assert repr(aws.read_settings()) == (
-        "Settings(endpoint='https://e', region='auto', credentials=Credentials(access_key_id='id'))"
+        "Settings(endpoint='https://e', region='auto', credentials=Credentials(access_key_id='id'), "
+        "is_virtual_hosted=False)"
     )
+
+
+def test_default_profile_variable_yields_to_the_profile_variable(configure):
+    configure(config="[profile a]\nregion = first\n[profile b]\nregion = second\n", AWS_DEFAULT_PROFILE="a", **KEYS)
+    assert aws.read_settings().region == "first"
+    configure(AWS_PROFILE="b")
+    assert aws.read_settings().region == "second"
+
+
+def process_profile(source: str) -> str:
+    """Return a config file whose ``credential_process`` runs this Python source."""
+    return f"[default]\ncredential_process = {shlex.join([sys.executable, '-c', source])}\n"
 
 
 def test_shared_files_can_be_moved(configure, tmp_path):
@@ -117,6 +140,15 @@ def test_shared_files_can_be_moved(configure, tmp_path):
         ({"AWS_CONFIG_FILE": "/"}, "cannot read the AWS settings in /: Is a directory"),
         (KEYS | {"AWS_PROFILE": "typo"}, "AWS_PROFILE is 'typo'"),
         (KEYS | {"AWS_SESSION_TOKEN": f"{TOKEN}\n2"}, "AWS_SESSION_TOKEN in the environment contains"),
+        (KEYS | {"AWS_DEFAULT_PROFILE": "typo"}, "AWS_DEFAULT_PROFILE is 'typo'"),
+        (KEYS | {"AWS_CA_BUNDLE": "/missing.pem"}, "cannot load the CA bundle /missing.pem"),
+        (KEYS | {"config": "[default]\nca_bundle = ~/.aws/config\n"}, "config: .* Set AWS_CA_BUNDLE to a PEM file"),
+        ({"config": f"[default]\ncredential_process = /missing {SECRET}\n"}, "'/missing' gave no keys"),
+        ({"config": f"[default]\ncredential_process = ' {SECRET}\n"}, "gave no keys"),
+        ({"config": process_profile(f"exit('{SECRET}')")}, "gave no keys .* Run it in a shell"),
+        ({"config": process_profile(f"print('{SECRET}')")}, "gave no keys"),
+        ({"config": process_profile("print([])")}, "gave no keys"),
+        ({"config": process_profile("print({})")}, "credential_process are incomplete. Set AccessKeyId"),
         (KEYS | {"AWS_REGION": "us east"}, "region is 'us east'"),
         (KEYS | {"AWS_ENDPOINT_URL": "host:9000"}, "endpoint 'host:9000' is invalid"),
         (KEYS | {"AWS_ENDPOINT_URL": "http://host:99999"}, "is invalid"),
@@ -158,6 +190,14 @@ def test_missing_obstore_names_the_extra(configure, monkeypatch):
     failure(SyncError, r"pip install 'tsugi-kpool\[s3\]'` with Python 3.11", BucketStore, "s3://runs/a")
 
 
+def test_loaded_obstore_is_not_copied_without_fork(monkeypatch):
+    from obstore.store import S3Store
+
+    monkeypatch.setattr(obstore_loader, "_classes", {})
+    monkeypatch.delattr(os, "fork", raising=False)
+    assert obstore_loader.s3_store_class() is S3Store
+
+
 # ---- a scripted server -----------------------------------------------------------------------------------------------
 
 
@@ -169,10 +209,12 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     do_GET = do_PUT = do_DELETE = handle_request
 
-    def reply(self, status: int, body: bytes = b"", length: int | None = None) -> None:
+    def reply(self, status: int, body: bytes = b"", length: int | None = None, version: str = "") -> None:
         self.send_response(status)
         self.send_header("Content-Length", str(len(body) if length is None else length))
         self.send_header("ETag", '"0"')
+        if version:
+            self.send_header("x-amz-version-id", version)
         self.end_headers()
         self.wfile.write(body)
 
@@ -196,7 +238,7 @@ def scripted(configure):
         server.respond = respond
         return BucketStore("s3://runs/a")
 
-    connect.requests = server.requests
+    connect.requests, connect.server = server.requests, server
     yield connect
     server.finished.set()
     server.shutdown()
@@ -215,7 +257,7 @@ def scripted(configure):
         (301, "PermanentRedirect", SyncError, r"set AWS_REGION .*\(it is us-east-1\)"),
         (400, "AuthorizationHeaderMalformed", SyncError, "set AWS_REGION"),
         (404, "NoSuchBucket", SyncError, "Create the bucket 'runs'"),
-        (501, "NotImplemented", SyncError, "supports conditional writes"),
+        (501, "NotImplemented", SyncError, "supports conditional writes.* Google Cloud Storage and Backblaze B2"),
     ],
 )
 def test_errors_are_classified_and_not_retried(scripted, status, code, kind, message):
@@ -242,7 +284,85 @@ def test_store_that_ignores_the_condition_is_refused(scripted):
             objects[request.path] = request.body
         request.reply(200, objects[request.path] if request.command == "GET" else b"")
 
-    failure(SyncError, "s3://runs/a ignores conditional writes", check_conditional_writes, scripted(respond))
+    message = "s3://runs/a ignores conditional writes.* Google Cloud Storage and Backblaze B2"
+    failure(SyncError, message, check_conditional_writes, scripted(respond))
+    assert scripted.requests[-1].command == "DELETE"
+
+
+class Bucket(dict):
+    """Answers requests from memory. With ``is_limited``, a key accepts no second write or delete before :meth:`wait`."""
+
+    def __init__(self, is_limited: bool = False):
+        self.is_limited, self.written, self.waits = is_limited, set(), []
+
+    def wait(self, name: str, max_bytes: int, seconds: float) -> None:
+        self.waits.append(seconds)
+        self.written.clear()
+
+    def __call__(self, request: Handler) -> None:
+        if request.command == "GET":
+            return request.reply(200, self[request.path]) if request.path in self else request.reply(404)
+        if self.is_limited and request.path in self.written:
+            return request.refuse(429, "TooManyRequests")
+        self.written.add(request.path)
+        if request.command == "DELETE":
+            self.pop(request.path, None)
+        elif self.setdefault(request.path, request.body) is not request.body:
+            return request.refuse(412, "PreconditionFailed")
+        request.reply(200)
+
+
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_probe_waits_only_for_a_limit_per_key(scripted, is_limited):
+    store = scripted(objects := Bucket(is_limited))
+    store.wait = objects.wait
+    check_conditional_writes(store)
+    assert not objects
+    assert len(objects.waits) == 2 * is_limited and all(seconds > 1 for seconds in objects.waits)
+
+
+@pytest.mark.parametrize("answered", range(4))
+def test_repeated_probe_deletes_what_an_outage_left(scripted, answered):
+    def respond(request: Handler) -> None:
+        if len(scripted.requests) <= answered:
+            return objects(request)
+        if request.command == "PUT":
+            objects.setdefault(request.path, request.body)
+        request.refuse(503, "ServiceUnavailable")
+
+    objects, store = Bucket(), scripted(respond)
+    store.wait = objects.wait
+    failure(OSError, "HTTP 503", check_conditional_writes, store)
+    assert objects
+    scripted(objects)
+    check_conditional_writes(store)
+    assert not objects
+
+
+@pytest.mark.parametrize("version, count", [("", 0), ("null", 0), ("3HL4kq", 1)])
+def test_versioned_bucket_is_reported_once(scripted, caplog, version, count):
+    store = scripted(lambda request: request.reply(200, version=version))
+    assert CALLS["put"](store) and CALLS["put"](store)
+    assert caplog.text.count("Add a lifecycle rule that expires noncurrent versions") == count
+
+
+@pytest.mark.parametrize(
+    "host, settings",
+    [
+        ("s3.localhost", {"config": "[default]\ns3 =\n  addressing_style = virtual\n"}),
+        ("s3.localhost", {"AWS_VIRTUAL_HOSTED_STYLE_REQUEST": "True"}),
+        ("runs.s3.localhost", {"AWS_VIRTUAL_HOSTED_STYLE_REQUEST": "true"}),
+    ],
+)
+def test_virtual_hosted_addressing(scripted, configure, host, settings):
+    address = f"127.0.0.1:{scripted.server.server_port}"
+    configure(**settings)
+    CALLS["put"](scripted(lambda request: request.reply(200)))
+    assert scripted.requests[-1].path == "/runs/a/log/0", "an IP address has no subdomains"
+    # As a proxy, the server receives the whole URL, and no name has to be resolved.
+    configure(AWS_ENDPOINT_URL=f"http://{host}", HTTP_PROXY=f"http://{address}")
+    CALLS["put"](scripted(lambda request: request.reply(200)))
+    assert scripted.requests[-1].path == "http://runs.s3.localhost/a/log/0"
 
 
 def test_oversized_object_is_refused_before_its_body_arrives(scripted):
@@ -269,26 +389,123 @@ def test_stalled_download_times_out(scripted, monkeypatch):
     failure(OSError, "timed out", CALLS["get"], store)
 
 
-def test_upload_timeout_grows_with_the_size(scripted, monkeypatch):
+def test_download_reports_progress_before_it_ends(scripted):
+    def respond(request: Handler) -> None:
+        request.reply(200, data[:-1], length=len(data))
+        while not store.transferred and not request.server.finished.wait(0.01):
+            pass
+        request.wfile.write(data[-1:])
+
+    data, store = os.urandom(1_000_000), scripted(respond)
+    assert store.get("snapshot/0", len(data)) == data
+    assert store.transferred == len(data)
+
+
+def test_stalled_upload_times_out(scripted, monkeypatch):
     monkeypatch.setattr(bucket, "STALL_SECONDS", 0.2)
     failure(OSError, "timed out", CALLS["put"], scripted(lambda request: request.server.finished.wait()))
-    monkeypatch.setattr(bucket, "MIN_UPLOAD_BYTES_PER_SECOND", 10)
-    monkeypatch.setattr(bucket, "STALL_SECONDS", 1.0)
-    assert scripted(lambda request: (time.sleep(1.5), request.reply(200))).put("snapshot/0", bytes(1000))
 
 
-def test_renewed_credentials_are_used(scripted, configure):
+def test_slow_upload_succeeds_after_its_timeout_has_grown(scripted, monkeypatch):
+    def respond(request: Handler) -> None:
+        flags.append(store.is_uploading)
+        time.sleep(0.7)
+        with contextlib.suppress(OSError):
+            request.reply(200)
+
+    monkeypatch.setattr(bucket, "STALL_SECONDS", 0.2)
+    flags, store = [], scripted(respond)
+    for _ in range(8):
+        with contextlib.suppress(OSError):
+            store.put("snapshot/0", bytes(12_000))
+            break
+    assert store.transferred == 12_000
+    assert any(flags) and not store.is_uploading
+
+
+def accept_only(key_id: str):
+    return lambda r: r.reply(200) if f"={key_id}/" in r.headers["Authorization"] else r.refuse(400, "ExpiredToken")
+
+
+def test_expired_token_is_an_outage_until_the_profile_is_renewed(scripted, configure):
     def renew(key_id: str) -> None:
         configure(credentials=f"[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {SECRET}\n")
 
     configure(AWS_ACCESS_KEY_ID="", AWS_SECRET_ACCESS_KEY="")
     renew("old")
-    store = scripted(lambda r: r.reply(200) if "=new/" in r.headers["Authorization"] else r.refuse(400, "ExpiredToken"))
-    failure(SyncError, "ExpiredToken", CALLS["put"], store)
+    assert CALLS["put"](store := scripted(accept_only("old")))
+    scripted(accept_only("new"))
+    for call in CALLS.values():
+        failure(OSError, "ExpiredToken.* Renew expired keys in the AWS profile", call, store)
     renew("new")
-    failure(OSError, "renewed credentials", CALLS["put"], store)
+    failure(OSError, "ExpiredToken", CALLS["put"], store)
     assert CALLS["put"](store)
     assert "x-amz-security-token" not in scripted.requests[-1].headers, "that token belongs to another key"
+
+
+def test_credential_process_runs_again_after_expiry(scripted, configure, tmp_path):
+    def issue(key_id: str) -> None:
+        keys = {"Version": 1, "AccessKeyId": key_id, "SecretAccessKey": SECRET, "SessionToken": f"{TOKEN}-{key_id}"}
+        file.write_text(json.dumps(keys))
+
+    file = tmp_path / "issued keys"
+    configure(config=process_profile(f"print(open({str(file)!r}).read())"), **dict.fromkeys(KEYS, ""))
+    issue("old")
+    store = scripted(accept_only("old"))
+    file.unlink()
+    assert CALLS["put"](store), "the process does not run for each call"
+    scripted.server.respond = accept_only("new")
+    failure(OSError, "cannot be renewed: .* `aws sso login`", CALLS["put"], store)
+    issue("new")
+    failure(OSError, "ExpiredToken", CALLS["put"], store)
+    assert CALLS["put"](store)
+    assert scripted.requests[-1].headers["x-amz-security-token"] == f"{TOKEN}-new"
+
+
+@pytest.mark.parametrize(
+    "status, code", [(401, "Unauthorized"), (403, "AccessDenied"), (403, "RequestTimeTooSkewed"), (302, "Found")]
+)
+def test_refusal_is_an_outage_only_after_the_store_has_worked(scripted, status, code):
+    assert CALLS["put"](store := scripted(lambda request: request.reply(200)))
+    unused = scripted(lambda request: request.refuse(status, code))
+    failure(SyncError, "cannot write", CALLS["put"], unused)
+    failure(OSError, "cannot write", CALLS["put"], store)
+
+
+def test_missing_permission_is_permanent(scripted):
+    store = scripted(lambda r: r.refuse(403, "AccessDenied") if r.command == "DELETE" else objects(r))
+    objects = Bucket()
+    failure(SyncError, "cannot delete .* get, put and delete", check_conditional_writes, store)
+
+
+def write_certificate(file: Path) -> Path:
+    """Write a key and its self-signed certificate for 127.0.0.1."""
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.timezone.utc)
+    name, day = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, file.stem)]), datetime.timedelta(days=1)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), now - day, now + day)
+    hosts = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
+    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    file.write_bytes(builder.add_extension(hosts, critical=False).sign(key, hashes.SHA256()).public_bytes(pem))
+    file.with_suffix(".key").write_bytes(key.private_bytes(pem, form, serialization.NoEncryption()))
+    return file
+
+
+def test_ca_bundle_is_trusted_and_a_captive_portal_is_an_outage(scripted, configure, tmp_path):
+    def get_request():
+        context, (client, peer) = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), server.socket.accept()
+        context.load_cert_chain(presented, presented.with_suffix(".key"))
+        return context.wrap_socket(client, server_side=True), peer
+
+    server, presented = scripted.server, write_certificate(tmp_path / "store.pem")
+    server.get_request = get_request
+    configure(AWS_ENDPOINT_URL=f"https://127.0.0.1:{server.server_port}")
+    failure(SyncError, "not trusted.* AWS_CA_BUNDLE", CALLS["put"], scripted(lambda request: request.reply(200)))
+    configure(AWS_CA_BUNDLE=str(presented))
+    assert CALLS["put"](store := scripted(lambda request: request.reply(200)))
+    presented = write_certificate(tmp_path / "portal.pem")
+    failure(OSError, "not trusted", CALLS["put"], store)
+    presented = tmp_path / "store.pem"
+    assert store.put("log/1", b"data")
 
 
 # ---- SeaweedFS -------------------------------------------------------------------------------------------------------

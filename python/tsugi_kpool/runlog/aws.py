@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import configparser
+import json
 import os
 import re
+import shlex
+import ssl
+import subprocess
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from ..comm.errors import SyncError
 
@@ -27,12 +32,13 @@ class Credentials:
 class Settings:
     endpoint: str
     region: str
-    #: None only if the user has opted in to instance credentials.
-    credentials: Credentials | None
+    credentials: Credentials | None  # None only if the user has opted in to instance credentials
+    is_virtual_hosted: bool = False  # whether the bucket's name belongs in the host name instead of the path
+    certificates: str = field(default="", repr=False)  # additional authorities, in PEM format
 
 
 def read_settings() -> Settings:
-    """Return the settings without using the network. Variables take precedence over files, and empty ones are unset."""
+    """Return the settings. Variables take precedence over files, and empty ones are unset."""
     profile = _read_profile()
     region = _variable("AWS_REGION", "AWS_DEFAULT_REGION") or profile.get("region") or "us-east-1"
     if not re.fullmatch(r"[\w-]+", region, re.ASCII):
@@ -46,7 +52,18 @@ def read_settings() -> Settings:
             f"the S3 endpoint {shown!r} is invalid. Set AWS_ENDPOINT_URL_S3 to https://HOST[:PORT][/PATH], without a "
             "user name, password or query"
         )
-    return Settings(endpoint.rstrip("/"), region, _credentials(profile))
+    style = _variable("AWS_VIRTUAL_HOSTED_STYLE_REQUEST").lower() or _nested(profile.get("s3", ""), "addressing_style")
+    is_virtual = style in ("virtual", "true", "1", "yes", "y", "on") and not re.fullmatch(r"[\d.]+|\[.*", match[1])
+    bundle = os.path.expanduser(_variable("AWS_CA_BUNDLE") or profile.get("ca_bundle", ""))
+    return Settings(endpoint.rstrip("/"), region, _credentials(profile), is_virtual, bundle and _certificates(bundle))
+
+
+def _certificates(path: str) -> str:
+    try:
+        ssl.create_default_context(cafile=path)
+        return Path(path).read_text("ascii", errors="ignore")
+    except OSError as error:
+        raise SyncError(f"cannot load the CA bundle {path}: {error}. Set AWS_CA_BUNDLE to a PEM file") from None
 
 
 def _variable(*names: str) -> str:
@@ -54,37 +71,56 @@ def _variable(*names: str) -> str:
 
 
 def _credentials(profile: dict[str, str]) -> Credentials | None:
-    sources = {
-        "the environment": {key.upper(): _variable(key.upper()) for key in _KEYS},
-        "the AWS profile": {key: profile.get(key, "") for key in _KEYS},
-    }
-    for source, values in sources.items():
-        key_id, secret, token = values.values()
-        if not key_id and not secret:
-            continue
-        for name, value in values.items():
-            if not value and name.lower() != "aws_session_token":
-                raise SyncError(f"the AWS credentials in {source} are incomplete. Set {name} too")
-            if not (value.isascii() and value.isprintable()):
-                raise SyncError(f"{name} in {source} contains a control or non-ASCII character. Copy it again")
-        return Credentials(key_id, secret, token or None)
-    if _variable(INSTANCE_CREDENTIALS) == "1":
+    if _variable("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        source, values = "the environment", {key.upper(): _variable(key.upper()) for key in _KEYS}
+    elif profile.get("aws_access_key_id") or profile.get("aws_secret_access_key"):
+        source, values = "the AWS profile", {key: profile.get(key, "") for key in _KEYS}
+    elif command := profile.get("credential_process"):
+        source, values = "the output of credential_process", _run_process(command)
+    elif _variable(INSTANCE_CREDENTIALS) == "1":
         return None
-    raise SyncError(
-        "found no AWS access key. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE to a profile that has "
-        f"them. To use the role of this instance or container, set {INSTANCE_CREDENTIALS}=1"
-    )
+    else:
+        raise SyncError(
+            "found no AWS access key. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE to a profile with "
+            f"keys or a credential_process. To use the role of this instance or container, set {INSTANCE_CREDENTIALS}=1"
+        )
+    for name, value in values.items():
+        if not value and not name.lower().endswith("token"):
+            raise SyncError(f"the AWS credentials in {source} are incomplete. Set {name} too")
+        if not (value.isascii() and value.isprintable()):
+            raise SyncError(f"{name} in {source} contains a control or non-ASCII character. Copy it again")
+    key_id, secret, token = values.values()
+    return Credentials(key_id, secret, token or None)
+
+
+def _run_process(command: str) -> dict[str, str]:
+    """Return the keys that a ``credential_process`` prints. Errors omit its arguments and output, which may be secret."""
+    try:
+        arguments = command if os.name == "nt" else shlex.split(command)
+        output = json.loads(subprocess.run(arguments, capture_output=True, check=True, timeout=120).stdout)
+        return {key: str(output.get(key) or "") for key in ("AccessKeyId", "SecretAccessKey", "SessionToken")}
+    except (OSError, subprocess.SubprocessError, ValueError, AttributeError) as error:
+        raise SyncError(
+            f"the AWS profile's credential_process {command.split()[0]!r} gave no keys ({type(error).__name__}). Run "
+            "it in a shell to see why; an SSO session may need `aws sso login`"
+        ) from None
+
+
+def _nested(text: str, key: str) -> str:
+    """Return a value from the indented lines below an entry such as ``s3 =``."""
+    return match[1] if (match := re.search(rf"^{key} *= *(\S+)", text, re.MULTILINE)) else ""
 
 
 def _read_profile() -> dict[str, str]:
     """Return the selected profile's entries from both shared files."""
-    name = _variable("AWS_PROFILE") or "default"
+    variable = "AWS_PROFILE" if _variable("AWS_PROFILE") else "AWS_DEFAULT_PROFILE"
+    name = _variable(variable) or "default"
     config_path = _variable("AWS_CONFIG_FILE") or "~/.aws/config"
     credentials_path = _variable("AWS_SHARED_CREDENTIALS_FILE") or "~/.aws/credentials"
     config, credentials = _read_sections(config_path), _read_sections(credentials_path)
     if name != "default" and f"profile {name}" not in config and name not in credentials:
         raise SyncError(
-            f"AWS_PROFILE is {name!r}, but neither {config_path} nor {credentials_path} has that profile. Add it or "
+            f"{variable} is {name!r}, but neither {config_path} nor {credentials_path} has that profile. Add it or "
             "unset the variable"
         )
     profile = config.get(f"profile {name}") or config.get(name, {})
@@ -92,16 +128,13 @@ def _read_profile() -> dict[str, str]:
         profile = {key: value for key, value in profile.items() if key not in _KEYS}
     profile |= credentials.get(name, {})
     s3 = config.get(f"services {profile.get('services')}", {}).get("s3", "")
-    if match := re.search(r"^endpoint_url *= *(\S+)", s3, re.MULTILINE):
-        profile["endpoint_url"] = match[1]
-    return profile
+    return profile | {"endpoint_url": _nested(s3, "endpoint_url") or profile.get("endpoint_url", "")}
 
 
 def _read_sections(path: str) -> dict[str, dict[str, str]]:
     parser = configparser.ConfigParser(interpolation=None, strict=False)
     try:
-        with open(os.path.expanduser(path), encoding="utf-8-sig") as stream:
-            parser.read_file(stream)
+        parser.read_string(Path(os.path.expanduser(path)).read_text("utf-8-sig"))
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:

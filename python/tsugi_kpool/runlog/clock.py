@@ -21,8 +21,11 @@ class Clock:
 
     def wait(self, is_ready: Callable[[], object], seconds: float) -> bool:
         """Wait up to ``seconds`` until ``is_ready()``, which is evaluated again after each :meth:`notify`."""
+        deadline = time.monotonic() + seconds
         with self._changed:
-            return bool(self._changed.wait_for(is_ready, min(seconds, threading.TIMEOUT_MAX)))
+            while not (result := is_ready()) and (remaining := deadline - time.monotonic()) > 0:
+                self._changed.wait(min(remaining, 0.5))  # on Windows, Ctrl-C takes effect only between waits
+        return bool(result)
 
     def notify(self) -> None:
         with self._changed:

@@ -26,9 +26,8 @@ def s3_store_class() -> Any:
     pid = os.getpid()
     with _locks.setdefault(pid, threading.Lock()):
         if pid not in _classes:
-            try:
-                # If obstore is already loaded, a parent process may have started its runtime.
-                _classes[pid] = _import_copy() if sys.modules.get("obstore") else _import()
+            try:  # if obstore is already loaded, a parent process may have started its runtime
+                _classes[pid] = _import_copy() if sys.modules.get("obstore") and hasattr(os, "fork") else _import()
             except ImportError as error:
                 raise SyncError(
                     f"s3:// addresses need obstore, which cannot be imported ({error}). Run "

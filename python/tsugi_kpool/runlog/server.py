@@ -19,14 +19,14 @@ import filelock
 from ..comm.errors import SyncError
 from .address import RUN_NAME, default_state_folder
 from .clock import Clock
-from .connection import Connection, accept
+from .connection import Connection
 from .service import AggregationService
 from .store import Buffer, FolderStore, InvalidObject
 
 _log = logging.getLogger(__name__)
-#: Timeouts of the handshake and of an idle connection, and the longest wait for an object.
-_HANDSHAKE_S, _SILENCE_S, _MAX_WAIT_S = 5.0, 60.0, 5.0
-#: Limit of concurrent unauthenticated connections.
+#: Timeouts of the whole handshake and of an idle connection, and the longest wait for an object.
+_HANDSHAKE_S, _SILENCE_S, _MAX_WAIT_S = 10.0, 60.0, 5.0
+#: Limit of concurrent unauthenticated connections. A further one evicts the oldest from the busiest peer address.
 _MAX_HANDSHAKES = 64
 _NAME = re.compile(r"[0-9a-z][0-9a-z.]*(/[0-9a-z][0-9a-z.]*){0,2}")
 
@@ -41,13 +41,9 @@ class ServedFolder(FolderStore):
         self.clock = clock
 
     def put_chunks(self, name: str, chunks: Iterable[Buffer], exclusive: bool) -> bool:
-        try:
-            return super().put_chunks(name, chunks, exclusive)
-        finally:
-            self.clock.notify()
-
-    def wait_for(self, name: str, seconds: float) -> None:
-        self.clock.wait((self.path / name).exists, seconds)
+        is_written = super().put_chunks(name, chunks, exclusive)
+        self.clock.notify()
+        return is_written
 
 
 class Server:
@@ -84,42 +80,44 @@ class Server:
         self.services: dict[str, AggregationService] = {}
         self._key, self._announce, self._lock = key, log, threading.Lock()
         self._folders: dict[str, ServedFolder] = {}
-        self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
         self._connections: set[Connection] = set()
+        self._handshakes: dict[Connection, str] = {}  # the peer address of each unauthenticated one, oldest first
         self._is_closed = False
         threading.Thread(target=self._accept, name="tsugi_kpool coordinator", daemon=True).start()
 
     def _accept(self) -> None:
         while True:
             try:
-                client, _ = self._socket.accept()
+                client, peer = self._socket.accept()
             except OSError as error:
                 if self._is_closed:
                     return
                 _log.warning("cannot accept a connection: %s", error)  # for example, too many open files
                 time.sleep(1.0)
                 continue
-            if self._handshakes.acquire(blocking=False):
-                threading.Thread(target=self._serve, args=(client,), name="tsugi_kpool connection", daemon=True).start()
-            else:
-                client.close()
+            if len(pending := self._handshakes.copy()) >= _MAX_HANDSHAKES:
+                hosts = list(pending.values())
+                evicted = max(pending, key=lambda each: hosts.count(pending[each]))
+                self._handshakes.pop(evicted, None)
+                with contextlib.suppress(OSError):  # its thread wakes and closes it
+                    evicted.socket.shutdown(socket.SHUT_RDWR)
+            self._connections.add(connection := Connection(client))
+            self._handshakes[connection] = peer[0]
+            threading.Thread(target=self._serve, args=(connection,), name="tsugi_kpool connection", daemon=True).start()
 
-    def _serve(self, client: socket.socket) -> None:
-        connection = None
-        with contextlib.closing(client):
-            try:
-                try:
-                    connection = accept(client, self._key, _HANDSHAKE_S)
-                finally:
-                    self._handshakes.release()
-                client.settimeout(_SILENCE_S)
-                self._connections.add(connection)
-                while not self._is_closed:
-                    self._reply(connection, connection.receive())
-            except (OSError, ValueError) as error:  # a disconnect, or not a worker
-                _log.debug("connection closed: %r", error)
-            finally:
-                self._connections.discard(connection)
+    def _serve(self, connection: Connection) -> None:
+        try:
+            connection.accept(self._key, _HANDSHAKE_S)
+            self._handshakes.pop(connection, None)
+            connection.socket.settimeout(_SILENCE_S)
+            while not self._is_closed:
+                self._reply(connection, connection.receive())
+        except (OSError, ValueError) as error:  # a disconnect, or not a worker
+            _log.debug("connection closed: %r", error)
+        finally:
+            self._handshakes.pop(connection, None)
+            self._connections.discard(connection)
+            connection.socket.close()
 
     def _reply(self, connection: Connection, request: dict[str, Any]) -> None:
         """Run one storage call. Objects are streamed from and to their files, so memory does not grow with the workers."""
@@ -128,11 +126,8 @@ class Server:
                 result, file = self._call(request, connection, stack)
                 reply = {"result": result}
             except (OSError, KeyError, TypeError, ValueError) as error:
-                kind = "transient" if isinstance(error, OSError) else "refused"
-                reply, file = (
-                    {"error": str(error), "kind": "invalid" if isinstance(error, InvalidObject) else kind},
-                    None,
-                )
+                kind = "invalid" if isinstance(error, InvalidObject) else "refused"
+                reply, file = {"error": str(error), "kind": "transient" if isinstance(error, OSError) else kind}, None
             connection.skip_body()
             connection.send(reply, file or b"")
 
@@ -148,12 +143,10 @@ class Server:
                 self.services[run] = AggregationService(folder, self._key, folder.clock, self._announce)
         folder = self._folders[run]
         if call == "put":
-            try:
-                return folder.put_chunks(name, connection.body(), request["exclusive"]), None
-            finally:
-                self.services[run].wake()
+            stack.callback(self.services[run].wake)
+            return folder.put_chunks(name, connection.body(), request["exclusive"]), None
         if call == "get":
-            folder.wait_for(name, min(request["wait_s"], _MAX_WAIT_S))
+            folder.clock.wait((folder.path / name).exists, min(request["wait_s"], _MAX_WAIT_S))
             file = folder.open(name, request["max_bytes"])
             return file is not None, file and stack.enter_context(file)
         if call == "list":
@@ -165,8 +158,7 @@ class Server:
         """Close all connections. Workers continue alone and keep trying to reconnect."""
         with self._lock:
             self._is_closed = True
-        # Only shutdown wakes the accepting thread.
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # only shutdown wakes the accepting thread
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         for connection in self._connections.copy():

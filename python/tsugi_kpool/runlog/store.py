@@ -5,15 +5,23 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO
 
 from ..comm.errors import SyncError
 
 Buffer = bytes | bytearray | memoryview
+#: Bytes per second that an upload's timeout allows for at first (1 Mbit/s), and after any number of timeouts (8 kbit/s).
+UPLOAD_RATE, MIN_UPLOAD_RATE = 125_000, 1_000
+CONDITIONAL_WRITES_FIX = (
+    "Use a store that supports conditional writes (If-None-Match), or `tsugi-kpool coordinator`. Google Cloud Storage "
+    "and Backblaze B2 are known to lack them"
+)
+_RENAME_LOCK = threading.Lock()
 
 
 class InvalidObject(ValueError):
@@ -33,8 +41,12 @@ class Store(ABC):
     concurrency = 1
     #: Bytes moved so far in either direction. The count grows during a transfer whose progress can be observed.
     transferred: int = 0
-    #: Whether an upload whose progress cannot be observed is running and has not yet timed out.
+    #: Whether an upload of more than 4 KiB, whose progress may be unobservable, is running and has not yet timed out.
     is_uploading: bool = False
+    #: The objects of :func:`check_conditional_writes` that may still exist.
+    probes: tuple[str, ...] = ()
+    _uploads = 0
+    _upload_s: Mapping[int, float] = {}  # the duration of the last upload, by the bit length of its size
 
     @abstractmethod
     def put(self, name: str, data: Buffer, exclusive: bool = False) -> bool:
@@ -67,6 +79,29 @@ class Store(ABC):
     def close(self) -> None:  # noqa: B027
         """Release the store's connections."""
 
+    def _count(self, size: int) -> None:
+        self.transferred += size
+
+    @contextlib.contextmanager
+    def _upload(self, size: int, seconds: float) -> Iterator[float]:
+        """Yield the timeout for sending ``size`` bytes unobserved: ``seconds`` times a power of 2.
+
+        It exceeds the duration of the last upload of a similar size, so it doubles after each timeout.
+        """
+        last_s = self._upload_s.get(size.bit_length(), 0.0)
+        needed_s = max(seconds / 2 + size / UPLOAD_RATE, min(1.5 * last_s, size / MIN_UPLOAD_RATE))
+        while seconds < needed_s:
+            seconds *= 2
+        started, is_large = time.monotonic(), size > 4096
+        self._uploads += is_large
+        self.is_uploading = self._uploads > 0
+        try:
+            yield seconds
+        finally:
+            self._uploads -= is_large
+            self.is_uploading = self._uploads > 0
+            self._upload_s = {**self._upload_s, size.bit_length(): time.monotonic() - started}
+
 
 def check_size(size: int, max_bytes: int) -> None:
     if size > max_bytes:
@@ -76,19 +111,27 @@ def check_size(size: int, max_bytes: int) -> None:
 def check_conditional_writes(store: Store) -> None:
     """Raise SyncError unless ``store`` refuses to create an object twice. The log would fork without that."""
     name = f"probe/{secrets.token_hex(8)}"
+
+    def write_again(call: Callable[[], object]) -> object:
+        with contextlib.suppress(OSError):
+            return call()
+        store.wait(name, 16, 1.1)  # Cloudflare R2 allows one write per second to a key
+        return call()
+
+    store.probes += (name,)
     store.put(name, b"first", exclusive=True)
-    was_accepted = store.put(name, b"second", exclusive=True)
-    kept = store.get(name, 16)
-    store.delete(name)
-    if was_accepted or kept is None or bytes(kept) != b"first":
-        raise SyncError(
-            f"the store at {store} ignores conditional writes (If-None-Match), so it cannot hold a run. Use a store that "
-            "supports them, or `tsugi-kpool coordinator`"
-        )
+    try:
+        was_accepted = write_again(lambda: store.put(name, b"second", exclusive=True))
+        if was_accepted or store.get(name, 16) != b"first":
+            raise SyncError(f"{store} ignores conditional writes, so it cannot hold a run. {CONDITIONAL_WRITES_FIX}")
+    finally:
+        while store.probes:
+            write_again(lambda: store.delete(store.probes[0]))
+            store.probes = store.probes[1:]
 
 
 class FolderStore(Store):
-    """Stores each object as a file. Exclusive writes reach the disk before they become visible."""
+    """Stores each object as a file, for one writing process. Exclusive writes reach the disk before they become visible."""
 
     def __init__(self, path: str | os.PathLike):
         self.path = Path(path)
@@ -109,15 +152,13 @@ class FolderStore(Store):
                 if exclusive:
                     stream.flush()
                     os.fsync(stream.fileno())
-            if not exclusive:
+            with _RENAME_LOCK:  # a hard link would need no lock, but exFAT has none
+                if exclusive and file.exists():
+                    return False
                 partial.replace(file)
-                return True
-            os.link(partial, file)  # unlike a rename, this fails if the file exists
-        except FileExistsError:
-            return False
         finally:
             partial.unlink(missing_ok=True)
-        with contextlib.suppress(PermissionError):  # Windows cannot open a folder
+        if exclusive and os.name != "nt":  # Windows cannot open a folder
             descriptor = os.open(file.parent, os.O_RDONLY)
             try:
                 os.fsync(descriptor)
@@ -126,10 +167,8 @@ class FolderStore(Store):
         return True
 
     def get(self, name: str, max_bytes: int) -> Buffer | None:
-        if (stream := self.open(name, max_bytes)) is None:
-            return None
-        with stream:
-            return stream.read()
+        with self.open(name, max_bytes) or contextlib.nullcontext() as stream:
+            return None if stream is None else stream.read()
 
     def open(self, name: str, max_bytes: int) -> BinaryIO | None:
         try:
@@ -139,8 +178,8 @@ class FolderStore(Store):
             return None
 
     def list(self, folder: str) -> list[str]:
-        try:
-            return [entry.name for entry in os.scandir(self.path / folder) if entry.is_file()]
+        try:  # on exFAT, macOS stores attributes in hidden files
+            return [entry.name for entry in os.scandir(self.path / folder) if entry.is_file() and entry.name[0] != "."]
         except FileNotFoundError:
             return []
 
