@@ -408,8 +408,6 @@ def _register() -> torch.library.Library:
 
 
 def _unavailable(function: Callable) -> Callable:
-    """Return a stub of ``function`` that raises with ``unavailable_reason``."""
-
     @functools.wraps(function)
     def refuse(*args: Any, **kwargs: Any) -> None:
         require_native(function.__name__)

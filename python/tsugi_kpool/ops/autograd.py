@@ -100,11 +100,6 @@ def below_autograd(op, *args):
         return native(op, *args)
 
 
-def shape_only(shape: torch.Size, like: Tensor) -> Tensor:
-    """Return a placeholder for a matrix whose values are never read."""
-    return like.new_zeros(shape[-1]).expand(shape)
-
-
 def must_be_composed(grad, grad_of_h) -> bool:
     """Return whether this backward pass is itself differentiated or transformed, and so needs torch's operators."""
     # Grad mode in backward means create_graph=True. h gets a gradient only in double backward.
@@ -220,9 +215,9 @@ class _LoraApply(torch.autograd.Function):
         if not (need_x or need_A or need_B or need_weights):
             return None, None, None, None
         x, h, weight, rng, row_weights, *adapters = _LoraApply._kept(ctx)
-        if not need_x:
-            like = grad.new_empty((), dtype=ctx.dtypes[1])
-            adapters = [shape_only(s, like) if t is None else t for t, s in zip(adapters, ctx.shapes)]
+        if not need_x:  # placeholders for the matrices whose values are never read
+            zeros = functools.partial(grad.new_zeros, dtype=ctx.dtypes[1])
+            adapters = [zeros(s[-1]).expand(s) if t is None else t for t, s in zip(adapters, ctx.shapes)]
         scaling, dropout_p, count = ctx.settings
         dropout_p = 0.0 if rng is None else dropout_p
         args = (grad, x, h, weight, adapters[:count], adapters[count:], scaling, dropout_p, rng)
@@ -245,11 +240,10 @@ class _LoraApply(torch.autograd.Function):
         shapes, dtype = ctx.shapes or [t.shape for t in A], ctx.dtypes[1]
         need_x, need_A, need_B, need_weights = ctx.need
         ranks = [shape[-2] for shape in shapes[:count]]
-        dx: Any = None
+        dx = dw = None
         dA: Any = None
         dB: Any = None
         dh: Any = None
-        dw: Any = None
         if (need_x or need_A or need_weights) and grad is not None:
             dh = reference.grad_h(grad, B, scaling, torch.promote_types(grad.dtype, dtype), ends)
             if need_weights:
@@ -362,6 +356,8 @@ class _LoraExpand(torch.autograd.Function):
 differentiable = super(torch.autograd.Function, _LoraApply).apply
 shared_shrink = super(torch.autograd.Function, _SharedShrink).apply
 expand = super(torch.autograd.Function, _LoraExpand).apply
+#: The type of ``grad_fn`` of a :data:`differentiable` result.
+LoraBackward = _LoraApply._backward_cls
 
 
 def refuse_grad(op: str, weight, scaling) -> None:
@@ -421,13 +417,10 @@ class _LoraShrink(torch.autograd.Function):
     @staticmethod
     def backward(ctx, grad):
         x, rng, *A = ctx.saved_tensors
-        dx: Any = None
-        dA: list[Any] = [None] * len(A)
-        if ctx.need_x:
-            dx = reference.grad_x(grad, A, ctx.dropout_p, rng).to(ctx.x_dtype)
-        if ctx.need_A:
-            dA = reference.grad_A(grad, x, ctx.ranks, ctx.adapter_dtype, ctx.dropout_p, rng)
-        return (dx, None, None, *dA)
+        dx = reference.grad_x(grad, A, ctx.dropout_p, rng).to(ctx.x_dtype) if ctx.need_x else None
+        if not ctx.need_A:
+            return (dx, None, None, *[None] * len(A))
+        return (dx, None, None, *reference.grad_A(grad, x, ctx.ranks, ctx.adapter_dtype, ctx.dropout_p, rng))
 
 
 def lora_shrink(x, A, dropout_p=0.0, rng=None):
@@ -490,13 +483,6 @@ def caster(device_type: str):
     return cast
 
 
-def cast_all(op, device_type: str, args) -> list:
-    """Cast the arguments of ``op`` as autocast does for ``F.linear``. Row weights keep their dtype."""
-    names = [argument.name for argument in op._schema.arguments]
-    count = names.index("row_weights") if "row_weights" in names else len(names)
-    return [*map(caster(device_type), args[:count]), *args[count:]]
-
-
 def is_wider(base: Any, low: Any) -> bool:
     """Return whether ``base`` differs in dtype from the autocast input, so that the sum must be promoted.
 
@@ -510,17 +496,17 @@ def is_wider(base: Any, low: Any) -> bool:
 
 
 def autocast(op, device_type: str, key: str):
+    """Return a kernel that casts the arguments as autocast does for ``F.linear``, except base and row weights."""
     excluded = torch._C.DispatchKeySet(getattr(torch._C.DispatchKey, key))
-    adds_onto_base = op._schema.arguments[0].name == "base"
+    names = [argument.name for argument in op._schema.arguments]
 
     def kernel(*args):
         with torch._C._ExcludeDispatchKeyGuard(excluded):
-            if not adds_onto_base:
-                return op(*cast_all(op, device_type, args))
-            base, *rest = args
-            _, low, *others = cast_all(op, device_type, (None, *rest))
-            if not is_wider(base, low):
-                return op(base, low, *others)
+            cast = caster(device_type)
+            args = tuple(value if name in ("base", "row_weights") else cast(value) for name, value in zip(names, args))
+            base, low, *others = args
+            if names[0] != "base" or not is_wider(base, low):
+                return op(*args)
             return base + op(low.new_zeros(base.shape), low, *others)
 
     return kernel

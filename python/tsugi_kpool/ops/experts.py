@@ -29,9 +29,8 @@ class _LoraExperts(autograd._LoraApply):
                 y, h = autograd.below_autograd(native, *args)
             except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
                 fakes.refusal(native)(*args)
-        autograd._LoraApply._keep(
-            ctx, x if ctx.rows is None else tokens, h, ends, rng, row_weights, settings[:4], adapters, is_moe=True
-        )
+        kept = x if ctx.rows is None else tokens
+        autograd._LoraApply._keep(ctx, kept, h, ends, rng, row_weights, settings[:4], adapters, is_moe=True)
         return y, h
 
 
@@ -44,9 +43,8 @@ def lora_experts(base, x, ends, A, B, scaling, dropout_p=0.0, rng=None, row_weig
     tensors = isinstance(base, Tensor) and isinstance(ends, Tensor)
     if not (autograd.wants_grad(base, x, A, B, row_weights) and autograd.are_lists(A, B) and tensors):
         return autograd.below_autograd(torch.ops.tsugi.lora_experts.default, *args)
-    return _LoraExperts.apply(base, x, ends, None, rng, row_weights, (scaling, dropout_p, len(A), False, None), *A, *B)[
-        0
-    ]
+    settings = scaling, dropout_p, len(A), False, None
+    return _LoraExperts.apply(base, x, ends, None, rng, row_weights, settings, *A, *B)[0]
 
 
 def lora_experts_onto(y, x, ends, A, B, scaling, tokens=None, rows=None):

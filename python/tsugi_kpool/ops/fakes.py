@@ -15,19 +15,13 @@ from .sparse import check_length
 
 def _labelled(op, args, kwargs):
     """Yield (label, schema argument, value) for every tensor argument, flattening lists."""
-    for argument, value in zip(op._schema.arguments, args):
-        yield from _entries(argument, value)
-    for argument in op._schema.arguments[len(args) :]:
-        if argument.name in kwargs:
-            yield from _entries(argument, kwargs[argument.name])
-
-
-def _entries(argument, value):
-    if isinstance(value, (list, tuple)):
-        for k, item in enumerate(value):
-            yield f"{argument.name}[{k}]", argument, item
-    elif isinstance(value, Tensor) or str(argument.type) == "Tensor":
-        yield argument.name, argument, value
+    arguments = op._schema.arguments
+    named = [(argument, kwargs[argument.name]) for argument in arguments[len(args) :] if argument.name in kwargs]
+    for argument, value in (*zip(arguments, args), *named):
+        if isinstance(value, (list, tuple)):
+            yield from ((f"{argument.name}[{k}]", argument, item) for k, item in enumerate(value))
+        elif isinstance(value, Tensor) or str(argument.type) == "Tensor":
+            yield argument.name, argument, value
 
 
 def is_written(argument) -> bool:
@@ -86,8 +80,7 @@ def composed(op):
 
     def kernel(*args, **kwargs):
         for label, _, value in _labelled(op, args, kwargs):
-            what = _why_unsupported(value)
-            if what is not None:
+            if what := _why_unsupported(value):
                 raise NotImplementedError(f"{op._opname}: {label} is {what}")
         return getattr(reference, op._opname)(*args, **kwargs)
 
@@ -194,6 +187,10 @@ def _expand_backward(grad, h, B, scaling, need_h):
     return grad.new_empty(sizes, dtype=B[0].dtype), [] if h is None else [_gradient_of(b) for b in B]
 
 
+def _linears_backward(grad, x, h, weight, A, B, *_):
+    return x.new_empty(x.shape), [a.new_empty(a.shape) for a in A], [b.new_empty(b.shape) for b in B]
+
+
 def _unpacked(codes, numel, bits):
     needed = message_bytes(numel, bits)
     if numel < 0 or codes.shape[1] < needed:
@@ -220,6 +217,8 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_lora_apply": lambda base, x, weight, bias, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_apply": lambda base, x, ends, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_add_": lambda y, x, ends, A, *_: _h(x, A),
+    "_lora_linears": lambda x, weight, bias, A, *_: ([_y(x, [w]) for w in weight], _h(x, A)),
+    "_lora_linears_backward": _linears_backward,
     "lora_shrink": lambda x, A, *_: _h(x, A),
     "lora_expand_": _written,
     "_lora_expand_over_": _written,

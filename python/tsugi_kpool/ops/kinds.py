@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import json
 import os
 import re
@@ -38,7 +39,8 @@ _known: dict[Path, Verdict] = {}
 def verdict_on(device: torch.device) -> Verdict | None:
     """Return the cached verdict for this GPU model, or run the self-test. Return None if the subprocess gives no verdict."""
     kind = _kind(device)
-    path = cache_folder() / f"{re.sub('[^A-Za-z0-9]+', '-', kind['device'])}-{_digest(kind)}.json"
+    digest = hashlib.blake2b(json.dumps(kind).encode(), digest_size=8).hexdigest()
+    path = cache_folder() / f"{re.sub('[^A-Za-z0-9]+', '-', kind['device'])}-{digest}.json"
     if path in _known:
         return _known[path]
     with _locked(path) as file:
@@ -67,22 +69,18 @@ def _kind(device: torch.device) -> dict[str, str]:
     return {"device": torch.cuda.get_device_name(device), "driver": driver, "torch": torch.__version__, "build": build}
 
 
-def _digest(kind: dict[str, str]) -> str:
-    return hashlib.blake2b(json.dumps(kind).encode(), digest_size=8).hexdigest()
-
-
 def cache_folder() -> Path:
     """Return this package's per-user cache folder."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser()) / "tsugi-kpool"
 
 
 @contextlib.contextmanager
-def _locked(path: Path) -> Iterator[IO[str] | None]:
-    """Open and lock the file, so that only one of many ranks runs the test. Yield None if it cannot be created."""
+def _locked(path: Path) -> Iterator[IO[str]]:
+    """Open and lock the file, so that only one of many ranks runs the test. Yield a buffer if it cannot be created."""
     import fcntl  # not on Windows, which has no kernels to test
 
     with contextlib.ExitStack() as stack:
-        file: IO[str] | None = None
+        file: IO[str] = io.StringIO()
         with contextlib.suppress(OSError):
             path.parent.mkdir(parents=True, exist_ok=True)
             file = stack.enter_context(path.open("a+"))
@@ -90,9 +88,7 @@ def _locked(path: Path) -> Iterator[IO[str] | None]:
         yield file
 
 
-def _read(file: IO[str] | None) -> dict[str, Any]:
-    if file is None:
-        return {}
+def _read(file: IO[str]) -> dict[str, Any]:
     file.seek(0)
     try:
         return {**json.load(file)}
@@ -100,12 +96,11 @@ def _read(file: IO[str] | None) -> dict[str, Any]:
         return {}
 
 
-def _write(file: IO[str] | None, entry: dict[str, Any]) -> None:
-    if file is not None:
-        with contextlib.suppress(OSError):  # the disk may be full
-            file.truncate(0)
-            file.write(json.dumps(entry, indent=1) + "\n")
-            file.flush()
+def _write(file: IO[str], entry: dict[str, Any]) -> None:
+    with contextlib.suppress(OSError):  # the disk may be full
+        file.truncate(0)
+        file.write(json.dumps(entry, indent=1) + "\n")
+        file.flush()
 
 
 def _run_subprocess(device: torch.device, name: str) -> Verdict | None:

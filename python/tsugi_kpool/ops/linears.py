@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import torch
 
-from . import fakes
 from .autograd import below_autograd, overload
 
 SCHEMAS = (
@@ -58,18 +57,8 @@ def _backward(grad, x, h, weight, A, B, scaling, counts):
     return dx, dA, dB
 
 
-def _fake_forward(x, weight, bias, A, *_):
-    h = x.new_empty((*x.shape[:-1], sum(a.shape[0] for a in A)), dtype=torch.promote_types(x.dtype, A[0].dtype))
-    return [x.new_empty((*x.shape[:-1], w.shape[0])) for w in weight], h
-
-
-def _fake_backward(grad, x, h, weight, A, B, *_):
-    return x.new_empty(x.shape), [a.new_empty(a.shape) for a in A], [b.new_empty(b.shape) for b in B]
-
-
 def define(library: torch.library.Library) -> None:
     """Register the operators. They are composed of native operators and so work on both devices."""
-    fakes.SHAPES |= {"_lora_linears": _fake_forward, "_lora_linears_backward": _fake_backward}
     for schema, kernel in zip(SCHEMAS, (_forward, _backward)):
         name = library.define(schema)
         for key in ("CPU", "CUDA"):

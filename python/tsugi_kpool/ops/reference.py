@@ -67,12 +67,7 @@ def philox4x32(counter: Sequence[Tensor], key: Sequence[Tensor], rounds: int = 7
             k1 = (k1 + 0xBB67AE85) & _U32
         p0 = c0 * 0xD2511F53
         p1 = c2 * 0xCD9E8D57
-        c0, c1, c2, c3 = (
-            (p1 >> 32) & _U32 ^ c1 ^ k0,
-            p1 & _U32,
-            (p0 >> 32) & _U32 ^ c3 ^ k1,
-            p0 & _U32,
-        )
+        c0, c1, c2, c3 = (p1 >> 32) & _U32 ^ c1 ^ k0, p1 & _U32, (p0 >> 32) & _U32 ^ c3 ^ k1, p0 & _U32
     return c0, c1, c2, c3
 
 
@@ -103,10 +98,7 @@ def dropout_keep(rng: Tensor, adapter: int, rows: int, cols: int, p: float) -> T
     block = torch.arange((cols + 7) // 8, device=device)
     row = torch.arange(rows, device=device)[:, None] & _U32
     adapter_word = (adapter & 0xFFFF) | ((offset >> 32) & 0xFFFF) << 16
-    words = philox4x32(
-        counter=(block, row, adapter_word, offset & _U32),
-        key=(seed & _U32, (seed >> 32) & _U32),
-    )
+    words = philox4x32(counter=(block, row, adapter_word, offset & _U32), key=(seed & _U32, (seed >> 32) & _U32))
     drawn = torch.stack(torch.broadcast_tensors(*words), dim=-1)  # [rows, blocks, 4]
     draws = torch.stack((drawn & 0xFFFF, drawn >> 16), dim=-1)  # [rows, blocks, 4, 2]: low half first
     return draws.reshape(rows, 8 * block.numel())[:, :cols] >= dropout_threshold(p)
@@ -241,22 +233,35 @@ def weighted_backward(
     dx = grad_x(dh, A, dropout_p, rng, ends)
     if weight is not None:
         dx = grad @ weight + dx
-    return (
-        dx.to(x.dtype),
-        grad_A(dh, x, ranks, A[0].dtype, dropout_p, rng, ends),
-        grad_B(grad, h, ranks, B[0].dtype, scaling, ends),
-        dw,
-    )
+    dA = grad_A(dh, x, ranks, A[0].dtype, dropout_p, rng, ends)
+    dB = grad_B(grad, h, ranks, B[0].dtype, scaling, ends)
+    return dx.to(x.dtype), dA, dB, dw
+
+
+def _rows_of_experts(ends: Tensor, rows: int) -> list[Tensor]:
+    """Return each expert's row mask, bool [rows, 1], without a host sync."""
+    row = torch.arange(rows, device=ends.device)
+    starts = torch.cat([ends.new_zeros(1), ends[:-1]])
+    return [((row >= start) & (row < end))[:, None] for start, end in zip(starts.unbind(), ends.unbind())]
 
 
 def _times(rows: Tensor, factor: Tensor, ends: Tensor | None) -> Tensor:
     """Multiply rows [..., n] by factor [p, n] transposed, or with ``ends`` by each row's expert in [E, p, n]."""
-    return F.linear(rows, factor) if ends is None else _by_expert(rows, ends, factor)
+    if ends is None:
+        return F.linear(rows, factor)
+    out = rows.new_zeros(rows.shape[0], factor.shape[1])  # rows without an expert stay zero
+    for mine, matrix in zip(_rows_of_experts(ends, rows.shape[0]), factor.unbind()):
+        out = torch.where(mine, F.linear(rows, matrix), out)
+    return out
 
 
 def _sum_over(left: Tensor, right: Tensor, ends: Tensor | None) -> Tensor:
     """Return left^T right [p, n] for [M, p] and [M, n], or with ``ends`` one per expert, [E, p, n]."""
-    return left.t() @ right if ends is None else _sum_by_expert(left, right, ends)
+    if ends is None:
+        return left.t() @ right
+    masks = _rows_of_experts(ends, left.shape[0])
+    sums = [torch.where(mine, left, 0.0).t() @ torch.where(mine, right, 0.0) for mine in masks]
+    return torch.stack(sums) if sums else left.new_zeros(0, left.shape[1], right.shape[1])
 
 
 # With ``ends``, these compute the gradients of ``lora_experts``, whose factors have a leading expert dimension.
@@ -302,34 +307,9 @@ def grad_A(
 def grad_x(dh: Tensor, A: Sequence[Tensor], dropout_p: float, rng: Tensor | None, ends: Tensor | None = None) -> Tensor:
     """sum_k mask_k(dH_k A_k): the adapters' part of dx, [..., I] of dh's dtype."""
     parts = _rows(dh).split([a.shape[-2] for a in A], dim=1)
-    terms = [
-        _dropped(_times(part, a.to(dh.dtype).mT, ends), k, dropout_p, rng) for k, (part, a) in enumerate(zip(parts, A))
-    ]
-    return functools.reduce(torch.add, terms).reshape(*dh.shape[:-1], A[0].shape[-1])
-
-
-def _rows_of_experts(ends: Tensor, rows: int) -> list[Tensor]:
-    """Return each expert's row mask, bool [rows, 1], without a host sync."""
-    row = torch.arange(rows, device=ends.device)
-    starts = torch.cat([ends.new_zeros(1), ends[:-1]])
-    return [((row >= start) & (row < end))[:, None] for start, end in zip(starts.unbind(), ends.unbind())]
-
-
-def _by_expert(rows: Tensor, ends: Tensor, factor: Tensor) -> Tensor:
-    """Multiply rows [M, n] by their expert's matrix in factor [E, p, n]. Rows without an expert give zero."""
-    out = rows.new_zeros(rows.shape[0], factor.shape[1])
-    for mine, matrix in zip(_rows_of_experts(ends, rows.shape[0]), factor.unbind()):
-        out = torch.where(mine, F.linear(rows, matrix), out)
-    return out
-
-
-def _sum_by_expert(left: Tensor, right: Tensor, ends: Tensor) -> Tensor:
-    """left^T right over the rows of each expert: [M, p] and [M, n] to [E, p, n]."""
-    sums = [
-        torch.where(mine, left, 0.0).t() @ torch.where(mine, right, 0.0)
-        for mine in _rows_of_experts(ends, left.shape[0])
-    ]
-    return torch.stack(sums) if sums else left.new_zeros(0, left.shape[1], right.shape[1])
+    terms = (_times(part, a.to(dh.dtype).mT, ends) for part, a in zip(parts, A))
+    masked = [_dropped(term, k, dropout_p, rng) for k, term in enumerate(terms)]
+    return functools.reduce(torch.add, masked).reshape(*dh.shape[:-1], A[0].shape[-1])
 
 
 def lora_experts(
@@ -352,19 +332,15 @@ def lora_experts(
     dtype = torch.promote_types(x.dtype, A[0].dtype)
     y = base.to(dtype)
     for k, (a, b, s) in enumerate(zip(A, B, scaling)):
-        h = _by_expert(_dropped(x.to(dtype), k, dropout_p, rng), ends, a.to(dtype))
+        h = _times(_dropped(x.to(dtype), k, dropout_p, rng), a.to(dtype), ends)
         if row_weights is not None:
             h = weigh(h, [h.shape[1]], row_weights[:, k : k + 1])
-        y = y + _by_expert(h * s, ends, b.to(dtype))
+        y = y + _times(h * s, b.to(dtype), ends)
     return y.to(base.dtype)
 
 
 def sideband_accumulate_(
-    sum: Sequence[Tensor],
-    stats: Tensor,
-    grad: Sequence[Tensor],
-    weight: float = 1.0,
-    zero_grad: bool = False,
+    sum: Sequence[Tensor], stats: Tensor, grad: Sequence[Tensor], weight: float = 1.0, zero_grad: bool = False
 ) -> None:
     """Add one gradient snapshot of weight w to the buffer:
 

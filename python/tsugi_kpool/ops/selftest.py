@@ -80,11 +80,10 @@ def _verdict(device: torch.device | str) -> Verdict:
     backoff = _backoffs.get(device)
     if backoff is not None and time.monotonic() < backoff.end:
         return backoff.verdict
-    verdict = None
-    if str(device).startswith("cuda"):
-        verdict = kinds.verdict_on(torch.device(device))
+    on_cuda = str(device).startswith("cuda")
+    verdict = kinds.verdict_on(torch.device(device)) if on_cuda else None
     if verdict is None or not verdict.lasting:  # the subprocess may have lacked memory or access to the device
-        if str(device).startswith("cuda") and torch.cuda.is_current_stream_capturing():
+        if on_cuda and torch.cuda.is_current_stream_capturing():
             # Another thread's allocations would invalidate the capture.
             return inconclusive(device, "a CUDA graph is being captured; run the model once before capturing")
         verdict = _run_in_thread(device)
@@ -104,7 +103,9 @@ def _run_in_thread(device: torch.device | str) -> Verdict:
     outcome: list[Verdict | BaseException] = []
 
     def run() -> None:
-        _set_thread_name(name)
+        # Name the OS thread. Threads that it starts, including OpenMP's, inherit the name.
+        with contextlib.suppress(OSError):  # Linux only
+            Path("/proc/thread-self/comm").write_text(name)
         try:
             outcome.append(run_selftest(torch.device(device)))
         except BaseException as error:
@@ -124,12 +125,6 @@ def _run_in_thread(device: torch.device | str) -> Verdict:
     if isinstance(result, BaseException):  # such as KeyboardInterrupt
         raise result
     return result
-
-
-def _set_thread_name(name: str) -> None:
-    """Name the calling OS thread. Threads that it starts, including OpenMP's, inherit the name."""
-    with contextlib.suppress(OSError):  # Linux only
-        Path("/proc/thread-self/comm").write_text(name)
 
 
 def _wait_for_exit(name: str) -> None:

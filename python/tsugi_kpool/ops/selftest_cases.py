@@ -227,11 +227,7 @@ def describe(error: Exception) -> str:
     return f"{type(error).__name__}: {first_line(error)}" if str(error) else type(error).__name__
 
 
-def main() -> None:
-    device = torch.device(sys.argv[1])
-    verdict = run_selftest(device)
-    print(json.dumps({"name": torch.cuda.get_device_name(device), **asdict(verdict)}))
-
-
 if __name__ == "__main__":
-    main()
+    gpu = torch.device(sys.argv[1])
+    verdict = run_selftest(gpu)
+    print(json.dumps({"name": torch.cuda.get_device_name(gpu), **asdict(verdict)}))
