@@ -122,7 +122,7 @@ def test_batched_expert_gradients():
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_flops_are_counted(dtype, monkeypatch):
     """FlopCounterMode only counts torch's operators, and is detected by its global module hooks."""
-    monkeypatch.setattr(frozen, "_slow_dtypes", lambda: frozenset({torch.bfloat16}))
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset({torch.bfloat16}))
 
     def call(model):
         with FlopCounterMode(display=False) as counter, torch.no_grad():
@@ -134,7 +134,7 @@ def test_flops_are_counted(dtype, monkeypatch):
 
 @pytest.mark.parametrize("rows", [1, 7])
 def test_slow_dtype_frozen_layer_call_and_compile(rows, monkeypatch):
-    monkeypatch.setattr(frozen, "_slow", frozenset({torch.bfloat16}))
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset({torch.bfloat16}))
     x = torch.ones(rows, 8, dtype=torch.bfloat16)
 
     def call(model):

@@ -25,7 +25,7 @@ BATCHES = {
 
 @pytest.fixture(autouse=True)
 def emulated_half_precision(monkeypatch):
-    monkeypatch.setattr(frozen, "_slow_dtypes", lambda: frozenset({torch.bfloat16, torch.float16}))
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset({torch.bfloat16, torch.float16}))
 
 
 def build(dtype, attention="sdpa", **config):

@@ -26,7 +26,7 @@ IDS = torch.randint(0, 64, (2, 9), generator=torch.Generator().manual_seed(1))
 @pytest.fixture(autouse=True)
 def slow(monkeypatch):
     """Simulate a CPU without native 16-bit matmuls."""
-    monkeypatch.setattr(frozen, "_slow_dtypes", lambda: frozenset({torch.bfloat16, torch.float16}))
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset({torch.bfloat16, torch.float16}))
 
 
 def model_of(dtype=torch.bfloat16, **config):
@@ -59,7 +59,7 @@ def test_fast_dtype_uses_torch(monkeypatch):
     model = model_of(torch.float32)
     report = use_backend(model)
     assert swapped(model) == set() and report.frozen == [] and "frozen" not in str(report)
-    monkeypatch.setattr(frozen, "_slow_dtypes", frozenset)
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset())
     model = model_of()
     use_backend(model)
     assert swapped(model) == set()

@@ -15,11 +15,6 @@ from torch import Tensor, nn
 from .plan import DTYPES, INACTIVE, PARAMETER, class_name, is_plain, is_plain_forward
 
 _VARIANTS = "peft.tuners.lora.variants."
-_HOOKED = "hooks on a submodule of an adapter"
-_NOT_LINEAR = "an adapter's A or B is not a plain nn.Linear"
-_BIAS = "an adapter's A has a bias"
-_DROPOUT = "lora_dropout is not nn.Dropout with p below 1"
-_SCALING = "an adapter's scaling is neither a number nor a tensor of one"
 
 
 @dataclass(slots=True)
@@ -35,6 +30,9 @@ class Adapter:
     magnitude: Tensor | None = None
     own_base: bool = False  # DoRA recomputes W x for this adapter instead of using the running sum
 
+    def is_plain(self) -> bool:
+        return is_plain(self.a) and is_plain(self.b)
+
 
 def read_each(layer: Any, read: Any = None, factors: str = "lora_A") -> list[Adapter] | str:
     """Return the active adapters in PEFT's order, without DoRA magnitudes, or a fallback reason."""
@@ -45,23 +43,20 @@ def read_each(layer: Any, read: Any = None, factors: str = "lora_A") -> list[Ada
             if isinstance(adapter, str):
                 return adapter
             adapters.append(adapter)
-    return DTYPES if len(dtypes_of(adapters)) > 1 else adapters or INACTIVE
-
-
-def dtypes_of(adapters: list[Adapter]) -> set[torch.dtype]:
-    return {factor.dtype for adapter in adapters for factor in (adapter.a, adapter.b)}
+    dtypes = {factor.dtype for adapter in adapters for factor in (adapter.a, adapter.b)}
+    return DTYPES if len(dtypes) > 1 else adapters or INACTIVE
 
 
 def _read(layer: Any, name: str) -> Adapter | str:
     modules = layer._modules
     A, B, dropout = (modules[part]._modules[name] for part in ("lora_A", "lora_B", "lora_dropout"))
     if is_hooked(A) or is_hooked(B) or is_hooked(dropout):
-        return _HOOKED
+        return "hooks on a submodule of an adapter"
     a, b = _weight(A), _weight(B)
     if isinstance(a, str) or isinstance(b, str):
         return a if isinstance(a, str) else str(b)
     if A._parameters.get("bias") is not None:
-        return _BIAS
+        return "an adapter's A has a bias"
     variant = layer.lora_variant.get(name)
     if variant is not None and not is_dora(variant):
         changed = _variant_a(layer, name, variant, a)
@@ -128,7 +123,7 @@ def _weight(module: Any) -> Tensor | str:
     if class_name(cls) == f"{_VARIANTS}BlockDiagonalLinear":
         return module.weight_as_blockdiagonal_matrix()
     if cls is not nn.Linear and cls is not nn.Conv2d:
-        return _NOT_LINEAR
+        return "an adapter's A or B is not a plain nn.Linear"
     weight = module._parameters.get("weight")
     if not (is_plain(weight) or (cls is nn.Linear and is_replicated(weight))) or weight.ndim < 2:
         return PARAMETER
@@ -140,7 +135,8 @@ def read_scaling(layer: Any, name: str) -> float | Tensor | str:
     if isinstance(scaling, (float, int)):
         return float(scaling)
     # prepare_model_for_compiled_hotswap makes it a tensor, so that a new value does not trigger recompilation.
-    return scaling if isinstance(scaling, Tensor) and scaling.ndim == 0 else _SCALING
+    is_scalar = isinstance(scaling, Tensor) and scaling.ndim == 0
+    return scaling if is_scalar else "an adapter's scaling is neither a number nor a tensor of one"
 
 
 def read_dropout(dropout: nn.Module) -> float | str:
@@ -149,4 +145,4 @@ def read_dropout(dropout: nn.Module) -> float | str:
         return 0.0
     if type(dropout) is nn.Dropout and dropout.p < 1.0 and not dropout.inplace:
         return float(dropout.p) if dropout.training else 0.0
-    return _DROPOUT
+    return "lora_dropout is not nn.Dropout with p below 1"

@@ -59,7 +59,7 @@ def _applies(module: nn.Module, query: Tensor, key: Tensor, value: Tensor) -> bo
         torch.is_grad_enabled()
         and query.is_cpu
         and (query.requires_grad or key.requires_grad or value.requires_grad)
-        and _compute_dtype(query) in frozen._slow_dtypes()
+        and _compute_dtype(query) in frozen.SLOW_DTYPES
         and has_swapped_child(module)
         and refuse_context(query) is None
     )

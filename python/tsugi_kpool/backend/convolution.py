@@ -18,9 +18,7 @@ class PointwisePlan(LinearPlan):
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> PointwisePlan | str:
-        if refused := refuse_state(layer, args, kwargs):
-            return refused
-        adapters = read_each(layer)
+        adapters = refuse_state(layer, bool(args or kwargs)) or read_each(layer)
         return adapters if isinstance(adapters, str) else cls.of(layer._modules["base_layer"], False, adapters)
 
     @classmethod

@@ -27,29 +27,13 @@ from ..ops.arrays import array_of
 from ..ops.autograd import cached_for_process, transformed
 from .adapters import Adapter, is_dora, is_hooked
 from .frozen import linear
-from .plan import (
-    ADAPTER_DTYPES,
-    CONV1D,
-    LINEAR,
-    PARAMETER,
-    Plan,
-    class_name,
-    device_type,
-    is_autocast,
-    is_dense,
-    is_plain,
-    refuse_input,
-)
+from .plan import ADAPTER_DTYPES, PARAMETER, Plan, class_name, is_autocast, is_dense, is_linear, is_plain, refuse_input
 
 _HALF = (torch.bfloat16, torch.float16)
 # (package, class) of the supported quantized layers.
 _QUANTIZED = {("bitsandbytes", "Linear4bit"), ("bitsandbytes", "Linear8bitLt"), ("hqq", "HQQLinear")}
 
 _BASE = "DoRA on a base layer that is none of nn.Linear, transformers' Conv1D and what bitsandbytes, torchao and HQQ make of them"
-_COMPILED = "DoRA on a quantised base layer inside torch.compile"
-_MAGNITUDE = "DoRA whose magnitude is not a plain nn.Parameter on the base layer's device, or has hooks"
-_ONE_ROW = "DoRA on an input without rows"
-_BIAS = "an adapter with a bias (lora_bias) beside one with DoRA"
 
 
 @dataclass(slots=True)
@@ -65,10 +49,57 @@ class DoraPlan(Plan):
         return "lora_linear (DoRA)" if self.dense else "lora_delta (DoRA)"
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
-        return refuse_input(layer, x, self.parts[0].a) or (_ONE_ROW if x.dim() < 2 else None)
+        return refuse_input(layer, x, self.parts[0].a) or ("DoRA on an input without rows" if x.dim() < 2 else None)
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
-        return _adapted(layer, x, self)
+        """Compute the output [..., O] for x [..., I], applying the adapters in sequence as PEFT does."""
+        base, bias = self.base, self.base.bias
+        weight, kept = base._parameters.get("weight"), True
+        u: Tensor | None = None  # W x plus the adapters so far, without the bias
+        if not self.dense:
+            u = base(x)
+            assert u is not None
+            u = u if bias is None else (u - bias).to(u.dtype)
+            if not is_plain(weight):
+                weight, kept = _dequantised(base, x, self.parts[0].a), False
+        rows = weight.mT if self.transposed else weight
+        sizes, probed = x.shape[:-1], _takes_probe(x, self)
+        if probed:
+            x = torch.cat((x.reshape(-1, x.shape[-1]), _probe(x.shape[-1], x.dtype)))
+        for part in self.parts:
+            dropped = F.dropout(x, part.p) if part.p else x
+            if part.magnitude is None:
+                if u is None and part.p:
+                    u = linear(x, rows)
+                u = _plus(u, dropped, rows, part)
+                continue
+            is_whole, probe_output = not part.own_base or (u is None and not part.p), None
+            if is_whole:
+                is_first, u = u is None, _plus(u, x, rows, part)
+                probe_output = u[-1] if probed and is_first else None
+            scale = part.magnitude.float() if part.magnitude.dtype in _HALF else part.magnitude
+            scale = scale / norm(layer if kept else None, weight, part, self.transposed, probe_output)
+            if is_whole:
+                assert u is not None
+                if part is self.parts[-1] and bias is not None:
+                    u, bias = torch.addcmul(bias, u, scale).to(u.dtype), None
+                else:
+                    u = (u * scale).to(u.dtype)
+            elif u is None:
+                rest, dropped_out = linear(torch.stack([x - dropped, dropped]), rows).unbind()
+                u = torch.addcmul(rest, _plus(dropped_out, dropped, rows, part), scale).to(rest.dtype)
+            else:
+                dropped_out = linear(dropped, rows.to(x.dtype))
+                delta = torch.addcmul(-dropped_out, _plus(dropped_out, dropped, rows, part), scale)
+                u = (u + delta).to(u.dtype)
+        assert u is not None  # self.parts is not empty
+        if bias is not None:
+            u = (u + bias).to(u.dtype)
+        if self.widen and torch.is_autocast_enabled():
+            for part in self.parts:
+                if part.magnitude is not None:
+                    u = u.to(torch.promote_types(u.dtype, part.magnitude.dtype))
+        return u[:-1].view(*sizes, u.shape[-1]) if probed else u
 
 
 def read_dora(layer: Any, base: Any, widen: bool, adapters: list[Adapter]) -> DoraPlan | str:
@@ -77,17 +108,17 @@ def read_dora(layer: Any, base: Any, widen: bool, adapters: list[Adapter]) -> Do
     if not (dense or _is_known(base)) or layer.fan_in_fan_out != (type(base).__name__ == "Conv1D"):
         return _BASE
     if torch.compiler.is_compiling() and not is_plain(weight):
-        return _COMPILED
+        return "DoRA on a quantised base layer inside torch.compile"
     for adapter in adapters:
         if adapter.bias is not None:
-            return _BIAS
-        if not all(is_plain(factor) for factor in (adapter.a, adapter.b)):
+            return "an adapter with a bias (lora_bias) beside one with DoRA"
+        if not adapter.is_plain():
             return PARAMETER
         if adapter.name in layer.lora_variant and is_dora(layer.lora_variant[adapter.name]):
             adapter.magnitude = _magnitude(layer, adapter.name)
             place = adapter.a if weight is None else weight
             if adapter.magnitude is None or adapter.magnitude.device != place.device:
-                return _MAGNITUDE
+                return "DoRA whose magnitude is not a plain nn.Parameter on the base layer's device, or has hooks"
             # PEFT checks the layer's training mode here, not the dropout module's.
             dropout = layer._modules["lora_dropout"]._modules[adapter.name]
             adapter.own_base = layer.training and type(dropout) is not nn.Identity
@@ -100,7 +131,7 @@ def _is_known(base: Any) -> bool:
     if "forward" in base.__dict__:
         return False
     cls, weight = type(base), base._parameters.get("weight")
-    if cls is nn.Linear or class_name(cls) in (LINEAR, CONV1D):
+    if cls is nn.Linear or is_linear(base):
         return is_plain(weight) or type(weight).__module__.startswith("torchao.")
     return (cls.__module__.partition(".")[0], cls.__name__) in _QUANTIZED
 
@@ -111,59 +142,6 @@ def _magnitude(layer: Any, name: str) -> Tensor | None:
         return None
     magnitude = module._parameters.get("weight")
     return magnitude if is_plain(magnitude) else None
-
-
-def _adapted(layer: nn.Module, x: Tensor, plan: DoraPlan) -> Tensor:
-    """Compute the output [..., O] for x [..., I], applying the adapters in sequence as PEFT does."""
-    base, bias = plan.base, plan.base.bias
-    weight, kept = base._parameters.get("weight"), True
-    u: Tensor | None = None  # W x plus the adapters so far, without the bias
-    if not plan.dense:
-        u = base(x)
-        assert u is not None
-        u = u if bias is None else (u - bias).to(u.dtype)
-        if not is_plain(weight):
-            weight, kept = _dequantised(base, x, plan.parts[0].a), False
-    rows = weight.mT if plan.transposed else weight
-    sizes, probed = x.shape[:-1], _takes_probe(x, plan)
-    if probed:
-        x = torch.cat((x.reshape(-1, x.shape[-1]), _probe(x.shape[-1], x.dtype)))
-    for part in plan.parts:
-        dropped = F.dropout(x, part.p) if part.p else x
-        if part.magnitude is None:
-            if u is None and part.p:
-                u = linear(x, rows)
-            u = _plus(u, dropped, rows, part)
-            continue
-        is_whole, probe_output = not part.own_base or (u is None and not part.p), None
-        if is_whole:
-            is_first, u = u is None, _plus(u, x, rows, part)
-            probe_output = u[-1] if probed and is_first else None
-        scale = part.magnitude
-        if scale.dtype in _HALF:
-            scale = scale.float()
-        scale = scale / norm(layer if kept else None, weight, part, plan.transposed, probe_output)
-        if is_whole:
-            assert u is not None
-            if part is plan.parts[-1] and bias is not None:
-                u, bias = torch.addcmul(bias, u, scale).to(u.dtype), None
-            else:
-                u = (u * scale).to(u.dtype)
-        elif u is None:
-            rest, dropped_out = linear(torch.stack([x - dropped, dropped]), rows).unbind()
-            u = torch.addcmul(rest, _plus(dropped_out, dropped, rows, part), scale).to(rest.dtype)
-        else:
-            dropped_out = linear(dropped, rows.to(x.dtype))
-            delta = torch.addcmul(-dropped_out, _plus(dropped_out, dropped, rows, part), scale)
-            u = (u + delta).to(u.dtype)
-    assert u is not None  # plan.parts is not empty
-    if bias is not None:
-        u = (u + bias).to(u.dtype)
-    if plan.widen and torch.is_autocast_enabled():
-        for part in plan.parts:
-            if part.magnitude is not None:
-                u = u.to(torch.promote_types(u.dtype, part.magnitude.dtype))
-    return u[:-1].view(*sizes, u.shape[-1]) if probed else u
 
 
 def _dequantised(base: Any, x: Tensor, a: Tensor) -> Tensor:
@@ -253,7 +231,7 @@ def _plain_mode(like: Tensor, inference: bool) -> ExitStack:
     stack.enter_context(torch.inference_mode(inference))
     stack.enter_context(torch.no_grad())
     if is_autocast(like):
-        stack.enter_context(torch.autocast(device_type(like), enabled=False))
+        stack.enter_context(torch.autocast(like.device.type, enabled=False))
     return stack
 
 

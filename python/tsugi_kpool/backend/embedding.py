@@ -15,9 +15,6 @@ from .adapters import Adapter, is_hooked, kind_of, read_each, read_scaling
 from .dora import norm
 from .plan import ADAPTER_DTYPES, PARAMETER, Plan, is_plain, refuse_context, refuse_state
 
-_MODES = "the embedding has max_norm, scale_grad_by_freq or sparse gradients"
-_MAGNITUDE = "DoRA whose magnitude is not a plain nn.Parameter on the embedding's device, or has hooks"
-
 
 class EmbeddingPlan(Plan):
     """PEFT indexes A^T, which yields a transposed dense gradient. Indexing A keeps the gradient in A's layout."""
@@ -30,14 +27,14 @@ class EmbeddingPlan(Plan):
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> EmbeddingPlan | str:
-        if refused := refuse_state(layer, args, kwargs):
+        if refused := refuse_state(layer, bool(args or kwargs)):
             return refused
         base = layer.get_base_layer()
         weight = base._parameters.get("weight")
         if not is_plain(weight):
             return "the embedding's weight is not a plain nn.Parameter"
         if base.max_norm is not None or base.scale_grad_by_freq or base.sparse:
-            return _MODES
+            return "the embedding has max_norm, scale_grad_by_freq or sparse gradients"
         adapters = read_each(layer, _read, "lora_embedding_A")
         if isinstance(adapters, str):
             return adapters
@@ -83,12 +80,9 @@ def _read(layer: Any, name: str) -> Adapter | str:
     if kind == "DoraEmbeddingVariant":
         module = layer.lora_magnitude_vector[name]
         magnitude = module._parameters.get("weight")
-        if (
-            type(magnitude) is not Parameter
-            or magnitude.device != layer.get_base_layer().weight.device
-            or is_hooked(module)
-        ):
-            return _MAGNITUDE
+        device = layer.get_base_layer().weight.device
+        if type(magnitude) is not Parameter or magnitude.device != device or is_hooked(module):
+            return "DoRA whose magnitude is not a plain nn.Parameter on the embedding's device, or has hooks"
     elif kind not in (None, "MiCAEmbeddingVariant"):
         return f"LoRA variant {type(variant).__name__}"
     if isinstance(scaling, Tensor):

@@ -8,7 +8,7 @@ Its matmuls (transformers' ``grouped_mm``, ``batched_mm`` and eager experts, Lla
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,24 +24,7 @@ from ..ops.experts import lora_experts_onto
 from ..ops.selftest import dtype_name
 from .calls import CALLS
 from .frozen import FastMatmulMode, fast, gains_now, is_grouped_fallback
-from .plan import (
-    ADAPTER_DTYPES,
-    ARGUMENTS,
-    GLOBAL_HOOKS,
-    INACTIVE,
-    PARAMETER,
-    SCALING,
-    Plan,
-    has_global_hooks,
-    refuse_context,
-    refuse_state,
-)
-
-_PARAMETRIZED = (
-    "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
-)
-_TRANSPOSED = "the one expert of a transposed module, which PEFT adapts in its own way"
-_SHAPE = "the adapters do not have the parameter's shape (sharded)"
+from .plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
 _KNOWN_FORWARDS = ("transformers.models.", "torch.nn.modules.")
@@ -63,7 +46,7 @@ class ParameterPlan(Plan):
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
-        return ARGUMENTS if "adapter_names" in kwargs else _read(layer, args, kwargs)
+        return refuse_state(layer, "adapter_names" in kwargs) or _read(layer, args, kwargs)
 
     @classmethod
     def refuse_layer(cls, layer: Any) -> str | None:
@@ -80,7 +63,7 @@ class ParameterPlan(Plan):
         return None
 
     def refuse(self, layer: Any, x: Any) -> str | None:
-        reason = GLOBAL_HOOKS if has_global_hooks() else refuse_context(x)
+        reason = refuse_hooks() or refuse_context(x)
         if reason is None and self.weight.device != x.device:
             reason = "the adapters are on another device than the input"
         return reason or self.refuse_layer(layer)
@@ -99,15 +82,16 @@ class ParameterPlan(Plan):
             calls.fast -= 1
             calls.record_fallback(layer, reason)
 
-        others = FastMatmulMode() if gains_now(self.weight) else contextlib.nullcontext()
-        with others, _install_proxy(self, Use(x, refuse)):
-            return layer._modules["base_layer"](x, *self.args, **self.kwargs)
+        attributes = self.module.__dict__  # takes precedence over _parameters and is invisible to parameters()
+        attributes[self.name] = FactoredWeight(self.weight, self.left, self.right, self.scaling, Use(x, refuse))
+        try:
+            with FastMatmulMode() if gains_now(self.weight) else contextlib.nullcontext():
+                return layer._modules["base_layer"](x, *self.args, **self.kwargs)
+        finally:
+            del attributes[self.name]
 
 
 def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
-    """Return the plan for a ``lora.ParamWrapper``, or a fallback reason."""
-    if refused := refuse_state(layer, (), {}):
-        return refused
     lora_A, lora_B = layer._modules["lora_A"]._modules, layer._modules["lora_B"]._modules
     names = [name for name in layer.active_adapters if name in lora_A]
     if not names:
@@ -120,12 +104,14 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
         module = module._modules["base_layer"]
     weight = module._parameters.get(layer.parameter_name)
     if type(weight) is not Parameter or weight.layout is not torch.strided:
-        return _PARAMETRIZED
+        return "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
     if weight.dtype not in ADAPTER_DTYPES:
         return f"the parameter is {dtype_name(weight.dtype)}"
     experts = layer.num_experts
-    if weight.ndim == 3 and experts == 1 and not layer._did_swap_in_out_features:
-        return _TRANSPOSED
+    # PEFT treats a 3D weight as [E, in, out] unless it swapped the features for this module.
+    transposed = weight.ndim == 3 and not layer._did_swap_in_out_features
+    if transposed and experts == 1:
+        return "the one expert of a transposed module, which PEFT adapts in its own way"
     plan = ParameterPlan(module, layer.parameter_name, weight, args, kwargs)
     for name in names:
         a, b = lora_A[name]._parameters.get("weight"), lora_B[name]._parameters.get("weight")
@@ -134,17 +120,15 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
         if a.device != weight.device or b.device != weight.device:
             return "the adapters are on another device than the parameter"
         if not isinstance(layer.scaling[name], (float, int)):
-            return SCALING
+            return "scaling is a tensor (prepare_model_for_compiled_hotswap)"
         # PEFT's layout: the expert index varies slowest in A [E r, in] and fastest in B [out, r E].
         a, b = a.reshape(experts, -1, a.shape[1]), b.reshape(b.shape[0], -1, experts).permute(2, 0, 1)
-        # PEFT treats a 3D weight as [E, in, out] unless it swapped the features for this module.
-        transposed = weight.ndim == 3 and not layer._did_swap_in_out_features
         left, right = (a.mT, b.mT) if transposed else (b, a)
         plan.left.append(left)
         plan.right.append(right)
         plan.scaling.append(float(layer.scaling[name]))
         if weight.shape != (*(left.shape[:1] if weight.ndim == 3 else ()), left.shape[1], right.shape[2]):
-            return _SHAPE
+            return "the adapters do not have the parameter's shape (sharded)"
     if len({factor.dtype for factor in [*plan.left, *plan.right]}) > 1:
         return "the active adapters differ in dtype"
     return _refuse_now(module) or plan
@@ -181,17 +165,6 @@ class Use:
         if not self.materialized:
             self.materialized = True
             self.refuse(f"the parameter is used in {what}, which is not a product of tokens with it")
-
-
-@contextlib.contextmanager
-def _install_proxy(plan: ParameterPlan, use: Use) -> Iterator[None]:
-    """Shadow the parameter with a proxy, leaving it registered."""
-    attributes = plan.module.__dict__  # takes precedence over _parameters and is invisible to parameters()
-    attributes[plan.name] = FactoredWeight(plan.weight, plan.left, plan.right, plan.scaling, use)
-    try:
-        yield
-    finally:
-        del attributes[plan.name]
 
 
 #: Attributes that W + s B A shares with W.
@@ -274,16 +247,14 @@ class FactoredWeight:
 
     def add_to(self, y: Tensor, x: Tensor, ends: Tensor, transposed: bool, of_tokens: bool = False) -> Tensor:
         """Add the adapter terms of x W (x W^T if ``transposed``) to y. Rows are sorted by expert."""
-        A, B = self._factors(y.dtype, transposed)
-        rows = _rows_of(x, self.use.tokens) if of_tokens and x.dtype is y.dtype else None
-        with _without_autocast(y.device.type):
-            return lora_experts_onto(y, x.to(y.dtype), ends, A, B, self.scaling, self.use.tokens, rows)
-
-    def _factors(self, dtype: torch.dtype, transposed: bool) -> tuple[list[Tensor], list[Tensor]]:
         A, B = (self.right, self.left) if transposed else ([a.mT for a in self.left], [b.mT for b in self.right])
-        if A[0].dtype not in ADAPTER_DTYPES[dtype]:
-            A, B = [a.to(dtype) for a in A], [b.to(dtype) for b in B]
-        return A, B
+        if A[0].dtype not in ADAPTER_DTYPES[y.dtype]:
+            A, B = [a.to(y.dtype) for a in A], [b.to(y.dtype) for b in B]
+        rows = _rows_of(x, self.use.tokens) if of_tokens and x.dtype is y.dtype else None
+        # The matmul with W has already determined the dtype.
+        device = y.device.type
+        with torch.autocast(device, enabled=False) if torch.is_autocast_enabled(device) else contextlib.nullcontext():
+            return lora_experts_onto(y, x.to(y.dtype), ends, A, B, self.scaling, self.use.tokens, rows)
 
     def add_one(self, y: Tensor, x: Tensor, transposed: bool) -> Tensor:
         """Add the adapters of a single expert to all rows."""
@@ -363,13 +334,6 @@ for _name in ("neg", "abs", "iter", "lt", "le", "gt", "ge"):
     setattr(FactoredWeight, f"__{_name}__", _operator(f"__{_name}__"))
 
 
-def _without_autocast(device_type: str) -> Any:
-    """Disable autocast: the matmul with W has already determined the dtype."""
-    if torch.is_autocast_enabled(device_type):
-        return torch.autocast(device_type, enabled=False)
-    return contextlib.nullcontext()
-
-
 def _rows_of(x: Tensor, tokens: Tensor) -> Tensor | None:
     """Return indices [M] with x = tokens[indices] if the autograd graph shows that, else None."""
     derived: Any = x.grad_fn
@@ -422,21 +386,14 @@ def _bmm(function: Callable, left: Any, right: Any, *others: Any, **named: Any) 
 def _grouped(
     function: Callable, x: Any, weight: Any, offs: Tensor | None = None, *others: Any, **named: Any
 ) -> Tensor | None:
-    if others:
-        return None
-    if not isinstance(weight, FactoredWeight) or weight.ndim != 3 or weight.ids is not None or offs is None:
+    if others or offs is None or not isinstance(weight, FactoredWeight) or weight.ndim != 3 or weight.ids is not None:
         return None
     return weight.add_to(function(x, weight.base, offs=offs, **named), x, offs, transposed=False, of_tokens=True)
 
 
 _MATMULS: dict[Any, Callable] = {
     F.linear: _linear,
-    torch.matmul: _matmul,
-    Tensor.matmul: _matmul,
-    Tensor.__matmul__: _matmul,
-    torch.mm: _matmul,
-    Tensor.mm: _matmul,
-    torch.bmm: _bmm,
-    Tensor.bmm: _bmm,
+    **dict.fromkeys((torch.matmul, Tensor.matmul, Tensor.__matmul__, torch.mm, Tensor.mm), _matmul),
+    **dict.fromkeys((torch.bmm, Tensor.bmm), _bmm),
     torch._grouped_mm: _grouped,
 }

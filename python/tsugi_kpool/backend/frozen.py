@@ -24,37 +24,22 @@ from torch.overrides import TorchFunctionMode
 from .. import ops
 from ..ops.selftest import dtype_name
 from .calls import CALLS
-from .plan import (
-    BY_TORCH,
-    CONV1D,
-    LINEAR,
-    Plan,
-    class_name,
-    has_global_hooks,
-    is_dense,
-    refuse_context,
-    refuse_input,
-    weight_of,
-)
+from .plan import BY_TORCH, Plan, is_dense, is_linear, refuse_context, refuse_hooks, refuse_input, weight_of
 from .quantized import is_quantized, read_layout
 
 _INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
 #: The instruction set of the int16 GEMM, or None if it is not used on this CPU.
 INT16_KERNEL: str | None = _INFO.get("int16_kernel")
 _HALF = (torch.bfloat16, torch.float16)
-_slow = frozenset(dtype for dtype in _HALF if not _INFO.get(f"torch_{dtype_name(dtype)}_product_is_fast", True))
+SLOW_DTYPES = frozenset(dtype for dtype in _HALF if not _INFO.get(f"torch_{dtype_name(dtype)}_product_is_fast", True))
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
 #: Input and output features from which the operators choose the int16 GEMM.
 _MIN_WIDTH = 64
 
 
-def _slow_dtypes() -> frozenset[torch.dtype]:
-    return _slow
-
-
 def is_slow_in_torch(weight: Tensor) -> bool:
-    return weight.is_cpu and weight.dtype in _slow_dtypes()
+    return weight.is_cpu and weight.dtype in SLOW_DTYPES
 
 
 def uses_int16(dtype: torch.dtype) -> bool:
@@ -75,11 +60,8 @@ def can_gain(weight: Tensor) -> bool:
     """Return whether the operators can be faster than torch for a frozen matmul with this weight."""
     if is_slow_in_torch(weight):
         return True
-    return (
-        weight.is_cpu
-        and weight.numel() >= _MIN_ELEMENTS
-        and (weight.dtype is torch.float32 or uses_int16(weight.dtype))
-    )
+    is_large = weight.is_cpu and weight.numel() >= _MIN_ELEMENTS
+    return is_large and (weight.dtype is torch.float32 or uses_int16(weight.dtype))
 
 
 def gains_now(weight: Tensor) -> bool:
@@ -89,7 +71,7 @@ def gains_now(weight: Tensor) -> bool:
 
 def frozen_weights(layer: nn.Module) -> list[Tensor]:
     """Return the weights of a plain linear layer or of MoE experts for which :func:`can_gain` holds."""
-    ndim = 2 if class_name(type(layer)) in (LINEAR, CONV1D) else 3 if is_experts(type(layer)) else None
+    ndim = 2 if is_linear(layer) else 3 if is_experts(type(layer)) else None
     return [p for p in layer._parameters.values() if p is not None and p.ndim == ndim and can_gain(p)]
 
 
@@ -113,7 +95,7 @@ def kernel_name(dtype: torch.dtype, is_large: bool = True) -> str:
         return f"int16 GEMM ({INT16_KERNEL})"
     if is_large and INT16_KERNEL is not None and dtype is torch.float32:
         return 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
-    return "float32 GEMM" if dtype in _slow_dtypes() else "torch"
+    return "float32 GEMM" if dtype in SLOW_DTYPES else "torch"
 
 
 def kernel_of(layer: Any, dtype: torch.dtype) -> str:
@@ -125,7 +107,7 @@ def kernel_of(layer: Any, dtype: torch.dtype) -> str:
         compute = layer.__dict__.get("compute_dtype")
         kernel = kernel_name(compute if compute in _HALF else dtype, min(plan.sizes[:2]) >= _MIN_WIDTH)
         return f"{plan.format} decoded into {kernel}"
-    weight = layer._parameters.get("weight") if class_name(type(layer)) in (LINEAR, CONV1D) else None
+    weight = layer._parameters.get("weight") if is_linear(layer) else None
     weight = max(frozen_weights(layer), key=Tensor.numel, default=weight)
     if weight is None or not weight.is_cpu or weight.requires_grad or type(weight) not in (Tensor, nn.Parameter):
         return ""
@@ -184,9 +166,8 @@ def experts_forward(plain: Any) -> Callable:
 
     def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
         calls = self.__dict__.get(CALLS)
-        if calls is None or torch.compiler.is_compiling() or has_global_hooks():
-            return plain.forward(self, *args, **kwargs)
-        if not any(map(gains_now, frozen_weights(self))):
+        is_off = calls is None or torch.compiler.is_compiling() or refuse_hooks()
+        if is_off or not any(map(gains_now, frozen_weights(self))):
             return plain.forward(self, *args, **kwargs)
         calls.fast += 1
         with FastMatmulMode():

@@ -98,15 +98,11 @@ def _values(node: Node, argument: int) -> list[torch.Tensor]:
     return [factor.meta["val"] for factor in factors]
 
 
-def _joined(group: list[Node], argument: int) -> list[Any]:
-    """Concatenate one list argument of all calls."""
-    return [item for node in group for item in node.args[argument]]  # type: ignore[union-attr]
-
-
 def _fused_call(graph: Graph, group: list[Node], target: Any, *args: Any) -> list[Node]:
     """Insert one fused call for the group and return its results."""
     counts = [len(node.args[4]) for node in group]  # type: ignore[arg-type]
-    call = graph.call_function(target, (*args, *(_joined(group, index) for index in (4, 5, 6)), counts))
+    A, B, scaling = ([item for node in group for item in node.args[i]] for i in (4, 5, 6))  # type: ignore[union-attr]
+    call = graph.call_function(target, (*args, A, B, scaling, counts))
     return [_item(graph, call, index) for index in range(len(target._schema.returns))]
 
 

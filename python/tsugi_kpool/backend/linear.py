@@ -16,18 +16,7 @@ from ..ops import autograd
 from . import shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
-from .plan import (
-    UNCOMMON,
-    Adapters,
-    Plan,
-    device_type,
-    is_autocast,
-    is_dense,
-    is_plain,
-    read_adapters,
-    refuse_input,
-    weight_of,
-)
+from .plan import UNCOMMON, Adapters, Plan, device_type, is_autocast, is_dense, read_adapters, refuse_input, weight_of
 from .quantized import lora_without_grad
 from .replicated import ReplicatedPlan
 from .rows import ARROW, MIXED, Gate, Runs, is_gated, onto_runs, read_arrow, read_gate
@@ -43,8 +32,7 @@ class LinearKind:
     def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
         gate: Gate | None = None
         if args or kwargs or is_gated(layer):
-            found = read_gate(layer, args, kwargs)
-            if isinstance(found, str):
+            if isinstance(found := read_gate(layer, args, kwargs), str):
                 return found
             gate = found
         adapters = read_adapters(layer, None if gate is None else gate.adapters)
@@ -53,13 +41,12 @@ class LinearKind:
             plan = _read_each(layer, base, self.widen)
             if plan != ARROW:
                 return plan
-            found = read_arrow(layer)
-            if isinstance(found, str):
+            if isinstance(found := read_arrow(layer), str):
                 return found
             gate, adapters = found, read_adapters(layer, found.adapters)
         if isinstance(adapters, str):
             return MIXED if adapters is UNCOMMON else adapters
-        return LinearPlan(base, self.widen, [adapters], gate, shares=True)
+        return LinearPlan(base, is_dense(base), self.widen, [adapters], gate, shares=True)
 
     def idle_op(self, layer: Any) -> str:
         return "lora_linear" if is_dense(layer._modules[self.base]) else "lora_delta"
@@ -68,28 +55,17 @@ class LinearKind:
         return None
 
 
+@dataclass(slots=True, eq=False)
 class LinearPlan(Plan):
-    """One call of a linear LoRA layer. Quantized, hooked and trainable base layers are called as modules.
+    """One call of a linear LoRA layer. Quantized, hooked and trainable base layers are called as modules."""
 
-    Args:
-        groups: (A, B, scaling, dropout_p) for each dropout rate. Each group is one operator call.
-        offset: The sum of the adapters' scaled biases.
-        shares: Whether x may be shared with sibling layers. Requires one group with all of the layer's adapters.
-    """
-
-    __slots__ = ("base", "widen", "groups", "gate", "offset", "shares", "dense")
-
-    def __init__(
-        self,
-        base: Any,
-        widen: bool,
-        groups: Sequence[Adapters],
-        gate: Gate | None = None,
-        offset: Tensor | None = None,
-        shares: bool = False,
-    ):
-        self.base, self.dense, self.widen = base, is_dense(base), widen
-        self.groups, self.gate, self.offset, self.shares = groups, gate, offset, shares
+    base: Any
+    dense: bool  # compute W x here instead of calling the base layer
+    widen: bool
+    groups: Sequence[Adapters]  # (A, B, scaling, dropout_p) for each dropout rate; each is one operator call
+    gate: Gate | None = None
+    offset: Tensor | None = None  # the sum of the adapters' scaled biases
+    shares: bool = False  # x may be shared with sibling layers; requires one group with all of the layer's adapters
 
     @classmethod
     def of(cls, base: Any, widen: bool, adapters: list[Adapter]) -> Any:
@@ -103,7 +79,7 @@ class LinearPlan(Plan):
             scaling.append(adapter.scaling)
             if adapter.bias is not None:
                 offset = adapter.bias if offset is None else offset + adapter.bias
-        return cls(base, widen, [*groups.values()], offset=offset)
+        return cls(base, is_dense(base), widen, [*groups.values()], offset=offset)
 
     @property
     def op(self) -> str:  # type: ignore[override]
@@ -129,19 +105,18 @@ class LinearPlan(Plan):
             if torch.compiler.is_compiling():
                 _share_in_graphs()
         rng = None if p == 0.0 else ops.draw_rng(x.device)
-        y = shared_input.lora_linear(
-            x, weight, bias, A, B, scaling, p, rng, weights, layer=layer if self.shares else None
-        )
-        for factors in others:
-            y = _onto(y, x, False, *factors)
+        reader = layer if self.shares else None
+        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader)
+        for group in others:
+            y = _onto(y, x, False, group)
         return y
 
     def add(self, y: Tensor, x: Tensor, weights: Tensor | Runs | None = None, layer: Any = None) -> Tensor:
         """Return y plus the adapters' output for x."""
         if self.offset is not None:
             y = (y + self.offset).to(y.dtype)
-        for factors in self.groups:
-            y = _onto(y, x, self.widen, *factors, weights, layer if self.shares else None)
+        for group in self.groups:
+            y = _onto(y, x, self.widen, group, weights, layer if self.shares else None)
         return y
 
 
@@ -182,17 +157,10 @@ def by_torch(x: Tensor, weight: Tensor, bias: Tensor | None, a: Tensor, b: Tenso
 
 
 def _onto(
-    result: Tensor,
-    x: Tensor,
-    widen: bool,
-    A: list[Tensor],
-    B: list[Tensor],
-    scaling: list[float],
-    p: float,
-    weights: Tensor | Runs | None = None,
-    layer: nn.Module | None = None,
+    result: Tensor, x: Tensor, widen: bool, group: Adapters, weights: Tensor | Runs | None = None, layer: Any = None
 ) -> Tensor:
     """Add the adapters to a base output, with PEFT's dtypes. If given, ``layer`` has exactly these adapters."""
+    A, B, scaling, p = group
     add: Any = onto_runs if isinstance(weights, Runs) else shared_input.lora_delta
     rng = None if p == 0.0 else ops.draw_rng(x.device)
     dtype = result.dtype
@@ -216,6 +184,6 @@ def _read_each(layer: Any, base: Any, widen: bool) -> Plan | str:
         return adapters
     if any(is_dora(layer.lora_variant.get(adapter.name)) for adapter in adapters):
         return read_dora(layer, base, widen, adapters)
-    if not all(is_plain(factor) for adapter in adapters for factor in (adapter.a, adapter.b)):
+    if not all(adapter.is_plain() for adapter in adapters):
         return ReplicatedPlan.of(base, adapters)
     return LinearPlan.of(base, widen, adapters)

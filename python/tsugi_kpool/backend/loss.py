@@ -54,7 +54,7 @@ def install(model_class: Any, original: Callable) -> None:
 
 def _applies(logits: Tensor) -> bool:
     return (
-        isinstance(logits.grad_fn, autograd._LoraApply._backward_cls)
+        isinstance(logits.grad_fn, autograd.LoraBackward)
         and torch.is_grad_enabled()
         and logits.is_cpu
         and logits.numel() >= _CHUNK

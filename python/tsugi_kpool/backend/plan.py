@@ -51,14 +51,9 @@ INACTIVE = "no active adapter on this layer"
 BY_TORCH = "a layer without LoRA, whose product is torch's"
 IDLE = frozenset({DISABLED, MERGED, INACTIVE, BY_TORCH})
 
-ARGUMENTS = "called with more than the input (adapter_names, alora_offsets or others)"
-GLOBAL_HOOKS = "global module hooks are registered"
 PARAMETER = "an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)"
-SCALING = "scaling is a tensor (prepare_model_for_compiled_hotswap)"
 DTYPES = "the active adapters differ in dtype"
 UNCOMMON = "an adapter that needs a closer look"  # not a fallback: backend/adapters.py reads the layer instead
-_INPUT = "the input is not a plain strided tensor"
-_TRANSFORM = "inside a torch.func transform or forward-mode differentiation"
 _TRACE = "inside torch.jit tracing or torch.export"
 
 ADAPTER_DTYPES = {
@@ -79,6 +74,10 @@ CONV1D = "transformers.pytorch_utils.Conv1D"
 def class_name(cls: type) -> str:
     """Return the fully qualified name, to tell apart classes of the same name."""
     return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def is_linear(module: nn.Module) -> bool:
+    return class_name(type(module)) in (LINEAR, CONV1D)
 
 
 def is_plain_forward(module: nn.Module) -> bool:
@@ -165,10 +164,10 @@ def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters |
     return A, B, scaling, p
 
 
-def refuse_state(layer: Any, args: tuple, kwargs: dict) -> str | None:
+def refuse_state(layer: Any, has_arguments: bool) -> str | None:
     """Return a fallback reason for extra call arguments or for disabled or merged adapters, or None."""
-    if args or kwargs:
-        return ARGUMENTS
+    if has_arguments:
+        return "called with more than the input (adapter_names, alora_offsets or others)"
     if layer._disable_adapters:
         return DISABLED
     return MERGED if layer.merged_adapters else None
@@ -203,11 +202,8 @@ def weight_of(base: nn.Module) -> Tensor:
 
 
 # Bound once to avoid attribute lookups on every call.
-_strided, _is_compiling, _is_any_autocast_enabled = (
-    torch.strided,
-    torch.compiler.is_compiling,
-    torch._C._is_any_autocast_enabled,
-)
+_strided, _is_compiling = torch.strided, torch.compiler.is_compiling
+_is_any_autocast_enabled = torch._C._is_any_autocast_enabled
 _tracing_state, _interpreter_stack = torch._C._get_tracing_state, torch._C._functorch.peek_interpreter_stack
 
 
@@ -234,20 +230,17 @@ def is_autocast(x: Tensor) -> bool:
     return (_is_compiling() or _is_any_autocast_enabled()) and torch.is_autocast_enabled(device_type(x))
 
 
-def has_global_hooks() -> bool:
-    """Return whether global module hooks (``FlopCounterMode``, ...) expect calls of submodules that we would skip."""
-    return bool(
-        _nn_module._global_forward_hooks or _nn_module._global_forward_pre_hooks
-        or _nn_module._global_backward_hooks or _nn_module._global_backward_pre_hooks
-    )  # fmt: skip
+def refuse_hooks() -> str | None:
+    """Return a fallback reason if global module hooks (``FlopCounterMode``, ...) expect calls that we would skip."""
+    forward = _nn_module._global_forward_hooks or _nn_module._global_forward_pre_hooks
+    backward = _nn_module._global_backward_hooks or _nn_module._global_backward_pre_hooks
+    return "global module hooks are registered" if forward or backward else None
 
 
 def refuse_context(x: Any) -> str | None:
     """Return why the operators cannot take this input in the current execution context, or None."""
-    if type(x) is not Tensor and type(x) is not Parameter:
-        return _INPUT
-    if x.layout is not _strided or x.is_nested:
-        return _INPUT
+    if (type(x) is not Tensor and type(x) is not Parameter) or x.layout is not _strided or x.is_nested:
+        return "the input is not a plain strided tensor"
     device = device_type(x)
     if device not in DEVICE_TYPES:
         return f"no kernel for device type {device!r}"
@@ -258,7 +251,7 @@ def refuse_context(x: Any) -> str | None:
         # The first call on a device, which triggers the self-test, may be compiled.
         return selftest.fault_when_compiled(device, x.device.index)
     if forward_ad._current_level >= 0 or _interpreter_stack() is not None:
-        return _TRANSFORM
+        return "inside a torch.func transform or forward-mode differentiation"
     if _tracing_state() is not None:
         return _TRACE
     return selftest.fault("cpu" if device == "cpu" else x.device)
@@ -266,9 +259,7 @@ def refuse_context(x: Any) -> str | None:
 
 def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
     """Return why the operators cannot take this input with adapters of ``a``'s dtype and device, or None."""
-    if has_global_hooks():
-        return GLOBAL_HOOKS
-    if refused := refuse_context(x):
+    if refused := refuse_hooks() or refuse_context(x):
         return refused
     x_dtype, dtype = x.dtype, a.dtype
     if a.device != x.device:
@@ -276,10 +267,8 @@ def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
     if is_autocast(x):
         # The operators cast like F.linear. PEFT first casts the input to the adapters' dtype, which rounds once more if
         # that is the other 16-bit type.
-        if (
-            x_dtype in (torch.float32, torch.bfloat16, torch.float16)
-            and (dtype is torch.float32 or dtype is torch.get_autocast_dtype(device_type(x)))
-        ):  # fmt: skip
+        is_cast = x_dtype in (torch.float32, torch.bfloat16, torch.float16)
+        if is_cast and (dtype is torch.float32 or dtype is torch.get_autocast_dtype(device_type(x))):
             return None
     elif dtype in ADAPTER_DTYPES.get(x_dtype, ()):
         if x_dtype is dtype or getattr(layer, "cast_input_dtype_enabled", True):

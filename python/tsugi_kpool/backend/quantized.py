@@ -17,7 +17,7 @@ from ..ops.autograd import native, overload
 from ..ops.quantized import Sizes, quantized_linear
 from .adapters import is_hooked
 from .calls import CALLS
-from .plan import BY_TORCH, Plan, class_name, has_global_hooks, is_autocast, refuse_context
+from .plan import BY_TORCH, Plan, class_name, is_autocast, refuse_context, refuse_hooks
 
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
@@ -44,7 +44,7 @@ class QuantizedPlan(Plan):
         return BY_TORCH if isinstance(plan, str) else plan
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
-        if has_global_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
+        if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
             return BY_TORCH
         return None if x.dtype is torch.float32 or x.dtype in _HALF else BY_TORCH
 
@@ -67,13 +67,8 @@ def lora_without_grad(
     layer: nn.Module, x: Tensor, A: list[Tensor], B: list[Tensor], scaling: list[float]
 ) -> Tensor | None:
     """Compute a base layer and its adapters in one call, as token generation needs. Return None for any other base layer."""
-    if (
-        CALLS not in layer.__dict__
-        or not is_quantized(layer)
-        or is_hooked(layer)
-        or is_autocast(x)
-        or not ops.is_eager()
-    ):
+    is_accelerated = CALLS in layer.__dict__ and is_quantized(layer)
+    if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
         return None
     plan, bias = read_layout(layer), layer._parameters["bias"]
     if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64:

@@ -54,6 +54,5 @@ class ReplicatedPlan(Plan):
         local, scaling = x.to_local(grad_placements=gradients), [adapter.scaling for adapter in self.adapters]
         y_local = y.to_local()
         result = ops.lora_delta(y_local, local.to(y_local.dtype), A, B, scaling)
-        return DTensor.from_local(
-            result, y.device_mesh, y.placements, run_check=False, shape=y.shape, stride=y.stride()
-        )
+        mesh, placements = y.device_mesh, y.placements
+        return DTensor.from_local(result, mesh, placements, run_check=False, shape=y.shape, stride=y.stride())

@@ -80,32 +80,29 @@ class BackendReport:
         self._inspect = inspect
         self._undo = undo
         self._calls = calls  # set only by use_backend() without a model
-        self._open = model is not None
         self._snapshots: list[LayerSnapshot] = []
         self._refresh()
 
-    def _refresh(self) -> None:
-        model = self._model() if self._model is not None and self._open else None
+    def _refresh(self) -> list[LayerSnapshot]:
+        model = None if self._model is None else self._model()
         if model is not None:
             self._snapshots = self._inspect(model)
+        return self._snapshots
 
     @property
     def layers(self) -> list[LayerReport]:
         """All LoRA layers. Empty for ``use_backend()`` without a model, which only counts calls."""
-        self._refresh()
-        return [seen.with_calls() for seen in self._snapshots if seen.is_lora]
+        return [seen.with_calls() for seen in self._refresh() if seen.is_lora]
 
     @property
     def not_lora(self) -> list[LayerReport]:
         """Layers of other PEFT methods (IA3, trainable tokens, ...), which are unchanged."""
-        self._refresh()
-        return [seen.layer for seen in self._snapshots if seen.is_peft and not seen.is_lora]
+        return [seen.layer for seen in self._refresh() if seen.is_peft and not seen.is_lora]
 
     @property
     def frozen(self) -> list[LayerReport]:
         """Frozen linear layers and MoE experts without LoRA that are accelerated too."""
-        self._refresh()
-        return [seen.layer for seen in self._snapshots if not seen.is_peft and seen.layer.accelerated]
+        return [seen.layer for seen in self._refresh() if not seen.is_peft and seen.layer.accelerated]
 
     @property
     def accelerated(self) -> list[LayerReport]:
@@ -134,9 +131,8 @@ class BackendReport:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self._refresh()
-        self._snapshots = [replace(seen, layer=seen.with_calls(), calls=None) for seen in self._snapshots]
-        self._open = False
+        self._snapshots = [replace(seen, layer=seen.with_calls(), calls=None) for seen in self._refresh()]
+        self._model = None
         self._undo()
 
     def __repr__(self) -> str:
@@ -191,7 +187,9 @@ def _table(layers: list[LayerReport]) -> tuple[str, list[tuple[str, ...]]]:
         ranks = ",".join(map(str, layer.ranks if len(set(layer.ranks)) > 1 else layer.ranks[:1]))
         adapters = f"{layer.active} of {layer.adapters}" + (f", r={ranks}" if ranks else "")
         how = (layer.op or "PEFT") + (f": {layer.reason}" if layer.reason else "")
-        name = _pattern(layer.name) + (f" [{layer.parameter}]" if layer.parameter else "")
+        parts = layer.name.removeprefix("base_model.model.").split(".")
+        name = ".".join("*" if part.isdigit() else part for part in parts)
+        name += f" [{layer.parameter}]" if layer.parameter else ""
         groups[name, layer.kind, shape, adapters, how] += 1
     rows = [(name, f"x{count}", *rest) for (name, *rest), count in groups.items()]
     if len(rows) < 2:
@@ -208,12 +206,6 @@ def _table(layers: list[LayerReport]) -> tuple[str, list[tuple[str, ...]]]:
     return "; ".join(notes), [tuple(row[column] for column in sorted(left)) for row in (_HEAD, *rows)]
 
 
-def _pattern(name: str) -> str:
-    """Replace the indices in a layer name with * and strip PEFT's prefix."""
-    parts = name.removeprefix("base_model.model.").split(".")
-    return ".".join("*" if part.isdigit() else part for part in parts)
-
-
 def aligned(rows: list[tuple[str, ...]]) -> list[str]:
     """Format a table for the terminal, wrapping the last column."""
     widths = [max(map(len, column)) for column in zip(*rows)][:-1]
@@ -228,11 +220,11 @@ def aligned(rows: list[tuple[str, ...]]) -> list[str]:
 
 def html_table(headline: str, rows: list[tuple[str, ...]], footlines: Sequence[str] = ()) -> str:
     """Format a table as HTML. The first row is the header."""
-    head, body = ("".join(_html_row(row, tag) for row in part) for part, tag in ((rows[:1], "th"), (rows[1:], "td")))
+    head, body = _html_rows(rows[:1], "th"), _html_rows(rows[1:], "td")
     table = f"<table><thead>{head}</thead><tbody>{body}</tbody></table>" if rows else ""
     below = "<br>".join(map(html.escape, footlines))
     return f"<p>{html.escape(headline)}</p>{table}" + (f"<p>{below}</p>" if below else "")
 
 
-def _html_row(row: tuple[str, ...], tag: str) -> str:
-    return "<tr>" + "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in row) + "</tr>"
+def _html_rows(rows: list[tuple[str, ...]], tag: str) -> str:
+    return "".join("<tr>" + "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in row) + "</tr>" for row in rows)

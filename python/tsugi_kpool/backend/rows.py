@@ -105,9 +105,8 @@ def _weights(
     samples, tokens = shape[0], shape[1] if len(shape) == 2 and from_offset else 1
     weights = torch.ones(samples, tokens, len(adapters))
     if names is not None:
-        weights *= torch.tensor([[name == adapter for adapter in adapters] for name in names]).view(
-            samples, 1, len(adapters)
-        )
+        chosen = torch.tensor([[name == adapter for adapter in adapters] for name in names])
+        weights *= chosen.view(samples, 1, len(adapters))
     for k, late in enumerate(from_offset):
         for sample, offset in enumerate(offsets or [0] * samples) if late else ():
             # Offsets count from the end. A sample without one does not use the adapter.
@@ -267,39 +266,27 @@ def adapter_rows(model: nn.Module, names: Sequence[str]) -> Iterator[None]:
         hooks.__enter__()
     finally:
         tuner.training = mode
-    passes, handle = _Passes(), None
-    try:
+    passes = set()
+
+    def record_pass(layer: nn.Module, args: Any) -> None:
+        if torch._C._current_graph_task_id() != -1:
+            passes.add("recomputed")
+        elif layer.training:
+            passes.add("forward")
+
+    with contextlib.ExitStack() as stack:
+        # Do not pass the exception: PEFT's context manager would then leave its hooks installed.
+        stack.callback(hooks.__exit__, None, None, None)
         layers = [layer for layer in tuner.modules() if isinstance(layer, LoraLayer)]
         _warn_if_frozen(layers, names)
-        if _recomputes(tuner):
-            handle = layers[0].register_forward_pre_hook(passes.count)
+        if any(getattr(module, "gradient_checkpointing", False) and module.training for module in tuner.modules()):
+            stack.enter_context(layers[0].register_forward_pre_hook(record_pass))
         yield
-        if passes.forward and not passes.recomputed and torch.is_grad_enabled():
+        if passes == {"forward"} and torch.is_grad_enabled():
             raise RuntimeError(
                 "adapter_rows: the block ended before the backward pass, but gradient checkpointing would recompute the "
                 "layers without the adapter names; call backward() inside the block"
             )
-    finally:
-        if handle is not None:
-            handle.remove()
-        # Do not pass the exception: PEFT's context manager would then leave its hooks installed.
-        hooks.__exit__(None, None, None)
-
-
-class _Passes:
-    """Records whether a layer ran in training mode, and whether it was recomputed during backward."""
-
-    forward = recomputed = False
-
-    def count(self, layer: nn.Module, args: Any) -> None:
-        if torch._C._current_graph_task_id() != -1:
-            self.recomputed = True
-        elif layer.training:
-            self.forward = True
-
-
-def _recomputes(model: nn.Module) -> bool:
-    return any(getattr(module, "gradient_checkpointing", False) and module.training for module in model.modules())
 
 
 def _warn_if_frozen(layers: list[Any], names: list[str]) -> None:

@@ -190,19 +190,11 @@ def _apply(
     return y
 
 
-def lora_linear(
-    x: Tensor,
-    weight: Tensor,
-    bias: Tensor | None,
-    A: list[Tensor],
-    B: list[Tensor],
-    *others: Any,
-    layer: nn.Module | None = None,
-) -> Tensor:
+def lora_linear(x: Tensor, *others: Any, layer: nn.Module | None = None) -> Tensor:
     """Like ``ops.lora_linear``, but share x. Sharing H too requires ``layer``, which has exactly these adapters."""
     if not _is_trained(x):
-        return ops.lora_linear(x, weight, bias, A, B, *others)
-    return _apply(layer, None, x, weight, bias, A, B, *others)
+        return ops.lora_linear(x, *others)
+    return _apply(layer, None, x, *others)
 
 
 def lora_delta(base: Tensor, x: Tensor, *others: Any, layer: nn.Module | None = None) -> Tensor:

@@ -22,19 +22,10 @@ from torch import Tensor, nn
 from .. import ops
 from ..ops.selftest import dtype_name
 from ..warn import warn_user
-from . import attention, loss
+from . import attention, inspection, loss
 from .calls import CALLS, Calls, warned
 from .frozen import experts_forward, frozen_layers, frozen_weights, is_experts, is_slow_in_torch
-from .inspection import (
-    TunerLayer,
-    find_tuner_layers,
-    inspect_model,
-    original_class,
-    read_plan,
-    replaced_reason,
-    short_name,
-    unsupported_reason,
-)
+from .inspection import TunerLayer, inspect_model, original_class, replaced_reason, unsupported_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
 from .plan import IDLE, LINEAR, class_name
@@ -43,8 +34,6 @@ from .rows import XLORA, xlora_of
 from .siblings import link_copy, link_siblings
 
 BACKENDS = ("auto", "tsugi", "peft")
-
-
 _is_compiling = torch.compiler.is_compiling
 
 
@@ -96,28 +85,20 @@ def _accelerated_class(peft_class: Any) -> Any:
             link_copy(self, new, memo)
         return new
 
-    # PEFT's wrappers forward attributes to the plain layer inside, so its __deepcopy__ would drop the wrapper.
-    copies = {"__deepcopy__": deep_copy} if peft_class.__module__.startswith("peft.") else {}
     if is_experts(peft_class):
         forward = experts_forward(peft_class)
     else:
         forward = _accelerated_forward(peft_class, KINDS[class_name(peft_class)])
         if class_name(peft_class) == LINEAR:
             forward = _named_input(forward)
+    members = {"forward": forward, "__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
+    # PEFT's wrappers forward attributes to the plain layer inside, so its __deepcopy__ would drop the wrapper.
+    if peft_class.__module__.startswith("peft."):
+        members["__deepcopy__"] = deep_copy
     # Keep the name and module: PEFT, transformers and users print them and match on them.
-    cls: Any = type(peft_class)(
-        peft_class.__name__,
-        (peft_class,),
-        {
-            "__module__": peft_class.__module__,
-            "__qualname__": peft_class.__qualname__,
-            "__doc__": f"{class_name(peft_class)} with the forward of torch.ops.tsugi.",
-            "_tsugi_peft_class": peft_class,
-            "__reduce_ex__": reduce_ex,
-            **copies,
-            "forward": forward,
-        },
-    )
+    members |= {"__module__": peft_class.__module__, "__qualname__": peft_class.__qualname__}
+    members["__doc__"] = f"{class_name(peft_class)} with the forward of torch.ops.tsugi."
+    cls: Any = type(peft_class)(peft_class.__name__, (peft_class,), members)
     SUBCLASSES[peft_class] = cls
     return cls
 
@@ -322,7 +303,7 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
         hint = f"; write use_backend(model, {model!r})" if model in BACKENDS else ""
         raise TypeError(f"use_backend: model is a {type(model).__name__}, expected a torch.nn.Module{hint}")
 
-    tuner_layers = find_tuner_layers(model)
+    tuner_layers = inspection.find_tuner_layers(model)
     layers = [layer for layer in tuner_layers if layer.is_lora]
     undo = _make_undo(model)
     if backend == "peft":
@@ -338,7 +319,7 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
     for layer in layers:
         reason = unsupported_reason(layer.module, layer.inside_attention)
         if reason is None and backend == "tsugi":
-            plan = read_plan(layer.module)[1]
+            plan = inspection.read_plan(layer.module)[1]
             reason = plan if isinstance(plan, str) and plan not in IDLE else None
         if reason is None:
             accelerated.append(layer.module)
@@ -420,8 +401,7 @@ def _no_lora_warning(model: nn.Module, others: list[TunerLayer]) -> str:
         f"use_backend: this {type(model).__name__} has no LoRA layer, so there is nothing to accelerate. Call use_backend "
         "after get_peft_model(model, LoraConfig(...)). LoRA layers that PEFT adds to this model later will be covered."
     )
-    kinds = Counter(short_name(layer.module) for layer in others)
-    if kinds:
+    if kinds := Counter(inspection.short_name(layer.module) for layer in others):
         message += f" Its PEFT layers are not LoRA: {', '.join(f'{n} x {kind}' for kind, n in kinds.items())}."
     return message
 
