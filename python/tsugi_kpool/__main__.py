@@ -23,11 +23,11 @@ def main(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit status. torch and PEFT are imported only after the options are parsed."""
     try:
         options = read_options(arguments)
-        silence_bitsandbytes()
+        # When PEFT imports bitsandbytes, it logs a warning about a missing 4-bit CPU kernel.
+        logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
+        name = "coordinator" if options.command == "meet" else options.command
         with exit_on_interrupt(), status_line("importing torch and PEFT ..."):
-            command = importlib.import_module(
-                ".cli.coordinator" if options.command == "meet" else f".cli.{options.command}", __package__
-            )
+            command = importlib.import_module(f".cli.{name}", __package__)
         try:
             return command.main(options)
         except CommandError as error:
@@ -91,11 +91,6 @@ def exit_on_interrupt() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def silence_bitsandbytes() -> None:
-    """Suppress the warning about a missing 4-bit CPU kernel, which bitsandbytes logs when PEFT imports it."""
-    logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
 
 
 if __name__ == "__main__":

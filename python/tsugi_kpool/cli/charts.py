@@ -65,9 +65,7 @@ def number(value: float | None) -> str:
         return "-"
     if value and not 1e-3 <= abs(value) < 1e6:
         return f"{value:.2e}".replace("e+0", "e").replace("e-0", "e-").replace("e+", "e")
-    digits = (
-        0 if value == int(value) else next((d for d, above in enumerate((1000, 100, 10)) if abs(value) >= above), 3)
-    )
+    digits = 0 if value == int(value) else sum(abs(value) < limit for limit in (10, 100, 1000))
     return f"{value:,.{digits}f}"
 
 
@@ -155,17 +153,13 @@ def plot(lines: Sequence[Line], x: Axis, y: Axis, limit: float | None = None) ->
     xs = _Scale([px for line in lines for px, _ in line.points], x, LEFT, RIGHT)
     ys = _Scale(extent if limit is None else [*extent, limit], y, BOTTOM, TOP)
     parts = [_label(0, 11, y.label, "start"), _label(RIGHT, HEIGHT - 6, x.label, "end")]
-    parts += [
-        _path("grid", [(LEFT, at), (RIGHT, at)]) + _label(LEFT - 6, at + 4, caption, "end")
-        for at, caption in ys.ticks()
-    ]
+    for at, caption in ys.ticks():
+        parts += [_path("grid", [(LEFT, at), (RIGHT, at)]), _label(LEFT - 6, at + 4, caption, "end")]
     parts += [_label(at, BOTTOM + 16, caption) for at, caption in xs.ticks()]
     for line, above, below in zip(lines, bands[::2], bands[1::2]):
         kind = f"c{line.key % COLORS}"
-        band, points = (
-            [(xs.position(px), ys.position(py)) for px, py in each] for each in (above + below[::-1], line.points)
-        )
-        if band:
+        points = [(xs.position(px), ys.position(py)) for px, py in line.points]
+        if band := [(xs.position(px), ys.position(py)) for px, py in above + below[::-1]]:
             parts.append(_path(f"band {kind}", band))
         end_x, end_y = points[-1]
         mark = f'<circle class="{kind}" cx="{end_x:.1f}" cy="{end_y:.1f}" r="4"/>'
@@ -216,10 +210,7 @@ def timeline(rows: Sequence[tuple[str, Sequence[tuple[int, bool]]]], x: Axis) ->
             cell = position * cells // last
             found[cell] = found.get(cell, False) or flag
         for kind, wanted in (("no", False), ("yes", True)):
-            at = [
-                f"M{scale.position(cell * last / cells):.1f} {18 * row}h{width:.1f}v15h-{width:.1f}z"
-                for cell in found
-                if found[cell] == wanted
-            ]
-            parts.append(f'<path class="{kind}" d="{"".join(at)}"/>' if at else "")
+            starts = [scale.position(cell * last / cells) for cell in found if found[cell] == wanted]
+            boxes = "".join(f"M{start:.1f} {18 * row}h{width:.1f}v15h-{width:.1f}z" for start in starts)
+            parts.append(f'<path class="{kind}" d="{boxes}"/>' if boxes else "")
     return _svg(2 * WIDTH, below + 34, "timeline of the events counted in the table", parts)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import ipaddress
 import itertools
@@ -67,11 +68,9 @@ class Client:
         names = [name for name in self.models if name not in adapters]
         names.sort(key=lambda name: bool(self.models[name].get("parent")))  # other users' adapters last
         self.base = next((name for name in names if Path(name).name == Path(base).name), names[0] if names else base)
-        self.llama_ids: dict[str, int] | None
-        try:
+        self.llama_ids: dict[str, int] | None = None
+        with contextlib.suppress(CommandError, TypeError, KeyError):
             self.llama_ids = {Path(each["path"]).stem: each["id"] for each in self._request("/lora-adapters")}
-        except (CommandError, TypeError, KeyError):
-            self.llama_ids = None
 
     def complete(self, texts: list[str], adapter: str | None = None) -> TopLogprobs:
         """Return the top next tokens after each text.
@@ -200,7 +199,6 @@ def _token(token: int | str) -> int | str:
 
 
 def _error_message(text: str) -> str:
-    """Extract a one-line message from the body of an error response."""
     try:
         body = json.loads(text)
         error = body.get("error", body)

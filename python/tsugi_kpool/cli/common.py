@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from pathlib import PureWindowsPath
 
-from ..texts import first_line
+from ..texts import first_line, is_run_address, without_key
 
 __all__ = ["CommandError", "colored", "first_line", "is_run_address", "shell_assignment", "without_key"]
 
@@ -25,16 +24,6 @@ def colored(text: str, color: str) -> str:
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m"
 
 
-def is_run_address(text: str) -> bool:
-    """Return whether ``text`` has the form of a URL or of ``host:port``."""
-    return re.match(r"\w+://|(\[.*\]|[^/\\:#]+):[0-9]+($|[/#])", text) is not None
-
-
-def without_key(text: str) -> str:
-    """Remove anything from an address that could be a key."""
-    return re.sub("[0-9a-fA-F]{32,}", "...", text.partition("#")[0])
-
-
 def shell_assignment(name: str, value: str) -> str:
     """Return the command that sets an environment variable in the user's shell."""
     shell = PureWindowsPath(os.environ.get("SHELL", "")).stem  # accepts both path separators
@@ -44,7 +33,5 @@ def shell_assignment(name: str, value: str) -> str:
         return f'set "{name}={value}"'
     if shell in ("pwsh", "powershell"):
         return "$env:{} = '{}'".format(name, value.replace("'", "''"))
-    template = {"fish": "set -gx {} '{}'", "csh": "setenv {} '{}'", "tcsh": "setenv {} '{}'"}.get(
-        shell, "export {}='{}'"
-    )
-    return template.format(name, value.replace("'", "'\\''"))
+    templates = {"fish": "set -gx {} '{}'", "csh": "setenv {} '{}'", "tcsh": "setenv {} '{}'"}
+    return templates.get(shell, "export {}='{}'").format(name, value.replace("'", "'\\''"))

@@ -94,7 +94,8 @@ class Runner:
     """A PEFT model with the named adapters, on one backend. It shares the frozen weights of ``base``."""
 
     def __init__(self, backend: str, base: Any, names: list[str], options: argparse.Namespace):
-        self.backend, self.names, self.options, self.dtype = backend, names, options, dtype_name(base.dtype)
+        self.backend, self.base, self.names, self.options = backend, base, names, options
+        self.dtype = dtype_name(base.dtype)
         torch.manual_seed(options.seed)
         config = lora_config(options)
         try:
@@ -130,6 +131,22 @@ class Runner:
     def held_out_loss(self, data: Data, k: int) -> float:
         with all_adapters(self.model, k, len(self.names)):
             return data.held_out_loss(self.model)
+
+    def save_and_reload(self, data: Data, k: int, folder: Path) -> bool:
+        """Save the adapters, load them into a new model, and return whether the logits are bitwise equal."""
+        # The embeddings are frozen, and "auto" would query the Hub for the vocabulary size.
+        self.model.save_pretrained(folder, save_embedding_layers=False)
+        first, *others = self.names
+        path = folder if first == "default" else folder / first
+        reloaded = PeftModel.from_pretrained(share_weights(self.base), path, adapter_name=first)
+        for name in others:
+            reloaded.load_adapter(folder / name, adapter_name=name)
+        use_backend(reloaded)
+        logits = []
+        for model in (self.model, reloaded):
+            with all_adapters(model, k, len(self.names)), torch.no_grad():
+                logits.append(model(input_ids=data.held_out[:1]).logits)
+        return torch.equal(*logits)
 
 
 def _now(device: torch.device) -> float:
@@ -194,20 +211,3 @@ def compare(title: str, peft: Runner, ours: Runner, data: Data, k: int, steps: i
         status = (f"{runner.backend} {curve.loss[-1]:.4f} {curve.step_time:.2f} s" for runner, curve in runs)
         bar.set_postfix_str(", ".join(status), refresh=False)
     return Comparison(runs[0][1], runs[1][1], str(data), ours.options.dropout)
-
-
-def save_and_reload(base: nn.Module, runner: Runner, data: Data, k: int, folder: Path) -> bool:
-    """Save the adapters, load them into a new model, and return whether the logits are bitwise equal."""
-    # The embeddings are frozen, and "auto" would query the Hub for the vocabulary size.
-    runner.model.save_pretrained(folder, save_embedding_layers=False)
-    first, *others = runner.names
-    path = folder if first == "default" else folder / first
-    reloaded = PeftModel.from_pretrained(share_weights(base), path, adapter_name=first)
-    for name in others:
-        reloaded.load_adapter(folder / name, adapter_name=name)
-    use_backend(reloaded)
-    logits = []
-    for model in (runner.model, reloaded):
-        with all_adapters(model, k, len(runner.names)), torch.no_grad():
-            logits.append(model(input_ids=data.held_out[:1]).logits)
-    return torch.equal(*logits)

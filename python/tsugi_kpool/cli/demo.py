@@ -25,17 +25,7 @@ from .._version import __version__
 from ..ops.selftest import dtype_name
 from ..pool.members import member_names
 from .common import CommandError, first_line
-from .comparison import (
-    PEFT,
-    TOLERANCE,
-    TSUGI,
-    WARMUP_STEPS,
-    Comparison,
-    Runner,
-    choose_baseline,
-    compare,
-    save_and_reload,
-)
+from .comparison import PEFT, TOLERANCE, TSUGI, WARMUP_STEPS, Comparison, Runner, choose_baseline, compare
 from .demo_training import WORLD_SIZE, train_local_sgd, train_pool
 from .doctor import fallback_reason
 from .machine import machine
@@ -99,7 +89,6 @@ class Demo:
     """The stages of the demo, in order. Each prints its results and records them for results.json."""
 
     def __init__(self, options: argparse.Namespace):
-        self.base: Any
         self.base, self.texts, (self.model_name, title) = load(
             options.model, options.text, options.device, options.dtype
         )
@@ -149,7 +138,7 @@ class Demo:
             "baseline": {key: value for key, value in vars(self.baseline).items() if key != "bfloat16"},
             "bfloat16": self.baseline.bfloat16,
         }
-        self._record({SINGLE: run}, ours, save_and_reload(self.base, ours, data, 1, options.out / "lora"))
+        self._record({SINGLE: run}, ours, ours.save_and_reload(data, 1, options.out / "lora"))
 
     def several_adapters(self) -> None:
         options, data = self.options, self._data(self.tokens, self.options.batch)
@@ -158,7 +147,7 @@ class Demo:
         print(f"\n== K of {options.adapters} adapters active{moe}: {data} tokens per step, {options.dtype}")
         peft, ours = self._runners(self.base, list(member_names("default", options.adapters)), options)
         by_k = {options.active: compare(f"K={options.active}", peft, ours, data, options.active, options.steps)}
-        reloads = save_and_reload(self.base, ours, data, options.active, options.out / "adapters")
+        reloads = ours.save_and_reload(data, options.active, options.out / "adapters")
         for k in sorted(set(options.also) - {options.active}):
             by_k[k] = compare(f"K={k}", peft, ours, data, k, options.short_steps)
         runs = {f"K={k}": by_k[k] for k in sorted(by_k)}

@@ -66,7 +66,7 @@ def _worker(rank: int, folder: Path, base: nn.Module, tokens: Tensor, options: a
 
 def _train(base: nn.Module, tokens: Tensor, options: argparse.Namespace, rank: int) -> tuple[float, float, float, int]:
     """Return the held-out loss after and before training, the bytes sent and the number of trainable parameters."""
-    model, optimizer = _model_and_optimizer(base, lora_config(options), options)
+    model, optimizer = _prepare(base, lora_config(options), options)
     use_backend(model)
     data = Data(tokens, batch=options.batch, length=options.length, seed=options.seed + rank)
     before = data.held_out_loss(model)
@@ -81,9 +81,7 @@ def _train(base: nn.Module, tokens: Tensor, options: argparse.Namespace, rank: i
     return data.held_out_loss(model), before, sync.scalars()["kpool/bytes_sent"], parameters
 
 
-def _model_and_optimizer(
-    base: nn.Module, config: Any, options: argparse.Namespace
-) -> tuple[Any, torch.optim.Optimizer]:
+def _prepare(base: nn.Module, config: Any, options: argparse.Namespace) -> tuple[Any, torch.optim.Optimizer]:
     torch.manual_seed(options.seed)
     model = get_peft_model(share_weights(base), config)
     return model, torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=options.lr)
@@ -108,13 +106,11 @@ class PoolRun:
 
 def train_pool(base: nn.Module, texts: dict[str, Tensor], options: argparse.Namespace) -> PoolRun:
     """Train a pool on each text in rotation, and export it to ``options.out / "exported"``."""
-    routing = dict(routing_strategy=options.routing, routing_seed=options.seed)
-    config = lora_config(
-        options, KPoolLoraConfig, n_adapters=options.pool_adapters, k_active=options.pool_active, **routing
-    )
+    routing = dict(k_active=options.pool_active, routing_strategy=options.routing, routing_seed=options.seed)
+    config = lora_config(options, KPoolLoraConfig, n_adapters=options.pool_adapters, **routing)
     sizes = dict(batch=options.batch, length=options.length, seed=options.seed)
     data = {title: Data(tokens, **sizes) for title, tokens in texts.items()}
-    model, optimizer = _model_and_optimizer(base, config, options)
+    model, optimizer = _prepare(base, config, options)
 
     def held_out() -> dict[str, float]:
         with whole_pool(model):

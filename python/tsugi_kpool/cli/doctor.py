@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import torch
+from peft import LoraConfig, get_peft_model
 
 from .. import ops
 from .._version import __version__
@@ -39,21 +40,17 @@ def main(options: argparse.Namespace) -> int:
     if options.json:
         results = list(checks)
         print(json.dumps({"facts": found, "trials": [asdict(each) for each in results]}, indent=1))
-        return 0 if healthy(results) else 1
-    for name, value in found.items():
-        print(f"{name:<13} {value}")
-    print(end="\n" if found else "", flush=True)
-    results = []
-    for each in checks:
-        results.append(each)
-        color = "green" if each.accelerated else "yellow" if each.good else "red"
-        name = f"{each.device}, {each.dtype} with {each.adapter_dtype} adapters"
-        print(f"{name:<37} {colored(each.says, color)}", flush=True)
-    return 0 if healthy(results) else 1
-
-
-def healthy(results: list[CheckResult]) -> bool:
-    return bool(results) and all(each.good for each in results)
+    else:
+        for name, value in found.items():
+            print(f"{name:<13} {value}")
+        print(end="\n" if found else "", flush=True)
+        results = []
+        for each in checks:
+            results.append(each)
+            color = "green" if each.accelerated else "yellow" if each.good else "red"
+            name = f"{each.device}, {each.dtype} with {each.adapter_dtype} adapters"
+            print(f"{name:<37} {colored(each.says, color)}", flush=True)
+    return 0 if results and all(each.good for each in results) else 1
 
 
 def report_model(options: argparse.Namespace) -> int:
@@ -88,10 +85,8 @@ def facts() -> Iterator[tuple[str, str]]:
         missing = f"not in this build, so GPU layers fall back to PEFT{fix}"
         yield "CUDA kernels", "in this build" if info["cuda_kernels"] else missing
     elif ops.is_pure_python():
-        yield (
-            "native",
-            f"not included: {ops.unavailable_reason}{'; run `make setup` to build it' if checkout() else ''}",
-        )
+        fix = "; run `make setup` to build it" if checkout() else ""
+        yield "native", f"not included: {ops.unavailable_reason}{fix}"
         yield "available", "local SGD, the coordinator, train, merge and export, on PEFT's layers"
         yield "unavailable", "accelerated layers, K-of-N pools and the sideband"
     else:
@@ -178,8 +173,6 @@ def fallback_reason(device: str, dtype: torch.dtype, adapter_dtype: torch.dtype)
 
 def small_model(device: str, dtype: torch.dtype, adapter_dtype: torch.dtype) -> tuple[torch.nn.Module, torch.Tensor]:
     """Return a linear layer with two active adapters, and an input for it."""
-    from peft import LoraConfig, get_peft_model
-
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         base = torch.nn.Sequential(torch.nn.Linear(64, 48)).to(dtype)
@@ -213,13 +206,10 @@ def check_in_subprocess(device: str) -> Iterator[CheckResult]:
     if status == 0:
         return
     if not results or results[-1].says or (status is not None and status > 0):
-        raise CommandError(f"--device {device} cannot be used: {last_line(stderr).removeprefix('RuntimeError: ')}")
+        last_line = (stderr.strip().splitlines() or ["no error message"])[-1].strip()
+        raise CommandError(f"--device {device} cannot be used: {last_line.removeprefix('RuntimeError: ')}")
     end = f"hung for {TIME_LIMIT_S} s" if status is None else f"was killed by {signal.Signals(-status).name}"
     yield replace(results[-1], says=f"WRONG: the process {end}; use PEFT's backend on this device")
-
-
-def last_line(text: str) -> str:
-    return next((line.strip() for line in reversed(text.splitlines()) if line.strip()), "no error message")
 
 
 if __name__ == "__main__":  # entry point of check_in_subprocess

@@ -25,12 +25,14 @@ def base_of(base: str, config: PeftConfig, pool: Path, with_weights: bool) -> An
     """Build the base model, with the checkpoint's number of labels and tokens."""
     import transformers
 
-    sizes = _sizes(pool)
+    sizes = {}
+    if (file := pool / "adapter_model.safetensors").is_file():
+        with safe_open(file, "pt") as tensors:
+            sizes = {name: tensors.get_slice(name).get_shape() for name in tensors.keys()}
     model_class, settings = class_of(config), {}
-    classifies = str(getattr(config.task_type, "value", config.task_type)) in ("SEQ_CLS", "TOKEN_CLS")
     weights = {name: size for name, size in sizes.items() if name.endswith(".weight") and ".lora_" not in name}
     heads = [size[0] for size in weights.values() if len(size) == 2]
-    if classifies and heads:
+    if config.task_type in ("SEQ_CLS", "TOKEN_CLS") and heads:
         settings["num_labels"] = min(heads)
     if with_weights:
         named = transformers.AutoConfig.from_pretrained(base).architectures or [""]
@@ -44,15 +46,6 @@ def base_of(base: str, config: PeftConfig, pool: Path, with_weights: bool) -> An
     if saved is not None and saved[0] != embeddings.weight.shape[0]:
         model.resize_token_embeddings(saved[0], mean_resizing=False)
     return model
-
-
-def _sizes(pool: Path) -> dict[str, list[int]]:
-    """Return the tensor shapes of a PEFT checkpoint."""
-    file = pool / "adapter_model.safetensors"
-    if not file.is_file():
-        return {}
-    with safe_open(file, "pt") as tensors:
-        return {name: tensors.get_slice(name).get_shape() for name in tensors.keys()}  # noqa: SIM118
 
 
 @explained
@@ -109,11 +102,10 @@ def main(options: argparse.Namespace) -> int:
 
 def print_result(exported: Exported, folder: Path, as_json: bool, **facts: Any) -> None:
     """Print what was saved, and any limitations of inference engines."""
+    limitations = exported.not_taken()
     if as_json:
-        print(
-            json.dumps({"folder": str(folder), "energy": exported.energy, **facts, "not_taken": exported.not_taken()})
-        )
+        print(json.dumps({"folder": str(folder), "energy": exported.energy, **facts, "not_taken": limitations}))
         return
     print(f"{exported}\nWritten to {folder}; PeftModel.from_pretrained(base, {str(folder)!r}) loads it.")
-    for message in exported.not_taken():
+    for message in limitations:
         print(f"! {message}")

@@ -57,9 +57,8 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
             finally:
                 server.terminate()
                 try:
-                    server.wait(STOP_TIMEOUT_S)
-                except subprocess.TimeoutExpired:
-                    pass
+                    with contextlib.suppress(subprocess.TimeoutExpired):
+                        server.wait(STOP_TIMEOUT_S)
                 finally:
                     server.kill()
 
@@ -82,8 +81,7 @@ def _wait_until_ready(server: subprocess.Popen[bytes], url: str, log: Path) -> N
             return
         if server.poll() is not None:
             errors = (line for line in log.read_text(errors="replace").splitlines() if "error" in line.lower())
-            raise CommandError(
-                f"llama-server exited with status {server.returncode}: {next(errors, 'no error message')}"
-            )
+            message = next(errors, "no error message")
+            raise CommandError(f"llama-server exited with status {server.returncode}: {message}")
         time.sleep(0.2)
     raise CommandError(f"llama-server was not ready after {START_TIMEOUT_S} s")

@@ -20,6 +20,7 @@ EXPORT_MODES = ("concat", "svd", "per_adapter")
 MODEL_OPTIONS = ("chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code")
 DATA_OPTIONS = ("max_length", "columns", "encoding", "dataset_config", "dataset_train_split")
 EXAMPLES = "examples:"
+ALIASES = {"coordinator": ["meet"]}
 
 
 class HelpFormatter(argparse.ArgumentDefaultsHelpFormatter):
@@ -47,40 +48,23 @@ def read_options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="tsugi-kpool" if Path(sys.argv[0]).name == "tsugi-kpool" else "python -m tsugi_kpool",
         description="Faster LoRA layers for PEFT, and low-bandwidth distributed training of an ordinary LoRA adapter.",
-        epilog=f"{EXAMPLES}\n  %(prog)s train MODEL chats.jsonl\n  %(prog)s doctor --help",
+        epilog=examples("train MODEL chats.jsonl", "doctor --help"),
         formatter_class=HelpFormatter,
     )
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version and exit")
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
-    for add in (
-        add_train, add_chat, add_evaluate, add_demo, add_doctor, add_coordinator, add_status, add_pull, add_merge,
-        add_verify, add_report, add_bench, add_export, add_simulate
-    ):  # fmt: skip
-        add(commands)
+    for name, (add_options, summary) in COMMANDS.items():
+        aliases = ALIASES.get(name, ())
+        add_options(commands.add_parser(name, aliases=aliases, help=summary, formatter_class=HelpFormatter))
     if not (sys.argv[1:] if arguments is None else arguments):
         parser.print_help(sys.stderr)
         parser.exit(2)
     return parser.parse_args(arguments)
 
 
-def add_command(
-    commands: argparse._SubParsersAction,
-    name: str,
-    summary: str,
-    description: str,
-    examples: Sequence[str],
-    aliases: Sequence[str] = (),
-) -> argparse.ArgumentParser:
-    """Add a subcommand whose ``--help`` ends with ``examples``, each given without the command's name."""
-    lines = "".join(f"\n  %(prog)s {example}".rstrip() for example in examples)
-    return commands.add_parser(
-        name,
-        aliases=aliases,
-        help=summary,
-        description=description,
-        epilog=EXAMPLES + lines,
-        formatter_class=HelpFormatter,
-    )
+def examples(*arguments: str) -> str:
+    """Return the end of a ``--help``. Each example is given without the command's name."""
+    return EXAMPLES + "".join(f"\n  %(prog)s {each}".rstrip() for each in arguments)
 
 
 def add_json(parser: argparse.ArgumentParser) -> None:
@@ -111,16 +95,11 @@ def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = (
             group.add_argument(*sorted(spellings), help=argparse.SUPPRESS, **more)
 
 
-def add_train(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "train",
-        "fine-tune a LoRA adapter on your data, on one machine or several",
-        "Fine-tune a causal language model with LoRA, write a PEFT adapter, and count the answers that it has learned. "
-        "Conversations are trained on their assistant turns, and texts on all tokens. Ctrl-C saves, and the same command "
-        "resumes.",
-        ["HuggingFaceTB/SmolLM2-135M-Instruct builtin:faq --merge", "MODEL faq.xlsx --dry-run"],
-    )
+def add_train(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Fine-tune a causal language model with LoRA, write a PEFT adapter, and count the answers
+        that it has learned. Conversations are trained on their assistant turns, and texts on all tokens. Ctrl-C saves,
+        and the same command resumes."""
+    parser.epilog = examples("HuggingFaceTB/SmolLM2-135M-Instruct builtin:faq --merge", "MODEL faq.xlsx --dry-run")
     parser.usage = "%(prog)s MODEL DATA [options]"
     # --config may supply both, and --json needs only DATA. nargs="?" would not allow options between the two.
     for field in dataclasses.fields(FinetuneConfig)[:2]:
@@ -134,15 +113,10 @@ def add_train(commands: argparse._SubParsersAction) -> None:
     add_config_options(parser)
 
 
-def add_chat(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "chat",
-        "talk to an adapter or a model",
-        "Answer MESSAGE or standard input once, or hold a conversation on a terminal. The system prompt is the one that "
-        "`train` saw in the data.",
-        ["my-adapter", 'my-adapter "When are you open?"'],
-    )
+def add_chat(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Answer MESSAGE or standard input once, or hold a conversation on a terminal. The system
+        prompt is the one that `train` saw in the data."""
+    parser.epilog = examples("my-adapter", 'my-adapter "When are you open?"')
     parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
     parser.add_argument("message", metavar="MESSAGE", help="answer this and exit").required = False
     parser.add_argument("--system", metavar="TEXT", help="use this system prompt instead")
@@ -152,15 +126,10 @@ def add_chat(commands: argparse._SubParsersAction) -> None:
     add_config_options(parser, MODEL_OPTIONS)
 
 
-def add_evaluate(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "evaluate",
-        "measure the loss of a model, and count the answers that it reproduces",
-        "Measure the loss on any data that `train` reads, and count the answers that greedy decoding reproduces word for "
-        "word. With --against, ask a server (Ollama, llama-server, vLLM) for its answers instead.",
-        ["my-adapter faq.csv", "my-model faq.csv --against http://127.0.0.1:11434"],
-    )
+def add_evaluate(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Measure the loss on any data that `train` reads, and count the answers that greedy decoding
+        reproduces word for word. With --against, ask a server (Ollama, llama-server, vLLM) for its answers instead."""
+    parser.epilog = examples("my-adapter faq.csv", "my-model faq.csv --against http://127.0.0.1:11434")
     parser.usage = "%(prog)s MODEL DATA [options]"
     parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model, or a model's name on the server")
     parser.add_argument("data", metavar="DATA", help="file, folder or Hub data set")
@@ -170,17 +139,12 @@ def add_evaluate(commands: argparse._SubParsersAction) -> None:
     add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
 
 
-def add_demo(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "demo",
-        "fine-tune a model with PEFT's layers and with ours, and compare speed and loss",
-        "Train one LoRA adapter twice from the same seed: with tsugi-kpool on the model as it is loaded, and with PEFT in "
-        "its fastest dtype on this machine. Print and plot loss and step time, and check that both runs learn the same. "
-        "Shorter runs then show several active adapters, MoE, local SGD on two processes (CPU only) and a K-of-N pool. "
-        "Exit with 1 if a check fails.",
-        ["--quick", "--model path/or/name --text mine.txt --steps 200"],
-    )
+def add_demo(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Train one LoRA adapter twice from the same seed: with tsugi-kpool on the model as it is
+        loaded, and with PEFT in its fastest dtype on this machine. Print and plot loss and step time, and check that
+        both runs learn the same. Shorter runs then show several active adapters, MoE, local SGD on two processes (CPU
+        only) and a K-of-N pool. Exit with 1 if a check fails."""
+    parser.epilog = examples("--quick", "--model path/or/name --text mine.txt --steps 200")
     parser.usage = "%(prog)s [options]"
     parser.add_argument("--quick", action="store_true", help="stop after the single-adapter comparison")
     data = parser.add_argument_group("model and data")
@@ -221,15 +185,11 @@ def add_demo(commands: argparse._SubParsersAction) -> None:
     pool.add_argument("--routing", choices=ROUTING_STRATEGIES, default="round_robin", help="routing strategy")
 
 
-def add_doctor(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "doctor",
-        "check the installation, or list which layers of a model are accelerated",
-        "Print versions, CPU features and devices. Run a LoRA layer on each device and dtype to check that it is accelerated "
-        "and matches PEFT. Exit with 1 if the native library fails to load or a result is wrong.",
-        ["", "--model HuggingFaceTB/SmolLM2-135M"],
-    )
+def add_doctor(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Print versions, CPU features and devices. Run a LoRA layer on each device and dtype to check
+        that it is accelerated and matches PEFT. Exit with 1 if the native library fails to load or a result is
+        wrong."""
+    parser.epilog = examples("", "--model HuggingFaceTB/SmolLM2-135M")
     parser.add_argument(
         "--model",
         metavar="PATH",
@@ -244,16 +204,10 @@ def add_doctor(commands: argparse._SubParsersAction) -> None:
     add_json(parser)
 
 
-def add_coordinator(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "coordinator",
-        "run the coordinator for elastic multi-node training of one adapter",
-        "Run the coordinator until Ctrl-C, and print the setting that workers need to connect. Workers can join and leave at "
-        "any time, and each trains at its own speed.",
-        ["--host 0.0.0.0 --state runs", "s3://bucket/run"],
-        aliases=["meet"],
-    )
+def add_coordinator(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Run the coordinator until Ctrl-C, and print the setting that workers need to connect.
+        Workers can join and leave at any time, and each trains at its own speed."""
+    parser.epilog = examples("--host 0.0.0.0 --state runs", "s3://bucket/run")
     parser.add_argument(
         "bucket", nargs="?", metavar="BUCKET", help="aggregate the run at s3://bucket/run#key instead of listening"
     )
@@ -297,28 +251,18 @@ def add_run(parser: argparse.ArgumentParser) -> None:
     add_key_file(parser)
 
 
-def add_status(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "status",
-        "show the workers and progress of an elastic run",
-        "Show an elastic run's state, progress and loss, each worker's speed, staleness and share of the updates, and the "
-        "stored runs and snapshots. Waits a few seconds to see whether a recent run is alive.",
-        ["", "s3://bucket/run --key-file key --json"],
-    )
+def add_status(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Show an elastic run's state, progress and loss, each worker's speed, staleness and share of
+        the updates, and the stored runs and snapshots. Waits a few seconds to see whether a recent run is alive."""
+    parser.epilog = examples("", "s3://bucket/run --key-file key --json")
     add_run(parser)
     add_json(parser)
 
 
-def add_pull(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "pull",
-        "write the adapter of an elastic run as a PEFT checkpoint",
-        "Write the global adapter of an elastic run, or an earlier snapshot, during the run or after every process has ended. "
-        "The base model is not needed.",
-        ["--into my-lora", "state-folder --into earlier --version 120"],
-    )
+def add_pull(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Write the global adapter of an elastic run, or an earlier snapshot, during the run or after
+        every process has ended. The base model is not needed."""
+    parser.epilog = examples("--into my-lora", "state-folder --into earlier --version 120")
     add_run(parser)
     parser.add_argument("--into", type=Path, required=True, metavar="DIR", help="output folder")
     parser.add_argument(
@@ -327,15 +271,11 @@ def add_pull(commands: argparse._SubParsersAction) -> None:
     parser.add_argument("--overwrite", action="store_true", help="replace an adapter in DIR that is not from this run")
 
 
-def add_merge(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "merge",
-        "merge separately trained LoRA adapters into one",
-        "Write the weighted sum of LoRA adapters for the same base model as one adapter, either exact or compressed to a given "
-        "rank. The adapters may differ in rank, target modules and scaling. The base model is not needed.",
-        ["law medicine --into both", "law medicine jokes --weights 1 1 0.5 --r 32 --into all"],
-    )
+def add_merge(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Write the weighted sum of LoRA adapters for the same base model as one adapter, either exact
+        or compressed to a given rank. The adapters may differ in rank, target modules and scaling. The base model is
+        not needed."""
+    parser.epilog = examples("law medicine --into both", "law medicine jokes --weights 1 1 0.5 --r 32 --into all")
     parser.add_argument("adapters", nargs="+", type=Path, metavar="ADAPTER", help="adapter folders or Hub names")
     parser.add_argument("--into", type=Path, required=True, metavar="FOLDER", help="output folder")
     parser.add_argument("--weights", type=weight, nargs="+", metavar="W", help="one weight per adapter (default: 1)")
@@ -344,16 +284,12 @@ def add_merge(commands: argparse._SubParsersAction) -> None:
     add_json(parser)
 
 
-def add_verify(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "verify",
-        "check that an inference server applies an adapter correctly",
-        "Compare a server's log-probabilities with PEFT's. Probe adapters change one layer type each, which locates a fault: "
-        "`lm_head: ignored`, `down_proj: scaled by 2`. If the server has not loaded the adapter and its probes, print the "
-        "options that load them. Exit with 1 if anything is wrong or the adapter could not be checked.",
-        ["my-lora --against http://127.0.0.1:8000", "my-lora --against model-Q8_0.gguf"],
-    )
+def add_verify(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Compare a server's log-probabilities with PEFT's. Probe adapters change one layer type each,
+        which locates a fault: `lm_head: ignored`, `down_proj: scaled by 2`. If the server has not loaded the adapter
+        and its probes, print the options that load them. Exit with 1 if anything is wrong or the adapter could not be
+        checked."""
+    parser.epilog = examples("my-lora --against http://127.0.0.1:8000", "my-lora --against model-Q8_0.gguf")
     parser.add_argument("adapter", help="adapter folder or Hub name")
     parser.add_argument(
         "--against",
@@ -369,15 +305,10 @@ def add_verify(commands: argparse._SubParsersAction) -> None:
     add_json(parser)
 
 
-def add_report(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "report",
-        "plot training runs in one HTML file",
-        "Plot loss, traffic, wait time and worker contributions; for pools also HOLD and FIRE decisions, the trigger statistic "
-        "and drift between nodes. The HTML file is self-contained.",
-        ["runs/kpool", "runs/a runs/b --out compared.html"],
-    )
+def add_report(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Plot loss, traffic, wait time and worker contributions; for pools also HOLD and FIRE
+        decisions, the trigger statistic and drift between nodes. The HTML file is self-contained."""
+    parser.epilog = examples("runs/kpool", "runs/a runs/b --out compared.html")
     parser.add_argument(
         "paths",
         nargs="+",
@@ -389,27 +320,18 @@ def add_report(commands: argparse._SubParsersAction) -> None:
     parser.add_argument("--out", type=Path, default=Path("report.html"), help="output file")
 
 
-def add_bench(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "bench",
-        "run a benchmark (needs a source checkout)",
-        "Run one of the repository's benchmarks, or list them if no name is given. Further arguments go to the benchmark.",
-        ["", "layer --help"],
-    )
+def add_bench(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Run one of the repository's benchmarks, or list them if no name is given. Further arguments
+        go to the benchmark."""
+    parser.epilog = examples("", "layer --help")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="NAME ...", help="benchmark and its options")
 
 
-def add_export(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "export",
-        "write an adapter's full model for Ollama, or convert a saved K-of-N pool",
-        "With --mode merged, merge a LoRA adapter into its base model, and add a Modelfile for Ollama. The other modes "
-        "convert a pool saved by save_pretrained or Trainer to ordinary LoRA for PEFT, vLLM, SGLang, llama.cpp and other "
-        "engines, without the base model's weights.",
-        ["my-adapter my-model --mode merged", "my-pool my-lora --mode svd --r 16"],
-    )
+def add_export(parser: argparse.ArgumentParser) -> None:
+    parser.description = """With --mode merged, merge a LoRA adapter into its base model, and add a Modelfile for
+        Ollama. The other modes convert a pool saved by save_pretrained or Trainer to ordinary LoRA for PEFT, vLLM,
+        SGLang, llama.cpp and other engines, without the base model's weights."""
+    parser.epilog = examples("my-adapter my-model --mode merged", "my-pool my-lora --mode svd --r 16")
     parser.add_argument("pool", type=Path, metavar="ADAPTER", help="folder with an adapter_config.json")
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="output folder")
     parser.add_argument(
@@ -426,14 +348,11 @@ def add_export(commands: argparse._SubParsersAction) -> None:
     add_json(parser)
 
 
-def add_simulate(commands: argparse._SubParsersAction) -> None:
-    parser = add_command(
-        commands,
-        "simulate",
-        "estimate the utilization of 10 to 100,000 nodes that train a pool",
-        "Simulate a pool on nodes with stragglers, failures and slow links. Compare synchronization on every step (blocking or "
-        "overlapped), at a fixed interval, on the variance trigger, and with a quorum.",
-        ["--run runs/kpool --mbit 100 --latency-ms 10", "--nodes 64 --lifetime-days 30 --json > fleet.json"],
+def add_simulate(parser: argparse.ArgumentParser) -> None:
+    parser.description = """Simulate a pool on nodes with stragglers, failures and slow links. Compare synchronization
+        on every step (blocking or overlapped), at a fixed interval, on the variance trigger, and with a quorum."""
+    parser.epilog = examples(
+        "--run runs/kpool --mbit 100 --latency-ms 10", "--nodes 64 --lifetime-days 30 --json > fleet.json"
     )
     parser.usage = "%(prog)s [options]"
     sizes = [10, 100, 1_000, 10_000, 100_000]
@@ -467,3 +386,22 @@ def add_simulate(commands: argparse._SubParsersAction) -> None:
     )
     methods.add_argument("--quorum", type=share, default=0.5, help="fraction of the nodes that a sync waits for")
     methods.add_argument("--grace-s", type=from_zero, default=1.0, help="seconds to wait for the remaining nodes")
+
+
+#: For each command, the function that adds its description and options, and its summary in ``--help``.
+COMMANDS = {
+    "train": (add_train, "fine-tune a LoRA adapter on your data, on one machine or several"),
+    "chat": (add_chat, "talk to an adapter or a model"),
+    "evaluate": (add_evaluate, "measure the loss of a model, and count the answers that it reproduces"),
+    "demo": (add_demo, "fine-tune a model with PEFT's layers and with ours, and compare speed and loss"),
+    "doctor": (add_doctor, "check the installation, or list which layers of a model are accelerated"),
+    "coordinator": (add_coordinator, "run the coordinator for elastic multi-node training of one adapter"),
+    "status": (add_status, "show the workers and progress of an elastic run"),
+    "pull": (add_pull, "write the adapter of an elastic run as a PEFT checkpoint"),
+    "merge": (add_merge, "merge separately trained LoRA adapters into one"),
+    "verify": (add_verify, "check that an inference server applies an adapter correctly"),
+    "report": (add_report, "plot training runs in one HTML file"),
+    "bench": (add_bench, "run a benchmark (needs a source checkout)"),
+    "export": (add_export, "write an adapter's full model for Ollama, or convert a saved K-of-N pool"),
+    "simulate": (add_simulate, "estimate the utilization of 10 to 100,000 nodes that train a pool"),
+}

@@ -19,11 +19,8 @@ def outline(path: str) -> tuple[str, BackendReport, Any]:
     """Return a description of the adapter, the backend report, and the checkpoint's dtype."""
     adapter = read_adapter(path)
     if adapter is None:
-        adapter, base, description = (
-            LoraConfig(r=8, target_modules="all-linear"),
-            path,
-            "with LoRA on all linear layers",
-        )
+        adapter = LoraConfig(r=8, target_modules="all-linear")
+        base, description = path, "with LoRA on all linear layers"
     else:
         base = adapter.base_model_name_or_path
         if not base:
@@ -48,9 +45,8 @@ def read_adapter(path: str) -> Any:
 
     folder = Path(path)
     try:
-        if not (folder / "adapter_config.json").is_file() and (
-            folder.exists() or find_adapter_config_file(path) is None
-        ):
+        is_local = (folder / "adapter_config.json").is_file()
+        if not is_local and (folder.exists() or find_adapter_config_file(path) is None):
             return None
     except (OSError, ValueError):  # neither a folder nor a repository; the caller reports it
         return None
@@ -103,9 +99,8 @@ def empty_model(path: str, model_class: Any = None, **settings: Any) -> torch.nn
     try:
         with init_empty_weights(include_buffers=True):
             if architecture is None:
-                architecture = (
-                    AutoModelForCausalLM if type(config) in AutoModelForCausalLM._model_mapping else AutoModel
-                )
+                is_causal = type(config) in AutoModelForCausalLM._model_mapping
+                architecture = AutoModelForCausalLM if is_causal else AutoModel
             model = getattr(architecture, "from_config", architecture)(config)
         if quantization is not None:
             quantizer = AutoHfQuantizer.from_config(quantization, pre_quantized=True)

@@ -26,9 +26,8 @@ def plot_comparisons(runs: dict[str, Comparison], title: str, results: dict, opt
             color = BACKEND_COLORS[name]
             loss.plot(steps, curve.loss, color=color, lw=width, label=f"{name}, training")
             held_out = zip(*curve.held_out.items(), strict=True)
-            loss.plot(
-                *held_out, color=color, ls="--", lw=1, marker="o", ms=size, mec="white", label=f"{name}, held-out"
-            )
+            dashed = dict(ls="--", lw=1, marker="o", ms=size, mec="white")
+            loss.plot(*held_out, color=color, label=f"{name}, held-out", **dashed)
         loss.set(title="Loss of one LoRA adapter", ylabel="loss")
         loss.legend(frameon=False, ncols=2, fontsize=8.5)
         loss.tick_params(labelbottom=False)

@@ -73,13 +73,8 @@ class Reference:
         self.adapter = Probe(name, list(layers.values()))
         # Experts get no probe; they are checked as part of the whole adapter.
         self.layers = {path: layer for path, layer in layers.items() if not isinstance(layer, ParamWrapper)}
+        self.layer_types = sorted(set(map(_leaf, self.layers)))
         self.base = self.base_logprobs(prompts)
-
-    def layer_types(self) -> list[str]:
-        return sorted(set(map(_leaf, self.layers)))
-
-    def max_rank(self) -> int:
-        return max(layer.r[self.adapter.name] for layer in self.adapter.layers)
 
     @torch.no_grad()
     def _forward(self, prompts: Prompts) -> Tensor:

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import torch  # noqa: F401  must be loaded before the native library
-
+from .. import ops
 from .common import CommandError
 from .runs import Run, read
 
@@ -37,12 +36,8 @@ class Job:
 
 
 def main(options: argparse.Namespace) -> int:
-    from .. import ops
-
     if not ops.available():
         raise CommandError(ops.unavailable_reason)
-    from .. import _native
-
     job = Job() if options.run is None else measured(options.run)
     given = {name: value for name in vars(job) if (value := getattr(options, name, None)) is not None}
     job = Job(**{**vars(job), **given})
@@ -73,7 +68,7 @@ def main(options: argparse.Namespace) -> int:
         outcomes = {}
         for name, method in table.items():
             try:
-                found = _native.simulate({"nodes": nodes, **fleet}, pool, method, options.seed)
+                found = ops.native.simulate({"nodes": nodes, **fleet}, pool, method, options.seed)
             except ValueError as error:
                 raise CommandError(str(error)) from None
             if "windows" in method:
@@ -116,14 +111,12 @@ def measured(folder: Path) -> Job:
         raise CommandError(f"--run is {folder}, which contains {len(runs)} runs; pass the folder of exactly one")
     (run,) = runs
     known: dict[str, Any] = {}
-    windows = [decision.held for decision in run.decisions if decision.fired and decision.held]
-    if windows:
+    if windows := [decision.held for decision in run.decisions if decision.fired and decision.held]:
         known["windows"] = windows
     pairs = zip(run.steps, run.steps[1:])
     times = sorted((b.seconds - a.seconds - (b.waited_s - a.waited_s)) / (b.step - a.step) for a, b in pairs)
     typical = times[: len(times) - len(times) // 50]  # drop outliers such as evaluations
-    times = [seconds for seconds in typical if seconds > 0]
-    if times:
+    if times := [seconds for seconds in typical if seconds > 0]:
         known["step_s"] = statistics.fmean(times)
         known["spread"] = 1 - times[len(times) // 50] / known["step_s"]
     ranks, sent = run.settings.get("world_size"), [decision.bytes for decision in run.decisions if decision.bytes]

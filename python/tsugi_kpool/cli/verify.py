@@ -84,7 +84,7 @@ def main(options: argparse.Namespace) -> int:
         folders = {name: _local_folder(options.adapter)}
         tokenizer, model = _load(folders[name], base, config, options)
         reference = Reference(model, [tokenizer(text).input_ids for text in TEXTS])
-        probes = {f"{name}-{kind}": reference.add_probe(kind) for kind in reference.layer_types()}
+        probes = {f"{name}-{kind}": reference.add_probe(kind) for kind in reference.layer_types}
         for each, probe in probes.items():
             folders[each] = (options.probes or Path(f"{name}-probes")) / each
             reference.save(probe, folders[each])
@@ -161,9 +161,10 @@ def _findings(
         except NotFoundError as error:
             errors[name] = error
     if errors:
+        max_rank = max(layer.r[reference.adapter.name] for layer in reference.adapter.layers)
         raise CommandError(
             f"{client.url} has not loaded {', '.join(errors)} ({next(iter(errors.values()))}).\n"
-            + _loading_help(folders, reference.max_rank())
+            + _loading_help(folders, max_rank)
         )
     for name, probe in probes.items():
         expected = reference.logprobs(probe)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import copy
+import functools
 import importlib.util
 import io
 import math
@@ -33,7 +34,7 @@ DTYPES = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch
 
 def load(
     model_name: str, texts: list[str] | None, device: str, dtype: str | None
-) -> tuple[nn.Module, dict[str, Tensor], tuple[str, str]]:
+) -> tuple[Any, dict[str, Tensor], tuple[str, str]]:
     """Load a frozen model and tokenize the texts. The defaults are Shakespeare's plays and the checkpoint's dtype.
 
     Returns:
@@ -48,8 +49,7 @@ def load(
     model_name, texts = MODEL if model_name == "built-in" else model_name, None if texts == ["built-in"] else texts
     path = Path(model_name)
     source, gguf = (path.parent, {"gguf_file": path.name}) if path.suffix == ".gguf" else (model_name, {})
-    name = path.name
-    print(f"loading {name} ...", flush=True)
+    print(f"loading {path.name} ...", flush=True)
     # Show progress bars only on a terminal. Failures still raise.
     quiet = contextlib.nullcontext() if sys.stderr.isatty() else contextlib.redirect_stderr(io.StringIO())
     try:
@@ -68,11 +68,9 @@ def load(
     else:
         paths = {title: packaged_text(file) for title, file in PLAYS.items()}
         compared = next(iter(PLAYS))
-    tokens = {
-        title: tokenizer(read(path), return_tensors="pt", verbose=False).input_ids[0].to(device)
-        for title, path in paths.items()
-    }
-    return model, tokens, (name, compared)
+    encode = functools.partial(tokenizer, return_tensors="pt", verbose=False)
+    tokens = {title: encode(read(file)).input_ids[0].to(device) for title, file in paths.items()}
+    return model, tokens, (path.name, compared)
 
 
 def small_moe(experts: int, tokens: Tensor, dtype: str) -> tuple[nn.Module, Tensor]:
