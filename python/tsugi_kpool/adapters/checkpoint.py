@@ -152,16 +152,11 @@ def _add_layers(adapter: Adapter, tensors: dict[str, Tensor]) -> None:
         pairs[path] = tensors[keys[0]], tensors[keys[1]], embedding
 
     if config.ensure_weight_tying:
-        embeddings = [(A, B) for A, B, embedding in pairs.values() if embedding]
-        adapter.tied = {
-            path
-            for path, (A, B, embedding) in pairs.items()
-            if not is_targeted(config, path)
-            and any(
-                (A.shape, B.shape) == ((a.shape, b.shape) if embedding else (b.T.shape, a.T.shape))
-                for a, b in embeddings
-            )
-        }
+        shapes = {(A.shape, B.shape) for A, B, embedding in pairs.values() if embedding}
+        for path, (A, B, embedding) in pairs.items():
+            as_embedding = (A.shape, B.shape) if embedding else (B.shape[::-1], A.shape[::-1])
+            if not is_targeted(config, path) and as_embedding in shapes:
+                adapter.tied.add(path)
     modules = {path: re.sub(r"(\.base_layer)+$", "", path) for path in pairs}
     wrappers = Counter(modules.values())
     out_proj_factor = _out_proj_factor(config) if any(".base_layer.out_proj" in path for path in pairs) else 1.0
@@ -238,18 +233,14 @@ def _add_full_tensor(adapter: Adapter, stored_key: str, tensor: Tensor) -> None:
     config = adapter.config
     key = re.sub(r"(?<!token_adapter)\.base_layer(?=\.)", "", stored_key)
     module, _, leaf = key.rpartition(".")
-    saved = [
-        *(config.modules_to_save or ()),
-        *_TASK_HEADS.get(getattr(config.task_type, "value", config.task_type), ()),
-    ]
-    if config.ensure_weight_tying and any(map(_EMBEDDING.search, saved)):
-        saved += [module] if _EMBEDDING.search(module) else []
+    saved = [*(config.modules_to_save or ()), *_TASK_HEADS.get(config.task_type, ())]
+    if config.ensure_weight_tying and any(map(_EMBEDDING.search, saved)) and _EMBEDDING.search(module):
+        saved.append(module)
     known = ".lora_" not in key
     is_embedding = _EMBEDDING.search(module) or getattr(adapter.layers.get(Layer(module)), "embedding", False)
     if known and (
-        any(
-            f"{name}." in f"{module}." for name in saved
-        )  # older PEFT matched any suffix: "classifier", "pre_classifier"
+        # Older PEFT matched any suffix: "classifier", "pre_classifier".
+        any(f"{name}." in f"{module}." for name in saved)
         or (leaf == "bias" and config.bias != "none")
         or (leaf == "trainable_tokens_delta" and config.trainable_token_indices)
     ):

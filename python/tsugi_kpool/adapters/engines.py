@@ -67,6 +67,5 @@ def _unsupported_by_sglang(layers: set[str]) -> list[str]:
 
 
 def _summarize(names: list[str]) -> str:
-    """Return the first name and the number of others."""
     first = names[0].removeprefix("base_model.model.")
     return first if len(names) == 1 else f"{first} and {len(names) - 1} more"

@@ -16,28 +16,10 @@ from peft.tuners.tuners_utils import check_target_module_exists
 from torch import nn
 
 #: Fields that are copied to the exported adapter.
-KEPT = (
-    "task_type",
-    "base_model_name_or_path",
-    "revision",
-    "auto_mapping",
-    "fan_in_fan_out",
-    "bias",
-    "modules_to_save",
-    "trainable_token_indices",
-    "ensure_weight_tying",
-)
+KEPT = """task_type base_model_name_or_path revision auto_mapping fan_in_fan_out bias modules_to_save
+trainable_token_indices ensure_weight_tying""".split()
 #: Fields that :func:`plain_config` derives from the tensors.
-WRITTEN = (
-    "peft_type",
-    "inference_mode",
-    "r",
-    "lora_alpha",
-    "target_modules",
-    "target_parameters",
-    "rank_pattern",
-    "alpha_pattern",
-)
+WRITTEN = "peft_type inference_mode r lora_alpha target_modules target_parameters rank_pattern alpha_pattern".split()
 #: Fields that are reset to their defaults, and why that is safe. Any other field is rejected if it is set.
 DROPPED = {
     "peft_version": "PEFT fills it in",
@@ -75,16 +57,13 @@ def check_fields(config: LoraConfig, caller: str = "export") -> None:
     for f in dataclasses.fields(LoraConfig):
         if f.name in KEPT or f.name in WRITTEN or f.name in DROPPED:
             continue
-        value = getattr(config, f.name, _default(f))
-        if value != _default(f) and (value or _default(f)):
+        default = f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
+        value = getattr(config, f.name, default)
+        if value != default and (value or default):
             raise ValueError(
                 f"{caller}: {f.name} is {value!r}, which is not plain LoRA; keep it with save_pretrained(), or "
                 "merge it into the base model with merge_and_unload()"
             )
-
-
-def _default(f: dataclasses.Field) -> Any:
-    return f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
 
 
 def plain_config(

@@ -76,10 +76,8 @@ class Exported:
 
     def not_taken(self) -> list[str]:
         """List what inference engines would reject, ignore or misread in these adapters, each with a workaround."""
-        found = (
-            message for name, config in self.configs.items() for message in limitations(config, self.tensors[name])
-        )
-        return list(dict.fromkeys(found))
+        found = (limitations(config, self.tensors[name]) for name, config in self.configs.items())
+        return list(dict.fromkeys(message for messages in found for message in messages))
 
     def __str__(self) -> str:
         return "\n".join([self._headline(), *aligned(self._rows())])
@@ -90,10 +88,9 @@ class Exported:
     def _headline(self) -> str:
         if self.mode == "per_adapter":
             return f"{len(self.configs)} ordinary LoRA adapters, each as it was trained"
-        fidelity = (
-            f"{self.source} exactly" if self.mode == "concat" else f"{self.energy:.1%} of the energy of {self.source}"
-        )
-        return f"An ordinary LoRA adapter: {fidelity}"
+        if self.mode == "concat":
+            return f"An ordinary LoRA adapter: {self.source} exactly"
+        return f"An ordinary LoRA adapter: {self.energy:.1%} of the energy of {self.source}"
 
     def _rows(self) -> list[tuple[str, ...]]:
         rows: list[tuple[str, ...]] = [("adapter", "r", "layers", "size")]

@@ -90,10 +90,8 @@ def _merge(adapters: list[Adapter], weights: list[float], r: int | None, base: s
     parts, energy, layer_energy = (layers, 1.0, {}) if r is None else compress(layers, r, "merge", doubled)
     config.r, config.lora_alpha, summed = to_common_rank(parts, doubled)
     if doubled:
-        config.rank_pattern, config.alpha_pattern = (
-            {FUSED_PATTERN: 2 * config.r},
-            {FUSED_PATTERN: 2 * config.lora_alpha},
-        )
+        config.rank_pattern = {FUSED_PATTERN: 2 * config.r}
+        config.alpha_pattern = {FUSED_PATTERN: 2 * config.lora_alpha}
 
     wrappers = Counter(layer.module.replace(".base_layer", "") for layer in paths)
     tensors = {_wrapped_key(key, wrappers): tensor for key, tensor in _sum_full_tensors(adapters, weights).items()}

@@ -57,11 +57,7 @@ def _keeps_tying(adapters: list[Adapter]) -> bool:
     involved = [adapter for adapter in adapters if adapter.touches_embeddings] or adapters
     tying = [adapter for adapter in involved if adapter.config.ensure_weight_tying]
     scalings = (
-        {
-            factors.scaling
-            for layer, factors in adapter.layers.items()
-            if factors.embedding or layer.module in adapter.tied
-        }
+        {each.scaling for layer, each in adapter.layers.items() if each.embedding or layer.module in adapter.tied}
         for adapter in tying
     )
     if len(tying) == len(involved) and all(len(each) <= 1 for each in scalings):
@@ -79,9 +75,8 @@ def _set_targets(config: LoraConfig, adapters: list[Adapter]) -> None:
     """Keep the adapters' targets if they agree. Otherwise name exactly the modules that have LoRA matrices."""
     first, fields = adapters[0].config, ("target_modules", *_FILTERS)
     is_untied = not config.ensure_weight_tying and any(adapter.tied for adapter in adapters)
-    is_shared = not is_untied and all(
-        getattr(a.config, name) == getattr(first, name) for a in adapters for name in fields
-    )
+    agree = all(getattr(adapter.config, name) == getattr(first, name) for adapter in adapters for name in fields)
+    is_shared = agree and not is_untied
     for name in fields if is_shared else ():
         setattr(config, name, getattr(first, name))
     targets: set[str] = set()
