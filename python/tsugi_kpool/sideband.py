@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 from . import ops
 from .comm.errors import SyncError, format_ranks
+from .comm.ranks import process_group
 from .comm.rendezvous import Rendezvous, RendezvousError, own_address, restarts
 
 if TYPE_CHECKING or ops.available():
@@ -54,9 +55,6 @@ _COLUMNS = {
 }
 #: ``host:port`` or ``[ip]:port``, with an optional ``tcp://`` prefix.
 _ADDRESS = re.compile(r"(tcp://)?(\[(?P<ip>[^\[\]/\s]+)\]|(?P<name>[^\[\]/\s]+)):(?P<port>[0-9]{1,5})")
-_MISSING_RANK_HINT = (
-    "Check that every rank sets sideband_enabled=True (or calls Sideband.start()) and that none failed earlier."
-)
 
 
 class Sideband:
@@ -168,10 +166,7 @@ class Sideband:
         self.node = node
 
     def _start_from_store(self) -> None:
-        group: Any = self._group
-        if hasattr(group, "get_group"):  # a one-dimensional DeviceMesh
-            group = group.get_group()
-        ranks = dist.get_process_group_ranks(group or dist.group.WORLD)
+        ranks = dist.get_process_group_ranks(process_group(self._group))
         rank, first = dist.get_rank(), ranks[0]
         if rank not in ranks:
             raise ValueError(f"this process (rank {rank}) is not in group, which has ranks {ranks}")
@@ -191,10 +186,8 @@ class Sideband:
             _check_compatible(first, hellos[first], leader, hellos[leader], self._times)
         node = list(leaders).index(hello["host"])
         if leaders[hello["host"]] == rank:
-            job = self._job + hellos[first]["job"]
-            self._start_as_leader(
-                rendezvous, node, list(leaders.values()), hellos[first].get("key"), job, hellos[first]["epoch"]
-            )
+            key, job, epoch = hellos[first].get("key"), self._job + hellos[first]["job"], hellos[first]["epoch"]
+            self._start_as_leader(rendezvous, node, list(leaders.values()), key, job, epoch)
         self.node = node
 
     def _start_as_leader(
@@ -258,8 +251,7 @@ class Sideband:
 
         ``fill`` is the gradient buffer's fill level from 0 to 1. ``fires`` and ``holds`` are cumulative counts.
         """
-        agent = self._running
-        if agent is not None:
+        if (agent := self._running) is not None:
             agent.report_step(step, duration_ms, fill, fires, holds)
 
     def snapshot(self) -> dict[str, Any]:
@@ -351,14 +343,15 @@ class _Rendezvous:
                 "running and reachable"
             )
         return SyncError(
-            f"{start} {format_ranks(absence.missing)} did not join {limit}. {_MISSING_RANK_HINT}", absence.missing
+            f"{start} {format_ranks(absence.missing)} did not join {limit}. Check that every rank sets "
+            "sideband_enabled=True (or calls Sideband.start()) and that none failed earlier.",
+            absence.missing,
         )
 
 
 def _check_compatible(
     first: int, theirs: dict[str, Any], rank: int, ours: dict[str, Any], times: dict[str, int]
 ) -> None:
-    """Raise ValueError if two hosts have incompatible sideband settings."""
     if ours["has_key_file"] != theirs["has_key_file"]:
         with_file, without = (first, rank) if theirs["has_key_file"] else (rank, first)
         raise ValueError(

@@ -45,12 +45,6 @@ class BandwidthLimit:
         """Seconds per step, excluding waits; NaN if unknown."""
         return statistics.median(self._steps) if self._steps else math.nan
 
-    @property
-    def bytes_per_step(self) -> float:
-        """What the limit allows; infinite without a limit or a known step time."""
-        allowed = self.step_s / self.link_s(1)
-        return math.inf if math.isnan(allowed) else allowed
-
     def link_s(self, sent: int) -> float:
         """Return the seconds needed to send ``sent`` bytes, or NaN without a limit."""
         return math.nan if self._max is None else 8e-6 * sent / self._max

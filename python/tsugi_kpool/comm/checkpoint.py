@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 from . import state as state_
 from .ranks import Ranks
@@ -28,15 +28,6 @@ class Resumed:
         return self.head["step"]
 
 
-class _Verdict(NamedTuple):
-    """One rank's validation result. ``step`` is None if it rejected its state."""
-
-    problem: str
-    step: int | None  # the next step
-    checksum: str | None  # checksum of the replicated fields
-    has_pending: bool
-
-
 def validate_across_ranks(ranks: Ranks, read: Callable[[], Resumed]) -> Resumed:
     """Return ``read()`` after checking that all ranks have states from the same point in training.
 
@@ -44,31 +35,26 @@ def validate_across_ranks(ranks: Ranks, read: Callable[[], Resumed]) -> Resumed:
         ValueError: If ``read`` rejects the state on any rank, or the states are inconsistent.
         SyncError: If the ranks could not compare their states.
     """
+    what = "compare the states to load"
     try:
         resumed = read()
-        answer = _Verdict("", resumed.step + 1, replicated_checksum(resumed.head), resumed.pending is not None)
+        verdict = "", resumed.step + 1, replicated_checksum(resumed.head), resumed.pending is not None
     except Exception as error:
-        _gather_verdicts(ranks, _Verdict(str(error), None, None, False))
+        ranks.gather_objects(what, (str(error), None, None, False))
         raise
-    gathered = _gather_verdicts(ranks, answer)
-    steps = {}
-    for rank, each in zip(ranks.names, gathered):
-        if each.step is None:
-            raise ValueError(f"rank {rank} rejected its state, so no rank loaded one: {each.problem}")
-        steps[rank] = each.step
-    state_.check_same_step(steps)
-    if len({each.checksum for each in gathered}) > 1:
+    problems, next_steps, checksums, have_pending = zip(*ranks.gather_objects(what, verdict))
+    for rank, problem, step in zip(ranks.names, problems, next_steps):
+        if step is None:
+            raise ValueError(f"rank {rank} rejected its state, so no rank loaded one: {problem}")
+    state_.check_same_step(dict(zip(ranks.names, next_steps)))
+    if len(set(checksums)) > 1:
         raise ValueError(
             f"the ranks' states are all at step {resumed.step + 1} but inconsistent: only some ranks had applied a "
             "sync. Nothing was loaded: use an earlier checkpoint"
         )
-    if not all(each.has_pending for each in gathered):
+    if not all(have_pending):
         resumed.pending = None  # use the record on all ranks or on none
     return resumed
-
-
-def _gather_verdicts(ranks: Ranks, answer: _Verdict) -> list[_Verdict]:
-    return [_Verdict(*each) for each in ranks.gather_objects("compare the states to load", tuple(answer))]
 
 
 def replicated_checksum(state: dict[str, Any]) -> str:

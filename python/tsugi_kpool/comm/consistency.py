@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -25,7 +25,7 @@ from .errors import format_ranks
 from .fingerprint import adapter_fingerprint, fingerprint
 from .ranks import Ranks
 from .tensors import flatten, unflatten
-from .wrappers import FSDP1
+from .wrappers import FSDP1, group_indices
 
 #: Fields of the configuration that may differ between ranks: this host's paths, addresses and bandwidth; the origin of the
 #: model, whose parameters are compared instead; and PEFT's settings for loading.
@@ -84,15 +84,19 @@ def facts_of(
     facts.settings |= _optimizer_settings(optimizer, local_sgd)
     facts.settings |= {name: plain(value) for name, value in settings.items()}
     facts.remarks["the version of torch"] = torch.__version__
-    names = _names(adapters, model)
-    groups = _groups(optimizer)
+    names = {} if model is None else {id(p): name for name, p in model.named_parameters()}
+    groups = group_indices(optimizer)
+    has_own_state = local_sgd or getattr(config, "hold_action", "defer") == "local"
+    states = {} if optimizer is None or has_own_state else optimizer.state
     for i, parameters in enumerate(adapters):
-        for p in parameters:
+        for k, p in enumerate(parameters):
+            name = names.get(id(p), f"{k} of adapter {i}")
             where = "" if optimizer is None else f", group {groups.get(id(p))} of the optimizer"
-            facts.model[f"parameter {names[id(p)]}"] = _layout(p) + where
+            facts.model[f"parameter {name}"] = _layout(p) + where
+            for key, value in states.get(p, {}).items():
+                bits = _bits(value) if isinstance(value, Tensor) else plain(value)
+                facts.optimizer_state[f"the optimizer's {key} of {name}"] = bits
         facts.adapters[f"adapter {i}"] = _hex(adapter_fingerprint(parameters))
-    if optimizer is not None and not local_sgd and getattr(config, "hold_action", "defer") != "local":
-        facts.optimizer_state |= _optimizer_state(optimizer, adapters, names)
     if model is not None:
         _add_model(facts, model, {id(p) for parameters in adapters for p in parameters})
     return facts
@@ -157,7 +161,10 @@ def compare(ranks: Ranks, facts: Facts, adapters: Sequence[Sequence[nn.Parameter
             warn_user(f"the ranks differ in {name}: {who}; check that this is intended")
     if unequal:
         if ranks.rank == 0:
-            warn_user(_broadcast_message(len(unequal), len(adapters), ranks.names[0]))
+            warn_user(
+                f"{len(unequal)} of {len(adapters)} adapters differed between ranks, so the weights of rank {ranks.names[0]} were "
+                "copied to all. PEFT initializes them randomly: call torch.manual_seed with one seed on every rank before get_peft_model"
+            )
         broadcast_from_first(ranks, [adapters[int(name.split()[1])] for name in unequal])
 
 
@@ -181,7 +188,7 @@ def check_parameters(adapters: Sequence[Sequence[nn.Parameter]], optimizer: torc
     """Raise, on this rank only, for adapters that cannot be synchronized."""
     if not adapters:
         raise ValueError("adapters is empty: there is nothing to synchronize")
-    known = None if optimizer is None else {id(p) for group in optimizer.param_groups for p in group["params"]}
+    known = group_indices(optimizer)
     seen: set[int] = set()
     for i, params in enumerate(adapters):
         if not params:
@@ -202,7 +209,7 @@ def check_parameters(adapters: Sequence[Sequence[nn.Parameter]], optimizer: torc
             if id(p) in seen:
                 raise ValueError(f"adapters[{i}] has a parameter that appears twice")
             seen.add(id(p))
-            if known is not None and p.requires_grad and id(p) not in known:
+            if optimizer is not None and p.requires_grad and id(p) not in known:
                 raise ValueError(
                     f"adapters[{i}] has parameters that the optimizer does not hold: build it from all adapters' parameters, "
                     "the inactive ones' too"
@@ -249,18 +256,6 @@ def _layout(tensor: Tensor) -> str:
     return f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)} on {tensor.device.type}, {frozen}"
 
 
-def _names(adapters: Sequence[Sequence[nn.Parameter]], model: nn.Module | None) -> dict[int, str]:
-    names = {id(p): f"{k} of adapter {i}" for i, parameters in enumerate(adapters) for k, p in enumerate(parameters)}
-    if model is not None:
-        names |= {id(p): name for name, p in model.named_parameters()}
-    return names
-
-
-def _groups(optimizer: torch.optim.Optimizer | None) -> dict[int, int]:
-    groups = [] if optimizer is None else optimizer.param_groups
-    return {id(p): number for number, group in enumerate(groups) for p in group["params"]}
-
-
 def _optimizer_settings(optimizer: torch.optim.Optimizer | None, local_sgd: bool) -> dict[str, str]:
     if optimizer is None:
         return {"optimizer": "none"}
@@ -273,28 +268,14 @@ def _optimizer_settings(optimizer: torch.optim.Optimizer | None, local_sgd: bool
     return settings
 
 
-def _optimizer_state(
-    optimizer: torch.optim.Optimizer, adapters: Iterable[Iterable[nn.Parameter]], names: Mapping[int, str]
-) -> dict[str, str]:
-    state = {}
-    for parameters in adapters:
-        for p in parameters:
-            for key, value in optimizer.state.get(p, {}).items():
-                bits = _bits(value) if isinstance(value, Tensor) else plain(value)
-                state[f"the optimizer's {key} of {names[id(p)]}"] = bits
-    return state
-
-
 def _add_model(facts: Facts, model: nn.Module, adapters: set[int]) -> None:
     seen: set[int] = set()
     for name, module in model.named_modules():
         facts.model[f"module {name or '(the model)'}"] = _module(module)
         if isinstance(module, BaseTunerLayer):
             facts.settings |= _layer_settings(name, module)
-        config = vars(module).get("config")
-        if (
-            hasattr(config, "to_dict") and id(config) not in seen
-        ):  # a transformers configuration, which modules read at run time
+        config = vars(module).get("config")  # a transformers configuration, which modules read at run time
+        if hasattr(config, "to_dict") and id(config) not in seen:
             seen.add(id(config))
             for key, value in config.to_dict().items():
                 if key not in LOCAL_MODEL_ENTRIES and not key.startswith("_"):
@@ -407,10 +388,3 @@ def _mismatch_message(differences: Mapping[str, Mapping[str, str]]) -> str:
     more = f"; and in {len(every) - _SHOWN} more" if len(every) > _SHOWN else ""
     advice = "; ".join(_ADVICE[name] for name in differences)
     return f"the ranks differ in {shown}{more}. Ranks that differ would train different models: {advice}"
-
-
-def _broadcast_message(unequal: int, count: int, lowest: int) -> str:
-    return (
-        f"{unequal} of {count} adapters differed between ranks, so the weights of rank {lowest} were "
-        "copied to all. PEFT initializes them randomly: call torch.manual_seed with one seed on every rank before get_peft_model"
-    )

@@ -114,10 +114,9 @@ class Diagnostics:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the running totals, ignoring keys added by later versions."""
         self._sums = {name: type(none)(state.get(name, none)) for name, none in _SUMS.items()}
-        kinds = {key.removeprefix("counts."): value for key, value in state.items() if key.startswith("counts.")}
-        self._counts = Counter({kind: int(count) for kind, count in kinds.items()})
-        ratios = {key.removeprefix("compared."): value for key, value in state.items() if key.startswith("compared.")}
-        self._ratios = {int(adapter): float(ratio) for adapter, ratio in ratios.items()}
+        entries = [(*key.split(".", 1), value) for key, value in state.items() if "." in key]
+        self._counts = Counter({kind: int(count) for prefix, kind, count in entries if prefix == "counts"})
+        self._ratios = {int(adapter): float(ratio) for prefix, adapter, ratio in entries if prefix == "compared"}
 
     def close(self) -> None:
         if self.writes:
@@ -130,16 +129,15 @@ class _AsyncScalar:
     """A scalar that is copied from the device to the host asynchronously."""
 
     def __init__(self, value: float | Tensor | None):
-        self._there: torch.cuda.Event | None = None
+        self._copied: torch.cuda.Event | None = None
         if isinstance(value, Tensor) and value.is_cuda:
-            value = value.detach().to("cpu", non_blocking=True)  # into pinned memory
-            self._there = torch.cuda.Event()
-            self._there.record()
-            self._value: float | Tensor | None = value
+            self._value: float | Tensor | None = value.detach().to("cpu", non_blocking=True)  # into pinned memory
+            self._copied = torch.cuda.Event()
+            self._copied.record()
         else:
             self._value = None if value is None else float(value)
 
     def read(self) -> float | None:
-        if self._there is not None:
-            self._there.synchronize()
+        if self._copied is not None:
+            self._copied.synchronize()
         return None if self._value is None else float(self._value)

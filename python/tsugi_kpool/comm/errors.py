@@ -23,11 +23,7 @@ class SyncError(RuntimeError):
     """
 
     def __init__(
-        self,
-        message: str,
-        missing: Sequence[int] = (),
-        left: dict[int, str] | None = None,
-        first: int | None = None,
+        self, message: str, missing: Sequence[int] = (), left: dict[int, str] | None = None, first: int | None = None
     ):
         super().__init__(message)
         self.missing, self.left, self.first = tuple(missing), dict(left or {}), first

@@ -34,8 +34,10 @@ def fingerprint(tensor: Tensor) -> Tensor:
     elements = _CHUNK * size // flat.element_size()
     total = torch.zeros((), dtype=torch.int64, device=flat.device)
     for number, start in enumerate(range(0, flat.numel(), elements)):
-        words = _words(flat[start : start + elements], size)
-        total += _weighted_sum(words, first_row=number * (_CHUNK // _ROW))
+        chunk = flat[start : start + elements]
+        if chunk.storage_offset() * chunk.element_size() % size:  # a wider view needs an aligned start
+            chunk = chunk.clone()
+        total += _weighted_sum(chunk.view(_WORDS[size]), first_row=number * (_CHUNK // _ROW))
     return total
 
 
@@ -60,19 +62,9 @@ def _plain(tensor: Tensor) -> Tensor:
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor.resolve_neg()
 
 
-def _words(flat: Tensor, size: int) -> Tensor:
-    if flat.storage_offset() * flat.element_size() % size:  # a wider view needs an aligned start
-        flat = flat.clone()
-    return flat.view(_WORDS[size])
-
-
 def _weighted_sum(words: Tensor, first_row: int) -> Tensor:
     if words.is_cpu and ops.available():
-        return torch.tensor(ops._native.sum_of_words(array_of(words).astype("int32", copy=False), first_row))
-    return _sum_on_device(words, first_row)
-
-
-def _sum_on_device(words: Tensor, first_row: int) -> Tensor:
+        return torch.tensor(ops.native.sum_of_words(array_of(words).astype("int32", copy=False), first_row))
     columns = _columns(words.device)
     whole = words.numel() - words.numel() % _ROW
     sums = (words[:whole].view(-1, _ROW) * columns).sum(1)

@@ -6,6 +6,7 @@ import contextlib
 import json
 import math
 import os
+import re
 import sys
 import time
 from collections.abc import Mapping
@@ -18,7 +19,7 @@ from ..warn import warn_user
 MOST_BYTES = 32 * 2**20
 _RETRY_S = 10.0  # delay before retrying a failed write
 _CHUNK_BYTES = 2**20  # copy chunk size in bytes
-_STEP = b'{"step": '
+_STEP = re.compile(rb'\{"step": (\d+),')
 
 
 class Journal:
@@ -57,15 +58,20 @@ class Journal:
         if self._closed or time.monotonic() < self._retry_at:
             return False
         try:
-            file = self._ensure_open(self.path)
-            self._append_atomically(file, line)
+            self._append_atomically(self._ensure_open(self.path), line)
             self._size += len(line)
             if self._size - self._initial_size > MOST_BYTES:
                 self._downsample(self.path)
         except (OSError, ValueError) as error:  # ValueError: the file was closed externally
             self._retry_at = time.monotonic() + _RETRY_S
             self._close_file()
-            self._warn_once(error)
+            if not self._warned:
+                self._warned = True
+                warn_user(
+                    f"diagnostics: could not write to {self.path} ({error}). Training continues; dropped lines are counted in "
+                    f"scalars() as kpool/dropped_lines, and the file is retried every {_RETRY_S:g} s",
+                    RuntimeWarning,
+                )
             return False
         return True
 
@@ -100,9 +106,8 @@ class Journal:
         """Replace the file with a copy that keeps at most half of this run's output."""
         shorter = path.with_name(path.name + ".shorter")
         with path.open("rb") as old, shorter.open("wb") as new:
-            while piece := old.read(
-                min(self._initial_size - old.tell(), _CHUNK_BYTES)
-            ):  # the file may have been truncated
+            # The file may have been truncated.
+            while piece := old.read(min(self._initial_size - old.tell(), _CHUNK_BYTES)):
                 new.write(piece)
             lines = old.readlines()
             while 2 * sum(map(len, lines)) > MOST_BYTES and self._halvings < 32:
@@ -118,16 +123,6 @@ class Journal:
             with contextlib.suppress(OSError):
                 file.close()
 
-    def _warn_once(self, error: Exception) -> None:
-        if self._warned:
-            return
-        self._warned = True
-        warn_user(
-            f"diagnostics: could not write to {self.path} ({error}). Training continues; dropped lines are counted in "
-            f"scalars() as kpool/dropped_lines, and the file is retried every {_RETRY_S:g} s",
-            RuntimeWarning,
-        )
-
 
 def _is_sampled(step: Any, halvings: int) -> bool:
     """Return whether a step is kept after ``halvings`` rounds of downsampling. Each round keeps a subset of the last.
@@ -138,7 +133,5 @@ def _is_sampled(step: Any, halvings: int) -> bool:
 
 
 def _step_of(line: bytes) -> int | None:
-    if not line.startswith(_STEP):
-        return None
-    digits = line[len(_STEP) :].partition(b",")[0]
-    return int(digits) if digits.isdigit() else None
+    found = _STEP.match(line)
+    return int(found[1]) if found else None

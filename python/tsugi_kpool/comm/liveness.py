@@ -17,7 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import astuple, dataclass, field
 from typing import Any
 
 KILLED = "was killed or crashed (connection lost)"
@@ -82,8 +82,7 @@ class PeerMonitor:
         self._answers: dict[int, PingReply] = {}  # replies to the last ping
         self._acked: set[int] = set()  # ranks that acknowledged this rank's exit
         self._changed = threading.Condition()
-        self._ended = False
-        self._exit_announced = False
+        self._ended = self._exit_announced = False
         self._selector = selectors.DefaultSelector()
         self._wake, self._woken = socket.socketpair()
         self._selector.register(self._woken, selectors.EVENT_READ, None)
@@ -124,14 +123,8 @@ class PeerMonitor:
         first = self.first
         if first is None and not orderly:
             first = Failure(self.rank, reason[:1000])
-        self._send_all(
-            {
-                "left": reason[:1000],
-                "launched": self.launched,
-                "finished": self.finished,
-                "first": None if first is None else [first.rank, first.reason, first.silent],
-            }
-        )
+        progress = {"launched": self.launched, "finished": self.finished}
+        self._send_all({"left": reason[:1000], **progress, "first": None if first is None else astuple(first)})
 
     def record_failure(self, failure: Failure) -> None:
         """Record a failure, unless an earlier one is known."""
@@ -187,14 +180,13 @@ class PeerMonitor:
             data = b""
         if not data:
             return self._on_disconnect(rank)
-        *messages, rest = (self._unread[rank] + data).split(b"\n")
-        self._unread[rank] = rest
+        *messages, self._unread[rank] = (self._unread[rank] + data).split(b"\n")
         for message in messages:
             try:
                 self._handle_message(rank, json.loads(message))
             except (ValueError, TypeError, KeyError, AttributeError):
                 return self._on_disconnect(rank)  # malformed message
-        if len(rest) > _MAX_MESSAGE_BYTES:
+        if len(self._unread[rank]) > _MAX_MESSAGE_BYTES:
             self._on_disconnect(rank)
 
     def _on_disconnect(self, rank: int) -> None:
@@ -202,8 +194,7 @@ class PeerMonitor:
         with self._changed:
             if rank not in self.departures:
                 why = Failure(rank, KILLED, silent=True)
-                # Its progress is unknown.
-                self.departures[rank] = Departure(why, launched=1 << 62, finished=-1)
+                self.departures[rank] = Departure(why, launched=1 << 62, finished=-1)  # its progress is unknown
                 self.first = self.first or why
             self._changed.notify_all()
 
@@ -221,17 +212,14 @@ class PeerMonitor:
             if "noted" in message:
                 self._acked.add(rank)
             if "left" in message:
-                self._handle_exit(rank, message)
+                why = Failure(rank, str(message["left"]))
+                self.departures[rank] = Departure(why, int(message["launched"]), int(message["finished"]))
+                if message["first"] is not None:
+                    culprit, reason, silent = message["first"]
+                    self.first = self.first or Failure(int(culprit), str(reason), bool(silent))
             self._changed.notify_all()
         if "left" in message:
             self._send(rank, {"noted": None})
-
-    def _handle_exit(self, rank: int, message: dict) -> None:
-        why = Failure(rank, str(message["left"]))
-        self.departures[rank] = Departure(why, int(message["launched"]), int(message["finished"]))
-        if message["first"] is not None:
-            culprit, reason, silent = message["first"]
-            self.first = self.first or Failure(int(culprit), str(reason), bool(silent))
 
 
 _open_lines: weakref.WeakSet[PeerMonitor] = weakref.WeakSet()

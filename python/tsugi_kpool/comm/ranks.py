@@ -70,12 +70,11 @@ class Ranks:
         self._lines: PeerMonitor | None = None
         if not (dist.is_available() and dist.is_initialized()):
             return
-        if hasattr(group, "get_group"):  # a 1-D DeviceMesh
-            group = group.get_group()
+        group = process_group(group)
         self.size, self.rank = dist.get_world_size(group), dist.get_rank(group)
         if self.rank < 0:
             raise ValueError(f"group is {group}, which does not contain this process")
-        self.names = dist.get_process_group_ranks(group if group is not None else dist.group.WORLD)
+        self.names = dist.get_process_group_ranks(group)
         if self.size == 1:
             return
         self._process = os.getpid()
@@ -126,21 +125,17 @@ class Ranks:
         """Wait for all ranks and open a liveness connection to each."""
         store = dist.distributed_c10d._get_default_store()
         token = secrets.token_hex(16)
-        server = listen(own_address(store))
         me = self.me
-        try:
+        with listen(own_address(store)) as server:
             value = json.dumps([*server.getsockname()[:2], token])
-            came = Rendezvous(store, name, self.names, me, _has_exited).hold(value, seconds)
-        except RendezvousError as absence:
-            server.close()
-            raise self._rendezvous_error(absence) from None
-        except BaseException:
-            server.close()
-            raise
-        others = {r: json.loads(v) for r, v in came.items()}
-        addresses = {r: (host, port) for r, (host, port, _) in others.items()}
-        tokens = {r: t for r, (_, _, t) in others.items()}
-        sockets, without = connect_all(me, addresses, server, tokens, min(_CONNECT_TIMEOUT_S, self._timeout_s))
+            try:
+                came = Rendezvous(store, name, self.names, me, _has_exited).hold(value, seconds)
+            except RendezvousError as absence:
+                raise self._rendezvous_error(absence) from None
+            others = {r: json.loads(v) for r, v in came.items()}
+            addresses = {r: (host, port) for r, (host, port, _) in others.items()}
+            tokens = {r: t for r, (_, _, t) in others.items()}
+            sockets, without = connect_all(me, addresses, server, tokens, min(_CONNECT_TIMEOUT_S, self._timeout_s))
         if without:
             warn_user(
                 f"rank {me} could not open a liveness connection to rank {', '.join(map(str, without))} (from "
@@ -167,7 +162,7 @@ class Ranks:
 
     def _make_groups(self, group: Any, name: str, on: torch.device) -> None:
         part = self.size < dist.get_world_size()  # only the members create a subgroup
-        backend = _backend_of(group, on)
+        backend = _backend_of(group, on) or ("gloo" if on.type == "cpu" else dist.get_backend(group))
         device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
         def new_group(backend: str, use: str) -> Any:
@@ -177,11 +172,12 @@ class Ranks:
             # torch's timeout is a backstop: ours expires first and names the missing rank. NCCL aborts the process on
             # timeout, which must not happen while the script is still saving.
             limit = timedelta(seconds=self._timeout_s + _PING_TIMEOUT_S) if backend == "gloo" else timedelta(days=1)
-            with _group_named(f"{name}/{use}"):
-                created = dist.new_group(self.names, limit, backend, **options)
+            _named.name = f"{name}/{use}"  # this thread ends after the call
+            created = dist.new_group(self.names, limit, backend, **options)
             _keep_alive(created)
             return created
 
+        _patch_group_naming()
         self._data = self._background("create the data group", lambda: new_group(backend, "data"))
         self._control = self._background("create the control group", lambda: new_group("gloo", "control"))
         # Only gloo has a timed wait. Other backends just order a stream, so poll them for completion.
@@ -298,7 +294,7 @@ class Ranks:
         lines = self._open_lines
         lines.finished = max(lines.finished, exchange.number)
         if exchange.labels is not None and bool((exchange.labels != exchange.labels[0]).any()):
-            said = [_decode_label(row) for row in exchange.labels]
+            said = [row.numpy().tobytes().rstrip(b"\0").decode(errors="replace") for row in exchange.labels]
             each = ", ".join(f"rank {name} tried to {what}" for name, what in zip(self.names, said))
             message = (
                 f"mismatched collectives: {each}. Steps, flush, load, state_dict(all_ranks=True) and close must be "
@@ -351,13 +347,9 @@ class Ranks:
     # ---- Failure attribution -----------------------------------------------------------------------------------------
 
     def check_usable(self) -> None:
-        if self.broken is not None:
-            raise SyncError(
-                f"cannot communicate after an earlier failure: {self.broken}",
-                self.broken.missing,
-                self.broken.left,
-                self.broken.first,
-            )
+        if (error := self.broken) is not None:
+            message = f"cannot communicate after an earlier failure: {error}"
+            raise SyncError(message, error.missing, error.left, error.first)
 
     def refuse(self, message: str) -> NoReturn:
         """Mark the group as broken and raise. All ranks received the same data, so all raise the same error."""
@@ -430,9 +422,8 @@ class Ranks:
         if silent:
             lines.record_failure(Failure(silent[0], f"did not respond for {_PING_TIMEOUT_S:g} s", silent=True))
         elif late:
-            lines.record_failure(
-                Failure(late[0], f"is alive but did not join a collective within {self._timeout_s:g} s")
-            )
+            reason = f"is alive but did not join a collective within {self._timeout_s:g} s"
+            lines.record_failure(Failure(late[0], reason))
         return set(silent), {r: each.doing for r, each in answers.items() if each.doing != lines.doing}
 
     def _describe_failure(self, first: Failure | None, missing: set[int], elsewhere: dict[int, str]) -> str:
@@ -481,22 +472,20 @@ class Ranks:
 _TAG = 0x54_53_00_00
 
 
+def process_group(group: Any) -> Any:
+    """Return the process group that ``group`` stands for. It may be a 1-D DeviceMesh, or None for the world."""
+    if hasattr(group, "get_group"):
+        return group.get_group()
+    return dist.group.WORLD if group is None else group
+
+
 def _has_gloo() -> bool:
-    """Return whether the default group supports CPU tensors through gloo."""
-    return _backend_of(None, torch.device("cpu")) == "gloo" and "cpu" in _devices(None)
+    return _backend_of(dist.group.WORLD, torch.device("cpu")) == "gloo"
 
 
-def _devices(group: Any) -> set[str]:
-    group = group if group is not None else dist.distributed_c10d._get_default_group()
-    return {device.type for device in group._device_types}
-
-
-def _backend_of(group: Any, device: torch.device) -> str:
-    """Return the name of the group's backend for ``device``; a group may have one per device type."""
-    if device.type not in _devices(group):
-        return "gloo" if device.type == "cpu" else dist.get_backend(group)
-    group = group if group is not None else dist.distributed_c10d._get_default_group()
-    return group._get_backend(device).name()
+def _backend_of(group: Any, device: torch.device) -> str | None:
+    """Return the name of the group's backend for ``device``, if any; a group may have one per device type."""
+    return group._get_backend(device).name() if any(each.type == device.type for each in group._device_types) else None
 
 
 def _has_exited(rank: int) -> bool:
@@ -515,10 +504,6 @@ def _label(what: str) -> Tensor:
     """Encode the start of ``what`` as float64 [6], which all_gather preserves bitwise."""
     text = what.encode()[:LABEL_BYTES].ljust(LABEL_BYTES, b"\0")
     return torch.frombuffer(bytearray(text), dtype=torch.float64)
-
-
-def _decode_label(label: Tensor) -> str:
-    return label.contiguous().numpy().tobytes().rstrip(b"\0").decode(errors="replace")
 
 
 def _notify_exit(lines: PeerMonitor) -> None:
@@ -547,7 +532,11 @@ _named = threading.local()
 
 @functools.cache
 def _patch_group_naming() -> None:
-    """Patch torch's group naming to prefer the thread-local ``_named.name``."""
+    """Patch torch's group naming to prefer the thread-local ``_named.name``.
+
+    torch derives names from the process's group count, which can differ between the members of a subgroup. After a
+    restart, the store may also hold stale addresses under such a name.
+    """
     c10d = dist.distributed_c10d
     plain = c10d._process_group_name
 
@@ -555,21 +544,6 @@ def _patch_group_naming() -> None:
         return getattr(_named, "name", None) or plain(*args, **kwargs)
 
     c10d._process_group_name = name
-
-
-@contextmanager
-def _group_named(name: str) -> Iterator[None]:
-    """Use ``name`` for the process group created in this block.
-
-    torch derives names from the process's group count, which can differ between the members of a subgroup. After a
-    restart, the store may also hold stale addresses under such a name.
-    """
-    _patch_group_naming()
-    _named.name = name
-    try:
-        yield
-    finally:
-        del _named.name
 
 
 def _keep_alive(group: Any, keep: bool = True) -> None:

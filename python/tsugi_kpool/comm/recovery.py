@@ -23,10 +23,9 @@ Gather = Callable[[Any], list[Any]]  # all-gather in rank order
 
 
 class RecoveredStates(NamedTuple):
-    """The states that a rank resumes from. ``step`` and ``source`` are identical on all ranks."""
+    """The states that a rank resumes from. ``source`` is identical on all ranks."""
 
     states: list[State]  # this rank's, or all old ranks' if the world size changed
-    step: int
     source: int  # a rank that had the state
     incomplete: list[Path]  # this rank's files that are from another step
 
@@ -57,16 +56,14 @@ def recover(
     size = head["aggregator"]["world_size"]
     mine = [rank] if size == len(gathered) else range(size)
     found = [_rebuild_state(head, old, states) for old in mine]
-    lost = gather(
-        [old for old, (_, lost_gradients) in zip(mine, found) if lost_gradients and old % len(gathered) == rank]
-    )
+    lost = gather([old for old, (_, has_lost) in zip(mine, found) if has_lost and old % len(gathered) == rank])
     if ranks := sorted(sum(lost, [])):
         warn_user(
             f"pool.{call}: no file has the gradients that {format_ranks(ranks)} held at step {head['step']}; they were not "
             "saved, or the file is elsewhere. Training resumes without them"
         )
     incomplete = [file for file, each in files.items() if each[0]["step"] != head["step"]]
-    return RecoveredStates([state for state, _ in found], head["step"], source, incomplete)
+    return RecoveredStates([state for state, _ in found], source, incomplete)
 
 
 def _without_buffers(state: State) -> State:

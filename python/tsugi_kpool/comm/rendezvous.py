@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any
 
 from .liveness import Failure, reason_of
@@ -28,7 +28,7 @@ def wait_until(is_done: Callable[[], bool], seconds: float, should_abort: Callab
     """Poll ``is_done``, which may block briefly, until it returns True. Interruptible by Ctrl-C.
 
     Raises:
-        TimeoutError: After ``seconds``, or as soon as ``hopeless()`` returns True.
+        TimeoutError: After ``seconds``, or as soon as ``should_abort()`` returns True.
     """
     deadline = time.monotonic() + seconds
     while not is_done():
@@ -101,7 +101,7 @@ class Rendezvous:
         self._store_responded = False
 
     def hold(self, value: str, seconds: float) -> dict[int, str]:
-        """Wait for all ranks and return rank -> value. Raises Absence on timeout or if a rank left."""
+        """Wait for all ranks and return rank -> value. Raises RendezvousError on timeout or if a rank left."""
         call = _start_thread(lambda: self._poll_store(value))
         try:
             wait([call], seconds)
@@ -111,11 +111,9 @@ class Rendezvous:
         if len(self._values) == len(self._ranks) and self._first is None:
             return self._values
         missing = tuple(r for r in self._ranks if r not in self._values)
-        is_late = self._request_start > 0 and not (
-            self._store_responded and time.monotonic() - self._request_start < 1.0
-        )
+        is_responsive = self._store_responded and time.monotonic() - self._request_start < 1.0
         failed = call.exception() if call.done() else None
-        if failed is not None or is_late:
+        if failed is not None or (self._request_start > 0 and not is_responsive):
             raise RendezvousError(missing, store_is_gone=True) from failed
         if self._first is None:
             self._abort(call, Failure(missing[0], f"did not call attach within {seconds:g} s", silent=True))
@@ -126,11 +124,9 @@ class Rendezvous:
         wait([call], _LEAVE_S)
 
     def _poll_store(self, value: str) -> None:
-        try:  # use a private connection, so that waiting does not block other users of the store
-            self._request_start = time.monotonic()
-            self._store = self._store.clone()
-        except (RuntimeError, NotImplementedError, AttributeError):
-            pass
+        self._request_start = time.monotonic()
+        with contextlib.suppress(RuntimeError, NotImplementedError, AttributeError):
+            self._store = self._store.clone()  # a private connection, so that waiting does not block other users
         self._request("set", f"{self._prefix}/here/{self._rank}", value)
         pause, last_probe = 1e-3, time.monotonic()
         while len(self._values) < len(self._ranks) and self._first is None:
@@ -153,7 +149,7 @@ class Rendezvous:
         if self._again:
             self._request("delete_key", f"{self._prefix}/here/{self._rank}")
         else:
-            self._request("set", f"{self._prefix}/left/{self._rank}", json.dumps([why.rank, why.reason, why.silent]))
+            self._request("set", f"{self._prefix}/left/{self._rank}", json.dumps(astuple(why)))
 
     def _request(self, call: str, *arguments: Any) -> Any:
         self._request_start = time.monotonic()

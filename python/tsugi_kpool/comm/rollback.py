@@ -14,9 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+Undo = list[Callable[[], object]]  # see atomic
+
 
 @contextmanager
-def atomic(*objects: Any, undo: Sequence[Callable[[], None]] = ()) -> Iterator[None]:
+def atomic(*objects: Any, undo: Sequence[Callable[[], object]] = ()) -> Iterator[None]:
     """Restore the objects' attributes and run the ``undo`` callbacks if the block raises.
 
     The snapshot is shallow: the block must rebind attributes, and register in-place changes in ``undo``.

@@ -13,7 +13,7 @@ def make_router(strategy: str, n: int, k: int, seed: int) -> Any:
     if strategy == "round_robin" and not ops.available():
         return RoundRobin(n, k, seed)
     ops.require_native(f"routing_strategy={strategy!r}")
-    return ops._native.Router(strategy, n, k, seed)
+    return ops.native.Router(strategy, n, k, seed)
 
 
 class RoundRobin:

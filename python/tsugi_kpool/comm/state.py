@@ -106,7 +106,6 @@ def without_buffers(mode: str, sizes: list[int]) -> dict[str, Any]:
 
 
 def _shown(value: Any) -> str:
-    """Describe ``value`` briefly for an error message."""
     if isinstance(value, Tensor):
         return f"a tensor of shape {list(value.shape)} and {value.dtype}"
     if isinstance(value, (list, tuple, dict)):
@@ -311,7 +310,10 @@ def write(state: dict[str, Any], path: Path, *, keep: bool = True) -> None:
             file.flush()
             os.fsync(file.fileno())
         if replaced:
-            _link_or_rename(path, before)
+            try:
+                os.link(path, before)
+            except OSError:  # the file system has no hard links
+                os.replace(path, before)
         os.replace(partial, path)
     except BaseException as error:
         with contextlib.suppress(OSError):  # it may not exist
@@ -326,29 +328,12 @@ def write(state: dict[str, Any], path: Path, *, keep: bool = True) -> None:
             text = f"the pool's state could not be written to {path} ({reason}); any existing file is unchanged"
             raise OSError(error.errno or errno.EIO, text) from error
         raise
-    _sync_folder(path.parent)
-
-
-def _link_or_rename(path: Path, name: Path) -> None:
-    """Hard-link ``path`` to ``name``, or rename it if the file system has no hard links."""
-    try:
-        os.link(path, name)
-    except OSError:
-        os.replace(path, name)
-
-
-def _sync_folder(folder: Path) -> None:
-    """Persist a rename by fsyncing the directory, if the file system supports it."""
-    try:
-        handle = os.open(folder, os.O_RDONLY)
-    except OSError:
-        return
-    try:
-        os.fsync(handle)
-    except OSError:
-        pass
-    finally:
-        os.close(handle)
+    with contextlib.suppress(OSError):  # persist the rename, if the file system can fsync a directory
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
 
 
 def read(path: Path_) -> dict[str, Any]:
@@ -376,8 +361,9 @@ def read(path: Path_) -> dict[str, Any]:
         raise ValueError(f"{path} {what} ({first}): {CORRUPTED}") from error
     if isinstance(held, dict) and held.keys() == {"step", "parameters", "pool"}:  # version 1 KPoolCallback file
         state = checked(held["pool"], str(path))
-        check_extra({"step": held["step"], "parameters": held["parameters"]}, f"{path}: file")
-        return {**state, "extra": {"step": held["step"], "parameters": held["parameters"]}}
+        extra = {"step": held["step"], "parameters": held["parameters"]}
+        check_extra(extra, f"{path}: file")
+        return {**state, "extra": extra}
     return checked(held, str(path))
 
 
@@ -387,10 +373,8 @@ def _bytes(path: Path) -> bytes:
             raise OSError(errno.EISDIR if path.is_dir() else errno.EINVAL, "not a file")
         return path.read_bytes()
     except OSError as error:
-        raise type(error)(
-            error.errno or errno.EIO,
-            f"the pool's state could not be read from {path} ({error.strerror or error}); nothing was loaded",
-        ) from error
+        text = f"the pool's state could not be read from {path} ({error.strerror or error}); nothing was loaded"
+        raise type(error)(error.errno or errno.EIO, text) from error
 
 
 def read_all(path: Path_ | Iterable[Path_], rank: int, world_size: int) -> list[dict[str, Any]]:

@@ -24,9 +24,6 @@ from ..ops.messages import GROUP, message_bytes
 from .ranks import Collective, Ranks, ring_bytes
 from .records import HEADER_LENGTH, RECORD_BYTES, RECORD_LENGTH
 
-# ---- Wire interface --------------------------------------------------------------------------------------------------
-
-
 #: Largest world size for a single all-gather. Above it, reduce-scatter plus all-gather sends less.
 FEW_RANKS = 4
 
@@ -42,7 +39,7 @@ class Payload:
     numel: int
     memory: Tensor
     residual: Any = None
-    carried: Any = None  # see Relayed
+    carried: Any = None  # see ReduceScatterWire
     rows: Any = None  # quantized data received from each rank, [ranks, bytes]
     exchanges: list[Collective] = field(default_factory=list)
 
@@ -54,8 +51,8 @@ class Payload:
         return sum(exchange.bytes for exchange in self.exchanges)
 
     def attach_record(self, record: Tensor) -> None:
-        """Attach this rank's float64 record before sending."""
-        raise NotImplementedError
+        """Attach this rank's float64 record before sending. By default it ends each row of ``memory``."""
+        self.memory[..., -RECORD_BYTES:] = record.view(torch.uint8)
 
     def send(self, to: Ranks) -> None:
         raise NotImplementedError
@@ -105,9 +102,6 @@ def make_delta_wire(dtype: str, numel: int, ranks: int, rank: int, carried: Tens
     return make_wire(dtype, numel, ranks, rank)
 
 
-# ---- Unquantized formats ---------------------------------------------------------------------------------------------
-
-
 class AllReduceWire(Wire):
     """All-reduce of the padded tensor followed by one record slot per rank, which the other ranks fill with zeros.
 
@@ -144,9 +138,6 @@ class _AllReduce(Payload):
         return records, self.memory[: self.numel].to(torch.float32, copy=True)
 
 
-# ---- Quantized formats -----------------------------------------------------------------------------------------------
-
-
 class QuantizedWire(Wire):
     """Low-bit integers with one scale per 64 elements; see ``ops.wire_pack``."""
 
@@ -170,19 +161,14 @@ class QuantizedWire(Wire):
     def pack(self, share: Tensor, before: Tensor | None) -> Payload:
         codes, residual = ops.wire_pack(share, torch.zeros_like(share) if before is None else before, self.bits)
         if self.ranks <= FEW_RANKS:
-            memory = codes.new_zeros(message_bytes(self.longest, self.bits) + RECORD_BYTES)
-            memory[: codes.numel()] = codes
+            memory = pad(codes, (0, message_bytes(self.longest, self.bits) + RECORD_BYTES - codes.numel()))
             return _AllGather(self, share.numel(), memory, residual)
-        memory = codes.new_zeros(self.ranks * message_bytes(self.part, self.bits))
-        memory[: codes.numel()] = codes
+        memory = pad(codes, (0, self.ranks * message_bytes(self.part, self.bits) - codes.numel()))
         return _ReduceScatter(self, share.numel(), memory, residual)
 
 
 class _AllGather(Payload):
     """A single all-gather of the quantized tensor and the record."""
-
-    def attach_record(self, record: Tensor) -> None:
-        self.memory[-RECORD_BYTES:] = record.view(torch.uint8)
 
     def send(self, to: Ranks) -> None:
         self.rows, exchange = to.all_gather(self.memory)
@@ -253,9 +239,6 @@ class _Relay(Payload):
     """One row per destination rank: its chunk of the quantized tensor, and the record."""
 
     two_phase = True
-
-    def attach_record(self, record: Tensor) -> None:
-        self.memory[:, -RECORD_BYTES:] = record.view(torch.uint8)
 
     def send(self, to: Ranks) -> None:
         self.rows, exchange = to.all_to_all(self.memory.flatten())

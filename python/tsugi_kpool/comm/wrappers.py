@@ -35,6 +35,12 @@ def unwrap_optimizer(optimizer: Any) -> torch.optim.Optimizer | None:
     return optimizer
 
 
+def group_indices(optimizer: torch.optim.Optimizer | None) -> dict[int, int]:
+    """Map the ``id`` of each of the optimizer's parameters to the index of its group."""
+    groups = [] if optimizer is None else optimizer.param_groups
+    return {id(p): index for index, group in enumerate(groups) for p in group["params"]}
+
+
 def check_not_fsdp1(model: nn.Module) -> None:
     from torch.distributed.fsdp import FullyShardedDataParallel
 
