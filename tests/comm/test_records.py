@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tsugi_kpool.comm.records import RECORD_BYTES, StepInfo, check_fingerprints, check_headers, header_at, largest
-from tsugi_kpool.pool.records import AdapterStats, FireRecord, mean_loss, pack_fire, pack_part, unpack_fires
+from tsugi_kpool.pool.records import AdapterStats, FireRecord, mean_loss, pack_fire, unpack_fires
 
 NAN = math.nan
 MOMENT = StepInfo(epoch=2, step=7, active=(1, 3), router=99, drift_ms=4.5, scaled=1.0)
@@ -23,7 +23,7 @@ def number(value: float) -> torch.Tensor:
 
 
 def packed(part: AdapterStats) -> torch.Tensor:
-    return pack_part(**{name: number(value) for name, value in part._asdict().items()})
+    return torch.tensor(part, dtype=torch.float64)
 
 
 def test_header_fields():
@@ -38,16 +38,7 @@ def test_fire_record_round_trip():
         for i in (1, 3)
     ]
     rows = [
-        pack_fire(
-            header,
-            loss,
-            packed(f.part),
-            fingerprint=number(f.fingerprint),
-            added=number(f.added),
-            lr=f.lr,
-            step_s=f.step_s,
-            link_s=f.link_s,
-        )
+        pack_fire(header, loss, packed(f.part), number(f.fingerprint), number(f.added), f.lr, (f.step_s, f.link_s))
         for f in said
     ]
     assert {row.numel() * row.element_size() for row in rows} == {RECORD_BYTES}

@@ -33,7 +33,7 @@ from ..comm.fingerprint import adapter_fingerprint, as_record_field
 from ..comm.handle import AggregationDecision
 from ..comm.ranks import CollectiveEngine, Ranks
 from ..comm.records import StepInfo, header_at
-from ..comm.rollback import atomic
+from ..comm.rollback import Undo, atomic
 from ..comm.tensors import outside_autograd
 from ..comm.wire import AllReduceWire, Payload, Wire, make_wire
 from ..warn import warn_user
@@ -51,7 +51,7 @@ from .buffers import (
 from .holding import check_choices, kind_of
 from .nonfinite import NonFinite, ScaledStep, Scalers, Withheld
 from .records import FireResult, check_fires, pack_fire, row_of, unpack_fires
-from .stepping import Undo, clip, learning_rates
+from .stepping import clip, learning_rates
 from .windows import Planned, Synchronous, Windows, rule_of
 
 _CHUNK_SIZE = 1 << 17  # elements
@@ -112,7 +112,8 @@ class Aggregator(CollectiveEngine):
             group, float(config.sync_timeout_s), adapters[0][0].device if adapters and adapters[0] else None
         )
         self.world_size, self.rank = ranks.size, ranks.rank
-        self.is_alone = config.aggregation_mode == "synchronous" and ranks.size == 1
+        self._is_synchronous = config.aggregation_mode == "synchronous"
+        self.is_alone = self._is_synchronous and ranks.size == 1
         """True if there is one rank and no accumulation, so gradients pass through unchanged."""
         # The optimizer, if it is stepped here, one adapter at a time, when a FIRE completes.
         self._stepped = optimizer if config.overlap and not self.is_alone else None
@@ -123,7 +124,11 @@ class Aggregator(CollectiveEngine):
         ]
         for a in self._adapters:
             self._windows.first_window(a)
-        self.use_wire(_agreed_wire(ranks, config, config.wire_dtype or ("float32" if self._is_synchronous else "int4")))
+        wire_dtype = config.wire_dtype or ("float32" if self._is_synchronous else "int4")
+        # The default depends on max_mbit_s, which may differ between ranks.
+        if not getattr(config, "names_wire", True) and "int4" in ranks.gather_objects("compare ranks", wire_dtype):
+            wire_dtype = "int4"
+        self.use_wire(wire_dtype)
         # Reused buffers: allocating is several times slower than zeroing.
         self._spare: dict[tuple, GradientSum] = {}
         self._limit = BandwidthLimit(config.max_mbit_s)
@@ -145,10 +150,6 @@ class Aggregator(CollectiveEngine):
         config, optimizer = self._config, self._optimizer
         windows = Synchronous(config) if self._is_synchronous else Planned(config, optimizer)
         return kind_of(config, optimizer, self._stepped, self._max_grad_norm), windows
-
-    @property
-    def _is_synchronous(self) -> bool:
-        return self._config.aggregation_mode == "synchronous"
 
     def _settings(self) -> dict[str, Any]:
         """Validate this rank's arguments and return the non-config settings that must match across ranks."""
@@ -205,7 +206,8 @@ class Aggregator(CollectiveEngine):
                 with atomic(self, a):
                     landed, a.landed = a.landed, None
                     self._queue_loss(landed.step, (i,), landed.loss)
-        self._notify_and_check()
+        self._notify()
+        self._nonfinite.check()
 
     @outside_autograd
     def after_backward(
@@ -245,23 +247,28 @@ class Aggregator(CollectiveEngine):
         self._check_step(step, active, weight)
         moment = self._step_info(step, active, weight, found_inf)
         self._limit.end_step()
-        self._start_second_phase()
+        payloads, self._two_phase = self._two_phase, []
+        for payload in payloads:
+            payload.start_second_phase(self._ranks)
         scaled = self._scalers.agree(moment, found_inf)
         given = Contribution(weight, loss, scaled.left_out_here)
         chosen = [self._adapters[i] for i in active]
         if scaled.overflowed or self.is_alone:
-            decisions = self._step_unbuffered(chosen, moment, given, scaled)
-        else:
-            self._accumulate(chosen, moment, given, scaled.finite)
-            decisions = self._decide(chosen, moment)
-            self._fire_ready(chosen, decisions, moment)
+            return self._end_step(self._step_unbuffered(chosen, moment, given, scaled))
+        self._accumulate(chosen, moment, given, scaled.finite)
+        decisions = self._decide(chosen, moment)
+        flights = self._fire({a: decisions[a] for a in chosen if decisions[a].fires}, moment, self._wire)
+        for a, flight in flights.items():
+            # After a FIRE without finite gradients, block on the next one so that its outcome is returned.
+            if self._stepped is None or a.came_to_nothing:
+                decisions[a] = self._finish(a, flight)
+        self._log_decisions({a: decision for a, decision in decisions.items() if a not in flights}, moment)
         return self._end_step(decisions)
 
     def _check_active(self, active: Iterable[int]) -> tuple[int, ...]:
         active = tuple(int(i) for i in active)
-        for i in active:
-            if not 0 <= i < len(self._adapters):
-                raise ValueError(f"active is {active}, expected adapter indices from 0 to {len(self._adapters) - 1}")
+        if not all(0 <= i < len(self._adapters) for i in active):
+            raise ValueError(f"active is {active}, expected adapter indices from 0 to {len(self._adapters) - 1}")
         if len(set(active)) != len(active):
             raise ValueError(f"active is {active}, expected no duplicate indices")
         return active
@@ -295,10 +302,8 @@ class Aggregator(CollectiveEngine):
                 for a in chosen:
                     a.reset_streaks(scaled.finite)
                 decisions = self._nonfinite.decide_single_rank(chosen, moment.step, given)
-                loss = given.counted_loss
-                self._queue_loss(
-                    moment.step, moment.active, float(loss) if loss is not None and math.isfinite(loss) else None
-                )
+                if (loss := given.counted_loss) is not None and math.isfinite(loss):
+                    self._queue_loss(moment.step, moment.active, float(loss))
             else:
                 decisions = self._nonfinite.skip_step(chosen, scaled.overflowed)
             self._log_decisions(decisions, moment)
@@ -337,17 +342,6 @@ class Aggregator(CollectiveEngine):
     def _decide(self, chosen: Sequence[AdapterBuffer], moment: StepInfo) -> dict[AdapterBuffer, Decision]:
         return {a: self._windows.decide(a, moment.step, flush=False) for a in chosen}
 
-    def _fire_ready(
-        self, chosen: list[AdapterBuffer], decisions: dict[AdapterBuffer, Decision], moment: StepInfo
-    ) -> None:
-        """Start the FIREs, and update ``decisions`` with the outcome of those that complete in this step."""
-        flights = self._fire({a: decisions[a] for a in chosen if decisions[a].fires}, moment, self._wire)
-        for a, flight in flights.items():
-            # After a FIRE without finite gradients, block on the next one so that its outcome is returned.
-            if self._stepped is None or a.came_to_nothing:
-                decisions[a] = self._finish(a, flight)
-        self._log_decisions({a: decision for a, decision in decisions.items() if a not in flights}, moment)
-
     def _fire(
         self, decisions: dict[AdapterBuffer, Decision], moment: StepInfo, wire: Wire
     ) -> dict[AdapterBuffer, PendingFire]:
@@ -368,23 +362,10 @@ class Aggregator(CollectiveEngine):
             fingerprint = as_record_field(adapter_fingerprint(a.common))
             if self._windows.measures_sums and not (before is payload.residual is None):
                 added = _norm2_increase(share, before, payload.residual)
-        record = pack_fire(
-            header_at(moment, a.index, a.held),
-            a.loss,
-            part,
-            fingerprint=fingerprint,
-            added=added,
-            lr=self._windows.lr(a),
-            step_s=self._limit.step_s,
-            link_s=self._limit.link_s(len(moment.active) * self._wire.bytes),
-        )
-        payload.attach_record(record)
+        header = header_at(moment, a.index, a.held)
+        timing = self._limit.step_s, self._limit.link_s(len(moment.active) * self._wire.bytes)
+        payload.attach_record(pack_fire(header, a.loss, part, fingerprint, added, self._windows.lr(a), timing))
         return PendingFire(moment, decision, payload, [] if self._stepped is None else learning_rates(self._stepped))
-
-    def _start_second_phase(self) -> None:
-        payloads, self._two_phase = self._two_phase, []
-        for payload in payloads:
-            payload.start_second_phase(self._ranks)
 
     # ---- Receive and apply -------------------------------------------------------------------------------------------
 
@@ -437,28 +418,21 @@ class Aggregator(CollectiveEngine):
 
     def _end_step(self, decisions: dict[AdapterBuffer, Decision]) -> list[AggregationDecision]:
         results = [AggregationDecision(a.index, d.fires, a.variance, d.reason) for a, d in decisions.items()]
-        self._notify_and_check()
-        return results
-
-    def _notify_and_check(self) -> None:
-        """Notify listeners and check ``nonfinite_limit``. The step is already committed, so raising is safe."""
         self._notify()
-        self._nonfinite.check()
+        self._nonfinite.check()  # the step is already committed, so raising is safe
+        return results
 
     def _notify(self) -> None:
         self._write_rows()
         losses, self._losses = self._losses, []
         for step, active, loss in losses:
-            agreed = list(self.agreed_losses)
-            for i in active:
-                agreed[i] = loss
-            self.agreed_losses = agreed
+            self.agreed_losses = [loss if i in active else old for i, old in enumerate(self.agreed_losses)]
             if self.on_agreed_loss is not None:
                 self.on_agreed_loss(step, active, loss)
         self._nonfinite.warn()
 
     def _log_decisions(self, decisions: Mapping[AdapterBuffer, Decision], moment: StepInfo, **known: Any) -> None:
-        """Queue diagnostics rows; ``known`` is passed to :func:`.diagnostics.row_of`."""
+        """Queue diagnostics rows; ``known`` is passed to :func:`.records.row_of`."""
         if self._diagnostics is not None:
             rows = [row_of(a, moment.step, moment.active, decision, **known) for a, decision in decisions.items()]
             self._rows = self._rows + rows
@@ -565,13 +539,9 @@ class Aggregator(CollectiveEngine):
         Args:
             read: Returns this rank's state or all ranks', checked for corruption. Its errors propagate to all ranks.
         """
-        kind = checkpoint.PoolKind(
-            self.world_size,
-            self.rank,
-            self._adapters[0].hold_action,
-            self._windows.name,
-            None if self._optimizer is None else len(self._optimizer.param_groups),
-        )
+        hold_action, agreement = self._adapters[0].hold_action, self._windows.name
+        groups = None if self._optimizer is None else len(self._optimizer.param_groups)
+        kind = checkpoint.PoolKind(self.world_size, self.rank, hold_action, agreement, groups)
         return validate_across_ranks(self._ranks, lambda: checkpoint.fitting(read(), kind, self._adapters))
 
     @outside_autograd
@@ -585,13 +555,10 @@ class Aggregator(CollectiveEngine):
         for a, entry, buffers in zip(self._adapters, head["adapters"], resumed.buffers):
             checkpoint.load_adapter(a, entry, buffers, self._config.buffer_capacity)
         for a, entry in zip(self._adapters, head["adapters"]):
-            if entry["flight"] is not None and self._stepped is not None:  # otherwise it counts as held
-                self._resend(a, entry["flight"])
-
-    def _resend(self, a: AdapterBuffer, flight: dict[str, Any]) -> None:
-        moment = self._step_info(flight["step"], tuple(flight["active"]))
-        resent = self._fire({a: Decision(*flight["decision"])}, moment, self._wire)[a]
-        resent.rates = checkpoint.rates_on(flight["rates"], resent.rates)
+            if (saved := entry["flight"]) is not None and self._stepped is not None:  # otherwise it counts as held
+                moment = self._step_info(saved["step"], tuple(saved["active"]))
+                resent = self._fire({a: Decision(*saved["decision"])}, moment, self._wire)[a]
+                resent.rates = checkpoint.rates_on(saved["rates"], resent.rates)
 
 
 def _norm2_increase(share: Tensor, before: Tensor | None, left: Tensor | None) -> Tensor:
@@ -608,10 +575,3 @@ def _norm2_increase(share: Tensor, before: Tensor | None, left: Tensor | None) -
             added -= left[chunk]
         total += torch.dot(added.double(), (2 * share[chunk] + added).double())
     return total
-
-
-def _agreed_wire(ranks: Ranks, config: Any, own: str) -> str:
-    """Return the ranks' common format. The default depends on ``max_mbit_s``, which may differ between ranks."""
-    if getattr(config, "names_wire", True):
-        return own
-    return "int4" if "int4" in ranks.gather_objects("compare ranks", own) else own

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..comm.records import StepInfo
+from ..comm.rollback import Undo
 from ..comm.tensors import flatten, unflatten
 from ..ops.statistics import LENGTH, BufferSums
 
@@ -176,24 +177,20 @@ class AdapterBuffer:
         flat = torch.zeros(self.numel, dtype=torch.float32, device=self.device)
         return GradientSum(flat, stats, self.views(flat))
 
-    def begin_step(self, step: int, undo: list[Callable[[], None]]) -> None:
+    def begin_step(self, step: int, undo: Undo) -> None:
         """Start a step on a copy of the buffer, so that :func:`atomic` can restore the original.
 
         An empty buffer is zeroed on rollback instead, because allocation is slower than accumulation.
         """
-        before, stats = self.flat, self.stats.clone()
-
-        def zero_buffer() -> None:
-            before.zero_()
-
+        stats = self.stats.clone()
         # Parameters frozen for the whole window must not be updated by its FIRE.
         trained = tuple(p.requires_grad for p in self.params)
         if self.held:
-            flat = before.clone()
+            flat = self.flat.clone()
             self.buffer = GradientSum(flat, stats, self.views(flat))
             trained = tuple(map(max, trained, self.trained or (True,) * len(trained)))
         else:
-            undo.append(zero_buffer)
+            undo.append(self.flat.zero_)
             self.buffer = replace(self.buffer, stats=stats)
             self.first_step = step
         self.trained = None if all(trained) else trained
@@ -201,7 +198,7 @@ class AdapterBuffer:
         if any(p.grad is not None and p.grad.is_sparse for p in self.params):
             raise ValueError(f"adapter {self.index} has a sparse gradient; only dense gradients are supported")
 
-    def take(self, weight: float, undo: list[Callable[[], None]]) -> None:
+    def take(self, weight: float, undo: Undo) -> None:
         """Accumulate this step's gradients."""
         self.buffer.add(self.params, weight)
 
@@ -215,11 +212,11 @@ class AdapterBuffer:
         """This rank's term of the sum over ranks, float32 [numel]. Read-only."""
         return self.outgoing.flat
 
-    def apply(self, rates: Sequence, arrival: Any, undo: list[Callable[[], None]]) -> None:
+    def apply(self, rates: Sequence, arrival: Any, undo: Undo) -> None:
         """Apply a FIRE's result, a ``records.FireResult``. ``rates`` are the learning rates at the time it was sent."""
         raise NotImplementedError
 
-    def restore_synced(self, undo: list[Callable[[], None]]) -> None:
+    def restore_synced(self, undo: Undo) -> None:
         """Restore the last synchronized weights after a FIRE with nothing to apply."""
 
     def keep_loss(self, given: Contribution) -> None:

@@ -41,9 +41,6 @@ class SavedBuffers:
     rest: Residual | None
 
 
-# ---- Saving ----------------------------------------------------------------------------------------------------------
-
-
 def saved_adapter(a: AdapterBuffer, with_flight: bool) -> dict[str, Any]:
     """Return an adapter's state on the CPU. Pass ``with_flight`` only if an in-flight FIRE can be resent."""
     return {
@@ -70,9 +67,6 @@ def _saved_flight(flight: PendingFire) -> dict[str, Any]:
 def _plain(value: Any) -> Any:
     """Convert a named tuple to a plain tuple, because state files must not contain classes."""
     return tuple(value) if isinstance(value, tuple) else value
-
-
-# ---- Validation ------------------------------------------------------------------------------------------------------
 
 
 def fitting(states: list[dict[str, Any]], kind: PoolKind, adapters: Sequence[AdapterBuffer]) -> Resumed:
@@ -140,7 +134,6 @@ def _check_adapter_fits(a: AdapterBuffer, entry: dict[str, Any], kind: PoolKind,
 
 
 def _sum_buffers(a: AdapterBuffer, entries: list[dict[str, Any]]) -> SavedBuffers:
-    """Sum the adapter's buffers from several ranks' states on its device."""
     added = SavedBuffers(torch.zeros_like(a.flat), torch.zeros_like(a.stats), torch.zeros_like(a.loss), None)
     for entry in entries:
         if entry["sum"] is not None:
@@ -152,9 +145,6 @@ def _sum_buffers(a: AdapterBuffer, entries: list[dict[str, Any]]) -> SavedBuffer
             before = added.rest or Residual(torch.zeros_like(a.flat), 0.0)
             added.rest = Residual(before.flat + flat.to(a.device), before.weight + weight)
     return added
-
-
-# ---- Loading ---------------------------------------------------------------------------------------------------------
 
 
 def load_adapter(a: AdapterBuffer, entry: dict[str, Any], buffers: SavedBuffers, capacity: int) -> None:

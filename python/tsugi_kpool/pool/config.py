@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import ipaddress
 import logging
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal, cast, get_args
@@ -216,27 +217,25 @@ class KPoolLoraConfig(LoraConfig):
 
     def _check_fields(self) -> None:
         """Check each field by itself."""
+        check = functools.partial(check_fields, self, optional=_OPTIONAL)
         for name, kind in _CHOICES.items():
-            self._check(name, lambda v: v in get_args(kind), f"one of {', '.join(map(repr, get_args(kind)))}")
+            check(name, lambda v: v in get_args(kind), f"one of {', '.join(map(repr, get_args(kind)))}")
         counts = "r n_adapters k_active hold_steps max_hold_steps nonfinite_limit sideband_heartbeat_ms"
-        self._check(counts, is_whole, "a whole number of at least 1")
-        self._check("buffer_capacity", lambda v: is_whole(v, 2), "a whole number of at least 2")
-        self._check("routing_seed", lambda v: is_whole(v, 0) and v < 2**64, "a whole number from 0 to 2^64 - 1")
-        self._check("decision_delay", lambda v: is_whole(v, 0) and v < 2, "0 or 1")
+        check(counts, is_whole, "a whole number of at least 1")
+        check("buffer_capacity", lambda v: is_whole(v, 2), "a whole number of at least 2")
+        check("routing_seed", lambda v: is_whole(v, 0) and v < 2**64, "a whole number from 0 to 2^64 - 1")
+        check("decision_delay", lambda v: is_whole(v, 0) and v < 2, "0 or 1")
         positive = "buffer_convergence_eps fire_cost relative_theta max_mbit_s sync_timeout_s"
-        self._check(positive, is_positive, "a finite number above 0")
-        self._check("max_drift_ms", lambda v: is_finite(v) and v >= 0, "a finite number of at least 0")
-        self._check("lora_dropout", lambda v: is_finite(v) and 0 <= v <= 1, "a number from 0 to 1")
-        self._check("all_learn overlap stagger sideband_enabled", lambda v: isinstance(v, bool), "True or False")
+        check(positive, is_positive, "a finite number above 0")
+        check("max_drift_ms", lambda v: is_finite(v) and v >= 0, "a finite number of at least 0")
+        check("lora_dropout", lambda v: is_finite(v) and 0 <= v <= 1, "a number from 0 to 1")
+        check("all_learn overlap stagger sideband_enabled", lambda v: isinstance(v, bool), "True or False")
         _check_address("sideband_addr", self.sideband_addr)
         if not isinstance(self.sideband_peers, tuple):
             raise ValueError(f"sideband_peers is {self.sideband_peers!r}, expected a tuple of tcp://host:port")
         for i, peer in enumerate(self.sideband_peers):
             _check_address(f"sideband_peers[{i}]", peer)
-        self._check("sideband_psk_file diagnostics_dir", lambda v: isinstance(v, str), "a path as a str, or None")
-
-    def _check(self, names: str, allows: Callable[[Any], bool], expected: str) -> None:
-        check_fields(self, names, allows, expected, _OPTIONAL)
+        check("sideband_psk_file diagnostics_dir", lambda v: isinstance(v, str), "a path as a str, or None")
 
     def _default_wire(self, is_stored: bool) -> WireDtype:
         """Return the default format: the one that the first release with this trigger used."""
@@ -308,13 +307,10 @@ _ADDRESS = re.compile(r"tcp://(?:\[(?P<six>[^\[\]]*)\]|(?P<host>[^\[\]:/@\s]+)):
 
 
 def _check_address(name: str, value: Any) -> None:
-    """Check for ``tcp://host:port``, with an IPv6 address in brackets."""
     match = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
     if match is None or int(match["port"]) > 65535:
         raise ValueError(f"{name} is {value!r}, expected tcp://host:port, port 0 to 65535, IPv6 as tcp://[::1]:port")
     if match["six"] is not None:
-        import ipaddress
-
         try:
             ipaddress.IPv6Address(match["six"])
         except ValueError:

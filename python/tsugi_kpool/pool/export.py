@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -92,8 +92,9 @@ def export(
         if folder is not None:  # a saved file would be used without any warning
             raise RuntimeError(message)
         warn_user(message)
-    source = _Source.of(model, config)
+    source = _Source(model, config)
     watch.warn_if_held(inner, "export")
+    _check_shared(source, mode)
     with torch.no_grad(), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "save_pretrained: the pool holds")  # already reported above
         if mode == "per_adapter":
@@ -103,38 +104,30 @@ def export(
     return result if folder is None else result.written(folder, "export")
 
 
-@dataclass
 class _Source:
     """A validated pool with the tensors and layers to export."""
 
-    model: nn.Module
-    pool: str | None  # the PEFT adapter name; None for a manually built pool
-    members: Members
-    configs: list[LoraConfig]  # one config, or one per adapter for a manually built pool
-    share: float  # K / N
-    layers: dict[str, LoraLayer]  # by checkpoint path
-    adapters: dict[str, dict[str, Factors]]  # by layer, then by member
-    state: dict[str, Tensor]
-
-    @classmethod
-    def of(cls, model: nn.Module, config: KPoolLoraConfig | None) -> _Source:
-        inner = _peft_model(unwrap(model))
-        tuner, config = find_tuner(inner), config_of(model, config, "export")
-        members = find_members(inner, config.n_adapters)
-        configs = [config] if tuner is not None else _member_configs(inner, members)
-        for each in configs:
+    def __init__(self, model: nn.Module, config: KPoolLoraConfig | None):
+        inner = unwrap(model)
+        # A user's module may contain the PeftModel. Adapters that were injected in place have none.
+        self.model = next((module for module in inner.modules() if isinstance(module, peft.PeftModel)), inner)
+        tuner, config = find_tuner(self.model), config_of(model, config, "export")
+        self.members = find_members(self.model, config.n_adapters)
+        #: One config, or one per adapter for a manually built pool.
+        self.configs: list[LoraConfig] = [config] if tuner is not None else _member_configs(self.model, self.members)
+        for each in self.configs:
             check_fields(each)
             check_initialization(each)
-        share = config.share
-        names = {module: name for name, module in inner.named_modules()}
-        layers = {base_name(names[layer]): layer for layer in members.layers}
-        state = _state_dict(inner)
-        applied = share if members.whole else 1.0  # the part of K / N that the scalings already include
-        adapters = {
-            path: _adapters(path, names[layer], layer, members, state, applied) for path, layer in layers.items()
+        self.share = config.share  # K / N
+        names = {module: name for name, module in self.model.named_modules()}
+        self.layers = {base_name(names[layer]): layer for layer in self.members.layers}  # by checkpoint path
+        self.state = _state_dict(self.model)
+        applied = self.share if self.members.whole else 1.0  # the part of K / N that the scalings already include
+        self.adapters = {
+            path: _adapters(path, names[layer], layer, self.members, self.state, applied)
+            for path, layer in self.layers.items()
         }
-        pool = None if tuner is None else tuner.active_pool
-        return cls(inner, pool, members, configs, share, layers, adapters, state)
+        self.pool = None if tuner is None else tuner.active_pool  # PEFT's adapter name, unless built manually
 
     def extra_tensors(self, save_embedding_layers: bool | str, member: str | None = None) -> dict[str, Tensor]:
         """Copy the checkpoint's tensors other than A and B. ``member`` selects one adapter of a manually built pool."""
@@ -156,11 +149,6 @@ class _Source:
         names = {base_name(name) for name in _names_without_adapters(self.model)}
         parameters = {path: name for path in layers if (name := adapted_parameter(path, self.layers[path])) is not None}
         return plain_config(config, set(layers), r, alpha, self.model, names, parameters), extra | lora_tensors(plain)
-
-
-def _peft_model(model: nn.Module) -> nn.Module:
-    """Return the PeftModel inside a user's module, or the model itself if the adapters were injected in place."""
-    return next((module for module in model.modules() if isinstance(module, peft.PeftModel)), model)
 
 
 def _names_without_adapters(module: nn.Module, name: str = "") -> Iterator[str]:
@@ -215,10 +203,8 @@ def _adapters(
         if member in layer.lora_variant:
             variant = type(layer.lora_variant[member]).__name__
             raise ValueError(f"export: {path} has the variant {variant}, not plain LoRA")
-        stems = (
-            ("lora_embedding_A.{}", "lora_embedding_B.{}") if embedding else ("lora_A.{}.weight", "lora_B.{}.weight")
-        )
-        A, B = (state[f"{name}.{stem.format(member)}"].detach() for stem in stems)
+        keys = (f"lora_embedding_{x}.{member}" if embedding else f"lora_{x}.{member}.weight" for x in "AB")
+        A, B = (state[f"{name}.{key}"].detach() for key in keys)
         if A.is_meta or B.is_meta:
             raise ValueError(f"export: the adapter {member} of {path} has no values (meta device): load it first")
         experts = layer.num_experts if isinstance(layer, ParamWrapper) else 1
@@ -229,7 +215,6 @@ def _adapters(
 
 def _one_adapter(source: _Source, mode: str, max_rank: int, save_embedding_layers: bool | str) -> Exported:
     """Export the whole pool as one adapter, of rank at most ``max_rank`` in ``"svd"`` mode."""
-    _check_shared(source, mode)
     layers = {
         path: [replace(adapter, scaling=adapter.scaling * source.share) for adapter in adapters.values()]
         for path, adapters in source.adapters.items()
@@ -242,7 +227,6 @@ def _one_adapter(source: _Source, mode: str, max_rank: int, save_embedding_layer
 
 
 def _per_adapter(source: _Source, save_embedding_layers: bool | str) -> Exported:
-    _check_shared(source, "per_adapter")
     shared = source.extra_tensors(save_embedding_layers) if source.pool is not None else {}
     configs, tensors = {}, {}
     for i, member in enumerate(source.members.names):

@@ -104,7 +104,6 @@ def leave_unscaled(pool: AttachedPool) -> None:
 
 
 def _mark_finite(pool: AttachedPool, optimizer: torch.optim.Optimizer) -> Tensor:
-    """Mark the optimizer's gradients as unscaled and finite, and return the found_inf flag."""
     device = optimizer.param_groups[0]["params"][0].device
     flag = torch.zeros((), device=device)
     pool.unscaled[optimizer] = {"stage": OptState.UNSCALED, "found_inf_per_device": {device: flag}}

@@ -8,14 +8,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from .. import ops
-from ..comm.rollback import backup_optimizer, backup_tensors
+from ..comm.rollback import Undo, backup_optimizer, backup_tensors
 from ..ops.statistics import BufferSums
 from ..warn import warn_user
 from .buffers import AdapterBuffer, drop_gradients
 from .records import FireResult
-from .stepping import SCALINGS, Undo, clip, learning_rates, step_optimizer
+from .stepping import SCALINGS, clip, learning_rates, step_optimizer
 
 
 class Deferred(AdapterBuffer):
@@ -29,7 +30,7 @@ class Deferred(AdapterBuffer):
     hold_action = "defer"
     sends_sum = True
 
-    def __init__(self, *adapter: Any, stepped: torch.optim.Optimizer | None, max_grad_norm: float | None, scaling: str):
+    def __init__(self, *adapter: Any, stepped: Optimizer | None, max_grad_norm: float | None, scaling: str):
         super().__init__(*adapter)
         self._stepped, self._max_grad_norm, self._scaling = stepped, max_grad_norm, SCALINGS[scaling]
 
@@ -37,9 +38,8 @@ class Deferred(AdapterBuffer):
         scaled = self._scaling(max(self.held, 1))  # held is 0 when only a residual is flushed
         self.lr_factor = scaled.rate
         grads = [torch.empty_like(p) for p in self.params]
-        ops.sideband_drain_(
-            self.views(arrival.body), torch.zeros_like(self.stats), grads, scaled.gradient / arrival.total
-        )
+        scale = scaled.gradient / arrival.total
+        ops.sideband_drain_(self.views(arrival.body), torch.zeros_like(self.stats), grads, scale)
         undo.append(lambda: drop_gradients([self]))
         if self._stepped is not None:
             undo.append(backup_optimizer(self._stepped, self.params))
@@ -56,7 +56,7 @@ class Local(AdapterBuffer):
     hold_action = "local"
     is_stepped = True
 
-    def __init__(self, *adapter: Any, optimizer: torch.optim.Optimizer, max_grad_norm: float | None):
+    def __init__(self, *adapter: Any, optimizer: Optimizer, max_grad_norm: float | None):
         super().__init__(*adapter)
         self._optimizer, self._max_grad_norm = optimizer, max_grad_norm
         self._is_alone = len(self.rows_without_finite) == 1
@@ -98,10 +98,7 @@ class Local(AdapterBuffer):
 
 
 def kind_of(
-    config: Any,
-    optimizer: torch.optim.Optimizer | None,
-    stepped: torch.optim.Optimizer | None,
-    max_grad_norm: float | None,
+    config: Any, optimizer: Optimizer | None, stepped: Optimizer | None, max_grad_norm: float | None
 ) -> Callable[..., AdapterBuffer]:
     """Return a factory for the configured :class:`.buffers.AdapterBuffer` subclass.
 
@@ -118,17 +115,14 @@ def _defers(config: Any) -> bool:
     return config.hold_action == "defer" and config.aggregation_mode != "synchronous"
 
 
-def _scaling(config: Any, stepped: torch.optim.Optimizer | None) -> str:
+def _scaling(config: Any, stepped: Optimizer | None) -> str:
     if not _defers(config):
         return "none"
     return config.lr_scaling or ("adam" if isinstance(stepped, torch.optim.Adam) else "linear")  # includes AdamW
 
 
 def check_choices(
-    config: Any,
-    optimizer: torch.optim.Optimizer | None,
-    stepped: torch.optim.Optimizer | None,
-    max_grad_norm: float | None,
+    config: Any, optimizer: Optimizer | None, stepped: Optimizer | None, max_grad_norm: float | None
 ) -> None:
     """Raise ValueError for inconsistent arguments, and warn about risky ``lr_scaling`` settings."""
     if max_grad_norm is not None and not max_grad_norm > 0:

@@ -19,14 +19,7 @@ from ..sync.fragments import adapter_parameters
 from ..warn import warn_user
 from .config import KPoolLoraConfig
 
-__all__ = [
-    "Members",
-    "PoolTuner",
-    "collect_parameters",
-    "find_members",
-    "find_tuner",
-    "member_names",
-]
+__all__ = ["Members", "PoolTuner", "collect_parameters", "find_members", "find_tuner", "member_names"]
 
 
 def member_names(pool: str, n: int) -> tuple[str, ...]:
@@ -63,8 +56,7 @@ class Members:
             tuner.chosen[self.pool] = names  # set_adapter(pool) restores this selection
             if tuner.whole or tuner.active_adapters != [self.pool]:
                 tuner.set_adapter(self.pool)
-        self.active[:] = names
-        self._share_active_list()
+        self._set_active(names)
 
     def activate_in(self, model: nn.Module | None, indices: Sequence[int]) -> None:
         """Like :meth:`activate`, but first make this pool the active adapter of ``model``."""
@@ -76,7 +68,8 @@ class Members:
             model.set_adapter(self.pool)  # PeftModel tracks the active adapter too
         self.activate(indices)
 
-    def _share_active_list(self) -> None:
+    def _set_active(self, names: Sequence[str]) -> None:
+        self.active[:] = names
         for layer in self.layers:
             # PEFT's set_adapter replaces the shared list.
             if layer._active_adapter is not self.active:
@@ -84,8 +77,7 @@ class Members:
 
     def now_active(self) -> list[str]:
         """Return the names of the currently active adapters, which may belong to another pool."""
-        active = self.layers[0]._active_adapter
-        return [active] if isinstance(active, str) else list(active)
+        return list(self.layers[0].active_adapters)
 
     def now_computing(self) -> list[nn.Parameter]:
         """Return the parameters of this pool's currently active adapters."""
@@ -97,7 +89,7 @@ class Members:
         layer = self.layers[0]
         names = tuple(self.now_active())
         scaling = tuple(layer.scaling.get(name) for name in names)
-        return names, scaling, bool(layer._disable_adapters)
+        return names, scaling, bool(layer.disable_adapters)
 
     def restore_active(self, in_step: bool) -> None:
         """Restore a manually built pool's active adapters after one of them was activated by name.
@@ -142,8 +134,7 @@ class Members:
                 factors |= dict.fromkeys(member_names(pool, config.n_adapters), config.share)
         before = self._owner.__dict__[_BEFORE] = Before(self.pool, self.now_active())
         before.scale(self.layers if tuner is None else tuner._layers(), factors)
-        self.active[:] = self.names
-        self._share_active_list()
+        self._set_active(self.names)
 
     def end_whole(self, model: nn.Module | None = None) -> None:
         """Undo :meth:`begin_whole`, if still in effect. A different pool activated in the meantime stays active.
@@ -159,8 +150,7 @@ class Members:
         before = self._owner.__dict__.pop(_BEFORE)
         before.restore_scaling()
         if self.tuner is None or self.tuner.active_adapters == [self.pool]:
-            self.active[:] = before.active
-            self._share_active_list()
+            self._set_active(before.active)
         else:
             self.tuner.set_adapter(list(self.tuner.active_adapters))  # back to their K adapters
 

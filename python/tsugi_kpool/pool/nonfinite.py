@@ -47,7 +47,7 @@ class NonFinite:
 
     def judge(self, a: AdapterBuffer, step: int, parts: Sequence[AdapterStats], sum_is_finite: bool) -> str | None:
         """Count a FIRE's non-finite gradients from each rank's ``parts``. Return a reason to skip it, or None."""
-        nothing = ops._native.trigger_nothing_to_apply([(part.sent, part.left_out) for part in parts], sum_is_finite)
+        nothing = ops.native.trigger_nothing_to_apply([(part.sent, part.left_out) for part in parts], sum_is_finite)
         a.came_to_nothing = nothing == "hold_nonfinite"
         # An overflow of the sum cannot be attributed to one rank.
         self._count(a, [(part.n, part.left_out) if sum_is_finite else (0.0, float(a.held)) for part in parts], step)
@@ -55,7 +55,7 @@ class NonFinite:
 
     def _count(self, a: AdapterBuffer, shares: list[tuple[float, float]], step: int | None = None) -> None:
         """Update the counters from per-rank (finite weight, number skipped). Queue a warning if given a ``step``."""
-        a.rows_without_finite = ops._native.trigger_rows_without_finite(a.rows_without_finite, shares)
+        a.rows_without_finite = ops.native.trigger_rows_without_finite(a.rows_without_finite, shares)
         a.left_out = int(sum(left_out for _, left_out in shares))
         bad = [name for name, (_, left_out) in zip(self._names, shares) if left_out and name not in self._warned]
         if bad and step is not None:

@@ -31,11 +31,8 @@ def replacing_pool(model: nn.Module, name: str) -> Iterator[None]:
     """Remove an existing pool ``name`` while its replacement is built. A model's only pool is restored on failure."""
     previous = LookForUnattached.tuner_of(model)
     _check_other_adapters(model, previous)
-    if previous is None:
-        yield
-        return
-    if previous.pools != [name]:  # keep the other pools
-        if name in previous.pools:
+    if previous is None or previous.pools != [name]:  # keep any other pools
+        if previous is not None and name in previous.pools:
             previous.delete_adapter(name)
         LookForUnattached.remove(model)
         yield
@@ -55,7 +52,6 @@ def replacing_pool(model: nn.Module, name: str) -> Iterator[None]:
 
 
 def _remove_wrappers(parent: nn.Module) -> None:
-    """Recursively replace PEFT's wrappers with the modules they wrap."""
     for name, child in list(parent.named_children()):
         while isinstance(child, (LoraLayer, AuxiliaryTrainingWrapper)):
             if isinstance(child, LoraLayer) and child.merged:

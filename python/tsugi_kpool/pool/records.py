@@ -39,7 +39,7 @@ class FireRecord(NamedTuple):
     fingerprint: float
     added: float  # increase in ||S||^2 from quantization and the previous residual
     lr: float  # the adapter's learning rate; NaN if unknown
-    # This rank's step time, and the transfer time of a step without HOLD (windows.Limit). NaN if unknown or unlimited.
+    # This rank's step time, and the transfer time of a step without HOLD (BandwidthLimit). NaN if unknown or unlimited.
     step_s: float = math.nan
     link_s: float = math.nan
 
@@ -68,30 +68,17 @@ class FireResult:
         return math.fsum(part.sent for part in self.parts)
 
 
-_PART = len(AdapterStats._fields)
 _LOSS = slice(Header._fields.index("loss"), Header._fields.index("loss_weight") + 1)
 
 
-def pack_part(**fields: Tensor) -> Tensor:
-    """Stack float64 scalars in the field order of :class:`AdapterStats`."""
-    return torch.stack([fields[name] for name in AdapterStats._fields])
-
-
 def pack_fire(
-    header: Header,
-    loss: Tensor,
-    part: Tensor,
-    *,
-    fingerprint: Tensor,
-    added: Tensor,
-    lr: float,
-    step_s: float,
-    link_s: float,
+    header: Header, loss: Tensor, part: Tensor, fingerprint: Tensor, added: Tensor, lr: float, timing: Sequence[float]
 ) -> Tensor:
-    """Pack a float64 record on ``part``'s device. ``loss`` replaces the header's loss without a device sync."""
-    row, known = (
-        torch.tensor([*header, lr, step_s, link_s], dtype=torch.float64).to(part.device).split([HEADER_LENGTH, 3])
-    )
+    """Pack a float64 record on ``part``'s device, with ``timing`` = (step_s, link_s).
+
+    ``loss`` replaces the header's loss without a device sync.
+    """
+    row, known = torch.tensor([*header, lr, *timing], dtype=torch.float64).to(part.device).split([HEADER_LENGTH, 3])
     row[_LOSS] = loss
     return torch.cat((row, part, fingerprint.reshape(1), added.reshape(1), known))
 
@@ -99,13 +86,8 @@ def pack_fire(
 def unpack_fires(codes: Tensor, body: Tensor) -> tuple[list[FireRecord], bool]:
     """Like :func:`read_records`, but return :class:`FireRecord` objects."""
     rows, finite = read_records(codes, body)
-    fires = [
-        FireRecord(
-            Header(*row[:HEADER_LENGTH]), AdapterStats(*row[HEADER_LENGTH:][:_PART]), *row[HEADER_LENGTH + _PART :]
-        )
-        for row in rows
-    ]
-    return fires, finite
+    start, end = HEADER_LENGTH, HEADER_LENGTH + len(AdapterStats._fields)
+    return [FireRecord(Header(*row[:start]), AdapterStats(*row[start:end]), *row[end:]) for row in rows], finite
 
 
 def mean_loss(headers: Sequence[Header]) -> float | None:

@@ -55,7 +55,6 @@ class StepChecks:
         return (p for i in adapters for p in self._members.parameters[i])
 
     def _gradients(self) -> list[Tensor]:
-        """Return the gradients of the open step's adapters."""
         return [p.grad for p in self.parameters(self.active) if p.grad is not None]
 
     def note_backward(self) -> None:

@@ -12,8 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-Undo = list[Callable[[], None]]  # see buffers.atomic
-
 
 @dataclass(frozen=True)
 class Scaled:

@@ -19,18 +19,17 @@ from ..comm.checkpoint import Resumed
 from ..comm.errors import SyncError
 from ..comm.handle import AggregationDecision
 from ..comm.ranks import Collective
-from ..comm.records import Header, StepInfo, check_headers, header_at, largest
-from ..comm.rollback import atomic
+from ..comm.records import HEADER_LENGTH, Header, StepInfo, check_headers, header_at, largest
+from ..comm.rollback import Undo, atomic
 from ..comm.state import CORRUPTED
 from ..comm.tensors import outside_autograd
 from .aggregator import Aggregator
 from .buffers import AdapterBuffer, Contribution, Decision, GradientSum, PendingFire
 from .holding import Deferred
 from .records import AdapterStats, mean_loss
-from .stepping import Undo
 from .windows import Windows, fold
 
-_HEADER, _PART = len(Header._fields), len(AdapterStats._fields)
+_PART = len(AdapterStats._fields)
 
 
 class Stepwise(Windows):
@@ -74,10 +73,10 @@ class StepRecord:
 
     @property
     def headers(self) -> list[Header]:
-        return [Header(*row[:_HEADER]) for row in self.rows.tolist()]
+        return [Header(*row[:HEADER_LENGTH]) for row in self.rows.tolist()]
 
     def parts(self, adapter: int) -> list[AdapterStats]:
-        start = _HEADER + adapter * _PART
+        start = HEADER_LENGTH + adapter * _PART
         return [AdapterStats(*row[start : start + _PART]) for row in self.rows.tolist()]
 
 
@@ -91,11 +90,11 @@ class LegacyAggregator(Aggregator):
     def _policies(self, adapters: int) -> tuple[Callable[..., AdapterBuffer], Windows]:
         kind, windows = super()._policies(adapters)
         config = self._config
-        if config.aggregation_mode == "synchronous":
+        if self._is_synchronous:
             return kind, windows
         if config.agreement == "stepwise" or (config.agreement is None and config.trigger == "variance"):
             windows = self._stepwise = Stepwise(config)
-            self._ranks.longest_record = _HEADER + adapters * _PART
+            self._ranks.longest_record = HEADER_LENGTH + adapters * _PART
         if config.hold_action == "discard":
             norm = self._max_grad_norm
             kind = functools.partial(Discard, stepped=self._stepped, max_grad_norm=norm, scaling="none")
@@ -194,10 +193,8 @@ class LegacyAggregator(Aggregator):
         return [record.step, list(record.active), record.rows.tolist()]
 
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
-        def read_records() -> list[dict[str, Any]]:
-            return [{**state, "pending": _upgrade_record(state["pending"], len(self._adapters))} for state in read()]
-
-        return super().prepare(read_records)
+        n = len(self._adapters)
+        return super().prepare(lambda: [{**state, "pending": _upgrade_record(state["pending"], n)} for state in read()])
 
     def resume(self, resumed: Resumed) -> None:
         self._record = None
@@ -215,7 +212,7 @@ def _upgrade_record(record: Sequence[Any] | None, adapters: int) -> list[Any] | 
     if record is None:
         return None
     step, active, rows = record
-    length, upgraded = _HEADER + adapters * _PART, []
+    length, upgraded = HEADER_LENGTH + adapters * _PART, []
     for row in rows:
         if len(row) == 6 + 6 * len(active) != length:
             epoch, at, choice, drift_ms, loss, loss_weight = row[:6]

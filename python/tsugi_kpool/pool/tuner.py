@@ -12,6 +12,7 @@ from typing import Any
 
 import peft
 import torch
+from peft.mapping import PEFT_TYPE_TO_CONFIG_MAPPING, PEFT_TYPE_TO_PREFIX_MAPPING, PEFT_TYPE_TO_TUNER_MAPPING
 from peft.tuners.lora import LoraLayer
 from peft.tuners.tuners_utils import BaseTuner, _delete_auxiliary_adapter, onload_layer
 from peft.utils.other import AuxiliaryTrainingWrapper
@@ -76,9 +77,8 @@ class KPoolModel(PoolTuner):
             if self.peft_config[other] is config and self._is_trained(other):
                 self._references[adapter_name] = other
         training = self._training
-        with preserve_requires_grad(
-            p for pool in others for p in self._parameters_of(pool)
-        ):  # PEFT does this itself since 0.22
+        # PEFT preserves the flags itself since 0.22.
+        with preserve_requires_grad(p for pool in others for p in self._parameters_of(pool)):
             super().inject_adapter(model, adapter_name, *args, **kwargs)
         if others:
             self._training = training
@@ -144,9 +144,7 @@ class KPoolModel(PoolTuner):
         for layer in self._layers():
             collect_parameters(layer, parameters)
         for member, own in parameters.items():
-            if any(
-                p.dtype not in (torch.float32, torch.float64) for p in own
-            ):  # skip if possible: each call traverses the model
+            if any(p.dtype not in (torch.float32, torch.float64) for p in own):  # each call traverses the model
                 super()._cast_adapter_dtype(member, autocast_adapter_dtype)
         self._retie_heads()
 
@@ -168,12 +166,10 @@ class KPoolModel(PoolTuner):
                 raise ValueError(f"copy_pool: {argument} is {pool!r}; the pools are {list(self.peft_config)}")
         if source == target:
             raise ValueError(f"copy_pool: source and target must differ, but are both {source!r}")
-        source_cfg, target_cfg = self.peft_config[source], self.peft_config[target]
         for name in ("n_adapters", "k_active", "all_learn", "lora_alpha", "use_rslora", "alpha_pattern"):
-            if getattr(source_cfg, name) != getattr(target_cfg, name):
-                raise ValueError(
-                    f"copy_pool: {name} is {getattr(source_cfg, name)!r} in {source!r} and {getattr(target_cfg, name)!r} in {target!r}"
-                )
+            one, other = (getattr(self.peft_config[pool], name) for pool in (source, target))
+            if one != other:
+                raise ValueError(f"copy_pool: {name} is {one!r} in {source!r} and {other!r} in {target!r}")
         source_member, target_member = (self.members(pool)[0] for pool in (source, target))
         if any((source_member in layer.scaling) != (target_member in layer.scaling) for layer in self._layers()):
             raise ValueError(
@@ -249,14 +245,13 @@ class KPoolModel(PoolTuner):
 
         whole = inference_mode and any(name in self.peft_config for name in names)
         members = [member for pool in pools for member in self.members(pool)]
-        shared = self.active_members
-        shared[:] = active
+        self.active_members[:] = active
         for layer in self._layers():
             if layer.merged:
                 warn_user("set_adapter: the model is merged; unmerging it first")
                 layer.unmerge()
             layer.set_adapter(dict.fromkeys(members), inference_mode=inference_mode)  # sets requires_grad
-            layer._active_adapter = shared
+            layer._active_adapter = self.active_members
             for pool, config in self.peft_config.items():
                 scale = config.share if whole and pool in pools else 1.0
                 if whole or self.whole:
@@ -304,10 +299,8 @@ class KPoolModel(PoolTuner):
 
     def set_requires_grad(self, adapter_names: str | Sequence[str], requires_grad: bool = True) -> None:
         names = [adapter_names] if isinstance(adapter_names, str) else adapter_names
-        super().set_requires_grad(
-            [member for name in names for member in (self.members(name) if name in self.peft_config else (name,))],
-            requires_grad,
-        )
+        members = [member for name in names for member in (self.members(name) if name in self.peft_config else (name,))]
+        super().set_requires_grad(members, requires_grad)
 
     def disable_adapter_layers(self) -> None:
         with preserve_requires_grad(self.model.parameters()):
@@ -462,11 +455,8 @@ def _from_checkpoint_keys(
         state = {pattern.sub(rf"\1{pool}_\2", key): value for key, value in state.items()}
     members = set(member_names(pool, config.n_adapters))
     plain = {key.removeprefix("base_model.model.") for key in state}
-    missing = [
-        key
-        for key in (name.removeprefix("base_model.model.") for name in model.state_dict())
-        if ".lora_" in key and not members.isdisjoint(key.split(".")) and key not in plain
-    ]
+    keys = (name.removeprefix("base_model.model.") for name in model.state_dict())
+    missing = [key for key in keys if ".lora_" in key and not members.isdisjoint(key.split(".")) and key not in plain]
     if missing:
         raise ValueError(
             f"the checkpoint is incomplete for a pool with n_adapters={config.n_adapters}: "
@@ -490,8 +480,6 @@ def _upcast_to_float32(base: nn.Module) -> Iterator[None]:
 
 
 def _register() -> None:
-    from peft.mapping import PEFT_TYPE_TO_CONFIG_MAPPING, PEFT_TYPE_TO_PREFIX_MAPPING, PEFT_TYPE_TO_TUNER_MAPPING
-
     if PEFT_TYPE_TO_TUNER_MAPPING.get(KPOOL) is KPoolModel:
         return
     try:

@@ -6,7 +6,7 @@ adapters, and ties them again after each of these operations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -27,17 +27,17 @@ def _tie(tied: LoraLayer, embedding: LoraLayer, members: Sequence[str]) -> None:
     for member in members:
         emb_A, emb_B = embedding.lora_embedding_A[member], embedding.lora_embedding_B[member]
         if member in tied.lora_A:
-            _view(tied.lora_A[member].weight, emb_B, lambda x: x.t())
-            _view(tied.lora_B[member].weight, emb_A, lambda x: x.t())
+            _view(tied.lora_A[member].weight, emb_B.t())
+            _view(tied.lora_B[member].weight, emb_A.t())
         elif tied is not embedding:  # an encoder's or a decoder's own embedding
-            _view(tied.lora_embedding_A[member], emb_A, lambda x: x)
-            _view(tied.lora_embedding_B[member], emb_B, lambda x: x)
+            _view(tied.lora_embedding_A[member], emb_A)
+            _view(tied.lora_embedding_B[member], emb_B)
 
 
-def _view(own: Tensor, source: Tensor, transform: Callable[[Tensor], Tensor]) -> None:
+def _view(own: Tensor, source: Tensor) -> None:
     if own.device == source.device and own.data_ptr() != source.data_ptr():
-        source.copy_(transform(own))  # the tied layer was initialized or loaded last
-        own.data = transform(source.data)
+        source.copy_(own)  # the tied layer was initialized or loaded last
+        own.data = source.data
 
 
 def tie_heads(model: Any, config: LoraConfig, members: Sequence[str]) -> None:

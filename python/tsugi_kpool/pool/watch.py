@@ -59,7 +59,7 @@ def _after_forward(module: nn.Module, _: Any, output: Any) -> None:
     if torch.compiler.is_compiling():  # compiled graphs recompute with the adapters they traced
         return
     pool = _pool_of(module)
-    if pool is None or not torch.is_grad_enabled() or torch._C._get_tracing_state() is not None:
+    if pool is None or not torch.is_grad_enabled() or torch.jit.is_tracing():  # type: ignore[attr-defined]
         return
     forward = _BackwardCheck(weakref.ref(pool), pool.members.computes())
     for node in {tensor.grad_fn for tensor in _tensors(output) if tensor.grad_fn is not None}:
@@ -67,7 +67,6 @@ def _after_forward(module: nn.Module, _: Any, output: Any) -> None:
 
 
 def _tensors(output: Any) -> Iterator[Tensor]:
-    """Yield the tensors in a possibly nested model output."""
     if isinstance(output, Tensor):
         yield output
     elif isinstance(output, (tuple, list, dict)):
@@ -122,14 +121,12 @@ def _check_same_adapters(pool: AttachedPool, computed: tuple) -> None:
     if now == computed:
         return
     (names, _, disabled), (active, _, now_disabled) = computed, now
-    states = [
-        "no adapter (adapters disabled)" if off else ", ".join(n)
-        for n, off in ((names, disabled), (active, now_disabled))
-    ]
-    if states[0] == states[1]:
-        states[1] += " with different scaling"
+    then_used = "no adapter (adapters disabled)" if disabled else ", ".join(names)
+    now_used = "no adapter (adapters disabled)" if now_disabled else ", ".join(active)
+    if then_used == now_used:
+        now_used += " with different scaling"
     message = (
-        f"backward: the forward pass used {states[0]}, but the backward pass uses {states[1]}. Inactive adapters get "
+        f"backward: the forward pass used {then_used}, but the backward pass uses {now_used}. Inactive adapters get "
         "no gradient, and gradient checkpointing would recompute with the wrong adapters. Switch back before "
         "loss.backward(), and run forward and backward in the same `with pool.step():` block"
     )
@@ -228,7 +225,7 @@ def _warn_if_partial_eval(tuner: PoolTuner) -> None:
     if (pool is not None and pool.is_open) or tuner.before_whole is not None or len(tuner.active_adapters) != 1:
         return
     active, n = tuner.active_members, tuner.peft_config[tuner.active_pool].n_adapters
-    if active != tuner.chosen.get(tuner.active_pool) or len(active) == n or tuner._layers()[0]._disable_adapters:
+    if active != tuner.chosen.get(tuner.active_pool) or len(active) == n or tuner._layers()[0].disable_adapters:
         return  # the user selected or disabled adapters explicitly
     allow_partial_eval(tuner)
     warn_user(

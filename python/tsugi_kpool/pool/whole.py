@@ -122,8 +122,7 @@ def evaluate_whole(model: nn.Module, config: KPoolLoraConfig | None) -> None:
     """Make ``model.eval()`` activate the whole pool. ``config`` is needed for a manually built pool."""
     inner = unwrap(model)
     if _train_of(inner) is None:
-        train = _Train(inner, config)
-        inner.__dict__["train"] = train
+        train = inner.__dict__["train"] = _Train(inner, config)
         if not inner.training:
             train.begin()
 
@@ -151,6 +150,5 @@ def without_evaluation(model: nn.Module | None) -> Iterator[None]:
 
 def end_evaluation(model: nn.Module | None) -> None:
     """Restore the adapters that were active before ``model.eval()``."""
-    train = _train_of(model)
-    if train is not None:
+    if (train := _train_of(model)) is not None:
         train.end()

@@ -14,15 +14,16 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..comm.records import largest
+from ..comm.wrappers import group_indices
 from ..ops.statistics import BufferStatistics, BufferSums
 from ..warn import warn_user
 from .buffers import AdapterBuffer, Decision, Trend, WindowStats
-from .records import AdapterStats, FireRecord, pack_part
+from .records import AdapterStats, FireRecord
 
 
 def rule_of(config: Any, world_size: int, params: Sequence[nn.Parameter]) -> Any:
     """Build an adapter's trigger; see src/trigger.rs."""
-    return ops._native.TriggerRule(
+    return ops.native.TriggerRule(
         config.trigger,
         config.threshold,
         capacity=config.buffer_capacity,
@@ -56,17 +57,12 @@ class Windows:
         )
 
     def part(self, a: AdapterBuffer) -> Tensor:
-        """Return this rank's statistics for the adapter's record, float64 [7] on its device."""
-        seen = BufferStatistics.of(ops.sideband_stats(a.buffer.views, a.stats))
-        return pack_part(
-            m=seen.m,
-            n=seen.n,
-            n2=BufferSums.of(a.stats).n2,
-            q=seen.q,
-            norm2=seen.norm2,
-            left_out=seen.nonfinite,
-            sent=a.sent_weight,
-        )
+        """Return this rank's :class:`AdapterStats` for the adapter's record, float64 [7] on its device."""
+        sums = BufferSums.of(a.stats)
+        return torch.stack((sums.m, sums.n, sums.n2, sums.q, self._norm2(a), sums.nonfinite, a.sent_weight))
+
+    def _norm2(self, a: AdapterBuffer) -> Tensor:
+        return BufferStatistics.of(ops.sideband_stats(a.buffer.views, a.stats)).norm2
 
     def lr(self, a: AdapterBuffer) -> float:
         """Return the adapter's learning rate, or NaN if it is unknown or this policy does not use it."""
@@ -98,12 +94,8 @@ class Synchronous(Windows):
     def decide(self, a: AdapterBuffer, step: int, flush: bool) -> Decision:
         return Decision(True, "fire")
 
-    def part(self, a: AdapterBuffer) -> Tensor:
-        kept = BufferSums.of(a.stats)
-        norm2 = torch.zeros_like(kept.n)  # only the trigger needs it
-        return pack_part(
-            m=kept.m, n=kept.n, n2=kept.n2, q=kept.q, norm2=norm2, left_out=kept.nonfinite, sent=a.sent_weight
-        )
+    def _norm2(self, a: AdapterBuffer) -> Tensor:
+        return a.stats.new_zeros(())  # only the trigger needs it
 
     def window(self, fires: Sequence[FireRecord], whole: Tensor | None) -> WindowStats | None:
         return None
@@ -119,15 +111,13 @@ class Planned(Windows):
         super().__init__(config)
         self._min_window = 1  # minimum window length for the slowest reported link
         self._warned = False  # warned that max_mbit_s cannot be met
-        self._optimizer = optimizer
-        groups = [] if optimizer is None else optimizer.param_groups
-        self._group_of = {id(p): k for k, group in enumerate(groups) for p in group["params"]}
+        self._optimizer, self._group_of = optimizer, group_indices(optimizer)
 
     def lr(self, a: AdapterBuffer) -> float:
         group = self._group_of.get(id(a.params[0]))
-        return (
-            math.nan if self._optimizer is None or group is None else float(self._optimizer.param_groups[group]["lr"])
-        )
+        if self._optimizer is None or group is None:
+            return math.nan
+        return float(self._optimizer.param_groups[group]["lr"])
 
     def first_window(self, a: AdapterBuffer) -> None:
         a.planned = a.wanted = a.rule.first_window(a.index, True, self._stagger)
@@ -143,7 +133,7 @@ class Planned(Windows):
             return super().window(fires, whole)
         # Quantization errors are uncorrelated, so their contributions to the squared norm add up across ranks.
         norm2 = max(_square_sum(whole.float()) - math.fsum(fire.added for fire in fires), 0.0)
-        return WindowStats(*ops._native.trigger_pool([fire.part.buffer for fire in fires], norm2))
+        return WindowStats(*ops.native.trigger_pool([fire.part.buffer for fire in fires], norm2))
 
     def next_window(
         self,
@@ -187,7 +177,7 @@ class Planned(Windows):
 
 def fold(parts: Sequence[AdapterStats]) -> WindowStats:
     """Average V and P over ranks."""
-    return WindowStats(*ops._native.trigger_fold([part.buffer for part in parts]))
+    return WindowStats(*ops.native.trigger_fold([part.buffer for part in parts]))
 
 
 def _square_sum(flat: Tensor) -> float:
