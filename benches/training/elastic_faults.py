@@ -82,7 +82,7 @@ def _work(journal: Path, number: int, address: Address | BucketAddress, step_s: 
         worker = CountingWorker(number, address, trigger="round_robin")
         while not (folder / "flush").exists():
             worker.step()
-            ledger, weights, _ = worker.engine._client.view.state
+            ledger, weights, _ = worker.engine.client.view.state
             _note(journal, "saw", ledger.version, _bits(weights))
             time.sleep(step_s)
         while not worker.engine.flush():

@@ -23,7 +23,6 @@ from benches.training.simulated import Process, World
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.sync.batch_sizer import BatchSizer, Pace
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
-from tsugi_kpool.sync.data_share import peer_paces
 
 BASE = Path("target/small_gpt_elastic.pt")
 SIZE = small_gpt.Size(adapters=1, r=32)
@@ -107,7 +106,7 @@ def train_elastic(
             engine.after_step(engine.step + 1, size)
             learner.step(rate)
             if sampler:
-                sizer.update(Pace(size, seconds), peer_paces(engine))
+                sizer.update(Pace(size, seconds), (Pace(w.batch_size, w.step_s) for w in engine.peers))
         traffic = sum(world.bytes.values()) - joined
         engine.flush()
         ended.append((engine, learner, traffic))

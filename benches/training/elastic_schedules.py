@@ -108,7 +108,7 @@ def run_schedule(seed: int, faults: int = 6) -> Counter[str]:
             worker, version = CountingWorker(number, process.address, process), 0
             while stage[0] == "train":
                 worker.step()
-                ledger, weights, _ = worker.engine._client.view.state
+                ledger, weights, _ = worker.engine.client.view.state
                 assert ledger.version >= version, f"worker {number} went back from version {version}"
                 version, weights = ledger.version, torch.cat(weights)
                 assert torch.equal(seen.setdefault(version, weights), weights), f"version {version} differs"

@@ -3,6 +3,7 @@
 - ``finetune(FinetuneConfig(model, data))`` trains an adapter on a table or on conversations, like ``tsugi-kpool train``.
 - ``use_backend(model)`` runs a PEFT model's LoRA layers on the fused kernels in :mod:`tsugi_kpool.ops`.
 - ``attach`` and ``SyncCallback`` train an ordinary adapter on several processes with local SGD, configured by ``SyncConfig``.
+- ``open_run`` reads the status and the adapter of an elastic run.
 - ``merge`` combines saved adapters.
 - ``KPoolLoraConfig`` builds a K-of-N pool of adapters, which ``attach`` trains and ``export`` converts to plain LoRA.
 """
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
     from .pool.export import export as export
     from .pool.tuner import KPoolLoraConfig as KPoolLoraConfig
     from .pool.whole import whole_pool as whole_pool
+    from .runlog.reader import Run as Run
+    from .runlog.reader import open_run as open_run
     from .sideband import Sideband as Sideband
     from .sync.config import SyncConfig as SyncConfig
     from .sync.sampler import BalancedBatchSampler as BalancedBatchSampler
@@ -70,6 +73,7 @@ _HOMES = {
     ".pool.export": "export",
     ".pool.tuner": "KPoolLoraConfig",  # registers the PEFT method
     ".pool.whole": "whole_pool",
+    ".runlog.reader": "Run open_run",
     ".sideband": "Sideband",
     ".sync.config": "SyncConfig",
     ".sync.sampler": "BalancedBatchSampler",

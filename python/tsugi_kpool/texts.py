@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import io
 import json
+import re
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 
 def encoding_of(path: Path) -> str:
@@ -34,3 +37,22 @@ def read_text(path: Path) -> str:
 def first_line(error: BaseException) -> str:
     """Return the first line of an error's message, or its type if the message is empty."""
     return next((line.strip() for line in str(error).splitlines() if line.strip()), type(error).__name__)
+
+
+def other_setting(stored: Mapping[str, Any], own: Mapping[str, Any]) -> str | None:
+    """Name the first of the settings ``own`` that differs in ``stored``, so as to follow "a run with"."""
+    hashed = {"data": "other data", "chat template": "another chat template", "adapter": "another initial adapter"}
+    for name, value in json.loads(json.dumps(own)).items():
+        if stored.get(name) != value:
+            return hashed.get(name, f"{name} {stored.get(name)}, not {value}")
+    return None
+
+
+def is_run_address(text: str) -> bool:
+    """Return whether ``text`` has the form of a URL or of ``host:port``."""
+    return re.match(r"\w+://|(\[.*\]|[^/\\:#]+):[0-9]+($|[/#])", text) is not None
+
+
+def without_key(text: str) -> str:
+    """Remove anything from an address that could be a key."""
+    return re.sub("[0-9a-fA-F]{32,}", "...", text.partition("#")[0])

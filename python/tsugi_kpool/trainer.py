@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import json
+from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
@@ -20,10 +22,21 @@ from .comm.handle import Pool, State, loss_in
 from .comm.registry import find_pool
 from .comm.state import file_of, read_all, read_candidates
 from .comm.wrappers import unwrap
-from .training import attach, is_config, is_ordinary, uses_local_sgd
+from .runlog.experiment import Experiment
+from .runlog.joining import Intent
+from .sync.handle import Sync
+from .sync.trainer_data import plan_of
+from .sync.trainer_run import SharedRun, has_shared_progress, progress_of, resumed_folder
+from .training import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
 from .warn import warn_user
 
+if TYPE_CHECKING:
+    from .pool.callback import Rotation
+
 __all__ = ["KPoolCallback", "SyncCallback"]
+
+#: The factor by which a worker's own steps may exceed those of its run.
+SPARE_EPOCHS = 1000
 
 
 class SyncCallback(TrainerCallback):
@@ -43,10 +56,32 @@ class SyncCallback(TrainerCallback):
         evaluate_whole_pool: If False, a pool evaluates the K adapters of the last step.
         coordinator: See :func:`tsugi_kpool.attach`.
         balance_batches: With a coordinator, give slower workers smaller batches, as :class:`BalancedBatchSampler` does.
+        global_batch: Make the batch that this job would train alone the batch of the whole run. Its workers and ranks
+            divide it by throughput, so the run takes the same steps whoever helps. All need the same data and arguments.
+        experiment: JSON values that identify the experiment, such as a hash of the data. An elastic run stores them with
+            its length, and refuses a worker that differs. With ``global_batch``, the default is taken from the arguments.
+        overwrite: Start a new elastic run instead of continuing a stopped one, or taking the result of a finished one.
 
     Example:
         >>> Trainer(model=model, args=args, train_dataset=data, callbacks=[SyncCallback()]).train()
     """
+
+    # These defaults also serve the pickles of earlier releases.
+    #: The handle during training, else None.
+    pool: Pool | None = None
+    #: The progress of the run during training, if workers or ranks divide it.
+    run: SharedRun | None = None
+    #: Set it if training stops in order to be resumed, so that an elastic run stays open.
+    is_interrupted = False
+    #: The elastic run that the checkpoint belongs to, if it does not say so itself.
+    run_id: str | None = None
+    coordinator: str | None = None
+    experiment: Mapping[str, Any] | None = None
+    balance_batches = global_batch = overwrite = False
+    _rotation: Rotation | None = None
+    _hooks: tuple[Any, ...] = ()
+    _losses: tuple[Tensor, ...] = ()
+    _flushed_at: int | None = None
 
     def __init__(
         self,
@@ -57,20 +92,21 @@ class SyncCallback(TrainerCallback):
         evaluate_whole_pool: bool = True,
         coordinator: str | None = None,
         balance_batches: bool = False,
+        global_batch: bool = False,
+        experiment: Mapping[str, Any] | None = None,
+        overwrite: bool = False,
     ):
         if not is_config(config):
             raise ValueError(f"config is {config!r}, expected a SyncConfig, a KPoolLoraConfig or None")
         self.config, self.coordinator, self.evaluate_whole_pool = config, coordinator, evaluate_whole_pool
         self.flush_on_save, self.flush_on_evaluate = flush_on_save, flush_on_evaluate
-        self.balance_batches = balance_batches
-        #: The handle during training, else None.
-        self.pool: Pool | None = None
-        self._rotation: Any = None  # for a K-of-N pool; see pool/callback.py
-        self._run: Any = None  # with a coordinator; see sync/trainer_run.py
-        self._is_interrupted = False  # whether training stops in order to be resumed
-        self._hooks: list[Any] = []
-        self._losses: list[Tensor] = []
-        self._flushed_at: int | None = None
+        self.balance_batches, self.global_batch = balance_batches, global_batch
+        self.experiment, self.overwrite = _as_json(experiment), overwrite
+
+    @property
+    def is_binding(self) -> bool:
+        """Whether all workers of an elastic run must have this one's experiment."""
+        return self.global_batch or self.experiment is not None
 
     def on_init_end(self, *_: Any, **kwargs: Any) -> None:
         self._prepare_pool(kwargs["model"], for_optimizer=True)
@@ -78,6 +114,7 @@ class SyncCallback(TrainerCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         model = kwargs["model"]
         self._release()
+        state.num_train_epochs //= SPARE_EPOCHS if self.is_binding else 1
         if (left_over := find_pool(model)) is not None:
             if not left_over.state_is_saved:  # else it is a callback's, from a run that failed
                 raise RuntimeError(
@@ -90,53 +127,75 @@ class SyncCallback(TrainerCallback):
         optimizer = kwargs["optimizer"].optimizer
         rotates = not uses_local_sgd(unwrap(model), self.config)
         clip = args.max_grad_norm if rotates and (args.max_grad_norm or 0) > 0 else None
-        pool = self.pool = attach(
-            model, optimizer=optimizer, max_grad_norm=clip, config=self.config, coordinator=self.coordinator
+        coordinator = find_coordinator(self.coordinator)
+        plan = None if rotates else self._plan(args, state, kwargs["train_dataloader"], coordinator)
+        if rotates and self.global_batch:
+            raise ValueError("SyncCallback: global_batch is True, but a K-of-N pool has no local SGD. Leave it out")
+        start = progress_of(state, plan, self.run_id) if plan and (state.global_step or self.run_id) else None
+        pool = self.pool = attach_with(
+            model, optimizer, None, clip, self.config, coordinator, plan and Intent(plan, start)
         )
-        pool.state_is_saved, self._flushed_at, self._is_interrupted = True, None, False
+        pool.state_is_saved, self._flushed_at, self.is_interrupted = True, None, False
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
         try:
             if rotates:
                 from .pool.callback import Rotation
 
                 self._rotation = Rotation(pool, model, optimizer, args)
-                self._hooks.append(self._rotation)
+                self._hooks += (self._rotation,)
             if pool.world_size > 1 and (not rotates or pool.config.hold_action == "local"):
                 _check_checkpoints("hold_action='local'" if rotates else "local SGD", self.flush_on_save, args)
-            if state.global_step > 0:
-                with pool._resuming():
+            if state.global_step > 0 and not (plan and plan.is_binding and coordinator):  # else it has joined with it
+                with pool.resuming() if isinstance(pool, Sync) else contextlib.nullcontext():
                     self._load(pool, args, state)
-            if pool.run_samples is not None:
-                from .sync.trainer_run import SharedRun
-
-                self._run = SharedRun(pool._engine, args, state, kwargs, self.balance_batches)
-                self._hooks.append(self._run)
+            if plan is not None and isinstance(pool, Sync) and not _is_past(pool, plan, state):
+                sizing = "global" if self.global_batch else "balanced" if self.balance_batches else "fixed"
+                self.run = SharedRun(pool, plan, args, state, kwargs, sizing)
+                self._hooks += (self.run,)
         except BaseException as error:
-            pool._close(False, error)
-            self._release()
+            self.abort(error)
             raise
         self._needs_loss = rotates and pool.config.routing_strategy == "loss_aware"
         if self._needs_loss or pool.diagnostics.writes:
-            self._hooks.append(model.register_forward_hook(self._collect_loss, with_kwargs=True))
+            self._hooks += (model.register_forward_hook(self._collect_loss, with_kwargs=True),)
+
+    def _plan(
+        self, args: TrainingArguments, state: TrainerState, loader: Any, coordinator: Coordinator | None
+    ) -> Experiment | None:
+        """Return the plan that this worker shares with the others, or None if it counts only its own steps."""
+        is_asked = self.is_binding or self.balance_batches
+        if coordinator is None:
+            is_shared = self.global_batch or has_shared_progress(state)
+        else:
+            is_shared = is_asked or not coordinator.has_old_name
+        plan = plan_of(args, state.max_steps, loader, self.global_batch, self.experiment) if is_shared else None
+        return plan and plan._replace(is_restart=self.overwrite and not state.global_step)
+
+    def abort(self, error: BaseException) -> None:
+        """Detach after ``train()`` has raised: tell the others, and leave an elastic run open."""
+        if self.pool is not None:
+            self.pool.abort(error)
+        self._release()
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self.pool.abandon()  # an epoch may end within a step
-            self._losses.clear()
+            self._losses = ()
             self.pool.begin(self.pool.current_step)
             if self._rotation is not None:
                 self._rotation.before_step()
-            if self._run is not None:
-                self._run.begin_step(state)
+            if self.run is not None:
+                self.run.begin_step(state)
 
     def on_substep_end(self, *_: Any, **kwargs: Any) -> None:
-        if self._run is not None:
-            self._run.end_micro_batch()
+        if self.run is not None:
+            self.run.end_micro_batch()
 
     def on_pre_optimizer_step(self, args: TrainingArguments, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self._record_loss(self.pool, args)
-            weight, self.pool._samples = (1.0, None) if self._run is None else self._run.trained()
+            weight, samples = (1.0, None) if self.run is None else self.run.trained()
+            self.pool.record_samples(samples)
             self.pool.end(self.pool.current_step, self.pool.active, weight)
             if self._rotation is not None:
                 self._rotation.before_optimizer_step()
@@ -144,9 +203,9 @@ class SyncCallback(TrainerCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.pool is None:
             return
-        if self._run is not None and self._run.end_step(state, control):
+        if self.run is not None and self.run.end_step(state, control):
             self._flush(self.pool)
-            self.pool._engine.settle()
+            self.run.settle()
         # save_strategy="best" decides after the evaluation, and saves the weights that were evaluated.
         may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
         wants_flush = (may_save and self.flush_on_save) or (control.should_evaluate and self.flush_on_evaluate)
@@ -155,6 +214,8 @@ class SyncCallback(TrainerCallback):
         elif may_save or control.should_evaluate:
             self.pool.abandon()
             self.pool.finish()
+        if self.run is not None:
+            self.run.record(state)
 
     on_epoch_end = on_step_end
 
@@ -168,7 +229,7 @@ class SyncCallback(TrainerCallback):
         self._flush_at_end(args, state)
         if self.pool is not None and state.is_world_process_zero:
             print(self.pool.summary())
-        self._release(is_finished=not self._is_interrupted)
+        self._release(is_finished=not self.is_interrupted)
 
     def add_scalars(self, state: TrainerState, logs: dict[str, Any]) -> None:
         """Add the handle's metrics to the training logs, before any tracker sees them."""
@@ -176,8 +237,8 @@ class SyncCallback(TrainerCallback):
             scalars = self.pool.scalars()
             if self.pool.world_size == 1 and not self._holds_gradients():  # omit what always stays 0
                 scalars = {name: value for name, value in scalars.items() if value}
-            if self._run is not None:
-                scalars["run_step"] = self._run.step
+            if self.run is not None:
+                scalars["run_step"] = self.run.step
             logs.update(scalars)
             state.log_history[-1].update(scalars)
 
@@ -216,18 +277,18 @@ class SyncCallback(TrainerCallback):
         """Detach without flushing."""
         for hook in self._hooks:
             hook.remove()
-        pool, self.pool, self._rotation, self._run, self._hooks = self.pool, None, None, None, []
+        pool, self.pool, self._rotation, self.run, self._hooks = self.pool, None, None, None, ()
         if pool is not None:
             _detach(pool, is_finished)
 
     def _collect_loss(self, model: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:
         if model.training and (loss := loss_in(output)) is not None:
-            self._losses.append(loss)
+            self._losses += (loss,)
             self._is_normalized = kwargs.get("num_items_in_batch") is not None  # by the tokens of the whole step
 
     def _record_loss(self, pool: Pool, args: TrainingArguments) -> None:
         """Record the step's mean loss, unless the user called ``record_loss``."""
-        if pool._losses or not (self._losses or self._needs_loss):
+        if pool.has_loss or not (self._losses or self._needs_loss):
             return
         if not self._losses:
             raise ValueError(
@@ -248,22 +309,21 @@ class SyncCallback(TrainerCallback):
         if isinstance(args.resume_from_checkpoint, str):
             folders.insert(0, Path(args.resume_from_checkpoint))
         if pool.run_samples is not None:  # the checkpoint may be another worker's
-            from .sync.trainer_run import resumed_folder
-
             folders = folders if (resumed := resumed_folder()) is None else [resumed]
 
         def candidates() -> dict[Path, list[State]]:
             each = (read_candidates(folder, pool.rank, pool.world_size) for folder in folders)
             return {file: states for found in each for file, states in found.items()}
 
-        if self._rotation is not None or any(pool._gather(_has_state(pool, step, folders))):
-            pool._load("load", lambda: _read_states(pool, step, folders), candidates)
+        if not isinstance(pool, Sync) or any(pool.gather(_has_state(pool, step, folders))):
+            pool.load_states("load", lambda: _read_states(pool, step, folders), candidates)
             return
-        warn_user(
-            f"SyncCallback: no synchronization state of step {step} was found in {' or '.join(map(str, folders))}. "
-            "Training resumes from the model and the optimizer alone, and the learning-rate factor is measured again"
-        )
-        pool._engine.resume(Resumed({"epoch": 0, "step": step - 1, "world_size": None}, None, []))
+        if not self.global_batch:  # with which a checkpoint of any number of workers is as good as another
+            warn_user(
+                f"SyncCallback: no synchronization state of step {step} was found in {' or '.join(map(str, folders))}. "
+                "Training resumes from the model and the optimizer alone, and the learning-rate factor is measured again"
+            )
+        pool.engine.resume(Resumed({"epoch": 0, "step": step - 1, "world_size": None}, None, []))
 
 
 KPoolCallback = SyncCallback
@@ -271,8 +331,28 @@ KPoolCallback = SyncCallback
 
 def _detach(pool: Pool, is_finished: bool) -> None:
     """Close without flushing. Unless training has finished, an elastic run stays open to be continued."""
-    if not pool.is_closed:
-        pool._close(False, None if is_finished or pool.run_samples is None else InterruptedError())
+    pool.abort(None if is_finished or pool.run_samples is None else InterruptedError())
+
+
+def _as_json(experiment: Mapping[str, Any] | None) -> dict[str, Any] | None:
+    try:
+        return None if experiment is None else json.loads(json.dumps(dict(experiment), allow_nan=False))
+    except (TypeError, ValueError):
+        raise ValueError(f"experiment is {experiment!r}, expected a dict of JSON values or None") from None
+
+
+def _is_past(sync: Sync, plan: Experiment, state: TrainerState) -> bool:
+    """Return whether a new worker has found a run that is already beyond its ``max_steps``, and warn."""
+    if sync.worker is None or plan.is_binding or plan.counts_rows or state.global_step:
+        return False
+    ledger = sync.worker.ledger
+    # A run of the same script may end a step late.
+    if is_past := ledger.steps >= plan.steps + 2 * (plan.dataset in ledger.samples_by_dataset):
+        warn_user(
+            f"SyncCallback: run {ledger.id} is at step {ledger.steps:,} already, so max_steps={plan.steps} counts this "
+            "worker's own steps instead of the run's"
+        )
+    return is_past
 
 
 def _check_supported(args: TrainingArguments, optimizer: Any) -> None:
@@ -372,6 +452,21 @@ def _call_in_order(
 
 CallbackHandler.call_event = _call_in_order
 
+_initial_values = Trainer.set_initial_training_values
+
+
+@functools.wraps(_initial_values)
+def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: Any) -> tuple[Any, ...]:
+    """Let ``SharedRun`` end the loop. A worker whose helpers die needs more steps of its own than the run has."""
+    epochs, *others = _initial_values(self, args, *more, **kwargs)
+    for callback in self.callback_handler.callbacks:
+        if isinstance(callback, SyncCallback) and callback.is_binding:
+            return SPARE_EPOCHS * epochs, *others
+    return epochs, *others
+
+
+Trainer.set_initial_training_values = _allow_more_steps
+
 with contextlib.suppress(ImportError):  # older versions of transformers do not have it
     from transformers.trainer_jit_checkpoint import CheckpointManager
 
@@ -383,7 +478,7 @@ with contextlib.suppress(ImportError):  # older versions of transformers do not 
         _execute(self)
         for callback in self.trainer.callback_handler.callbacks:
             if isinstance(callback, SyncCallback):
-                callback._is_interrupted = True
+                callback.is_interrupted = True
                 callback.on_save(self.trainer.args, self.trainer.state, self.trainer.control)
 
     CheckpointManager.execute_jit_checkpoint = _save_state_too

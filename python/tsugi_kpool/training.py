@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -17,14 +17,27 @@ from .comm.ddp import keep_local
 from .comm.handle import Pool, is_number
 from .comm.registry import find_pool
 from .comm.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
+from .runlog import COORDINATOR_VARIABLES
 from .sync.config import SyncConfig
 from .sync.handle import Sync
 from .warn import warn_user
 
+if TYPE_CHECKING:
+    from .runlog.joining import Intent
+
 __all__ = ["attach", "keep_ddp_local"]
 
-#: The variables with the coordinator's address. The first one that is set counts.
-COORDINATOR_VARIABLES = ("TSUGI_KPOOL_COORDINATOR", "TSUGI_KPOOL_MEET")
+
+class Coordinator(NamedTuple):
+    """The address of an elastic run, and the argument or variable that gave it."""
+
+    source: str
+    text: str
+
+    @property
+    def has_old_name(self) -> bool:
+        """Whether the program expects the behavior from before runs were stored; see docs/migrating.md."""
+        return self.source.lower().endswith("meet")
 
 
 def attach(
@@ -51,7 +64,7 @@ def attach(
         max_grad_norm: For pools only: clip each adapter's aggregated gradient to this norm.
         config: A :class:`SyncConfig` for an ordinary adapter, or the ``KPoolLoraConfig`` of a manually built pool.
             ``KPoolLoraConfig(all_learn=True)`` is accepted in place of a ``SyncConfig``.
-        meet: Alias of ``coordinator``.
+        meet: The earlier name of ``coordinator``. With it, a worker without a checkpoint does not continue a stopped run.
         coordinator: The address of an elastic run, which workers can join and leave at any time: ``host:port#key`` as
             printed by ``tsugi-kpool coordinator``, ``host:port/run#key`` or ``s3://bucket/run#key``. Defaults to
             ``TSUGI_KPOOL_COORDINATOR``; without either, ``torch.distributed`` is used.
@@ -73,6 +86,19 @@ def attach(
         ...     opt.zero_grad()
         >>> sync.close()
     """
+    return attach_with(model, optimizer, group, max_grad_norm, config, find_coordinator(coordinator, meet), None)
+
+
+def attach_with(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | None,
+    group: Any,
+    max_grad_norm: float | None,
+    config: SyncConfig | LoraConfig | None,
+    coordinator: Coordinator | None,
+    intent: Intent | None,
+) -> Pool:
+    """Do what :func:`attach` does, for a worker that may know its experiment."""
     if not isinstance(model, nn.Module):
         raise TypeError(f"attach: model is a {type(model).__name__}, expected the model from get_peft_model")
     if not is_config(config):
@@ -95,7 +121,12 @@ def attach(
         raise ValueError(
             f"attach: max_grad_norm is {max_grad_norm}, but local SGD does not touch gradients: clip them before opt.step()"
         )
-    address = _coordinator_address(coordinator, meet, is_local_sgd, group)
+    address = None
+    if coordinator is not None:
+        from .runlog.joining import Intent
+
+        intent = intent or Intent(continues=not coordinator.has_old_name)
+        address = _coordinator_address(coordinator, is_local_sgd, group), intent
     if is_ordinary(inner, config) and not isinstance(config, LoraConfig):
         handle: Pool = Sync(inner, config or SyncConfig(), unwrap_optimizer(optimizer), group, address)
     else:
@@ -158,21 +189,23 @@ def _has_pool_tuner(model: nn.Module) -> bool:
     return any(hasattr(type(module), "active_pool") for module in model.modules())
 
 
-def _coordinator_address(coordinator: str | None, meet: str | None, is_local_sgd: bool, group: Any) -> Any:
+def find_coordinator(coordinator: str | None, meet: str | None = None) -> Coordinator | None:
     if None not in (coordinator, meet) and coordinator != meet:
         raise ValueError("attach: coordinator and its alias meet have different values; pass only coordinator")
     sources = {"attach: coordinator": coordinator, "attach: meet": meet}
     sources |= {name: os.environ.get(name) or None for name in COORDINATOR_VARIABLES}
-    name = next((name for name, text in sources.items() if text is not None), None)
-    if name is None:
-        return None
+    return next((Coordinator(name, text) for name, text in sources.items() if text is not None), None)
+
+
+def _coordinator_address(coordinator: Coordinator, is_local_sgd: bool, group: Any) -> Any:
+    name = coordinator.source
     if not is_local_sgd:
         raise ValueError(f"{name} is set, but a K-of-N pool cannot use a coordinator; build it with all_learn=True")
     if group is not None:
         raise ValueError(f"{name} is set, and so is group; a coordinator's workers are in no process group")
     from .runlog.address import parse_address
 
-    return parse_address(sources[name], name)
+    return parse_address(coordinator.text, name)
 
 
 def _warn_if_not_training(handle: Pool, address: Any) -> None:

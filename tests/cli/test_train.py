@@ -237,9 +237,8 @@ def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordina
     results = json.loads(Path("last/train_results.json").read_text())
     assert results["steps"] == 20 and 12 <= len(results["loss"]) <= 13 and list(results["loss"])[-1] == "20"
     assert "20/20" in capsys.readouterr().err
-    for out, line in [("killed", "taking its adapter"), ("interrupted", "taking its adapter")] * 2 + [
-        ("last", "all 20")
-    ]:
+    fetching = [(out, "taking its adapter") for out in ("killed", "interrupted", "new")]
+    for out, line in fetching + [(out, "already holds all 20") for out in ("killed", "interrupted", "last")]:
         assert train(out) == 0 and line in capsys.readouterr().out
         torch.testing.assert_close(*(load_file(f"{each}/adapter_model.safetensors") for each in (out, "last")))
 
@@ -264,7 +263,7 @@ def test_torchrun_stops_together_and_resumes(model):
         result = subprocess.run(arguments, env=os.environ | ENVIRONMENT, capture_output=True, text=True, timeout=600)
         assert result.returncode == 0 and result.stdout.count(expected) == 1, result.stdout + result.stderr
     before, *_, after = held_out_losses()
-    assert "20 steps of 16 examples" in result.stdout and after < before / 2
+    assert "20 steps of 8 examples" in result.stdout and after < before / 2
 
 
 def test_config_file_repeats_the_run_from_any_directory(model, monkeypatch, capsys):

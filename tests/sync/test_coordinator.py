@@ -127,7 +127,7 @@ for step in range(200):
     worker.after_step(step)
     time.sleep(0.005)
 worker.flush()
-worker._client.send({"is_done": True})
+worker.client.send({"is_done": True})
 while sum(each.is_done for each in worker.ledger.workers.values()) < 2:
     time.sleep(0.1)
 worker.flush()

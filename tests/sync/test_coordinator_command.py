@@ -20,8 +20,8 @@ from safetensors.torch import load_file
 import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.cli.coordinator import load_key
 from tsugi_kpool.cli.coordinator import main as serve
+from tsugi_kpool.runlog.address import load_key
 from tsugi_kpool.runlog.server import Server
 
 SCRIPT = """

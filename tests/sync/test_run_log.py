@@ -87,8 +87,8 @@ def test_paused_aggregator_cannot_fork_the_log(counted):
     with World(0, embedded=False).running() as world:
         first, second = join(world, 0), join(world, 1)
         train(world, [first, second], 3)
-        sleeper = next(w for w in (first, second) if w.engine._client.id == w.engine.ledger.aggregator)
-        other, store = second if sleeper is first else first, sleeper.engine._client.objects.store
+        sleeper = next(w for w in (first, second) if w.engine.client.id == w.engine.ledger.aggregator)
+        other, store = second if sleeper is first else first, sleeper.engine.client.objects.store
         put, stale = store.put, []
 
         def put_late(name, data, exclusive=False):
@@ -262,7 +262,8 @@ def test_unfinished_run_is_continued(world, caplog, end):
     world.sleep(86400 if not world.embedded else 700)
     assert counts(join(world, 1)) == [30, 0]
     assert [line for line in caplog.messages if "run" in line] == [
-        f"continuing the unfinished run {first.engine.ledger.id} at memory, from its adapter of step 30"
+        f"continuing the unfinished run {first.engine.ledger.id} at memory, from its adapter of step 30. For a "
+        "separate experiment, add a run name to the address"
     ]
 
 
@@ -378,7 +379,7 @@ def test_run_continues_after_an_invalid_object(world, counted, caplog, kind, dam
     first.engine.flush()
     world.sleep(0.1)
     if kind == "message":
-        store, damaged = first.engine._client.objects.store, []
+        store, damaged = first.engine.client.objects.store, []
         put = store.put
 
         def put_damaged(name, data, exclusive=False):
@@ -438,7 +439,7 @@ def test_objects_are_encrypted_and_versioned():
     assert b"weights" not in data and b"laptop" not in data
     for position in range(len(data)):
         data[position] ^= 2
-        with pytest.raises(InvalidObject, match="format 3, expected 1: upgrade" if position == 9 else None):
+        with pytest.raises(SyncError, match="format 3.*Upgrade") if position == 9 else pytest.raises(InvalidObject):
             unseal(KEY, "a/b", data)
         data[position] ^= 2
 

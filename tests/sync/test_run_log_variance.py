@@ -66,7 +66,7 @@ def test_large_drift_fires_and_nothing_is_lost(embedded):
         weights = read_result(world).weights
         assert weights[0].count_nonzero() > 3 * weights[2].count_nonzero()
         for worker in workers:
-            assert all(map(torch.equal, worker.engine._client.view.state.weights, weights))
+            assert all(map(torch.equal, worker.engine.client.view.state.weights, weights))
         assert workers[0].engine.lr_factors[0] == pytest.approx(math.sqrt(3), rel=0.15)
         assert_nothing_is_lost(workers)
         train(world, workers, 10)
@@ -89,7 +89,7 @@ def test_slow_link_selects_the_variance_trigger(caplog, mbit_s, is_sparse):
         train(world, workers, 80)
         assert caplog.text.count("the variance trigger now selects") == 2 * is_sparse
         assert train(world, workers, 40) <= mbit_s * 1e6 / 8 * STEP_S
-        assert max(worker.engine._client.round_trip_s for worker in workers) < 3 * STEP_S
+        assert max(worker.engine.client.round_trip_s for worker in workers) < 3 * STEP_S
         assert_nothing_is_lost(workers)
 
 
@@ -116,7 +116,7 @@ def test_huge_steps_are_rejected():
 def test_malformed_sparse_delta_is_rejected(stop):
     with World(0, embedded=True).running() as world:
         good, bad = (Walker(world, trigger="variance") for _ in range(2))
-        bad.engine._client.send({"scale": 1.0}, [Part(-1, SPARSE, torch.full((64,), 255, dtype=torch.uint8), 0, stop)])
+        bad.engine.client.send({"scale": 1.0}, [Part(-1, SPARSE, torch.full((64,), 255, dtype=torch.uint8), 0, stop)])
         train(world, [good], 5)
         with pytest.raises(SyncError, match="its delta is malformed"):
             bad.step()

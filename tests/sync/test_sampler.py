@@ -17,7 +17,7 @@ from pool_models import two_linears
 from sines import adamw, batch, loss_of, trained
 from sync_worker import launch
 from tsugi_kpool import BalancedBatchSampler, SyncConfig, attach
-from tsugi_kpool.sync import sampler as sampler_
+from tsugi_kpool.sync import batch_sizer
 from tsugi_kpool.sync.batch_sizer import BatchSizer, Pace
 from tsugi_kpool.sync.coordinator import worker as worker_
 from tsugi_kpool.sync.data_share import DataShare
@@ -135,7 +135,7 @@ def test_elastic_workers_cover_an_epoch_at_equal_step_times():
         model = lora_model()
         optimizer = adamw(model)
         with mock.patch.object(worker_, "Clock", lambda: process):
-            sync = Sync(model, SyncConfig(), optimizer, None, process.address)
+            sync = Sync(model, SyncConfig(), optimizer, None, (process.address, None))
         with sync:
             sampler = BalancedBatchSampler(range(2000), 16, sync)
             batches = train_epoch(sampler, model, optimizer, lambda n: world.sleep(n * cost), 2000)
@@ -151,7 +151,7 @@ def test_elastic_workers_cover_an_epoch_at_equal_step_times():
         0.08: 4,
     }
     seen = [index for batches, _ in results.values() for each in batches for index in each]
-    assert len(set(seen)) > 1900 and len(seen) < 2100
+    assert set(seen) == set(range(2000)) and len(seen) < 2100
     assert max(end for _, end in results.values()) < 30  # the fastest alone needs 40 s
 
 
@@ -167,7 +167,7 @@ def unequal_ranks(rank):
         sync.end = lambda step, active, weight: (weights.append(weight), end(step, active, weight))
         sync._engine.gather_objects = gather
         sampler = BalancedBatchSampler(range(960), 16, sync)
-        with mock.patch.object(sampler_, "time", SimpleNamespace(perf_counter=lambda: clock.now)):
+        with mock.patch.object(batch_sizer, "time", SimpleNamespace(perf_counter=lambda: clock.now)):
             batches = train_epoch(sampler, model, optimizer, spend, 960)
     return batches, weights, gather.call_count, trained(model)
 

@@ -22,6 +22,7 @@ from sync_worker import launch
 from tsugi_kpool import SyncCallback, SyncConfig, SyncError, training
 from tsugi_kpool.runlog.server import Server
 from tsugi_kpool.sync.coordinator import worker as worker_
+from tsugi_kpool.sync.trainer_run import SharedRun
 
 RATE = 1e-2
 
@@ -77,6 +78,7 @@ def world():
         World(0, embedded=True).running() as made,
         mock.patch.object(worker_, "Clock", lambda: made.current.process),
         mock.patch.object(training, "_coordinator_address", lambda *_: made.current.process.address),
+        mock.patch.dict(os.environ, TSUGI_KPOOL_COORDINATOR="memory"),
         mock.patch("gc.collect"),
     ):
         yield made
@@ -127,7 +129,7 @@ def test_an_epoch_counts_the_samples_of_all_workers(world, tmp_path, order):
     settings = dict(num_train_epochs=1, train_sampling_strategy=order)
     first, second = run(world, Worker(tmp_path, **settings), Worker(tmp_path, **settings))
     samples = first.samples + second.samples
-    assert 160 <= len(samples) <= 176 and len(set(samples)) >= 148
+    assert 160 <= len(samples) <= 176 and len(set(samples)) == 160
     assert first.engine.ledger.samples == len(samples)
     assert max(first.rates[-1], second.rates[-1]) < 0.15 * RATE
     assert torch.equal(trained(first.model), trained(second.model))
@@ -252,12 +254,12 @@ def job(rank, folder, address):
         return SyncCallback(SyncConfig(sync_timeout_s=120.0), coordinator=address)
 
     settings = dict(sync=sync, ddp_backend="gloo", save_strategy="steps", save_steps=4, num_train_epochs=2)
-    results, real = [], worker_.CoordinatorSync.run_samples
+    results, real = [], SharedRun._progress
     # One rank sees the run further along, as if a third worker's delta had reached it first.
-    ahead = property(lambda self: real.fget(self) + 32 * (rank == 1 and self.step > 4))
-    for checkpoint, run_samples in ((None, ahead), (str(folder / "checkpoint-4"), real)):
+    ahead = lambda self, own: real(self, own) + 4 * (rank == 1 and own > 5)  # noqa: E731
+    for checkpoint, progress in ((None, ahead), (str(folder / "checkpoint-4"), real)):
         worker = Worker(folder, rows(48), 0.01, time.sleep, **settings)
-        with mock.patch.object(worker_.CoordinatorSync, "run_samples", run_samples):
+        with mock.patch.object(SharedRun, "_progress", progress):
             worker.trainer.train(checkpoint)
         results.append((worker.trainer.state.global_step, worker.batches, trained(worker.model)))
         dist.barrier()

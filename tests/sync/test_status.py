@@ -10,10 +10,10 @@ from benches.training.simulated import KEY, MemoryStore, Process, World
 from test_run_log import join, train
 from tsugi_kpool import SyncError
 from tsugi_kpool.cli import coordinator, report, runs
-from tsugi_kpool.cli.elastic import StoredRuns
-from tsugi_kpool.cli.status import _lines, read_status
+from tsugi_kpool.cli.status import _lines
 from tsugi_kpool.runlog import status as status_
 from tsugi_kpool.runlog.objects import Objects
+from tsugi_kpool.runlog.reader import Run
 
 
 @pytest.fixture(params=["coordinator", "bucket"])
@@ -23,12 +23,11 @@ def world(request):
 
 
 def stored(world, clock=None):
-    return StoredRuns(Objects(MemoryStore(world.main), KEY, clock or world.main, print, retries=False))
+    return Run(Objects(MemoryStore(world.main), KEY, clock or world.main, print, retries=False))
 
 
 def status_of(world, clock=None):
-    found = stored(world, clock)
-    return read_status(found, found.find(None))
+    return stored(world, clock).status()
 
 
 def test_status_shows_each_worker(world, monkeypatch):
@@ -44,10 +43,10 @@ def test_status_shows_each_worker(world, monkeypatch):
             bad.step(size=1000.0)
             train(world, [fast], 1, weight=8)
     status = status_of(world)
-    assert status["state"] == "training" and status["steps"] == pytest.approx(fast.steps, abs=2)
-    assert [w["state"] for w in status["workers"]] == ["training", "training", "idle", "rejected"]
-    assert [w["samples_per_s"] for w in status["workers"][:2]] == pytest.approx([40, 10])
-    assert [w["share"] for w in status["workers"][:2]] == pytest.approx([8 / 9, 1 / 9])
+    assert status.state == "training" and status.steps == pytest.approx(fast.steps, abs=2)
+    assert [w.state for w in status.workers] == ["training", "training", "idle", "rejected"]
+    assert [w.samples_per_s for w in status.workers[:2]] == pytest.approx([40, 10])
+    assert [w.share for w in status.workers[:2]] == pytest.approx([8 / 9, 1 / 9])
     lines = list(_lines(status))
     assert max(map(len, lines)) <= 80 and "(4) was rejected: its updates" in " ".join(lines)
 
@@ -57,10 +56,10 @@ def test_dead_run_is_stopped_whatever_the_clocks(world, skew_s):
     worker, reader = join(world, 0), Process(world)
     train(world, [worker], 10)
     reader._skew = worker.engine.ledger.unix_time - world.now - skew_s
-    assert status_of(world, reader)["state"] == "training"
+    assert status_of(world, reader).state == "training"
     worker.process.kill()
     status = status_of(world, reader)
-    assert (status["state"], status["workers"][0]["state"], status["samples_per_s"]) == ("stopped", "gone", 0)
+    assert (status.state, status.workers[0].state, status.samples_per_s) == ("stopped", "gone", 0)
 
 
 def test_history_is_bounded_and_survives_a_change_of_aggregator(monkeypatch):
@@ -73,14 +72,13 @@ def test_history_is_bounded_and_survives_a_change_of_aggregator(monkeypatch):
     with World(0, embedded=False).running() as world:
         first, second = join(world, 0), join(world, 1)
         train(world, [first, second], 100)
-        if first.engine._client.id != first.engine.ledger.aggregator:
+        if first.engine.client.id != first.engine.ledger.aggregator:
             first, second = second, first
         first.process.kill()
         train(world, [second], 300)
         second.engine.flush_and_close()
-        assert status_of(world)["state"] == "finished"
-        found = stored(world)
-        rows = status_.read_history(found.objects, found.ledger(found.find(None)))
+        assert status_of(world).state == "finished"
+        rows = stored(world).history()
         assert 16 <= len(rows) <= 20 and rows[0]["steps"] == 0 and rows[-1]["steps"] == second.engine.ledger.steps
         assert {row["workers"] for row in rows} == {0, 1, 2}
         assert sum(name.endswith("/status") for name in written) <= world.now / status_.STATUS_S + 5
@@ -101,16 +99,16 @@ def test_failing_status_does_not_stop_commits(world, monkeypatch, failure):
     train(world, [worker := join(world, 0)], 20)
     assert worker.engine.ledger.steps >= 18
     worker.engine.flush_and_close()
-    assert (status_of(world)["state"], status_of(world)["steps"]) == ("finished", 20)
+    assert (status_of(world).state, status_of(world).steps) == ("finished", 20)
 
 
 def test_status_reads_no_snapshot(world):
     train(world, [join(world, 0)], 40)
     read, get = [], MemoryStore.get
     found = stored(world)
-    found.objects.store.get = lambda name, size: read.append(name) or get(found.objects.store, name, size)
-    read_status(found, run := found.find(None))
-    assert f"{run}/status" in read and not any(name.startswith("index/") for name in read)
+    found._objects.store.get = lambda name, size: read.append(name) or get(found._objects.store, name, size)
+    run = found.status().run
+    assert f"{run}/status" in read and not any(name.startswith(f"index/{run}") for name in read)
 
 
 def test_coordinator_log_has_the_metrics_of_each_run(world, tmp_path):

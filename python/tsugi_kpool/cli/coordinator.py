@@ -7,17 +7,15 @@ import contextlib
 import ipaddress
 import json
 import os
-import secrets
 import socket
+import tempfile
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from ..comm.errors import SyncError
-from ..comm.keyfile import read_key
-from ..ops.kinds import cache_folder
-from ..runlog.address import KEY_FILE, BucketAddress, parse_address, state_home
+from ..runlog.address import BucketAddress, load_key, parse_address, state_home
 from ..runlog.clock import Clock
 from ..runlog.ledger import Ledger
 from ..runlog.server import Server
@@ -72,9 +70,12 @@ def _append_rows(file: Path, ledgers: Collection[Ledger], seen: dict[str, tuple[
 def _serve_folder(
     options: argparse.Namespace, stack: contextlib.ExitStack
 ) -> Callable[[], Collection[AggregationService]]:
-    key = load_key(options.key_file)
     try:
-        server = Server(options.host, options.port, bytes.fromhex(key), _announce, options.state)
+        key = load_key(options.key_file)
+    except SyncError as error:
+        raise CommandError(str(error)) from error
+    try:
+        server = Server(options.host, options.port, bytes.fromhex(key), _announce, _state_folder(options, stack))
     except SyncError as error:
         raise CommandError(f"{error}. Choose another with --state.") from error
     except OSError as error:
@@ -92,6 +93,18 @@ def _serve_folder(
     _say("The part after # is the key; anyone who has it can join and read the adapter.")
     _say(f"Runs are stored in {server.folder}.")
     return server.services.values
+
+
+def _state_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> Any:
+    """Return the folder that replaces the default one. ``meet`` used to write nothing, and so ran without a home folder."""
+    if options.command == "meet" and options.state is None:
+        try:
+            state_home().mkdir(parents=True, exist_ok=True)
+            tempfile.TemporaryFile(dir=state_home()).close()
+        except (OSError, RuntimeError) as error:
+            _say(f"The default state folder cannot be used ({error}), so runs are lost on exit. --state keeps them.")
+            return stack.enter_context(tempfile.TemporaryDirectory(prefix="tsugi-kpool-"))
+    return options.state
 
 
 def _serve_bucket(
@@ -113,30 +126,6 @@ def _serve_bucket(
     _say("Aggregating for the workers that have this setting. If this process stops, one of them takes over.\n")
     _say(f"    {shell_assignment('TSUGI_KPOOL_COORDINATOR', f'{address}#{address.key.hex()}')}\n")
     return lambda: [service]
-
-
-def load_key(file: Path | None, create: bool = True) -> str:
-    """Return the key in ``file`` or ``KPOOL_PSK_FILE``, or else the user's default key, which is created on first use."""
-    path = file or os.environ.get(KEY_FILE)
-    if path:
-        try:
-            return read_key(path)
-        except (OSError, ValueError) as error:
-            raise CommandError(f"the key file {path} cannot be used: {error}") from error
-    # Earlier releases kept it only in the cache, but stored runs must stay readable after the cache is cleared.
-    kept, cached = state_home() / "key", cache_folder() / "meet-key"
-    source = next((each for each in (cached, kept) if each.exists()), None)
-    if source is None and not create:
-        raise CommandError(f"the address has no key: append #key, pass --key-file or set {KEY_FILE}")
-    try:
-        key = secrets.token_hex(32) if source is None else read_key(source)
-        if create and not kept.exists():
-            kept.parent.mkdir(parents=True, exist_ok=True)
-            with open(os.open(kept, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new:
-                new.write(key)
-    except (OSError, ValueError) as error:
-        raise CommandError(f"the default key {source or kept} cannot be used: {error}") from error
-    return key
 
 
 def advertised_host(host: str) -> tuple[str, str]:

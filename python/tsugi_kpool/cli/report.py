@@ -38,12 +38,10 @@ def _read(path: str, key_file: Path | None) -> list[Source]:
     is_store = any(any(folder.glob(f"{each}index/000001")) for each in ("", "runs/*/"))
     if not (is_store or (is_run_address(path) and not exists)):
         return read([Path(path)])
-    from ..runlog.status import read_history
-    from .elastic import open_runs
+    from .elastic import opened
 
-    with open_runs(path, key_file) as runs:
-        ledger = runs.ledger(runs.find(None))
-        return [history(f"run {ledger.id}", read_history(runs.objects, ledger))]
+    with opened(path, key_file) as run:
+        return [history(f"run {run.id}", run.history())]
 
 
 def page(sources: Sequence[Source]) -> str:

@@ -26,6 +26,7 @@ from . import state as state_
 from .checkpoint import Resumed, check_same_pool
 from .ddp import DDPWatcher
 from .diagnostics import Diagnostics
+from .engine import Engine
 from .errors import SyncError
 from .router import make_router
 
@@ -63,7 +64,7 @@ class Pool(ABC):
     sideband: Any = None
     #: The decisions at the end of the last step.
     decisions: list[AggregationDecision]
-    _engine: Any  # set by the subclass
+    _engine: Engine  # set by the subclass
     _copies_optimizer = True  # whether a rank that lost its state takes the optimizer state of another
 
     def __init__(
@@ -157,6 +158,15 @@ class Pool(ABC):
             raise ValueError(f"record_loss: loss is {loss!r}, expected a number or a tensor with one element")
         self._losses.append(loss.detach().reshape(()) if isinstance(loss, Tensor) else loss)
 
+    @property
+    def has_loss(self) -> bool:
+        """Whether a loss of the open step was recorded."""
+        return bool(self._losses)
+
+    def record_samples(self, samples: float | None) -> None:
+        """Report the open step's contribution to :attr:`run_samples`, if that is not its weight."""
+        self._samples = samples
+
     def record_found_inf(self, found_inf: bool | Tensor) -> None:
         """Report that the open step's gradients overflowed, so that a pool skips it. Local SGD does not need this.
 
@@ -181,6 +191,11 @@ class Pool(ABC):
         """Flush and detach from the model. Pass ``flush=False`` if other ranks may have failed."""
         if not self.is_closed:
             self._close(flush, None)
+
+    def abort(self, error: BaseException | None) -> None:
+        """Detach without flushing, and report ``error`` to the other workers. After an error, an elastic run stays open."""
+        if not self.is_closed:
+            self._close(False, error)
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
         try:
@@ -233,17 +248,17 @@ class Pool(ABC):
     @property
     def worker_index(self) -> int:
         """A number from 0 that no other worker of the run has, for example to seed the data order. By default the rank."""
-        return getattr(self._engine, "worker_index", self.rank)
+        return self.rank
 
     @property
     def run_steps(self) -> int:
         """The steps of the run, for a shared schedule. An elastic run advances with its fastest worker."""
-        return getattr(self._engine, "run_steps", self.current_step)
+        return self.current_step
 
     @property
     def run_samples(self) -> float | None:
         """The samples that all workers of an elastic run have trained on, or None without a coordinator."""
-        return getattr(self._engine, "run_samples", None)
+        return None
 
     @property
     def lr_factors(self) -> list[float]:
@@ -333,7 +348,7 @@ class Pool(ABC):
         def read() -> list[State]:
             return [state_.checked(part) for part in state_.parts(state)]
 
-        self._load("load_state_dict", read, lambda: {Path(): read()})
+        self.load_states("load_state_dict", read, lambda: {Path(): read()})
 
     def save(
         self, path: str | os.PathLike, *, finish: bool = True, extra: dict[str, float | str | None] | None = None
@@ -366,10 +381,11 @@ class Pool(ABC):
         states are used. Raises OSError for an unreadable file, and otherwise as :meth:`load_state_dict`.
         """
         where = path, self.rank, self.world_size
-        self._load("load", lambda: state_.read_all(*where), lambda: state_.read_candidates(*where))
+        self.load_states("load", lambda: state_.read_all(*where), lambda: state_.read_candidates(*where))
 
     @property
-    def _has_unsaved_steps(self) -> bool:
+    def has_unsaved_steps(self) -> bool:
+        """Whether a checkpoint of the model alone would lose steps that are not synchronized."""
         return any(self.held) and not (self.is_closed or self.state_is_saved or self._saved_step == self.current_step)
 
     @abstractmethod
@@ -393,7 +409,7 @@ class Pool(ABC):
         }
         return {**state, "checksum": state_.checksum(state)}
 
-    def _load(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
+    def load_states(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
         """Resume from ``read()``, or from ``read_candidates()`` if that is incomplete or belongs to other weights."""
         self._check_not_closed(call)
         self._check_between_steps(call)
@@ -404,7 +420,7 @@ class Pool(ABC):
             raise
         except Exception as raised:  # on all ranks
             error = raised
-        if error or not any(self._gather(states[0]["weights"] in (None, weights))):
+        if error or not any(self.gather(states[0]["weights"] in (None, weights))):
             if (found := self._recover(call, read_candidates, weights)) is not None:
                 states, resumed = found
             elif error:
@@ -417,10 +433,6 @@ class Pool(ABC):
                 "hold_action='local', call pool.flush() before saving"
             )
         self._restore(head, resumed)
-
-    def _resuming(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which the model has the weights that the user loaded, rather than an elastic run's."""
-        return getattr(self._engine, "resuming", contextlib.nullcontext)()
 
     def _restore(self, head: State, resumed: Resumed) -> None:
         self._router.losses, self._active = head["router"]["losses"], tuple(head["active"])
@@ -444,16 +456,17 @@ class Pool(ABC):
         """Return the newest states that were saved with these weights, or None on all ranks."""
         from . import recovery
 
-        found = recovery.recover(call, read, weights, self.rank, self._gather)
+        found = recovery.recover(call, read, weights, self.rank, self.gather)
         if found is None:
             return None
         validated = self._validated(lambda: found.states)
         if self._optimizer is not None and self._copies_optimizer:
-            recovery.copy_optimizer(self._optimizer, self._adapters, found.source, self.rank, self._gather)
+            recovery.copy_optimizer(self._optimizer, self._adapters, found.source, self.rank, self.gather)
         self._saved_after |= dict.fromkeys(found.incomplete, math.inf)  # they must not replace the good backup
         return validated
 
-    def _gather(self, value: Any) -> list[Any]:
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's value. With a coordinator, that is only this worker's."""
         return self._engine.gather_objects("compare the states to load", value)
 
     # ---- For subclasses ------------------------------------------------------------------------------------------------
@@ -507,7 +520,7 @@ class Step(contextlib.ContextDecorator):
             if kind is None and not pool.is_closed:
                 if self._loss is not None:
                     pool.record_loss(self._loss() if callable(self._loss) else self._loss)
-                pool._samples = self._samples
+                pool.record_samples(self._samples)
                 pool.end(pool.current_step, pool.active, self._weight)
         finally:
             if pool.is_open:  # an exception came before anything was sent

@@ -8,7 +8,7 @@ import io
 import os
 import sys
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .config import FinetuneConfig
 from .console import Console
@@ -17,11 +17,15 @@ from .errors import FinetuneError
 from .folder import is_from_earlier_version
 from .result import FinetuneResult
 
+if TYPE_CHECKING:
+    from ..sync.config import SyncConfig
+
 
 def finetune(
     config: FinetuneConfig | Mapping[str, Any] | str | os.PathLike[str],
     *,
     callbacks: Iterable[Any] | None = None,
+    sync: SyncConfig | None = None,
     verbose: bool = False,
 ) -> FinetuneResult:
     """Train a LoRA adapter as ``tsugi-kpool train`` does, or resume the run in ``config.out``.
@@ -30,6 +34,7 @@ def finetune(
         config: The settings, or their fields as a dict, or the path of a YAML file. ``data`` and ``eval_data`` may also be
             a ``datasets.Dataset`` or a list of rows.
         callbacks: Instances of transformers' ``TrainerCallback``.
+        sync: The settings of local SGD on several machines. The fields of ``config`` with the same names override them.
         verbose: Print the progress and the results.
 
     Raises:
@@ -60,6 +65,6 @@ def finetune(
     with console.capturing():
         from .run import run
 
-        result = run(config, examples, held_out, list(callbacks or ()), console)
+        result = run(config, examples, held_out, list(callbacks or ()), sync, console)
     result.warnings = console.warnings
     return result

@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,8 +17,9 @@ import torch.distributed as dist
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from ..data.report import counted
 from .console import Console
-from .errors import FinetuneError
+from .errors import FinetuneError, Interrupted
 
 _SAVE_INTERVAL_S = 300
 
@@ -27,24 +29,29 @@ class Progress(TrainerCallback):
 
     Args:
         run_step: Returns the progress of the whole run, which other workers may advance too.
+        workers: Returns the number of processes that train.
     """
 
-    def __init__(self, run_step: Callable[[], int], console: Console) -> None:
-        self._console = console
+    def __init__(self, run_step: Callable[[], int], workers: Callable[[], int], console: Console) -> None:
+        self._console, self._workers, self._had_help = console, workers, False
+        self._marks: deque[tuple[int, float]] = deque(maxlen=64)  # the run's step and the seconds, with these workers
+        self._counted = 0
         self.tokens, self.seconds = 0, 0.0
         self._run_step, self._loss, self._printed_at = run_step, "", -math.inf
-        self._first_step: int | None = None
         self._bar: Any = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self._console.is_animated:
             layout = "training  |{bar}| {desc}"
-            self._bar = tqdm(total=state.max_steps, initial=state.global_step, dynamic_ncols=True, bar_format=layout)
-            self._bar.set_description_str(f"{state.global_step}/{state.max_steps}")
+            self._bar = tqdm(total=state.max_steps, initial=self._run_step(), dynamic_ncols=True, bar_format=layout)
+            self._bar.set_description_str(f"{self._run_step()}/{state.max_steps}")
 
     def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
         self._start = time.perf_counter()
-        self._first_step = self._run_step() if self._first_step is None else self._first_step
+        if self._counted != (workers := self._workers()):
+            self._counted, self._had_help = workers, self._had_help or workers > 1
+            self._marks.clear()
+        self._marks.append((self._run_step(), self.seconds))
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self.seconds += time.perf_counter() - self._start
@@ -66,9 +73,10 @@ class Progress(TrainerCallback):
     on_train_end = close
 
     def _show(self, state: TrainerState) -> None:
-        step = self._run_step()
-        left = tqdm.format_interval((state.max_steps - step) * self.seconds / max(step - (self._first_step or 0), 1))
-        text = f"{step}/{state.max_steps}{self._loss}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
+        step, (first_step, first_s) = self._run_step(), self._marks[0]
+        left = tqdm.format_interval((state.max_steps - step) * (self.seconds - first_s) / max(step - first_step, 1))
+        workers = f", {counted(self._counted, 'worker')}" * self._had_help
+        text = f"{step}/{state.max_steps}{self._loss}{workers}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
         if self._bar is not None:
             self._bar.n = step
             self._bar.set_description_str(text)
@@ -149,7 +157,7 @@ class Checkpoints(TrainerCallback):
 
     def __init__(self, console: Console) -> None:
         #: The signal that this process received, if any, and whether a signal to any rank has stopped training.
-        self.signal, self.has_stopped = 0, False
+        self.signal, self.has_stopped, self._has_begun = 0, False, False
         self._console = console
         self._saved_at = time.monotonic()
         self._group = dist.new_group(backend="gloo") if dist.is_available() and dist.is_initialized() else None
@@ -160,6 +168,8 @@ class Checkpoints(TrainerCallback):
         def handle(number: int, _: Any) -> None:
             if self.signal == number == signal.SIGINT:
                 raise KeyboardInterrupt
+            if not self._has_begun and self._group is None:  # nothing is unsaved, and a coordinator may be down
+                raise Interrupted(number)
             self.signal = number
             if self._console.is_printing:
                 print("\nsaving after this step; press Ctrl-C again to quit now", file=sys.stderr, flush=True)
@@ -171,6 +181,9 @@ class Checkpoints(TrainerCallback):
         finally:
             for number, handler in previous.items():
                 signal.signal(number, handler)
+
+    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
+        self._has_begun = True
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         is_due = time.monotonic() - self._saved_at > _SAVE_INTERVAL_S

@@ -74,7 +74,8 @@ class FinetuneConfig:
     learning_rate: float | None = _option(None, "training", "peak learning rate of AdamW (default: from the model's width)", amount, "X", ("lr",))
     lr_scheduler_type: str = _option("linear", "training", ", ".join(_SCHEDULES), str, "NAME", choices=_SCHEDULES)
     warmup_steps: int | None = _option(None, "training", "steps of rising learning rate (default: 5% of all)", readers.whole, "N")
-    per_device_train_batch_size: int = _option(8, "training", "examples per step", positive, "N", ("batch_size",))
+    global_batch_size: int | None = _option(None, "training", "examples per step, which all machines divide (default: 8)", positive, "N")
+    per_device_train_batch_size: int | None = _option(None, "training", "examples per step of each machine, instead", positive, "N", ("batch_size",))
     gradient_accumulation_steps: int = _option(1, "training", "multiplies the batch size", positive, "N")
     micro_batch_tokens: int = _option(1024, "training", "tokens per forward pass, which bounds memory", positive, "N")
     gradient_checkpointing: bool = _option(False, "training", "recompute activations to save memory")
@@ -82,6 +83,10 @@ class FinetuneConfig:
     save_steps: int | None = _option(None, "training", "steps between checkpoints, besides one every 5 minutes", positive, "N")
     save_on_each_node: bool = _option(False, "training", "for torchrun on machines without a shared folder")
     seed: int = _option(42, "training", "random seed", readers.seed, "N")
+
+    compression: float | None = _option(None, "network", "send at most 1/X of the bytes of DDP", amount, "X")
+    max_mbit_s: float | None = _option(None, "network", "limit of this machine's mean upload rate", amount, "X")
+    diagnostics_dir: str | os.PathLike[str] | None = _option(None, "network", "folder for the logs that `tsugi-kpool report` plots", str, "DIR")
     # fmt: on
 
     def __post_init__(self) -> None:
@@ -93,6 +98,11 @@ class FinetuneConfig:
                 raise ValueError(f"{field.name}: {error}") from None
         if self.keep_best and self.eval_fraction == 0 and self.eval_data is None:
             raise ValueError("keep_best needs held-out data, but eval_fraction is 0")
+        if self.global_batch_size and self.per_device_train_batch_size:
+            sizes = f"{self.global_batch_size} and {self.per_device_train_batch_size}"
+            raise ValueError(f"global_batch_size and per_device_train_batch_size are {sizes}. Set only one of them")
+        if self.compression is not None and self.compression < 1:
+            raise ValueError(f"compression: {self.compression:g} is less than 1")
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> FinetuneConfig:
@@ -123,6 +133,8 @@ class FinetuneConfig:
             raise ValueError(f"{path} must hold options as lines of `name: value`, but holds {values!r:.60}")
         if "num_train_epochs" in overrides:  # the file's max_steps would override it
             overrides = {"max_steps": None} | overrides
+        if {"global_batch_size", "per_device_train_batch_size"} & overrides.keys():
+            overrides = {"global_batch_size": None, "per_device_train_batch_size": None} | overrides
         try:
             return cls.from_dict(values | overrides)
         except ValueError as error:

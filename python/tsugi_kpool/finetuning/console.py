@@ -35,6 +35,8 @@ class Console:
             width = shutil.get_terminal_size().columns - _LABEL_WIDTH - 1 if wrap and file.isatty() else sys.maxsize
             wrapper = textwrap.TextWrapper(max(width, 20), break_long_words=False, break_on_hyphens=False)
             lines = [part for line in text.split("\n") for part in wrapper.wrap(line) or [""]]
+            if self.is_animated:  # erase a progress bar, which its next update draws again
+                print(f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r", end="", file=sys.stderr, flush=True)
             print(label.ljust(_LABEL_WIDTH) + f"\n{'':{_LABEL_WIDTH}}".join(lines), file=file, flush=True)
 
     def warn(self, *sentences: str) -> None:
@@ -74,10 +76,20 @@ class Console:
             for logger in map(logging.getLogger, ("transformers", *_NOISY)):
                 stack.callback(logger.setLevel, logger.level)
                 logger.setLevel(logging.ERROR)
-            if not self._verbose:  # without any handler, logging prints the warnings of an elastic run
-                logging.getLogger("tsugi_kpool").addHandler(handler := logging.NullHandler())
-                stack.callback(logging.getLogger("tsugi_kpool").removeHandler, handler)
+            logging.getLogger("tsugi_kpool").addHandler(handler := _Handler(self))
+            stack.callback(logging.getLogger("tsugi_kpool").removeHandler, handler)
             if not self.is_animated and output.is_progress_bar_enabled():
                 output.disable_progress_bar()
                 stack.callback(output.enable_progress_bar)
             yield
+
+
+class _Handler(logging.Handler):
+    """Prints the log messages of a run on several machines."""
+
+    def __init__(self, console: Console):
+        super().__init__(logging.WARNING)
+        self._console = console
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._console.say("run", record.getMessage(), sys.stderr)

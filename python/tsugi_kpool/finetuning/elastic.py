@@ -1,101 +1,107 @@
-"""Train as one of several ranks or workers, or fetch the result of an elastic run that finished without this worker."""
+"""Train as one of several ranks or workers, or take the result of an elastic run that finished without this worker."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import io
-import tempfile
-import threading
 from pathlib import Path
 from typing import Any
 
-from peft import load_peft_weights, set_peft_model_state_dict
 from transformers import TrainerState, TrainingArguments
 
-from ..runlog.clock import Clock
-from ..runlog.export import write_adapter
-from ..runlog.log import Index, RunLog, Superseded, read_header
-from ..runlog.objects import Closed, Objects
+from ..runlog.address import parse_address
 from ..sync.config import SyncConfig
+from ..sync.coordinator.leases import LeaseDivision
+from ..sync.handle import Sync
 from ..trainer import SyncCallback
-from ..training import _coordinator_address
+from ..training import find_coordinator
+from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
-from .folder import note_run
+from .folder import note_run, noted_run
+
+
+class Complete(Exception):
+    """The run has met its plan already, and the model has its result."""
+
+
+def is_elastic(config: FinetuneConfig) -> bool:
+    """Return whether the config or the environment names a coordinator. Raises FinetuneError for a bad address."""
+    if (found := find_coordinator(config.coordinator or None)) is not None:
+        try:
+            parse_address(found.text, "--coordinator" if config.coordinator else found.source)
+        except (ValueError, OSError) as error:
+            raise FinetuneError(str(error)) from None
+    return found is not None
+
+
+def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
+    if not isinstance(given, SyncConfig | None):
+        raise TypeError(f"sync is {given!r}, expected a SyncConfig or None")
+    flags = {name: getattr(config, name) for name in ("compression", "max_mbit_s", "diagnostics_dir")}
+    return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
 
 
 class Synchronized(SyncCallback):
-    """Prints its summary through the console, and does not flush for an evaluation."""
+    """Reports through the console, notes an elastic run in the output folder, and does not flush for an evaluation."""
 
-    def __init__(self, console: Console, **arguments: Any):
-        super().__init__(flush_on_evaluate=False, **arguments)
-        self._console = console
-
-    def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        with contextlib.redirect_stdout(io.StringIO()) as summary:
-            super().on_train_end(args, state, **kwargs)
-        if summary.getvalue():
-            self._console.say("sync", summary.getvalue().strip())
-
-    def abandon(self, error: BaseException) -> None:
-        """Tell the others that this process has failed, and leave an elastic run open."""
-        if self.pool is not None and not self.pool.is_closed:
-            self.pool._close(False, error)
-        self._release()
-
-
-class ElasticWorker(Synchronized):
-    """Notes the run in the folder ``out``, and leaves the run open if training stops before its end."""
-
-    def __init__(self, console: Console, coordinator: str | None, out: Path):
-        super().__init__(console, coordinator=coordinator, balance_batches=True)
-        self._out = out
+    def __init__(self, config: FinetuneConfig, sync: SyncConfig, experiment: dict[str, Any], console: Console):
+        is_global = not config.per_device_train_batch_size
+        sizing: dict[str, Any] = {"global_batch": is_global, "balance_batches": not is_global}
+        super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, **sizing)
+        self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
+        self._console, self._out = console, Path(config.out)
+        self._names: list[str] = []  # of the other workers
 
     @property
-    def has_full_batch(self) -> bool:
-        return bool(self._run.has_full_batch)
+    def workers(self) -> int:
+        """The number of processes that train now."""
+        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None:
+            return 1 if worker.client.is_unreachable else 1 + len(self._names)
+        return 1 if self.pool is None else self.pool.world_size
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether another worker is so much faster that this one should not spend its time on evaluations."""
+        division = self.run and self.run.division
+        return (
+            self.workers > 1
+            and isinstance(division, LeaseDivision)
+            and division.engine.world_size == 1
+            and division.is_slow
+        )
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
-        if self.pool is not None and args.should_save:
-            note_run(self._out, self.pool._engine.ledger.id, state.max_steps)
+        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and self.run is not None:
+            self._names = sorted(peer.name for peer in worker.peers)
+            if args.should_save:
+                note_run(self._out, worker.ledger.id)
+            if self.run.step >= state.max_steps:
+                self.pool.flush()
+                self.run.settle()
+                self.run.record(state)
+                raise Complete
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        super().on_step_begin(args, state, **kwargs)
+        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and not worker.client.has_result:
+            before, self._names = set(self._names), sorted(peer.name for peer in worker.peers)
+            news = [f"{name} joined" for name in self._names if name not in before]
+            if news := news + [f"{name} left" for name in sorted(before.difference(self._names))]:
+                self._console.say("workers", f"{', '.join(news)}; {1 + len(self._names)} now train")
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        self._is_interrupted = self._run.step < state.max_steps
-        super().on_train_end(args, state, **kwargs)
-
-    def find_result(self, run_id: str) -> RunLog | None:
-        """Return the log of this run, or of its successor, if it has finished."""
-        address, timeout_s = _coordinator_address(self.coordinator, None, True, None), SyncConfig.sync_timeout_s
-        objects = Objects(address.open(), address.key, Clock(), self._console.warn)
-        deadline = threading.Timer(timeout_s, objects.close)
-        deadline.start()
-        try:
-            log = _open_run(objects, run_id)
-        except Closed:
-            raise FinetuneError(
-                f"could not read run {run_id} at {address} in {timeout_s:g} s. {address.advice}"
-            ) from None
-        finally:
-            deadline.cancel()
-            objects.close()
-        return None if log is None or log.state.ledger.status == "training" else log
-
-
-def _open_run(objects: Objects, run_id: str) -> RunLog | None:
-    while True:
-        try:
-            index = Index.read(objects)
-            log = RunLog.open(objects, index)
-            if log is None or run_id in (log.id, *log.state.ledger.ancestors):
-                return log
-            number = next((n for n in range(index.latest, 0, -1) if read_header(objects, n)[0] == run_id), None)
-            return None if number is None else RunLog.open(objects, index, number)
-        except Superseded:
-            continue
-
-
-def load_result(log: RunLog, model: Any) -> None:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        write_adapter(log.description, log.state.weights, Path(folder))
-        set_peft_model_state_dict(model, load_peft_weights(folder, device="cpu"))
+        worker = self.pool.worker if isinstance(self.pool, Sync) else None
+        self.is_interrupted = self.run is not None and self.run.step < state.max_steps
+        is_alone = worker is None and args.world_size == 1
+        with contextlib.redirect_stdout(io.StringIO()) as summary:
+            super().on_train_end(args, state, **kwargs)
+        if summary.getvalue() and state.global_step and not is_alone:
+            self._console.say("sync", summary.getvalue().strip())
+        if worker is not None and worker.client.has_result and args.should_save:
+            note_run(self._out, worker.ledger.id, state.max_steps)
+        elif worker is not None and not self.is_interrupted and args.should_save:
+            self._console.warn("the run does not have this result yet. Repeat the command to send it")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ..data.examples import is_named
+from ..texts import other_setting
 from .config import FinetuneConfig
 from .dataset import Examples
 from .errors import FinetuneError
@@ -84,7 +85,7 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
             values[name] = Path(config.out, f"train_{name}.jsonl")
             with values[name].open("w", encoding="utf-8", newline="\n") as file:
                 rows.write_json_lines(file)
-    for name in ("model", "data", "out", "eval_data", "chat_template"):
+    for name in ("model", "data", "out", "eval_data", "chat_template", "diagnostics_dir"):
         if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
             values[name] = os.path.abspath(path)
     # The coordinator's address contains its key, and the other two should not happen again unasked.
@@ -94,7 +95,7 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
 
 
 def _has_run(out: Path) -> bool:
-    return bool(last_checkpoint(out)[1] or noted_run(out, 0))
+    return bool(last_checkpoint(out)[1] or noted_run(out)[0])
 
 
 def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
@@ -106,11 +107,11 @@ def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
         return f"holds a run of a newer version of tsugi-kpool (format {stored['format']})"
     # A model's folder may be spelled differently, or the command may run in another directory.
     folders = os.path.abspath(stored.get("model", "")), stored.get("model folder")
-    for name, value in settings.items():
-        if stored.get(name) != value and not (name == "model" and os.path.abspath(value) in folders):
-            hashed = {"data": "other data", "chat template": "another chat template"}
-            return f"holds a run with {hashed.get(name, f'{name} {stored.get(name)}, not {value}')}"
-    return None
+    is_same_model = os.path.abspath(settings.get("model", "")) in folders
+    other = other_setting(
+        stored, {name: value for name, value in settings.items() if name != "model" or not is_same_model}
+    )
+    return other and f"holds a run with {other}"
 
 
 def last_checkpoint(out: Path) -> tuple[Path | None, int]:
@@ -120,16 +121,20 @@ def last_checkpoint(out: Path) -> tuple[Path | None, int]:
     return max(steps.items(), key=lambda item: item[1], default=(None, 0))
 
 
-def note_run(out: Path, run_id: str, steps: int) -> None:
-    """Record the elastic run that this worker has joined, because it may be killed before its first checkpoint."""
+def note_run(out: Path, run_id: str, result_steps: int = 0) -> None:
+    """Record the elastic run that this worker has joined, because it may be killed before its first checkpoint.
+
+    Args:
+        result_steps: The length of the run, once its store is known to hold the result.
+    """
     checkpoints_in(out).mkdir(parents=True, exist_ok=True)
-    (checkpoints_in(out) / _RUN).write_text(json.dumps({"id": run_id, "steps": steps}) + "\n", encoding="utf-8")
+    (checkpoints_in(out) / _RUN).write_text(json.dumps({"id": run_id, "result": result_steps}) + "\n", encoding="utf-8")
 
 
-def noted_run(out: Path, steps: int) -> str | None:
-    """Return the id of the recorded run, if it was planned with at least this many steps."""
+def noted_run(out: Path) -> tuple[str | None, int]:
+    """Return what :func:`note_run` has recorded."""
     noted = _read_json(checkpoints_in(out) / _RUN)
-    return noted.get("id") if noted.get("steps", -1) >= steps else None
+    return noted.get("id"), noted.get("result", 0)
 
 
 def _read_json(path: Path) -> dict[str, Any]:

@@ -72,7 +72,7 @@ class Reporter:
         numbers["seconds"] = trainer.progress.seconds
         if self._data.held_out:
             before, after = (curve(history, "eval_loss").get(step) for step in (0, result.steps))
-            if after is None or trainer.worker or config.keep_best:  # the weights may have changed since
+            if after is None or trainer.is_elastic or config.keep_best:  # the weights may have changed since
                 after = trainer.mean_loss(self._data.held_out)
                 history += [] if config.keep_best else [{"step": result.steps, "eval_loss": after}]
             say("held-out", f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after")

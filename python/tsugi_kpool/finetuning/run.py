@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import gc
 import json
 import shlex
 import signal
+import zlib
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from ..comm.errors import NonFiniteError, SyncError
+from ..runlog.joining import Conflict
+from ..sync.config import SyncConfig
 from ..texts import first_line
 from . import defaults, hub
 from .callbacks import Diverged
 from .config import FinetuneConfig, flag_of
 from .console import Console
 from .dataset import Examples
+from .elastic import Synchronized, sync_config
 from .errors import FinetuneError, Interrupted, is_out_of_memory
 from .folder import checkpoints_in, claim, last_checkpoint, note_failure, stored_settings, write_config
 from .merged import ollama_commands, write_merged
@@ -39,10 +44,18 @@ _DOCUMENT_ENDS = ("<|endoftext|>", "<|end_of_text|>", "<eos>", "</s>")
 
 
 def run(
-    given: FinetuneConfig, examples: Examples, held_out: Examples | None, callbacks: list[Any], console: Console
+    given: FinetuneConfig,
+    examples: Examples,
+    held_out: Examples | None,
+    callbacks: list[Any],
+    sync: SyncConfig | None,
+    console: Console,
 ) -> FinetuneResult:
+    sync = sync_config(given, sync)
     out, source = Path(given.out), open_model(given)
     _check(given, source)
+    if examples.is_earlier and not (given.global_batch_size or given.per_device_train_batch_size):
+        given = dataclasses.replace(given, per_device_train_batch_size=8)  # the default of that version
     data = prepare(given, examples, held_out, source, console)
     console.say("split", data.summary())
     if given.keep_best and not data.held_out:
@@ -67,7 +80,8 @@ def run(
         else:
             model = load_adapter(model, source.adapter, is_trainable=True)
         console.say("model", accelerate(model, config))
-        trainer = AdapterTrainer(model, args, data, config, callbacks, console)
+        synchronized = Synchronized(config, sync, _experiment(config, settings, model, source), console)
+        trainer = AdapterTrainer(model, args, data, config, callbacks, synchronized, console)
         reporter = Reporter(config, data, source, console)
         try:
             if args.should_save:
@@ -82,7 +96,7 @@ def run(
                 _load_best(trainer, console)
             save_adapter(trainer, source, data)
         trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
-        if (trainer.checkpoints.has_stopped or trainer.worker) and trainer.run_step() < trainer.total_steps:
+        if (trainer.checkpoints.has_stopped or trainer.is_elastic) and trainer.run_step() < trainer.total_steps:
             console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
             raise Interrupted(trainer.checkpoints.signal or signal.SIGINT)
         result = FinetuneResult(out, config, trainer.run_step())
@@ -115,6 +129,15 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
             raise FinetuneError(
                 f"{source.adapter} is an adapter, which keeps its own settings. Remove {flag_of(field.name)}"
             )
+
+
+def _experiment(config: FinetuneConfig, settings: dict[str, Any], model: Any, source: ModelSource) -> dict[str, Any]:
+    """Return what all workers must share. The run compares base models by their weights, in any path and precision."""
+    shared = {name: value for name, value in settings.items() if name not in ("model", "batch size", "--load-in-4bit")}
+    shared["--global-batch-size"] = None if config.per_device_train_batch_size else settings["batch size"]
+    weights = (p.detach().float().cpu().numpy() for p in model.parameters() if p.requires_grad and source.adapter)
+    adapter = functools.reduce(lambda crc, values: zlib.crc32(values.tobytes(), crc), weights, 0)
+    return shared | {"--warmup-steps": config.warmup_steps, "adapter": adapter}
 
 
 def _with_defaults(config: FinetuneConfig, data: Splits, source: ModelSource) -> FinetuneConfig:
@@ -166,7 +189,7 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
     has_trained = trainer.progress.seconds > 0  # else the model may not even hold the checkpoint's weights yet
     if trainer.args.should_save and has_trained and is_finite and step >= max(last_checkpoint(trainer.out)[1], 1):
         with contextlib.suppress(Exception):  # the first error is the one to report
-            if trainer.sync is None and not is_diverged and step > last_checkpoint(trainer.out)[1]:
+            if trainer.args.world_size == 1 and not is_diverged and step > last_checkpoint(trainer.out)[1]:
                 trainer._save_checkpoint(trainer.model, None)
             save_adapter(trainer, source, data)
             note_failure(trainer.out)
@@ -176,7 +199,8 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
     if isinstance(error, NonFiniteError):
         raise FinetuneError(f"{first_line(error).rstrip('.')}. Lower --learning-rate{saved}") from error
     if isinstance(error, SyncError):
-        raise FinetuneError(f"{str(error).rstrip('.')}{saved}. Run the same command to try again") from error
+        retry = "" if isinstance(error, Conflict) else ". Run the same command to try again"
+        raise FinetuneError(f"{str(error).removeprefix('attach: ').rstrip('.')}{saved}{retry}") from error
     if is_out_of_memory(error):
         fixes = "Lower --micro-batch-tokens and --max-length, or pass --gradient-checkpointing or --load-in-4bit"
         raise FinetuneError(f"{trainer.args.device} is out of memory. {fixes}{saved}") from error

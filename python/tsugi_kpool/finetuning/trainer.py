@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import os
 from collections.abc import Sequence
@@ -16,28 +17,35 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
 
+from ..comm.errors import SyncError
 from ..data.report import counted
 from ..data.store import TokenStore
+from ..sync.trainer_run import has_shared_progress, run_step_of
 from ..texts import first_line
-from ..training import COORDINATOR_VARIABLES
 from .batches import Batch, Collator
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
-from .elastic import ElasticWorker, Synchronized, load_result
+from .elastic import Complete, Synchronized, is_elastic
 from .errors import FinetuneError
 from .folder import checkpoints_in, last_checkpoint, noted_run
 from .model import choose_dtype, find_device
 from .splits import Splits
 
+_BATCH_SIZE = 8
+#: How long a finished worker waits for a store that is down, in order to send its result.
+_DELIVERY_S = 15.0
 
-def is_elastic(config: FinetuneConfig) -> bool:
-    return bool(config.coordinator) or any(map(os.environ.get, COORDINATOR_VARIABLES))
+
+def batch_size(config: FinetuneConfig) -> int:
+    """Return the examples of the run's steps, or of this process's if it has a size of its own."""
+    size = config.global_batch_size or config.per_device_train_batch_size or _BATCH_SIZE
+    return size * config.gradient_accumulation_steps
 
 
 def steps_per_epoch(config: FinetuneConfig, examples: int) -> int:
-    ranks = int(os.environ.get("WORLD_SIZE", 1))
-    return math.ceil(examples / (config.per_device_train_batch_size * config.gradient_accumulation_steps * ranks))
+    ranks = int(os.environ.get("WORLD_SIZE", 1)) if config.per_device_train_batch_size else 1
+    return math.ceil(examples / (batch_size(config) * ranks))
 
 
 def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> TrainingArguments:
@@ -51,7 +59,7 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         # An elastic run's epochs count the examples of all workers. Trainer rounds their steps up.
         max_steps=-1 if is_elastic(config) and not config.max_steps else steps,
         num_train_epochs=(steps - 0.5) / per_epoch,
-        per_device_train_batch_size=config.per_device_train_batch_size * config.gradient_accumulation_steps,
+        per_device_train_batch_size=batch_size(config),
         learning_rate=config.learning_rate,
         lr_scheduler_type=config.lr_scheduler_type,
         warmup_steps=steps // 20 if config.warmup_steps is None else config.warmup_steps,
@@ -73,6 +81,11 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         report_to="none",
         run_name=Path(config.out).resolve().name,
     )
+    if (ranks := int(os.environ.get("WORLD_SIZE", 1))) > args.world_size and not is_elastic(config):
+        raise FinetuneError(
+            f"torchrun started {ranks} processes, but they cannot form a group on {device.type}. Pass --use-cpu, or start "
+            "one process on each machine with --coordinator"
+        )
     args._n_gpu = min(args.n_gpu, 1)  # further GPUs need torchrun; Trainer would use DataParallel
     return args
 
@@ -98,15 +111,20 @@ class AdapterTrainer(Trainer):
         data: Splits,
         config: FinetuneConfig,
         callbacks: list[Any],
+        sync: Synchronized,
         console: Console,
     ):
         collator = Collator(model, data.longest, config.micro_batch_tokens)
         super().__init__(model, args, collator, data.train, data.held_out or None, callbacks=callbacks)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
-        self.worker = ElasticWorker(console, config.coordinator, self.out) if is_elastic(config) else None
-        self.sync = self.worker or (Synchronized(console) if args.world_size > 1 else None)
-        self.progress, self.checkpoints = Progress(self.run_step, console), Checkpoints(console)
-        self.guard = StopOnNonFinite(self.sync is not None)
+        self.is_elastic, self._is_global = is_elastic(config), not config.per_device_train_batch_size
+        if (checkpoint := last_checkpoint(self.out)[0]) is not None:
+            self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
+        is_shared = self.is_elastic or args.world_size > 1
+        is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
+        self.sync = sync if is_needed else None
+        self.progress, self.checkpoints = Progress(self.run_step, lambda: sync.workers, console), Checkpoints(console)
+        self.guard = StopOnNonFinite(is_shared)
         self.epoch_steps = steps_per_epoch(config, len(data.train))
         self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
         self.remove_callback(PrinterCallback)
@@ -115,20 +133,13 @@ class AdapterTrainer(Trainer):
             # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
             least = 1 if config.keep_best else math.ceil(10 * len(data.held_out) / args.train_batch_size)
             interval = max(self.total_steps // 8, least)
-            worker = self.worker
-            schedule = HeldOutSchedule(
-                interval, config.keep_best, self.run_step, lambda: not worker or worker.has_full_batch
-            )
-        for callback in filter(None, (self.progress, self.checkpoints, self.sync, schedule, self.guard)):
+            schedule = HeldOutSchedule(interval, config.keep_best, self.run_step, lambda: not sync.is_slow)
+        for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
 
     def run_step(self) -> int:
         """Return the progress out of ``total_steps``, including the steps of other workers."""
-        run = self.worker and self.worker._run
-        if run:
-            return int(run.step)
-        logged = next((entry.get("run_step", 0) for entry in reversed(self.state.log_history) if "loss" in entry), 0)
-        return int(max(self.state.global_step, logged))
+        return run_step_of(self.state) if self.sync is None or self.sync.run is None else self.sync.run.step
 
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
@@ -136,7 +147,8 @@ class AdapterTrainer(Trainer):
         loader = DataLoader(
             indexes, self.args.train_batch_size, shuffle=True, collate_fn=lambda batch: {"indexes": batch}
         )
-        return self.accelerator.prepare(loader)
+        # The ranks divide a global batch by their throughput, which accelerate cannot do.
+        return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
         batch: Batch = self.data_collator([self.train_dataset[index] for index in inputs["indexes"]])
@@ -152,7 +164,7 @@ class AdapterTrainer(Trainer):
 
     def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
         metrics = {"eval_loss": self.mean_loss(self.eval_dataset)}
-        self.log(metrics | ({"run_step": self.run_step() * bool(self.state.global_step)} if self.worker else {}))
+        self.log(metrics | ({"run_step": self.run_step() * bool(self.state.global_step)} if self.sync else {}))
         self.control: Any = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
         return metrics
 
@@ -184,30 +196,51 @@ class AdapterTrainer(Trainer):
                 f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
                 "to every machine and pass --save-on-each-node"
             )
-        if checkpoint is not None:
-            self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
-        step = self.run_step()
-        if checkpoint is not None and step >= self.total_steps:
+        step, is_complete = self.run_step(), checkpoint is not None and self.run_step() >= self.total_steps
+        if checkpoint is not None and is_complete:
             say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
             self.load_weights(checkpoint)
+            if self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
+                self._deliver(checkpoint)
             return
-        if self.worker is not None and (run_id := gather_object([noted_run(out, self.total_steps)])[0]):
-            result = self.worker.find_result(run_id)
-            if all(gather_object([result is not None])) and result is not None:
-                say("finished", f"the other workers have completed run {result.id}; taking its adapter")
-                load_result(result, self.model)
-                self.state.global_step = self.total_steps
-                return
-        plan = f"{counted(self.total_steps, 'step')} of {counted(args.train_batch_size * args.world_size, 'example')}"
-        epochs = self.total_steps / self.epoch_steps
+        size = args.train_batch_size * (1 if self._is_global else args.world_size)
+        plan, epochs = (
+            f"{counted(self.total_steps, 'step')} of {counted(size, 'example')}",
+            self.total_steps / self.epoch_steps,
+        )
         plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
         say("plan", plan + f", resuming after step {step}" * (step > 0))
         args.eval_on_start = checkpoint is None and self.eval_dataset is not None
+        if not self._train(checkpoint):
+            say(
+                "finished",
+                "the run has already completed this experiment; taking its adapter. --overwrite starts again",
+            )
+        self.guard.check_result(self.run_step())
+
+    def _deliver(self, checkpoint: Path) -> None:
+        """Give the run a result that it lacks, or take the one that it has. Without a connection, keep this one."""
+        assert self.sync is not None
+        self.sync.config = dataclasses.replace(self.sync.config, sync_timeout_s=_DELIVERY_S)
+        try:
+            self._train(checkpoint)
+        except SyncError as error:
+            self.console.warn(f"the result was not sent: {str(error).removeprefix('attach: ')}")
+            self.load_weights(checkpoint)
+
+    def _train(self, checkpoint: Path | None) -> bool:
+        """Return False if the run was complete before the first step, and save its result as a checkpoint."""
         with self.checkpoints.catching_signals(), contextlib.closing(self.progress):
             try:
                 self.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+            except Complete:
+                assert self.sync is not None
+                self.sync.on_train_end(self.args, self.state)
+                self.state.global_step += 1
+                self._save_checkpoint(self.model, None)
+                return False
             except BaseException as error:
                 if self.sync is not None:
-                    self.sync.abandon(error)
+                    self.sync.abort(error)
                 raise
-        self.guard.check_result(self.run_step())
+        return True

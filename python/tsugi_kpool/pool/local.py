@@ -24,9 +24,9 @@ class LocalPool(Sync):
         self.members.activate_in(self._model(), self.select(step))
         return super().begin(step)
 
-    def _load(self, call: str, *readers: Any) -> None:
+    def load_states(self, call: str, *readers: Any) -> None:
         check_not_whole(self._model(), self.members, call)
-        super()._load(call, *readers)
+        super().load_states(call, *readers)
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
         unprotect_flags(self.members)

@@ -210,9 +210,9 @@ class RotatingPool(Pool):
         chosen = None if self._chosen is None or self._chosen[0] != state["step"] + 1 else list(self._chosen[1])
         return {"aggregator": state, "active": list(self._active), "chosen": chosen}
 
-    def _load(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
+    def load_states(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
         check_not_whole(self._model(), self.members, call)
-        super()._load(call, read, read_candidates)
+        super().load_states(call, read, read_candidates)
 
     def _restore(self, head: State, resumed: Resumed) -> None:
         if not self.config.names_wire:

@@ -242,7 +242,7 @@ def allow_partial_eval(tuner: PoolTuner) -> None:
 def warn_if_held(model: nn.Module, call: str) -> None:
     """Warn if weights are saved while the pool holds gradients that are neither applied nor saved."""
     pool = attached_to(watched_module(model))
-    if pool is not None and pool._has_unsaved_steps:
+    if pool is not None and pool.has_unsaved_steps:
         warn_user(
             f"{call}: the pool holds gradients of {pool.held} steps that are not in the weights. Call pool.flush() first "
             "(then opt.step(), if you step the optimizer yourself), or save them separately with pool.state_dict()"

@@ -5,10 +5,13 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import secrets
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ..comm.errors import SyncError
 from ..comm.keyfile import read_key
+from ..ops.kinds import cache_folder
 from .connection import RemoteStore
 from .store import Store
 
@@ -96,3 +99,27 @@ def state_home() -> Path:
 def default_state_folder(port: int, key: bytes) -> Path:
     """Return where the coordinator with this port and key keeps its runs, unless it was given ``--state``."""
     return state_home() / f"coordinator-{port}-{hashlib.sha256(b'folder' + key).hexdigest()[:8]}"
+
+
+def load_key(file: Path | None, create: bool = True) -> str:
+    """Return the key in ``file`` or ``KPOOL_PSK_FILE``, or else the user's default key, which is created on first use."""
+    path = file or os.environ.get(KEY_FILE)
+    if path:
+        try:
+            return read_key(path)
+        except (OSError, ValueError) as error:
+            raise SyncError(f"the key file {path} cannot be used: {error}") from error
+    # Earlier releases kept it only in the cache, but stored runs must stay readable after the cache is cleared.
+    kept, cached = state_home() / "key", cache_folder() / "meet-key"
+    source = next((each for each in (cached, kept) if each.exists()), None)
+    if source is None and not create:
+        raise SyncError(f"the address has no key: append #key, pass --key-file or set {KEY_FILE}")
+    try:
+        key = secrets.token_hex(32) if source is None else read_key(source)
+        if create and not kept.exists():
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            with open(os.open(kept, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as new:
+                new.write(key)
+    except (OSError, ValueError) as error:
+        raise SyncError(f"the default key {source or kept} cannot be used: {error}") from error
+    return key

@@ -9,6 +9,9 @@ entry, only the residual is lost.
 
 Sparse deltas go into the entry as they are, each with its factor. Sparsifying their sum again would leave much of the training
 in the residual, which is not stored.
+
+The aggregator also divides the data. A message names the rows in its steps and the number of rows that its worker wants, and
+the worker is leased the first rows that are neither trained nor leased. The lease of a worker that has gone is free again.
 """
 
 from __future__ import annotations
@@ -16,15 +19,17 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
 from .codec import ENCODINGS, SPARSE, Part, add_, check_sparse, encode_, square_sum
+from .experiment import Experiment
 from .ledger import Ledger, WorkerRecord, mix
 from .log import RunLog
 from .objects import Contents, Head
+from .rows import RowSet
 from .status import StatusWriter
 from .store import InvalidObject
 
@@ -32,7 +37,7 @@ from .store import InvalidObject
 MAX_SCALE = 16.0
 #: The steps that a worker must have taken to serve as a reference. Its first deltas may be from a warmup.
 _REFERENCE_STEPS = 8
-_REPORTED = WorkerRecord._fields[WorkerRecord._fields.index("step_s") :]
+_REPORTED = WorkerRecord._fields[WorkerRecord._fields.index("step_s") : WorkerRecord._fields.index("lease")]
 _MESSAGE = re.compile(r"(?P<worker>[0-9a-f]+)\.(?P<number>[0-9]+)(?P<has_steps>\.steps)?")
 
 
@@ -48,6 +53,8 @@ class Aggregator:
         self.log, self._name, self._announce = log, name, announce
         self._objects, self._inbox = log.objects, f"{log.id}/inbox"
         self._status = StatusWriter(log.objects, log.id)
+        plan = Experiment.stored_in(log.description)
+        self._plan = plan if plan is not None and plan.is_binding else None
         self._residuals: dict[int, Tensor] = {}
 
     def step(self) -> float | None:
@@ -97,9 +104,11 @@ class Aggregator:
         if not heads:
             self._residuals = total.values
             return
-        ledger = _with_progress(ledger, before, heads)
+        accepted = {worker: head for worker, head in heads.items() if workers[worker].status != "rejected"}
+        ledger = _with_progress(_with_rows(ledger, accepted), list(accepted.values()), self._plan)
+        changed = [worker for worker, record in ledger.workers.items() if record is not before.workers.get(worker)]
         is_full = self.log.state.is_damaged or any(head.get("is_damaged") for head in heads.values())
-        if self.log.append(ledger, list(heads), total.encode(), is_full):
+        if self.log.append(ledger, changed, total.encode(), is_full):
             self._residuals = total.values
             for line in _news(before, self.log.state.ledger):
                 self._announce(line)
@@ -193,21 +202,38 @@ def _updated(ledger: Ledger, worker: str, head: Head) -> WorkerRecord:
     )
 
 
-def _with_progress(ledger: Ledger, before: Ledger, heads: Mapping[str, Head]) -> Ledger:
-    """Return ``ledger`` with the run's progress and status after these messages."""
-    accepted = [head for worker, head in heads.items() if ledger.workers[worker].status != "rejected"]
-    steps = max([before.steps, *(head.get("run_step", 0) for head in accepted)])
-    statuses, status = {head["status"] for head in accepted}, before.status
-    if "finished" in statuses:
-        status = "ending" if ledger.present() else "finished"
-    elif accepted:
-        status = "training"
-    samples = before.samples + sum(head.get("samples", 0) for head in accepted)
+def _with_rows(ledger: Ledger, heads: Mapping[str, Head]) -> Ledger:
+    """Return ``ledger`` with the rows that these messages have trained, and with their workers' new leases."""
+    heads = {worker: head for worker, head in heads.items() if "wants" in head}
+    for head in heads.values():
+        trained = ledger.trained_rows(head["dataset"]) | RowSet(head.get("rows", ()))
+        ledger = ledger._replace(trained={**ledger.trained, head["dataset"]: trained})
+    for worker, head in heads.items():
+        free = ~(ledger.trained_rows(head["dataset"]) | ledger.leased_rows(head["dataset"], worker))
+        kept = RowSet((record := ledger.workers[worker]).lease) & free
+        record = record._replace(lease=kept | (free - kept).first(head["wants"] - kept.size))
+        ledger = ledger._replace(workers={**ledger.workers, worker: record})
+    return ledger
+
+
+def _with_progress(before: Ledger, heads: Sequence[Head], plan: Experiment | None) -> Ledger:
+    """Return the ledger with the run's progress and status after these messages."""
     by_dataset = dict(before.samples_by_dataset)
-    for head in (head for head in accepted if head.get("dataset")):
+    for head in (head for head in heads if head.get("dataset")):
         by_dataset[head["dataset"]] = by_dataset.get(head["dataset"], 0.0) + head.get("samples", 0)
-    ledger = ledger._replace(steps=steps, samples=samples, samples_by_dataset=by_dataset)
-    return ledger._replace(round=before.round + (steps > before.steps), status=status)
+    samples = before.samples + sum(head.get("samples", 0) for head in heads)
+    steps = max([before.steps, *(head.get("run_step", 0) for head in heads)])
+    ledger = before._replace(steps=steps, samples=samples, samples_by_dataset=by_dataset)
+    ledger = ledger._replace(status="training" if heads else before.status)
+    if plan is not None:  # workers finish the step that they are in, which may go beyond the plan
+        ledger = ledger._replace(steps=max(min(plan.progress(ledger)[0], plan.steps), before.steps))
+    if any(head["status"] == "finished" for head in heads):
+        if plan is None:
+            ledger = ledger._replace(status="ending" if ledger.present() else "finished")
+        elif plan.is_met(ledger):  # the result is final, and the other workers take it
+            ended = {worker: record._replace(status="finished") for worker, record in ledger.present().items()}
+            ledger = ledger._replace(status="finished", workers={**ledger.workers, **ended})
+    return ledger._replace(round=before.round + (ledger.steps > before.steps))
 
 
 def _news(before: Ledger, after: Ledger) -> list[str]:

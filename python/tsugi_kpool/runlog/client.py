@@ -13,16 +13,17 @@ import random
 import secrets
 import socket
 import statistics
+import sys
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from ..comm.errors import SyncError
 from .aggregator import Aggregator
 from .clock import Clock
 from .codec import Part
-from .joining import join
+from .joining import Intent, join
 from .ledger import Ledger, WorkerRecord
 from .log import RunLog, RunState, Superseded
 from .objects import Closed, Contents, Head, Objects
@@ -33,6 +34,8 @@ _log = logging.getLogger(__name__)
 PATIENCE_S = 2.0
 _POLL_S = 0.005, 1.0
 _MEASURABLE_S, _FAST_LINK = 0.1, 1e10  # the shortest upload that is timed, and the highest rate
+#: A transfer at fewer bytes per second has stalled. Polling alone stays below this rate.
+_STALLED = 2000
 
 
 class View(NamedTuple):
@@ -46,13 +49,13 @@ class View(NamedTuple):
 class Client:
     """Joins the run in ``store`` with the state ``own``, and keeps following it until :meth:`close`."""
 
-    def __init__(self, store: Store, key: bytes, description: Head, own: RunState, clock: Clock):
+    def __init__(self, store: Store, key: bytes, description: Head, own: RunState, intent: Intent, clock: Clock):
         self.id = secrets.token_hex(6)
         #: The worker index, once it has joined.
         self.index: int | None = None
         self.view = View(own, 0, 0)
         self.objects = Objects(store, key, clock, lambda line: _log.warning("%s", line))
-        self._description, self._clock = description, clock
+        self._description, self._intent, self._clock = description, intent, clock
         self._offer: RunState | None = own  # a state to join with
         self._joined = 0  # the number of the message that completes joining
         self._outbox: deque[tuple[int, Contents]] = deque()
@@ -63,6 +66,8 @@ class Client:
         #: Bytes per second, or None as long as uploads are too quick to time.
         self.link: float | None = None
         self._rates: deque[float] = deque(maxlen=5)
+        #: How long the run had been idle when this worker joined, if the hosts' clocks agree. It only words a message.
+        self.idle_s = 0.0
         self._latency_s = math.inf
         self._random = random.Random(self.id)
         self._aggregator: Aggregator | None = None
@@ -73,6 +78,11 @@ class Client:
         return self.objects.outage is not None
 
     @property
+    def has_result(self) -> bool:
+        """Whether the run has met its binding experiment's plan and finished, after which messages are dropped."""
+        return self.view.committed == sys.maxsize
+
+    @property
     def round_trip_s(self) -> float:
         return statistics.median_low(self._round_trips.copy())
 
@@ -80,7 +90,7 @@ class Client:
         """Queue a message and return its number. It is dropped if ``epoch`` has passed."""
         with self._lock:
             self._number = number = self._number + 1
-            if epoch in (None, self.view.epoch):
+            if epoch in (None, self.view.epoch) and not self.has_result:
                 self._outbox.append((number, Contents(head, parts)))
         self._clock.notify()
         return number
@@ -88,7 +98,7 @@ class Client:
     def poll(self, number: int = 0, seconds: float = 0.0) -> View:
         """Return the newest view, after waiting up to ``seconds`` for message ``number``, but not through an outage."""
         if seconds:
-            self._clock.wait(lambda: self.view.committed >= number or self._error or self.is_unreachable, seconds)
+            self._wait(lambda: self.view.committed >= number or self.is_unreachable, seconds)
         if self._error is not None:
             raise self._error
         return self.view
@@ -102,14 +112,23 @@ class Client:
         def has_joined() -> bool:
             return self._offer is None and self.view.committed >= self._joined
 
-        self._clock.wait(lambda: self._error or has_joined(), seconds)
+        self._wait(has_joined, seconds)
         self.poll()
         return has_joined()
+
+    def _wait(self, is_ready: Callable[[], bool], seconds: float) -> None:
+        """Wait until ``is_ready()``, an error, or until no transfer has advanced for ``seconds``."""
+        store, before = self.objects.store, self.objects.store.transferred
+        while not self._clock.wait(lambda: self._error or is_ready(), seconds):
+            is_moving = store.is_uploading or store.transferred - before > _STALLED * max(seconds, 10)
+            if self.is_unreachable or not is_moving:
+                return
+            before = store.transferred
 
     def close(self, status: str | None = None, seconds: float = 0.0) -> None:
         """Disconnect, after trying for up to ``seconds`` to commit this worker's final ``status``."""
         try:
-            if status is not None and not self._has_ended:
+            if status is not None and not (self._has_ended or self.has_result):
                 self.send({"status": status})
                 self._is_leaving = True
                 self._clock.notify()
@@ -127,6 +146,10 @@ class Client:
                 log = self._join()
                 with contextlib.suppress(Superseded):
                     self._serve(log)
+                if self._intent.binding is not None and log.state.ledger.status == "finished":
+                    with self._lock:
+                        self.view, self._offer = View(log.state, sys.maxsize, self.view.epoch + 1), None
+                    return
         except Closed:
             pass
         except BaseException as error:  # a refusal or a bug, which the training thread raises
@@ -141,8 +164,12 @@ class Client:
     def _join(self) -> RunLog:
         offer = self._offer
         own = offer or self.view.state
-        log = join(self.objects, self._description, own)
-        run = log.state.ledger
+        log = join(self.objects, self._description, own, self._intent)
+        run, experiment = log.state.ledger, self._intent.experiment
+        self.idle_s = self._clock.unix_time() - run.unix_time
+        self._intent = Intent(experiment and experiment._replace(is_restart=False), run)  # it starts anew only once
+        if self._intent.binding is not None and run.status == "finished":
+            return log
         if offer is not None or not own.ledger.is_related(run):
             with self._lock:
                 self._outbox.clear()

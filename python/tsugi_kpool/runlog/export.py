@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import json
 import math
 from collections.abc import Sequence
@@ -11,10 +13,58 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from ..comm.errors import SyncError
+from .ledger import Ledger
+from .log import RunLog
 from .objects import Head
 
 #: The files that :func:`write_adapter` creates or removes.
 FILES = "adapter_model.safetensors", "adapter_config.json", "parameters.safetensors"
+#: Records the origin of the files in a folder, so that a later pull of the same run may replace them.
+ORIGIN = "elastic_run.json"
+
+
+def pull(log: RunLog, folder: Path, overwrite: bool) -> None:
+    """Write the state of ``log`` into a folder that holds nothing else."""
+    if folder.exists() and not folder.is_dir():
+        raise ValueError(f"--into {folder} is a file; pass a folder")
+    ledger, origin = log.state.ledger, None if overwrite else _origin_of(folder)
+    if origin is not None and not ledger.is_related(origin):
+        raise ValueError(f"--into {folder} holds run {origin.id}, not {ledger.id}. Pass another folder or --overwrite")
+    missing = write_adapter(log.description, log.state.weights, folder)
+    facts = {"run": ledger.id, "ancestors": ledger.ancestors, "version": ledger.version, "steps": ledger.steps}
+    (folder / ORIGIN).write_text(json.dumps(facts | {"sha256": _digests(folder)}, indent=2), encoding="utf-8")
+    if log.state.is_damaged:
+        log.objects.warn("the adapter lacks the deltas in the invalid objects above")
+    if not (folder / "adapter_config.json").exists():
+        log.objects.warn(
+            "the run does not train one PEFT adapter; load parameters.safetensors with load_state_dict(strict=False)"
+        )
+    elif (folder / "parameters.safetensors").exists():
+        log.objects.warn("trained parameters that PEFT does not save are in parameters.safetensors")
+    if missing:
+        shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
+        raise SyncError(
+            f"the checkpoint is incomplete, because a run stores only trained parameters. It lacks {shown}. Copy them from a "
+            "worker's save_pretrained"
+        )
+
+
+def _origin_of(folder: Path) -> Ledger | None:
+    """Return the run that ``folder`` was pulled from, or None if it is empty. Raises ValueError for any other folder."""
+    if not folder.exists() or not any(folder.iterdir()):
+        return None
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        facts = json.loads((folder / ORIGIN).read_text(encoding="utf-8"))
+        if facts["sha256"] == _digests(folder):
+            return Ledger(facts["run"], tuple(facts["ancestors"]))
+    raise ValueError(f"--into {folder} has files that pull did not write. Pass another folder or --overwrite")
+
+
+def _digests(folder: Path) -> dict[str, str]:
+    return {
+        name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in FILES if (folder / name).exists()
+    }
 
 
 def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) -> list[str]:

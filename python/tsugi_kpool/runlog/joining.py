@@ -1,73 +1,161 @@
-"""Which run a worker joins, given the state that it brings and the newest run at its address.
+"""Which run a worker joins, given its experiment, the state that it brings, and the runs at its address.
+
+A worker that does not fit a live run is refused. Otherwise it joins, or starts a run that supersedes the newest. Workers of a
+superseded run come here too, with that run's state. A run's trained weights are never deleted.
+
+A worker with a binding experiment continues from the most trained state of that experiment, whether that is its own or a
+stored run's. If a finished run has met its plan, the worker only reads the result. For other workers, history decides:
 
     the newest run                                 the worker
     none, or finished                              starts a new run from its state
-    another adapter or base model                  is refused; or starts a new run, if that run has no workers
     the same history                               joins; or starts a new run, if its state is newer
     another history without steps                  starts a new run, if it brings a trained adapter; or joins
-    another history, and the worker has no steps   joins
+    another history, and the worker has no steps   joins; or starts a new run, if that run is stopped and unlike its own
     another history, and both have steps           is refused; or starts a new run, if that run has no workers
-
-Workers of a superseded run come here too, with that run's state. A run's trained weights are never deleted.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ..comm.errors import SyncError
+from ..texts import other_setting
+from .catalog import Catalog
 from .description import difference
+from .experiment import Experiment
 from .ledger import UNKNOWN_RUN, Ledger
 from .log import Index, RunLog, RunState, Superseded
 from .objects import Closed, Head, Objects
 
-#: A run whose last entry is older has no workers, even if the hosts' clocks differ.
-_ABANDONED_S = 600.0
-
 
 class Conflict(SyncError):
-    """A worker and the run at its address have different histories."""
+    """A worker and the run at its address have different experiments or histories."""
 
 
-def join(objects: Objects, description: Head, own: RunState) -> RunLog:
+class Intent(NamedTuple):
+    """What a worker wants from the runs at its address."""
+
+    experiment: Experiment | None = None
+    start: Ledger | None = None  # the progress of its weights, if they come from a checkpoint
+    continues: bool = True  # whether a new worker continues a stopped run. Under the name ``meet``, it does not
+
+    @property
+    def binding(self) -> Experiment | None:
+        return self.experiment if self.experiment is not None and self.experiment.is_binding else None
+
+
+def join(objects: Objects, description: Head, own: RunState, intent: Intent) -> RunLog:
     """Return the log of the run that this worker belongs to. Raises SyncError if it is refused."""
+    description = description | {"experiment": intent.experiment}
     while True:
         try:
             index = Index.read(objects)
-            found = RunLog.open(objects, index)
-            if found is not None and _should_join(found, description, own.ledger):
-                return found
+            newest = RunLog.open(objects, index)
+            if newest is None:
+                chosen: RunLog | RunState = own
+            elif intent.binding is not None:
+                chosen = _choose_by_experiment(newest, description, own, intent.binding)
+            else:
+                chosen = newest if _should_join(newest, description, own.ledger, intent) else own
         except Superseded:
             continue
-        origin = own
-        if found is not None and found.state.ledger.status != "finished" and own.ledger.is_related(found.state.ledger):
-            run = found.state.ledger  # its workers will follow
-            ancestors, version = (*own.ledger.ancestors, run.id), max(own.ledger.version, run.version + 1)
-            origin = own._replace(ledger=own.ledger._replace(ancestors=ancestors, version=version))
-        log = RunLog.create(objects, index.latest + 1, description, origin)
-        if log is not None:
-            if found is not None:
-                _retire(found, log)
+        if isinstance(chosen, RunLog):
+            return chosen
+        if newest is not None and (run := newest.state.ledger).status != "finished":
+            is_adopted = own.ledger.id == UNKNOWN_RUN and intent.binding is None
+            if is_adopted or chosen.ledger.is_related(run):  # the workers of that run will follow
+                origin, version = chosen.ledger, max(chosen.ledger.version, run.version + 1)
+                chosen = chosen._replace(ledger=origin._replace(ancestors=(*origin.ancestors, run.id), version=version))
+        if (log := RunLog.create(objects, index.latest + 1, description, chosen)) is not None:
+            if newest is not None:
+                _retire(newest, log)
             return log
 
 
-def _should_join(log: RunLog, description: Head, own: Ledger) -> bool:
+def _mismatch(log: RunLog, description: Head, own: Experiment | None) -> str | None:
+    """Say why a worker with this description and binding experiment cannot train in this run."""
+    run = Experiment.stored_in(log.description)
+    run = run if run is not None and run.is_binding else None
+    if run is None or own is None:
+        if run is not own:
+            has, lacks = ("the run", "this worker") if own is None else ("this worker", "the run")
+            return f"{has} has a fixed experiment, as in `tsugi-kpool train`, and {lacks} has none"
+    elif setting := other_setting(run.settings, own.settings) or "other data" * (run.dataset != own.dataset):
+        return f"it trains a different experiment, with {setting}"
+    elif own.is_shorter(run) or run.is_shorter(own):
+        return f"it is planned for {run.steps:,} steps, not {own.steps:,}. Its length can change once it has stopped"
+    return difference(log.description, description)
+
+
+def _refusal(log: RunLog, reason: str) -> Conflict:
+    return Conflict(
+        f"run {log.id} at {log.objects.store} rejected this worker: {reason}. For a different experiment, add a run name "
+        "to the address"
+    )
+
+
+def _choose_by_experiment(newest: RunLog, description: Head, own: RunState, plan: Experiment) -> RunLog | RunState:
+    """Return the run to join or to take the result of, or the state from which a new run starts."""
+
+    def is_behind(log: RunLog) -> bool:
+        return plan.progress(log.state.ledger) < plan.progress(own.ledger)
+
+    if newest.state.ledger.status != "finished":
+        mismatch = _mismatch(newest, description, plan)
+        if not (mismatch or plan.is_restart or is_behind(newest)):
+            return newest
+        if _has_workers(newest):
+            if mismatch:
+                raise _refusal(newest, mismatch)
+            run = Experiment.stored_in(newest.description)
+            if is_behind(newest) and run and run.is_restart and not own.ledger.is_related(newest.state.ledger):
+                raise Conflict(
+                    f"run {newest.id} at {newest.objects.store} has started this experiment again, and this worker has "
+                    f"step {own.ledger.steps:,} of an earlier attempt. To join, pass --overwrite here too. To continue the "
+                    "earlier attempt, add a run name to the address"
+                )
+            return own if is_behind(newest) else newest
+    best = None if plan.is_restart else _most_trained(newest, description, own.ledger, plan)
+    if best is None or is_behind(best):
+        return own
+    return best if best.state.ledger.status == "finished" and plan.is_met(best.state.ledger) else best.state
+
+
+def _most_trained(newest: RunLog, description: Head, own: Ledger, plan: Experiment) -> RunLog | None:
+    """Find the furthest run of this experiment since it was last restarted. A longer one must be the worker's own."""
+    catalog, found = Catalog(newest.objects), []
+    for run_id, run in reversed(catalog.experiments.items()):
+        if run is not None and (other_setting(run.settings, plan.settings) or run.dataset != plan.dataset):
+            continue
+        ledger = newest.state.ledger if run_id == newest.id else catalog.ledger(run_id)
+        if own.is_related(ledger) or (run is not None and not plan.is_shorter(run)):
+            found.append((plan.progress(ledger), ledger.status == "finished", catalog.numbers[run_id]))
+        if run is not None and run.is_restart:
+            break
+    for *_, number in sorted(found, reverse=True):
+        log = newest if number == newest.number else RunLog.open(newest.objects, catalog.index, number)
+        if log is not None and difference(log.description, description) is None:
+            return log
+    return None
+
+
+def _should_join(log: RunLog, description: Head, own: Ledger, intent: Intent) -> bool:
     run = log.state.ledger
     if run.status == "finished":
         return False
-    mismatch = difference(log.description, description)
-    if (mismatch or run.status == "ending") and not _has_workers(log):
+    mismatch = _mismatch(log, description, None)
+    is_unwanted = run.steps and not own.steps and not own.is_related(run) and _is_unwanted(log, intent)
+    if (mismatch or is_unwanted or run.status == "ending") and not _has_workers(log):
         return False
     if mismatch:
-        raise SyncError(
-            f"run {run.id} at {log.objects.store} rejected this worker: {mismatch}. For a different experiment, add a "
-            "run name to the address"
-        )
+        raise _refusal(log, mismatch)
     run = log.state.ledger
-    if own.is_related(run):
+    if own.is_related(run) and own.id != UNKNOWN_RUN:
         return run.samples >= own.samples if own.id == run.id else run.steps >= own.steps
     if run.steps == 0:
         return own.steps == 0 and (run.is_pretrained or not own.is_pretrained)
     if own.steps == 0 or own.id == UNKNOWN_RUN:
-        return True
+        return run.steps >= own.steps
     if not _has_workers(log):
         return False
     raise Conflict(
@@ -77,12 +165,24 @@ def _should_join(log: RunLog, description: Head, own: Ledger) -> bool:
     )
 
 
+def _is_unwanted(log: RunLog, intent: Intent) -> bool:
+    """Return whether a new worker would rather start its own run than continue this one alone."""
+    run, own = Experiment.stored_in(log.description), intent.experiment
+    if not intent.continues or (own is not None and own.is_restart):
+        return True
+    if run is None or own is None or intent.start is not None or not (run.dataset and own.dataset):
+        return False
+    if own.dataset != run.dataset:  # workers may have datasets of their own
+        return own.dataset not in log.state.ledger.samples_by_dataset
+    return bool(other_setting(run.settings, own.settings))
+
+
 def _has_workers(log: RunLog) -> bool:
-    """Wait until one of the run's workers is heard from, or all have timed out."""
+    """Wait until one of the run's workers is heard from, or all have timed out. The hosts' clocks may differ."""
     clock, workers = log.objects.clock, log.state.ledger.present()
     started, timeout_s = clock.now(), max((w.timeout_s for w in workers.values()), default=0.0)
-    if started - log.updated_at > max(_ABANDONED_S, timeout_s):
-        return False
+    if timeout_s > 30:
+        log.objects.warn(f"waiting up to {timeout_s:.0f} s for a sign of the workers of run {log.id}")
     while clock.now() - started < timeout_s and log.state.ledger.status != "finished":
         if log.objects.is_closed:
             raise Closed
@@ -93,10 +193,11 @@ def _has_workers(log: RunLog) -> bool:
 
 
 def _retire(old: RunLog, new: RunLog) -> None:
-    ledger = old.state.ledger
-    if ledger.status == "training" and ledger.steps:
+    ledger, start = old.state.ledger, new.state.ledger.steps
+    if ledger.steps and not (old.id in new.state.ledger.ancestors and start >= ledger.steps):
+        state = "unfinished" if ledger.status == "training" else "finished"
         old.objects.warn(
-            f"started run {new.id} at {old.objects.store} from this worker's adapter. The unfinished run {old.id} (step "
+            f"started the new run {new.id} at {old.objects.store}, from step {start:,}. The {state} run {old.id} (step "
             f"{ledger.steps:,}) is kept: `tsugi-kpool pull ADDRESS --run {old.id}` writes its adapter"
         )
     old.prune()

@@ -6,6 +6,8 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from .rows import RowSet
+
 #: The run of a checkpoint that was saved without one, under torch.distributed or by an older release.
 UNKNOWN_RUN = "unknown"
 #: The shortest interval at which an idle worker reports that it is alive.
@@ -39,6 +41,13 @@ class WorkerRecord(NamedTuple):
     link: float | None = None  # bytes per second, once an upload has been slow enough to tell
     sketch: Sequence[float] = ()  # of its last steps, under the variance trigger
     dataset: str = ""  # a fingerprint of its dataset, if it is known
+    # As granted by the aggregator:
+    lease: Sequence[Sequence[int]] = ()  # the rows of that dataset that it trains next
+
+    @property
+    def throughput(self) -> float:
+        """Samples per second, or 0 if that is unknown."""
+        return self.step_s and self.batch_size / self.step_s
 
     @property
     def heartbeat_s(self) -> float:
@@ -61,13 +70,14 @@ class Ledger(NamedTuple):
     aggregator: str = ""  # who committed it
     unix_time: float = 0.0  # when
     run_time: float = 0.0  # seconds; independent of the hosts' clocks
-    steps: int = 0  # of the global adapter, which advances with the fastest worker
+    steps: int = 0  # as a binding experiment counts them, or else advancing with the fastest worker
     samples: float = 0.0  # of all workers
     samples_by_dataset: Mapping[str, float] = {}
     round: int = 0  # lets workers choose the same fragments
     #: "training"; "ending" after a worker has finished, until another one is heard from; or "finished".
     status: str = "training"
     workers: Mapping[str, WorkerRecord] = {}
+    trained: Mapping[str, Sequence[Sequence[int]]] = {}  # the rows of each dataset
 
     def to_json(self, workers: Iterable[str] | None = None) -> dict[str, Any]:
         """Return all fields, or only the given workers and the fields that can change."""
@@ -91,6 +101,19 @@ class Ledger(NamedTuple):
     def is_related(self, other: Ledger) -> bool:
         """Return whether both are the same run, or one continues the other."""
         return self.id in (other.id, *other.ancestors) or other.id in self.ancestors
+
+    def samples_of(self, dataset: str) -> float:
+        """Return the samples without those of workers that are known to have another dataset."""
+        return self.samples - sum(n for name, n in self.samples_by_dataset.items() if dataset not in ("", name))
+
+    def trained_rows(self, dataset: str) -> RowSet:
+        """Return the trained rows of a dataset. Earlier releases stored only their number."""
+        return RowSet(self.trained.get(dataset, [(0, round(self.samples_of(dataset)))]))
+
+    def leased_rows(self, dataset: str, besides: str) -> RowSet:
+        """Return the rows that the live workers other than ``besides`` train next."""
+        others = (w for k, w in self.present().items() if k != besides and w.dataset == dataset)
+        return RowSet(rows for w in others for rows in w.lease)
 
     def present(self, run_time: float | None = None) -> dict[str, WorkerRecord]:
         """Return the workers that are alive, including paused ones."""

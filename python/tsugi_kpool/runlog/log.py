@@ -1,6 +1,6 @@
 """The log of a run: its objects, and how to follow, extend and compact it.
 
-    index/<n>                     the id of the n-th run at this address; created once and never deleted
+    index/<n>                     the header of the n-th run at this address, with its id and experiment; created once and never deleted
     index/<id>.<version>          a snapshot: the ledger, the adapter's description, and all weights in float32
     <id>/log/<version>            an entry: the sum of some deltas, and the changes of the ledger
     <id>/inbox/<worker>.<number>  a worker's message, until an entry contains it; with new steps, it ends in ``.steps``
@@ -100,16 +100,16 @@ class RunLog:
             SyncError: If no snapshot is valid.
             Superseded: If ``index`` is out of date.
         """
-        run_id, max_bytes = read_header(objects, number or index.latest) if index.latest else (None, 0)
-        if run_id not in index.snapshots:
+        header = read_header(objects, number or index.latest) if index.latest else {}
+        if (run_id := header.get("id")) not in index.snapshots:
             return None
+        max_bytes = max_encoded_bytes(header["sizes"]) if "sizes" in header else math.inf
         versions = index.snapshots[run_id][-2:]
         if version is not None:
             versions = [max(each for each in index.snapshots[run_id] if each <= version)]
         log = RunLog(objects, number or index.latest, *_load_snapshot(objects, run_id, versions, max_bytes))
         if version != log.state.ledger.version:
             log.catch_up(is_latest=number is None, until=version)
-        log.updated_at -= max(log._clock.unix_time() - log.state.ledger.unix_time, 0.0)
         return log
 
     @staticmethod
@@ -126,9 +126,9 @@ class RunLog:
         )
         log = RunLog(objects, number, description, RunState(ledger, origin.weights))
         log._write_snapshot(log.state)
-        header = Contents({"id": ledger.id, "sizes": description["sizes"]})
+        header = Contents({"id": ledger.id, "sizes": description["sizes"], "experiment": description.get("experiment")})
         while not objects.write(f"index/{number:06d}", header, exclusive=True):
-            if (winner := read_header(objects, number)[0]) == ledger.id:
+            if (winner := read_header(objects, number).get("id")) == ledger.id:
                 break
             if winner is not None:
                 objects.delete([_snapshot_name(ledger.id, ledger.version)])
@@ -316,20 +316,18 @@ class RunLog:
             self.objects.delete([f"{self.id}/status", f"{self.id}/history"])
 
 
-def read_header(objects: Objects, number: int) -> tuple[str | None, float]:
-    """Return the id of the run with this number, or None, and the size limit of its objects."""
+def read_header(objects: Objects, number: int) -> Head:
+    """Return the header of the run with this number, which is empty if there is none."""
     try:
         header = objects.read(f"index/{number:06d}", 0)
     except InvalidObject as error:
         # Snapshots name their run too. The one without a header is this one.
-        index, others = Index.read(objects), set()
-        for other in range(1, number):
-            others.add(read_header(objects, other)[0])
+        index, others = Index.read(objects), {read_header(objects, other).get("id") for other in range(1, number)}
         if len(orphans := index.snapshots.keys() - others) != 1:
             raise SyncError(f"{error}. Check the key after # in the address, or use another run name") from None
         objects.warn(f"{error}; trying the run's snapshots")
-        return orphans.pop(), math.inf
-    return (None, 0) if header is None else (header.head["id"], max_encoded_bytes(header.head["sizes"]))
+        return {"id": orphans.pop()}
+    return {} if header is None else header.head
 
 
 def _load_snapshot(objects: Objects, run_id: str, versions: list[int], max_bytes: float) -> tuple[Head, RunState]:

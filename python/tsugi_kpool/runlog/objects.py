@@ -68,8 +68,8 @@ def unseal(key: bytes, name: str, data: Buffer) -> Contents:
     prefix = bytes(sealed[:_PREFIX])
     if len(sealed) < _PREFIX + _TAG or not prefix.startswith(MAGIC):
         raise InvalidObject(f"its {len(sealed):,} bytes are not an object of tsugi-kpool")
-    if prefix[len(MAGIC)] != FORMAT:
-        raise InvalidObject(f"it has format {prefix[len(MAGIC)]}, expected {FORMAT}: upgrade tsugi-kpool")
+    if (stored := prefix[len(MAGIC)]) > FORMAT:  # not damage: to skip it would drop another worker's training
+        raise SyncError(f"object {name} has format {stored}, and this version reads {FORMAT}. Upgrade tsugi-kpool")
     plain = torch.empty(len(sealed) - _PREFIX, dtype=torch.uint8)
     decryptor = _cipher(key, prefix).decryptor()
     decryptor.authenticate_additional_data(prefix + name.encode())

@@ -21,6 +21,8 @@ from .store import InvalidObject
 
 #: The shortest interval between two writes of the status, unless a worker joins or leaves.
 STATUS_S = 2.0
+#: Some buckets, such as Cloudflare R2, allow one write per second to a name.
+_SPACING_S = 1.1
 #: The history has at most twice this many rows, and is written when ``_RECENT_ROWS`` are new.
 HISTORY_ROWS, _RECENT_ROWS = 128, 16
 
@@ -50,7 +52,7 @@ class StatusWriter:
         self._lock = threading.Lock()
         self._next: Ledger | None = None
         self._version = -1  # of this aggregator's last commit
-        self._published_at = -math.inf
+        self._published_at = self._written_at = -math.inf
         self._is_writing = self._has_warned = False
         self._must_reload = True  # whether another aggregator may have extended the history
         self._earlier: list[Head] = []
@@ -80,8 +82,11 @@ class StatusWriter:
                 if ledger is None:
                     break
                 must_reload, self._must_reload = self._must_reload, False
+            if not self._objects.store.aggregates:
+                self._clock.wait(lambda: False, max(self._written_at + _SPACING_S - self._clock.now(), 0.0))
             try:
                 self._write(ledger, must_reload)
+                self._written_at = self._clock.now()
             except SyncError as error:
                 self._must_reload = True
                 if not self._has_warned:

@@ -1,11 +1,15 @@
-"""Chooses a worker's batch size so that its steps take as long as those of the fastest workers."""
+"""Times a worker's steps, and chooses its batch size so that they take as long as those of the fastest workers."""
 
 from __future__ import annotations
 
 import math
+import time
+from collections import deque
 from collections.abc import Iterable
 from statistics import median_high, median_low
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import torch
 
 _WINDOW = 5  # steps per decision
 _NEAR_BEST = 0.85  # workers with this fraction of the highest throughput keep their full batch
@@ -82,3 +86,29 @@ def _target_s(own: Pace, peers: Iterable[Pace]) -> float:
     known = [peer for peer in peers if peer.samples > 0 and peer.seconds > 0]
     bound = _NEAR_BEST * max(pace.throughput for pace in (own, *known))
     return math.inf if own.throughput >= bound else median_high(p.seconds for p in known if p.throughput >= bound)
+
+
+class StepTimer:
+    """Times forward and backward passes without waiting for the device. On CUDA, a result arrives some steps later."""
+
+    def __init__(self, device: torch.device):
+        self._device = device
+        self._steps: deque[tuple[int, float, Any, Any]] = deque()
+        self.start()
+
+    def start(self) -> None:
+        self._start = self._mark()
+
+    def stop(self, samples: int, tokens: float = 0.0) -> list[tuple[int, float, float]]:
+        """Return the samples, tokens and seconds of the steps that the device has completed since the last call."""
+        self._steps.append((samples, tokens, self._start, self._mark()))
+        is_cuda, completed = self._device.type == "cuda", []
+        while self._steps and (not is_cuda or self._steps[0][3].query()):
+            samples, tokens, start, end = self._steps.popleft()
+            completed.append((samples, tokens, start.elapsed_time(end) / 1e3 if is_cuda else end - start))
+        return completed
+
+    def _mark(self) -> Any:
+        if self._device.type != "cuda":
+            return time.perf_counter()
+        return torch.cuda.current_stream(self._device).record_event(torch.cuda.Event(enable_timing=True))

@@ -88,3 +88,8 @@ class SyncConfig:
             from ..moved import pool_config_attribute
 
             return pool_config_attribute(self, name)
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            super().__setattr__(
+                {"k_active": "fragments_per_sync", "n_adapters": "num_fragments"}.get(name, name), value
+            )

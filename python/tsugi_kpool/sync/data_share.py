@@ -1,20 +1,17 @@
-"""Divides the data among workers that come and go, without communication.
+"""Divides data that has no agreed rows, such as a stream, without communication.
 
 All workers scan the same order, and each takes only the positions that it owns. Ownership is proportional to throughput, so
-all scans advance at the rate of the run, and together they cover the data. A late joiner starts at the run's position.
+all scans advance at the same rate, and together they cover nearly all of the data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
 
 import torch
 
-from .batch_sizer import Pace
+from ..runlog.ledger import Ledger
 
-#: A worker whose scan is this many batches per worker behind the run, as after a pause, skips to the run's position.
-MAX_LAG = 8
 _SLOTS = 4096
 _STRIDE = 2531  # odd, and near _SLOTS divided by the golden ratio, which spreads any range of slots evenly
 
@@ -44,21 +41,8 @@ class DataShare:
                 owned[first : max(round(start), first + 1)] = True
         self._owned.copy_(owned)
 
-    def follow(self, engine: Any, expected: Collection[int] = ()) -> None:
-        """Divide the positions among the workers of an elastic run that are starting, training or ``expected``."""
-        ledger = engine.ledger
-        workers = [
-            w
-            for w in ledger.present().values()
-            if (w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s)
-            and (not engine.dataset or w.dataset in ("", engine.dataset))
-        ]
-        rates = {w.worker_index: w.step_s and w.batch_size / w.step_s for w in workers}
-        self.divide(dict.fromkeys(expected, 0.0) | rates)
-
-
-def peer_paces(engine: Any) -> list[Pace]:
-    """Return the pace of the other workers of an elastic run that are taking steps."""
-    return [
-        Pace(w.batch_size, w.step_s) for w in engine.ledger.active().values() if w.worker_index != engine.worker_index
-    ]
+    def follow(self, ledger: Ledger) -> None:
+        """Divide the positions among the workers of an elastic run that are starting or training."""
+        workers = ledger.present().values()
+        recent = (w for w in workers if w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s)
+        self.divide({w.worker_index or 0: w.throughput for w in recent})

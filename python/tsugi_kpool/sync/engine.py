@@ -69,6 +69,10 @@ class LocalSGD:
     def lr_factors(self) -> list[float]:
         return [self._lr_scaler.factor] * len(self._fragments)
 
+    def grow_batch(self, growth: float) -> None:
+        """Scale the learning rate to a global batch that is ``growth`` times as large as planned."""
+        self._lr_scaler.grow(growth)
+
     @property
     def in_flight(self) -> list[int]:
         return [sync.fragment.index for sync in self._pending]

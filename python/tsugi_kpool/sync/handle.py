@@ -8,7 +8,7 @@ import functools
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -22,8 +22,11 @@ from ..comm.registry import attached_pools
 from ..warn import warn_user
 from .config import SyncConfig
 from .fragments import adapter_parameters, split_parameters
-from .optimizers import check_optimizer, parameter_ids
+from .optimizers import check_optimizer, is_adam_like, parameter_ids
 from .variance import VarianceSync
+
+if TYPE_CHECKING:
+    from .coordinator.variance import VarianceCoordinatorSync
 
 #: Optimizer steps without a ``step()`` block after which the user is warned.
 MAX_UNSYNCED_STEPS = 16
@@ -35,10 +38,14 @@ class Sync(Pool):
     """Trains the active adapter of ``model`` with local SGD. :func:`tsugi_kpool.attach` documents the arguments.
 
     Args:
-        address: The parsed address of a coordinator.
+        address: The parsed address of a coordinator and this worker's intent, or None.
         user_config: The ``KPoolLoraConfig`` that ``config`` was derived from, if any.
         members: The adapters of a pool with ``all_learn=True``, which then are the fragments.
     """
+
+    engine: VarianceSync | VarianceCoordinatorSync
+    #: The same engine, if it trains in an elastic run.
+    worker: VarianceCoordinatorSync | None = None
 
     def __init__(
         self,
@@ -73,20 +80,21 @@ class Sync(Pool):
         extra = [p for p in model.parameters() if p.requires_grad and p not in adapter]
         self._synced = [*adapter, *extra]
         self._frozen = [p for p in adapter if not p.requires_grad]  # which the optimizer need not hold yet
-        self._is_distributed = self._is_elastic = address is not None
+        self._is_distributed = address is not None
         self._unsynced_steps, self._has_warned = 0, False
         self._in_flight: list[int] = []  # at the end of the last step
         common: dict[str, Any] = dict(extra=extra, optimizer=optimizer, diagnostics=self.diagnostics, model=model)
         try:
             if address is None:
-                self._engine = VarianceSync(
+                self._engine = self.engine = VarianceSync(
                     fragments, config, group=group, schedule=self._router, user_config=user_config, **common
                 )
                 self._is_distributed = self.world_size > 1
             else:
                 from .coordinator.variance import VarianceCoordinatorSync
 
-                self._engine = VarianceCoordinatorSync(fragments, config, address, **common)
+                self.worker = VarianceCoordinatorSync(fragments, config, address[0], intent=address[1], **common)
+                self._engine = self.engine = self.worker
         except BaseException:
             self.diagnostics.close()
             raise
@@ -98,7 +106,7 @@ class Sync(Pool):
         if adalora is not None and self._is_distributed:
             from .adalora import SharedPruning
 
-            pruning = SharedPruning(adalora, self._engine.gather_objects)
+            pruning = SharedPruning(adalora, self.engine.gather_objects)
             self._around_flush = pruning.preserved
             self._hooks.append(pruning)
             if address is not None:
@@ -108,7 +116,7 @@ class Sync(Pool):
 
     def begin(self, step: int) -> tuple[int, ...]:
         self._check_can_begin(step)
-        self._engine.before_step(step)
+        self.engine.before_step(step)
         self._watch_ddp(self._synced, rotates=False)
         self._open_step, self._active, self._unsynced_steps = step, self.select(step), 0
         return self._active
@@ -120,8 +128,11 @@ class Sync(Pool):
         self._warn_if_not_optimized()
         loss, samples = self._step_loss(), weight if self._samples is None else self._samples
         self.abandon()
-        self._engine.after_step(step, weight, *([float(samples), loss] if self._is_elastic else []))
-        self._in_flight = self._engine.in_flight
+        if self.worker is None:
+            self.engine.after_step(step, weight)
+        else:
+            self.worker.after_step(step, weight, float(samples), loss)
+        self._in_flight = self.engine.in_flight
         self.counts["fire"] += len(self._in_flight)
         self.diagnostics.end_step(step, loss, None if self.sideband is None else self._report_to_sideband(step))
 
@@ -129,9 +140,32 @@ class Sync(Pool):
         self._check_not_closed("flush")
         self._warn_if_not_synced()
         with self._around_flush():
-            flushed = self._engine.flush()
+            flushed = self.engine.flush()
         self.counts["fire"] += len(flushed)
         return _as_decisions(flushed, "fire_flush")
+
+    def weight_of(self, data: float) -> float:
+        """Return the weight of a step on this much data. Adam normalizes its steps, so their signal grows with the root."""
+        groups = (
+            [] if self._optimizer is None or self.worker else self._optimizer.param_groups
+        )  # a worker takes it itself
+        return data**0.5 if any(is_adam_like(self._optimizer, group) for group in groups) else data
+
+    @property
+    def worker_index(self) -> int:
+        return self.rank if self.worker is None else self.worker.worker_index
+
+    @property
+    def run_steps(self) -> int:
+        return self.current_step if self.worker is None else self.worker.run_steps
+
+    @property
+    def run_samples(self) -> float | None:
+        return None if self.worker is None else self.worker.run_samples
+
+    def resuming(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which the model has the weights that the user loaded, rather than an elastic run's."""
+        return contextlib.nullcontext() if self.worker is None else self.worker.resuming()
 
     @property
     def decisions(self) -> list[AggregationDecision]:  # type: ignore[override]
@@ -152,15 +186,15 @@ class Sync(Pool):
     def _mode_state(self, finish: bool) -> State:
         if finish and not self.is_closed:
             with contextlib.suppress(SyncError), self._around_flush():  # after a failure, save the local weights
-                self._engine.flush()
-        return {"aggregator": self._engine.state_dict(), "active": [], "chosen": None}
+                self.engine.flush()
+        return {"aggregator": self.engine.state_dict(), "active": [], "chosen": None}
 
-    def _load(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
-        with self._resuming():
-            super()._load(call, read, read_candidates)
+    def load_states(self, call: str, read: ReadStates, read_candidates: ReadCandidates) -> None:
+        with self.resuming():
+            super().load_states(call, read, read_candidates)
 
     def _summary_rows(self) -> list[tuple[str, str]]:
-        return super()._summary_rows() + ([("run", self._engine.summary())] if self._is_elastic else [])
+        return super()._summary_rows() + ([] if self.worker is None else [("run", self.worker.summary())])
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
         try:
@@ -179,7 +213,7 @@ class Sync(Pool):
             elif self._is_distributed:
                 raise ValueError("attach: sideband_enabled is True without a process group; set sideband_peers too")
         except BaseException as error:
-            self._engine.close(error)
+            self.engine.close(error)
             raise
 
     def _report_to_sideband(self, step: int) -> tuple[float, float] | None:

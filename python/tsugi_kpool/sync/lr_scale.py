@@ -66,6 +66,8 @@ class LRScaler:
 
     def __init__(self, optimizer: torch.optim.Optimizer | None):
         self.factor = 1.0
+        # A further multiplier, for a batch that has grown beyond the size that the user chose.
+        self._boost = 1.0
         self._optimizer = optimizer
         self._uninstall: list[Callable[[], None]] = []
 
@@ -74,8 +76,13 @@ class LRScaler:
         if factor is None or self._optimizer is None or not _adam_groups(self._optimizer):
             return
         self.factor += fraction * (factor - self.factor)
-        if not self._uninstall and self.factor != 1.0:
+        if not self._uninstall and self.factor * self._boost != 1.0:
             self._install(self._optimizer)
+
+    def grow(self, growth: float) -> None:
+        """Follow a batch that is ``growth`` times the user's. The noise of Adam's step falls by the square root."""
+        self._boost = math.sqrt(growth)
+        self.update(self.factor, 0.0)
 
     def close(self) -> None:
         """Leave the optimizer as it was."""
@@ -83,7 +90,7 @@ class LRScaler:
             _restore(self._optimizer)
         for uninstall in self._uninstall:
             uninstall()
-        self.factor, self._uninstall = 1.0, []
+        self.factor, self._boost, self._uninstall = 1.0, 1.0, []
 
     def _install(self, optimizer: Any) -> None:
         """Wrap ``step``, because a post-hook does not run after an exception."""
@@ -109,12 +116,12 @@ class LRScaler:
             self._uninstall += [hook.remove for hook in hooks]
 
     def _scale(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
-        if self.factor == 1.0:
+        if self.factor * self._boost == 1.0:
             return
         _restore(optimizer)  # the wrapper and the hook both come here, as do two adapters that share the optimizer
         entries = _scaled[optimizer] = []
         for group in _adam_groups(optimizer):
-            values = {"lr": group["lr"] * self.factor}
+            values = {"lr": group["lr"] * self.factor * self._boost}
             if group.get("weight_decay") and has_decoupled_decay(optimizer, group):
                 # A tensor lr indicates a compiled step, which is compiled again for each new value of a float.
                 is_compiled = isinstance(group["lr"], Tensor)

@@ -1,13 +1,13 @@
-"""Makes ``Trainer``'s data loader yield only this worker's share of an elastic run's data. See ``data_share.py``."""
+"""Makes ``Trainer``'s data loader yield only this worker's share of the run's data. See ``division.py`` and ``data_share.py``."""
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import itertools
 import math
 import random
-from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -15,10 +15,33 @@ import numpy as np
 import torch
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, IterableDatasetShard
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler, get_worker_info
+from transformers import TrainingArguments
 from transformers.trainer_pt_utils import LengthGroupedSampler
 
-from .batch_sizer import BatchSizer
-from .data_share import MAX_LAG, DataShare
+from ..runlog.experiment import Experiment
+from .data_share import DataShare
+from .division import Division
+
+
+def plan_of(args: TrainingArguments, steps: int, loader: Any, is_global: bool, settings: Any) -> Experiment:
+    """Describe what this job would train alone. It binds all workers if it has a global batch or given ``settings``."""
+    source, shards, dataset = batch_source(loader), args.world_size, ""
+    try:
+        length = len(loader)
+    except TypeError:
+        length = 0
+    rows = length * (size := args.train_batch_size * shards)
+    if source is not None and length and not isinstance(loader.dataset, IterableDataset):
+        size = source.batch_size * (shards if isinstance(loader.batch_sampler, BatchSamplerShard) else 1)
+        rows, dataset = min(len(source.sampler), length * size), fingerprint_of(loader.dataset)  # type: ignore[arg-type]
+    elif is_global or settings is not None:
+        name = "global_batch=True" if is_global else "experiment"
+        raise ValueError(f"SyncCallback: {name} needs a dataset with a length, and Trainer's own sampler")
+    size, is_binding = size * args.gradient_accumulation_steps, is_global or settings is not None
+    if settings is None:
+        settings = {name: getattr(args, name) for name in ("learning_rate", "lr_scheduler_type", "seed")}
+        settings |= {"global batch size": size} if is_global else {}
+    return Experiment(settings, dataset, rows, size, steps, is_global or args.max_steps <= 0, is_binding)
 
 
 def batch_source(loader: Any) -> BatchSampler | None:
@@ -63,70 +86,34 @@ class SharedBatches:
     """Replaces the batch sampler of ``loader``. An epoch keeps its length, and continues into the next of ``source``.
 
     Args:
-        job: The worker indices of this job's ranks.
-        done: The batches of ``source`` that a resumed checkpoint has trained on.
-        skipped: The batches that ``Trainer`` will skip because of that checkpoint.
+        end: The position after the last planned row.
+        skipped: The batches that ``Trainer`` will skip because of a checkpoint.
     """
 
-    def __init__(
-        self, loader: Any, source: BatchSampler, engine: Any, job: list[int], seed: int, done: int, skipped: int
-    ):
-        self.batch_size, self.sizer = source.batch_size, BatchSizer(source.batch_size)
-        self.share = DataShare({engine.worker_index})
-        #: The samples in one pass through ``source``.
-        self.epoch_samples = min(len(source.sampler), len(source) * source.batch_size)  # type: ignore[arg-type]
-        self._source, self._engine, self._seed, self._length = source, engine, seed, len(loader)
-        self._job, self._owned, self._skipped = job, self._scan(done), skipped
-        self._indices: list[int] = []  # owned, and not yet in a batch
-        self._loaded: deque[list[int]] = deque()  # batches that are not yet trained on
+    def __init__(self, loader: Any, source: BatchSampler, division: Division[Any], end: int, seed: int, skipped: int):
+        self.batch_size, self._sampler, self._division, self._end = source.batch_size, source.sampler, division, end
+        self._seed, self._length, self._skipped = seed, len(loader), skipped
+        self._order = functools.lru_cache(maxsize=2)(self._shuffled)
         vars(getattr(loader, "base_dataloader", loader))["batch_sampler"] = self  # DataLoader forbids the assignment
 
     def __len__(self) -> int:
         return self._length
 
     def __iter__(self) -> Iterator[list[int]]:
-        skipped, self._skipped = self._skipped, 0
-        self._indices[:0] = itertools.chain.from_iterable(self._loaded)  # the last epoch may have ended early
-        self._loaded.clear()
+        skipped, self._skipped, rows = self._skipped, 0, self._division.plan.rows
+        self._division.unload()  # the last epoch may have ended early
         yield from itertools.repeat([0], skipped)
         for _ in range(skipped, self._length):
-            while len(self._indices) < self.sizer.size:
-                self._indices += (batch := next(self._owned))
-                if len(batch) < self.batch_size:
-                    break
-            batch, self._indices = self._indices[: self.sizer.size], self._indices[self.sizer.size :]
-            self._loaded.append(batch)
-            yield batch
+            yield [int(self._order(position // rows)[position % rows]) for position in self._division.draw(self._end)]
 
-    def consume(self, batches: int) -> int:
-        """Note that the next ``batches`` were trained on, and return their number of samples."""
-        return sum(len(self._loaded.popleft()) if self._loaded else self.sizer.size for _ in range(batches))
-
-    def _run_position(self) -> int:
-        epoch, samples = divmod(round(self._engine.dataset_samples), self.epoch_samples)
-        return int(epoch * len(self._source) + math.ceil(samples / self.batch_size))
-
-    def _scan(self, done: int) -> Iterator[list[int]]:
-        engine, per_epoch = self._engine, len(self._source)
-        # Workers that start together do not know each other's shares yet, so each begins with a batch of its own.
-        starting = sorted({*self._job, *(peer.worker_index for peer in engine.peers if not peer.steps)})
-        start = max(done, self._run_position())
-        first, start = start + starting.index(engine.worker_index), start + len(starting)
-        for epoch in itertools.count(first // per_epoch):
-            for position, batch in enumerate(self._epoch(epoch), epoch * per_epoch):
-                if position == first or (position >= start and position in self.share):
-                    yield batch
-                    if (run := self._run_position()) - position > MAX_LAG * (1 + len(engine.peers)):
-                        start = run
-
-    def _epoch(self, epoch: int) -> Iterator[list[int]]:
-        """Return the batches of an epoch, which are the same on all workers."""
-        sampler: Any = self._source.sampler
+    def _shuffled(self, epoch: int) -> np.ndarray:
+        """Return the rows of an epoch, in the same order on all workers."""
+        sampler: Any = self._sampler
         if hasattr(sampler, "set_epoch"):
             sampler.set_epoch(epoch)
         elif hasattr(sampler, "generator"):
             sampler.generator = torch.Generator().manual_seed(self._seed + epoch)
-        return iter(self._source)
+        return np.fromiter(sampler, np.int64)
 
 
 class SharedStream(IterableDataset):

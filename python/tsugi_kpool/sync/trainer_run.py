@@ -1,7 +1,7 @@
-"""One schedule, one end and one pass through the data for all ``Trainer`` processes of an elastic run.
+"""One schedule, one end and one pass through the data for all ``Trainer`` processes of a run.
 
 ``state.global_step`` keeps counting a worker's own steps. The schedule follows :attr:`SharedRun.step` instead: the step at
-which one ``Trainer`` alone would be as far as the run.
+which one ``Trainer`` alone would be as far as the run. The checkpoints record it, so that any number of workers can continue.
 """
 
 from __future__ import annotations
@@ -16,132 +16,189 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, IterableDataset
+from torch.optim.lr_scheduler import LambdaLR
+from torch.utils.data import IterableDataset
 from transformers import TrainerControl, TrainerState, TrainingArguments, set_seed
 
+from ..runlog.experiment import Experiment
+from ..runlog.ledger import UNKNOWN_RUN, Ledger
+from ..runlog.rows import RowSet
 from ..warn import warn_user
-from .batch_sizer import BatchSizer, Pace
-from .data_share import DataShare, peer_paces
-from .trainer_data import SharedBatches, SharedStream, batch_source, fingerprint_of
+from .collective import CollectiveSync
+from .coordinator.leases import LeaseDivision
+from .data_share import DataShare
+from .division import Division, RankDivision
+from .handle import Sync
+from .trainer_data import SharedBatches, SharedStream, batch_source
+
+#: The key of the run's progress in ``TrainerState.stateful_callbacks``, which every checkpoint contains.
+_PROGRESS = "tsugi_kpool"
+
+
+def run_step_of(state: TrainerState) -> int:
+    """Return the run's step in a ``Trainer``'s state. Earlier releases only logged it."""
+    logged = next((entry.get("run_step", 0) for entry in reversed(state.log_history) if "loss" in entry), 0)
+    return int(state.stateful_callbacks.get(_PROGRESS, {}).get("step", max(state.global_step, logged)))
+
+
+def has_shared_progress(state: TrainerState) -> bool:
+    """Return whether ``global_step`` does not tell which rows this state has trained."""
+    return _PROGRESS in state.stateful_callbacks or run_step_of(state) != state.global_step
+
+
+def progress_of(state: TrainerState, plan: Experiment, run_id: str | None = None) -> Ledger:
+    """Return how far the weights of this state are trained, and in which run."""
+    stored, step = state.stateful_callbacks.get(_PROGRESS, {}), run_step_of(state)
+    rows = RowSet(stored["rows"]) if "rows" in stored else RowSet.below(plan.rows_at(step))
+    return Ledger(
+        stored.get("run") or run_id or UNKNOWN_RUN, steps=step, samples=rows.size, trained={plan.dataset: rows}
+    )
 
 
 class SharedRun:
-    """The part of ``SyncCallback`` that needs a coordinator. :meth:`remove` detaches it.
+    """The part of ``SyncCallback`` that divides a run among workers. :meth:`remove` detaches it.
 
     Args:
-        engine: The worker's :class:`.coordinator.worker.CoordinatorSync`, after it has loaded any checkpoint.
+        sync: The handle, after it has loaded any checkpoint.
         objects: The model, the data loader and the scheduler, as ``Trainer`` passes them to callbacks.
-        balances: Whether to size the batches as :class:`.sampler.BalancedBatchSampler` does.
+        sizing: See :class:`.coordinator.leases.LeaseDivision`.
     """
 
-    def __init__(self, engine: Any, args: TrainingArguments, state: TrainerState, objects: Any, balances: bool):
-        self._engine, self._args, self._scheduler = engine, args, objects["lr_scheduler"]
+    def __init__(
+        self, sync: Sync, plan: Experiment, args: TrainingArguments, state: TrainerState, objects: Any, sizing: str
+    ):
+        self.plan, self._sync, self._args, self._scheduler = plan, sync, args, objects["lr_scheduler"]
         self._first_step = self._own_step = state.global_step
-        loader, accumulated = objects["train_dataloader"], args.gradient_accumulation_steps
-        length = _length_of(loader)
-        self._epoch_steps = math.ceil(length / accumulated) or state.max_steps
-        self._epoch_samples = length * args.train_batch_size * args.world_size
-        self._batches: SharedBatches | None = None
+        self.division: Division[Any] | None = None
         self._share: DataShare | None = None
-        self._job = _from_all_ranks(engine.worker_index, args)
-        if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
-            self._share = DataShare(self._job)
-            SharedStream(loader, self._share, 0 if state.global_step else round(engine.run_samples))
-        elif (source := batch_source(loader)) is not None and length:
-            engine.set_dataset(fingerprint_of(loader.dataset))
-            epoch, steps = divmod(state.global_step, self._epoch_steps)
-            done = epoch * len(source) + steps * accumulated * args.world_size
+        loader, batches, start = objects["train_dataloader"], args.gradient_accumulation_steps, progress_of(state, plan)
+        if (worker := sync.worker) is not None and isinstance(getattr(loader, "dataset", None), IterableDataset):
+            self._share = DataShare(_from_all_ranks(worker.worker_index, args))
+            self._share.follow(worker.ledger)
+            SharedStream(loader, self._share, 0 if state.global_step else round(worker.run_samples))
+        elif (source := batch_source(loader)) is not None and plan.rows:
+            rows = start.trained_rows(plan.dataset)
+            if isinstance(engine := sync.engine, CollectiveSync):
+                self.division = RankDivision(engine, plan, batches, rows, args.device if sizing == "global" else None)
+            else:
+                rows = rows if rows.size > engine.ledger.trained_rows(plan.dataset).size else RowSet()
+                size = plan.batch_size // batches if sizing == "global" else source.batch_size
+                self.division = LeaseDivision(engine, plan, batches, size, sizing, rows)
+            skipped = 0 if args.ignore_data_skip else state.global_step % plan.epoch_steps * batches
             seed = args.seed if args.data_seed is None else args.data_seed
-            skipped = 0 if args.ignore_data_skip else steps * accumulated
-            self._batches = SharedBatches(loader, source, engine, self._job, seed, done, skipped)
-            self._batches.sizer = BatchSizer(source.batch_size, accumulated)
-            self._share, self._epoch_samples = self._batches.share, self._batches.epoch_samples
-        if balances and self._batches is None:
+            SharedBatches(loader, source, self.division, plan.end, seed, skipped)
+        if sizing == "balanced" and self.division is None:
             warn_user("SyncCallback: balance_batches=True has no effect on an iterable dataset or a custom sampler")
-        self._balances, self._samples, self._micro_batches = balances, 0, 0
-        self._tokens: int | Tensor = 0
-        #: The progress of the run, from 0 to ``state.max_steps``. It is the same on all ranks of a job.
-        self.step = min(self._agreed(max(state.global_step, self._run_step())), state.max_steps)
+        #: The progress of the run, from 0 to ``plan.steps``. It is the same on all ranks of a job.
+        self.step = self._agreed(start.steps)
         self._scheduled = max(state.global_step, getattr(self._scheduler, "last_epoch", 0))
-        self._epoch = self.step // self._epoch_steps
-        self._follow_workers()
+        self._epoch, self._micro_batches = self.step // plan.epoch_steps, 0
+        self._tokens: int | Tensor = 0  # that are trained
+        self._inputs = 0  # the tokens of this step's forward passes
         self._seed()
         self._hook = objects["model"].register_forward_pre_hook(self._count_tokens, with_kwargs=True)
-
-    @property
-    def has_full_batch(self) -> bool:
-        return self._batches is None or self._batches.sizer.size == self._batches.batch_size
 
     def remove(self) -> None:
         self._hook.remove()
 
     def begin_step(self, state: TrainerState) -> None:
-        """Advance the learning rate to that of the run. Call it after the handle's step has begun."""
+        """Set the learning rate to that of the run. Call it after the handle's step has begun."""
         if state.global_step == self._first_step > 0:  # Trainer has loaded a random state, maybe of another worker
             self._seed()
-        target = min(max(self.step, self._run_step()), state.max_steps - 1)
-        if target > self._scheduled and "metrics" not in inspect.signature(self._scheduler.step).parameters:
+        target = self._progress(self.step)
+        if isinstance(self.division, LeaseDivision) and self.plan.counts_rows:  # the others are a step further by now
+            unseen = sum(peer.batch_size for peer in self.division.peers)
+            target = self.plan.step_at(self.division.trained.size + round(unseen))
+        self._schedule(min(target, self.plan.steps - 1))
+        self._tokens, self._inputs, self._micro_batches = 0, 0, 1
+        if self.division is not None:
+            self.division.begin_step()
+        elif self._share is not None and self._sync.worker is not None:
+            self._share.follow(self._sync.worker.ledger)
+
+    def _schedule(self, step: int) -> None:
+        if step != self._scheduled and isinstance(self._scheduler, LambdaLR):  # which can also go back
+            self._scheduler.last_epoch = self._scheduled = step - 1
+        if step > self._scheduled and "metrics" not in inspect.signature(self._scheduler.step).parameters:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", r".*optimizer\.step\(\)")  # a late joiner has not stepped yet
-                for _ in range(target - self._scheduled):
+                for _ in range(step - self._scheduled):
                     self._scheduler.step()
-        self._scheduled = max(self._scheduled, target) + 1  # Trainer steps the scheduler too
-        if self._balances and self._batches is not None:
-            self._batches.sizer.update(Pace(self._samples, self._engine.last_step_s), peer_paces(self._engine))
-        self._tokens, self._micro_batches = 0, 1
-        self._follow_workers()
+        self._scheduled = max(self._scheduled, step) + 1  # Trainer steps the scheduler too
 
     def end_micro_batch(self) -> None:
         self._micro_batches += 1
 
     def trained(self) -> tuple[float, int]:
         """Return the weight and the samples of the step whose backward passes have just ended."""
-        count = self._micro_batches
-        self._samples = count * self._args.train_batch_size if self._batches is None else self._batches.consume(count)
-        return float(self._tokens) or self._samples, self._samples
+        tokens, samples = float(self._tokens), self._micro_batches * self._args.train_batch_size
+        if self.division is not None:
+            samples = self.division.end_step(self._micro_batches, self._inputs)
+        return self._sync.weight_of(tokens or samples), samples
 
     def end_step(self, state: TrainerState, control: TrainerControl) -> bool:
         """Update :attr:`step`, once per step. Return whether the run has now ended, and tell ``Trainer`` so."""
         if state.global_step == self._own_step:
             return False
-        args, self._own_step = self._args, state.global_step
-        self.step = min(self._agreed(max(self.step + 1, self._run_step())), state.max_steps)
-        if args.max_steps <= 0:
-            if self.step > state.global_step:
-                state.epoch = self.step / self._epoch_steps
-            control.should_epoch_stop |= self.step // self._epoch_steps > self._epoch
-            self._epoch = self.step // self._epoch_steps
-        if self.step < state.max_steps:
+        args, plan, self._own_step = self._args, self.plan, state.global_step
+        if isinstance(self.division, LeaseDivision) and plan.counts_rows:
+            self.division.wait_for_others(plan.end)
+        self.step = self._agreed(self.step + 1)
+        if not plan.is_binding and state.global_step >= plan.steps:  # Trainer's loop allows no further step
+            self.step = plan.steps
+        if plan.counts_rows:
+            before, self._epoch = self._epoch, self.step // plan.epoch_steps
+            control.should_epoch_stop |= self._epoch > max(before, math.ceil(state.epoch or 0) - 1)
+            state.epoch = state.epoch if self.step == state.global_step else self.step / plan.epoch_steps
+        if self.step < plan.steps:
+            if state.global_step >= plan.steps:  # Trainer has just decided to end, but rows are left
+                control.should_training_stop = control.should_save = control.should_evaluate = False
             return False
         control.should_training_stop = True
-        if state.global_step < state.max_steps:  # otherwise Trainer does the same
+        if state.global_step < plan.steps:  # otherwise Trainer does the same
             control.should_evaluate |= args.eval_strategy == "steps" and args.eval_delay <= self.step
             control.should_save |= args.save_strategy == "steps"
         return True
 
-    def _run_step(self) -> int:
-        if self._args.max_steps > 0:
-            return int(self._engine.run_steps)
-        return int(round(self._engine.dataset_samples) * self._epoch_steps // self._epoch_samples)
+    def settle(self) -> None:
+        """After the last flush, agree with the other workers on the result."""
+        if self._sync.worker is not None:
+            self._sync.worker.settle()
 
-    def _agreed(self, step: int) -> int:
-        """Return the largest value of this job's ranks, which must save, evaluate and stop together."""
-        if self._args.world_size == 1:
+    def record(self, state: TrainerState) -> None:
+        """Note in ``state`` what the weights are trained on, for a checkpoint."""
+        worker, rows = self._sync.worker, {} if self.division is None else {"rows": self.division.trained}
+        step = (
+            max(self.step, min(self._progress(self.step), self.plan.steps)) if self._args.world_size == 1 else self.step
+        )
+        state.stateful_callbacks[_PROGRESS] = {"step": step, "run": worker and worker.ledger.id, **rows}
+
+    def _progress(self, own: int) -> int:
+        """Return the run's step as this worker sees it. It is at least ``own``, unless the rows tell it exactly."""
+        worker = self._sync.worker
+        if self.plan.counts_rows and self.division is not None:
+            return self.plan.step_of(self.division.trained)
+        if worker is None:
+            return own
+        return max(own, self.plan.step_at(round(worker.dataset_samples)) if self.plan.counts_rows else worker.run_steps)
+
+    def _agreed(self, own: int) -> int:
+        """Return the largest progress of this job's ranks, which must save, evaluate and stop together."""
+        step = min(self._progress(own), self.plan.steps)
+        if self._args.world_size == 1 or self._sync.worker is None:
             return step
         value = torch.tensor(step, device=self._args.device)
         dist.all_reduce(value, dist.ReduceOp.MAX)
         return int(value)
 
-    def _follow_workers(self) -> None:
-        if self._share is not None:
-            self._share.follow(self._engine, self._job)
-
     def _seed(self) -> None:
         """Give each worker its own dropout masks and augmentations. The first one keeps those of plain ``Trainer``."""
-        if index := self._engine.worker_index:
+        if index := self._sync.worker_index:
             set_seed(int(np.random.SeedSequence([self._args.seed, index, self._first_step]).generate_state(1)[0]))
 
     def _count_tokens(self, model: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        if model.training and isinstance(ids := kwargs.get("input_ids"), Tensor):
+            self._inputs += ids.numel()
         for name, ignored in (("labels", -100), ("attention_mask", 0), ("input_ids", -100)):
             if model.training and isinstance(values := kwargs.get(name), Tensor):
                 self._tokens = self._tokens + values.ne(ignored).sum()
@@ -155,13 +212,6 @@ def resumed_folder() -> Path | None:
         frame = frame.f_back
     folder = None if frame is None else frame.f_locals.get("resume_from_checkpoint")
     return None if folder is None else Path(folder)
-
-
-def _length_of(loader: Any) -> int:
-    try:
-        return len(loader)
-    except TypeError:
-        return 0
 
 
 def _from_all_ranks(value: int, args: TrainingArguments) -> list[int]:

@@ -15,6 +15,7 @@ from ...comm.handle import loss_in
 from ...comm.registry import watched_module
 from ...runlog.clock import Clock
 from ...runlog.objects import Head
+from ..batch_sizer import Pace
 
 _HISTORY = 5  # measurements whose median counts, so that an evaluation does not
 
@@ -28,7 +29,8 @@ class Activity:
         #: Steps since the last report.
         self.steps = 0
         self._clock, self._samples, self._weight = clock, 0.0, 0.0
-        self._step_times: deque[float] = deque(maxlen=_HISTORY)
+        self._paces: deque[Pace] = deque(maxlen=_HISTORY)
+        self._last_samples = 1.0
         self._periods: deque[float] = deque(maxlen=_HISTORY)
         self._began_at = self._reported_at = math.nan
         self._has_trained = self._is_in_step = False
@@ -37,17 +39,24 @@ class Activity:
 
     @property
     def step_s(self) -> float:
-        """Seconds per step, without the time spent on syncs; 0 if unknown."""
-        return statistics.median_low(self._step_times) if self._step_times else 0.0
+        """Seconds per step, without the time spent on syncs; 0 if unknown. It is smooth when batch sizes vary."""
+        return (
+            statistics.median_low(p.seconds / p.samples for p in self._paces) * self.batch_size if self._paces else 0.0
+        )
+
+    @property
+    def batch_size(self) -> float:
+        return statistics.fmean(p.samples for p in self._paces) if self._paces else self._last_samples
 
     @property
     def last_step_s(self) -> float:
-        return self._step_times[-1] if self._step_times else 0.0
+        """The duration of the step before the open one, or 0."""
+        return self._paces[-1].seconds if self._paces else 0.0
 
     def pause(self) -> None:
         """End the time of a step, after its optimizer step."""
         if self._has_trained:
-            self._step_times.append(max(self._clock.now() - self._began_at, 1e-6))
+            self._paces.append(Pace(self._last_samples, max(self._clock.now() - self._began_at, 1e-6)))
         self._has_trained = False
 
     def begin_step(self) -> None:
@@ -57,6 +66,7 @@ class Activity:
         self._is_in_step, self._has_trained = False, weight > 0 and not math.isnan(self._began_at)
         self._loss = self._loss if loss is None else loss
         if weight > 0:
+            self._last_samples = samples or 1.0
             self.steps, self._samples, self._weight = self.steps + 1, self._samples + samples, self._weight + weight
 
     def report(self, is_normalized: bool) -> Head:
@@ -74,7 +84,7 @@ class Activity:
         fields = {
             "steps": steps,
             "samples": self._samples,
-            "batch_size": self._samples / steps,
+            "batch_size": self.batch_size,
             "weight": (self._weight / steps) ** (0.5 if is_normalized else 1.0),
             "step_s": self.step_s,
             "period_s": max(self.step_s, statistics.median_low(self._periods or [0.0])),

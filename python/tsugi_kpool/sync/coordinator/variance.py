@@ -51,8 +51,8 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
         self._budget = Budget(self._config, ddp_bytes=8 * sum(sizes), dense_bytes=2 * self._dense_bytes)
 
     def _start_round(self, step: int) -> None:
-        active, step_s = self.ledger.active(), self._activity.step_s or math.inf
-        count, steps = len({*active, self._client.id}), self._activity.steps
+        active, step_s = self.ledger.active(), self.activity.step_s or math.inf
+        count, steps = len({*active, self.client.id}), self.activity.steps
         link = _LINK_USE * step_s * min((w.link for w in active.values() if w.link), default=math.inf)
         upload = step_s / self._limit.link_s(1) if self._config.max_mbit_s else math.inf
         # The ratio of all traffic to uploads. Deltas of one fragment share their bytes.
@@ -99,16 +99,16 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
                 f.global_params.copy_(weights)
             ops.sparse_add_(buffer.drift[sync.part.start : sync.part.stop], message, -1.0)
             self._pending = []
-        ledger, me = view.state.ledger, self._client.id
+        ledger, me = view.state.ledger, self.client.id
         group = ledger.active() | {me: ledger.workers.get(me, WorkerRecord())}
         share = self._read_sketches(sync, group)
         cost = {"bytes": len(message), "waited_ms": waited_s * 1e3, "nonfinite": 0}
         self._log(sync, planned=sync.steps, machines=len(group), share=share, **cost)
-        self._notices.synced(group[me], self.peers, self._slowdown())
+        self.notices.synced(group[me], self.peers, self._slowdown())
 
     def _read_sketches(self, sync: PendingSparse, group: dict[str, WorkerRecord]) -> float:
         """Update the learning-rate factor, and return this worker's share of the update."""
-        me, (_, shares, noise) = self._client.id, mix(group)
+        me, (_, shares, noise) = self.client.id, mix(group)
         others = {k: torch.tensor(w.sketch) for k, w in group.items() if w.sketch and k != me}
         mean = sum((shares[k] * sketch for k, sketch in others.items()), shares[me] * sync.sketch)
         weights = MixingWeights(shares[me], sum(shares[k] for k in others), noise)
@@ -122,7 +122,7 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
     @outside_autograd
     def flush(self) -> list[int]:
         """Put everything that is held into the weights, which the flush then sends densely."""
-        self._activity.pause()
+        self.activity.pause()
         self._poll(self._timeout_s)
         if self._buffer is not None and not self._pending:
             with uninterrupted():

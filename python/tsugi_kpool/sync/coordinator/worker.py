@@ -29,10 +29,10 @@ from ...comm.tensors import all_finite, outside_autograd, unflatten
 from ...runlog.address import Address, BucketAddress, state_home
 from ...runlog.client import Client, View
 from ...runlog.clock import Clock
-from ...runlog.codec import ENCODINGS, Part, encode
+from ...runlog.codec import ENCODINGS, Part, encode, encoded_bytes
 from ...runlog.description import describe
 from ...runlog.export import write_adapter
-from ...runlog.joining import Conflict
+from ...runlog.joining import Conflict, Intent
 from ...runlog.ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
 from ...runlog.log import RunState
 from ...runlog.objects import Head
@@ -68,6 +68,8 @@ class CoordinatorSync(LocalSGD):
     progress = 0, math.inf
     #: A fingerprint of this worker's dataset. Only workers with the same one divide it among them.
     dataset = ""
+    #: Returns further fields for each message with deltas.
+    report: Callable[[], Head] = dict
 
     def __init__(
         self,
@@ -79,6 +81,7 @@ class CoordinatorSync(LocalSGD):
         extra: Sequence[nn.Parameter] = (),
         optimizer: torch.optim.Optimizer | None = None,
         diagnostics: Any = None,
+        intent: Intent | None = None,
         clock: Clock | None = None,
     ):
         super().__init__(fragments, extra, config, optimizer, diagnostics)
@@ -86,20 +89,23 @@ class CoordinatorSync(LocalSGD):
         # Under a launcher every process is a worker of its own; its rank only names its files.
         is_launched = dist.is_available() and dist.is_initialized()
         self.world_size, self.rank = (dist.get_world_size(), dist.get_rank()) if is_launched else (1, 0)
-        self._address, self._timeout_s, self._clock = address, float(config.sync_timeout_s), clock or Clock()
+        self._address, self._timeout_s, self.clock = address, float(config.sync_timeout_s), clock or Clock()
         self._description = describe([f.params for f in self._fragments], model)
         self._encoding = config.wire_dtype if config.wire_dtype in ENCODINGS else "float32"
         self._extrapolates = config.overlap and momentum_of(optimizer) >= 2 / 3
-        self._number = self._syncs = self._view_epoch = 0  # of the last message; syncs started; see View
+        self._number = self._syncs = self.view_epoch = 0  # of the last message; syncs started; see View
         self._synced_in = [0] * len(self._fragments)  # per fragment, its last sync
         self._next: list[Fragment] = []  # chosen one step ahead
         self._sent_at, self._sent_bytes, self._unsent_samples = -math.inf, 0, 0.0
-        self._run_step, self._notices = 0, Notices(address)
+        self._run_step, self.notices, self._intent = 0, Notices(address), intent or Intent()
+        own = Ledger(secrets.token_hex(6), is_pretrained=_is_trained(model))
+        own = (self._intent.binding and self._intent.start) or own
         #: The weights that the model had before it took the run's, until the first step or resume.
-        self._own: RunState | None = self._as_state(Ledger(secrets.token_hex(6), is_pretrained=_is_trained(model)))
-        self._client = Client(address.open(), address.key, self._description, self._own, self._clock)
-        self._join("attach", self._own.ledger)
-        self._activity = Activity(model, self._clock)
+        self._own: RunState | None = self._as_state(own)
+        self.client = Client(address.open(), address.key, self._description, self._own, self._intent, self.clock)
+        self._join("attach", own)
+        self._own = None if self._intent.binding else self._own  # the same experiment has the same origin
+        self.activity = Activity(model, self.clock)
 
     def _as_state(self, ledger: Ledger) -> RunState:
         return RunState(ledger, tuple(f.values().cpu() for f in self._fragments))
@@ -107,32 +113,32 @@ class CoordinatorSync(LocalSGD):
     @outside_autograd
     def _join(self, call: str, own: Ledger) -> None:
         try:
-            if not self._client.wait_until_joined(self._timeout_s):
-                cause = self._client.objects.outage or "no reply"
+            if not self.client.wait_until_joined(self._timeout_s):
+                cause = self.client.objects.outage or "no reply"
                 raise SyncError(
-                    f"{call}: could not connect to {self._client.objects.store} within {self._timeout_s:g} s "
+                    f"{call}: could not connect to {self.client.objects.store} within {self._timeout_s:g} s "
                     f"(sync_timeout_s): {cause}. {self._address.advice}"
                 )
         except BaseException:
-            self._client.close()
+            self.client.close()
             raise
-        self._restart(self._client.poll())
-        self._notices.joined(self.ledger, own, len(self.peers))
+        self._restart(self.client.poll())
+        self.notices.joined(self.ledger, own, sum(peer.timeout_s > self.client.idle_s for peer in self.peers))
 
     # ---- The run -------------------------------------------------------------------------------------------------------
 
     @property
     def ledger(self) -> Ledger:
-        return self._client.view.state.ledger
+        return self.client.view.state.ledger
 
     @property
     def peers(self) -> list[WorkerRecord]:
         """The other workers that are alive."""
-        return [record for worker, record in self.ledger.present().items() if worker != self._client.id]
+        return [record for worker, record in self.ledger.present().items() if worker != self.client.id]
 
     @property
     def worker_index(self) -> int:
-        return self._client.index or 0
+        return self.client.index or 0
 
     @property
     def run_steps(self) -> int:
@@ -141,40 +147,40 @@ class CoordinatorSync(LocalSGD):
 
     @property
     def run_samples(self) -> float:
-        view = self._client.view
+        view = self.client.view
         in_flight = self._sent_samples if view.committed < self._number else 0.0
         return view.state.ledger.samples + in_flight + self._unsent_samples
 
     @property
     def dataset_samples(self) -> float:
         """:attr:`run_samples` without those of workers that are known to have another dataset."""
-        others = (count for name, count in self.ledger.samples_by_dataset.items() if self.dataset not in ("", name))
-        return self.run_samples - sum(others)
-
-    def set_dataset(self, fingerprint: str) -> None:
-        self.dataset = fingerprint
-        self._client.send({"dataset": fingerprint})
+        return self.run_samples - self.ledger.samples + self.ledger.samples_of(self.dataset)
 
     @property
-    def last_step_s(self) -> float:
-        """The duration of the step before the open one, or 0."""
-        return self._activity.last_step_s
+    def sweep_s(self) -> float:
+        """The time that the links need to exchange the whole adapter in 4 bits."""
+        rounds = max(len(self._fragments) / self._config.fragments_per_sync, 1.0)
+        size = sum(encoded_bytes(size, "int4") for size in self._description["sizes"])
+        link = min((w.link for w in self.ledger.active().values() if w.link), default=math.inf)
+        return max(rounds * self.client.round_trip_s, 2 * size / link, self._limit.link_s(size))
 
     def summary(self) -> str:
-        progress = f"step {self.run_steps:,}, {self.run_samples:,.0f} samples"
-        return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other workers"
+        progress = (
+            f"step {self.ledger.steps if self._intent.binding else self.run_steps:,}, {self.run_samples:,.0f} samples"
+        )
+        return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other worker{'s' * (len(self.peers) != 1)}"
 
     # ---- One step: before_step, the user's forward and backward passes, after_step, the user's optimizer ---------------
 
     @outside_autograd
     def before_step(self, step: int) -> None:
         """Apply a sync that has been committed, and start the next."""
-        self._activity.pause()
+        self.activity.pause()
         self._warn_if_replaced()
         self._poll(0.0)
-        if self._client.is_unreachable:  # a worker that trains alone needs no scaling
+        if self.client.is_unreachable:  # a worker that trains alone needs no scaling
             self._lr_scaler.close()
-        is_throttled = self._clock.now() - self._sent_at < self._limit.link_s(self._sent_bytes)
+        is_throttled = self.clock.now() - self._sent_at < self._limit.link_s(self._sent_bytes)
         if not (self._pending or is_throttled) and any(f.weight for f in self._fragments):
             self._start_round(step)
             if not self._config.overlap:
@@ -182,7 +188,7 @@ class CoordinatorSync(LocalSGD):
         if self._extrapolates and self._slowdown() < SLOW:  # a slow worker would extrapolate too far
             self._prepare_lookahead()
         self._run_step, self._is_in_step = max(self._run_step, self.ledger.steps), True
-        self._activity.begin_step()
+        self.activity.begin_step()
 
     def after_step(
         self, step: int, weight: float = 1.0, samples: float | None = None, loss: float | Tensor | None = None
@@ -192,7 +198,7 @@ class CoordinatorSync(LocalSGD):
         samples = weight if samples is None else samples
         self._run_step, self._is_in_step = self._run_step + (weight > 0), False
         self._unsent_samples += samples * (weight > 0)
-        self._activity.end_step(weight, samples, loss)
+        self.activity.end_step(weight, samples, loss)
 
     def _start_round(self, step: int) -> None:
         self._start_sync(step, self._next or self._scheduled(), self._encoding)
@@ -203,7 +209,7 @@ class CoordinatorSync(LocalSGD):
 
     def _slowdown(self) -> float:
         """Return this worker's step time divided by the fastest worker's."""
-        own = self._activity.step_s
+        own = self.activity.step_s
         return own / min([own, *(w.step_s for w in self.ledger.active().values() if w.step_s)]) if own else 1.0
 
     def _scheduled(self) -> list[Fragment]:
@@ -232,7 +238,7 @@ class CoordinatorSync(LocalSGD):
             parts.append(part)
             pending.append(PendingPush(f, step, f.steps, residual.neg_().add_(delta), len(part.data)))
         indices = {f.index for f in fragments}
-        with atomic(self, self._activity, *self._fragments):
+        with atomic(self, self.activity, *self._fragments):
             self._syncs, self._next = self._syncs + 1, []
             self._synced_in = [self._syncs if i in indices else last for i, last in enumerate(self._synced_in)]
             for f in self._fragments:
@@ -244,25 +250,26 @@ class CoordinatorSync(LocalSGD):
     def _send(self, pending: Sequence[PendingSync], parts: Sequence[Part], fields: Head) -> None:
         optimizer = self._optimizer
         is_normalized = optimizer is not None and any(is_adam_like(optimizer, g) for g in optimizer.param_groups)
-        head = self._activity.report(is_normalized) | fields | {"run_step": self._run_step, "dataset": self.dataset}
-        self._pending, self._sent_at = list(pending), self._clock.now()
+        head = self.activity.report(is_normalized) | fields | self.report()
+        head |= {"run_step": self._run_step, "dataset": self.dataset}
+        self._pending, self._sent_at = list(pending), self.clock.now()
         self._sent_bytes = sum(len(part.data) for part in parts)
         self._sent_samples, self._unsent_samples = self._unsent_samples, 0.0
-        self._number = self._client.send(head, parts, self._view_epoch)
+        self._number = self.client.send(head, parts, self.view_epoch)
 
     def _poll(self, seconds: float) -> None:
         """Apply the pending sync, waiting up to ``seconds`` for its commit."""
-        started = self._clock.now()
+        started = self.clock.now()
         try:
-            view = self._client.poll(self._number, seconds)
+            view = self.client.poll(self._number, seconds)
         except Conflict as error:
             raise self._keep_adapter(error) from None
-        if view.epoch != self._view_epoch:
+        if view.epoch != self.view_epoch:
             self._restart(view)
         elif self._pending and view.committed >= self._number:
-            self._apply_sync(view, self._clock.now() - started)
-        elif self._pending and started - self._sent_at > self._timeout_s and not self._client.is_unreachable:
-            self._notices.stalled(self._timeout_s)
+            self._apply_sync(view, self.clock.now() - started)
+        elif self._pending and started - self._sent_at > self._timeout_s and not self.client.is_unreachable:
+            self.notices.stalled(self._timeout_s)
 
     def _apply_sync(self, view: View, waited_s: float) -> None:
         syncs, moves = self._pending, []
@@ -275,7 +282,7 @@ class CoordinatorSync(LocalSGD):
                 f.add_(moves[-1] - sync.sent)
                 f.global_params = new
             self._pending = []
-        ledger, me = view.state.ledger, self._client.id
+        ledger, me = view.state.ledger, self.client.id
         record = ledger.workers.get(me, WorkerRecord())
         group = ledger.active() | {me: record}
         factors, shares, noise = mix(group)
@@ -284,7 +291,7 @@ class CoordinatorSync(LocalSGD):
             cost = {"bytes": sync.size, "waited_ms": waited_s * 1e3 / len(syncs)}
             self._log(sync, planned=1, nonfinite=0, machines=len(group), share=shares[me], **cost)
             self._update_lr_factor(sync, sync.sent, moved, weights)
-        self._notices.synced(record, self.peers, self._slowdown())
+        self.notices.synced(record, self.peers, self._slowdown())
 
     def _restart(self, view: View) -> None:
         """Take the weights of a run that the local weights do not belong to."""
@@ -293,19 +300,19 @@ class CoordinatorSync(LocalSGD):
             for f, weights in zip(self._fragments, view.state.weights):
                 f.global_params, f.weight, f.steps = weights.to(f.global_params.device), 0.0, 0
                 f.reset()
-            self._pending, self._next, self._view_epoch = [], [], view.epoch
+            self._pending, self._next, self.view_epoch = [], [], view.epoch
             self._run_step, self._is_in_step, self._number = view.state.ledger.steps, False, 0
             self._sent_samples = self._unsent_samples = 0.0
 
     def _warn_if_replaced(self) -> None:
         own, self._own = self._own, None
         if own is not None and own.ledger.is_pretrained and own.ledger.id not in self.ledger.ancestors:
-            if not all(torch.equal(a, b) for a, b in zip(own.weights, self._client.view.state.weights)):
-                self._notices.replaced("the adapter that this worker had loaded", self.ledger)
+            if not all(torch.equal(a, b) for a, b in zip(own.weights, self.client.view.state.weights)):
+                self.notices.replaced("the adapter that this worker had loaded", self.ledger)
 
     def _keep_adapter(self, error: Conflict) -> SyncError:
         """Save the local weights, which would otherwise end with the process."""
-        folder = state_home() / "conflicts" / f"{self.ledger.id}-{self._client.id}"
+        folder = state_home() / "conflicts" / f"{self.ledger.id}-{self.client.id}"
         try:
             write_adapter(self._description, [f.values() for f in self._fragments], folder)
         except OSError as failure:
@@ -317,41 +324,50 @@ class CoordinatorSync(LocalSGD):
     @outside_autograd
     def flush(self) -> list[int]:
         """Send all local progress and take the global weights, independently of the other workers."""
-        self._activity.pause()
+        self.activity.pause()
         self._poll(self._timeout_s)
         fragments = self._fragments if any(self.held) else []
         # The second pass sends the quantization error of the first.
         for encoding in ["float32"] if self._encoding == "float32" or not fragments else ["int8", "int8"]:
-            if not (self._is_waiting or self._client.is_unreachable):
+            if not (self._is_waiting or self.client.is_unreachable):
                 self._start_sync(self.step + 1, fragments, encoding, is_flush=True)
                 self._poll(self._timeout_s)
-        if self._is_waiting or self._client.is_unreachable:
+        if self._is_waiting or self.client.is_unreachable:
             return self._keep_local_weights()
-        self._restart(self._client.view)
+        self._restart(self.client.view)
         return [f.index for f in self._fragments]
 
     def settle(self) -> None:
-        """After the last flush, wait briefly for the deltas of workers that end too, so that all get the same weights."""
-        if self._is_waiting or self._client.is_unreachable:
+        """After the last flush, wait briefly for the deltas of workers that end too, so that all get the same weights.
+
+        A run that has met the plan of a binding experiment is then finished, without waiting for much slower workers.
+        """
+        if self._is_waiting or self.client.is_unreachable:
             return
-        self._client.send({"is_done": True})
+        self.client.send({"is_done": True})
         numbers = {peer.worker_index: peer.number for peer in self.peers}
+        is_final = self._intent.binding is not None
+
+        def awaited() -> list[WorkerRecord]:
+            return [w for w in self.peers if not is_final or 0 < w.step_s <= SLOW * self.activity.step_s]
 
         def is_settled() -> bool:
-            late = (w.number - numbers.get(w.worker_index, 0) for w in self.peers if not w.is_done)
-            return self._client.is_unreachable or all(messages > _LAST_MESSAGES for messages in late)
+            late = (w.number - numbers.get(w.worker_index, 0) for w in awaited() if not w.is_done)
+            return self.client.is_unreachable or all(messages > _LAST_MESSAGES for messages in late)
 
-        patience_s = _LEAVE_S + 3 * max((w.period_s + w.round_trip_s for w in self.peers), default=0.0)
-        self._clock.wait(is_settled, min(patience_s, self._timeout_s))
+        patience_s = _LEAVE_S + 3 * max((w.period_s + w.round_trip_s for w in awaited()), default=0.0)
+        self.clock.wait(is_settled, min(patience_s, self._timeout_s))
+        if is_final:
+            self._number = self.client.send({"status": "finished"})
         self.flush()
 
     def _keep_local_weights(self) -> list[int]:
-        warn_user(f"{self._client.objects.store} is unreachable, so this worker keeps its local weights")
+        warn_user(f"{self.client.objects.store} is unreachable, so this worker keeps its local weights")
         return []
 
     @property
     def _is_waiting(self) -> bool:
-        return bool(self._pending) or self._client.view.committed < self._number
+        return bool(self._pending) or self.client.view.committed < self._number
 
     @outside_autograd
     def finish(self) -> None:
@@ -360,11 +376,11 @@ class CoordinatorSync(LocalSGD):
     def close(self, error: BaseException | None = None) -> None:
         """Leave the run. Steps since the last sync are not sent, and then the run stays unfinished."""
         self._lr_scaler.close()
-        self._activity.close()
+        self.activity.close()
         is_in_order = error is None and not any(self.held)
-        self._client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
+        self.client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
         if is_in_order and (others := sum(not peer.is_done for peer in self.peers)) and self.step >= 0:
-            self._notices.finished_early(self.ledger, others)
+            self.notices.finished_early(self.ledger, others)
         if self._diagnostics is not None:
             self._diagnostics.close()
 
@@ -390,7 +406,7 @@ class CoordinatorSync(LocalSGD):
     @contextlib.contextmanager
     def resuming(self) -> Iterator[None]:
         """Put back the weights that the model had before it joined, because a state belongs to those."""
-        own, epoch = self._own, self._view_epoch
+        own, epoch = self._own, self.view_epoch
         if own is None or not all(_holds(f, f.global_params) for f in self._fragments):
             yield  # it has trained, or the user has loaded weights since
             return
@@ -399,7 +415,7 @@ class CoordinatorSync(LocalSGD):
         try:
             yield
         finally:
-            if self._view_epoch == epoch and not self._client.objects.is_closed:  # nothing was resumed
+            if self.view_epoch == epoch and not self.client.objects.is_closed:  # nothing was resumed
                 self._own = own
                 _assign(self._fragments, [f.global_params for f in self._fragments])
 
@@ -410,10 +426,10 @@ class CoordinatorSync(LocalSGD):
         """Continue at a state's step, with the newer of the model's weights and the run's; see ``joining.py``."""
         stored, self._own = resumed.head.get("run"), None
         ledger = Ledger(UNKNOWN_RUN, steps=resumed.step + 1) if stored is None else Ledger.from_json(json.loads(stored))
-        self._client.rejoin(self._as_state(ledger))
+        self.client.rejoin(self._as_state(ledger))
         self._join("load", ledger)
         if not ledger.is_related(self.ledger) and ledger.steps:
-            self._notices.replaced("the checkpoint belongs to no elastic run, so its adapter", self.ledger)
+            self.notices.replaced("the checkpoint belongs to no elastic run, so its adapter", self.ledger)
         self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
 
 

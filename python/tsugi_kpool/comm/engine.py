@@ -1,0 +1,31 @@
+"""``Engine``: what a handle needs from the object that synchronizes for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from .checkpoint import Resumed
+
+
+class Engine(Protocol):
+    """A pool's aggregator, or local SGD on either transport."""
+
+    rank: int
+    world_size: int
+    wire_dtype: Any
+
+    @property
+    def step(self) -> int: ...  # the last one that has ended
+    @property
+    def lr_factors(self) -> list[float]: ...
+    @property
+    def held(self) -> list[int]: ...
+    @property
+    def progress(self) -> tuple[float, float]: ...  # the collectives that have started, and that have ended
+    def gather_objects(self, what: str, value: Any) -> list[Any]: ...
+    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed: ...
+    def resume(self, resumed: Resumed) -> None: ...
+    def finish(self) -> None: ...
+    def flush_and_close(self) -> None: ...
+    def close(self, error: BaseException | None = None) -> None: ...

@@ -1,0 +1,163 @@
+"""Divides the rows of an elastic run. The aggregator leases them to the workers, and the ledger lists the trained ones.
+
+A worker never waits for a lease. If it has none, it takes free rows, and at the end the last rows of the other workers. So
+a row may be trained twice, but none is left out.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+
+from ...comm.errors import SyncError
+from ...runlog.experiment import Experiment
+from ...runlog.ledger import WorkerRecord
+from ...runlog.rows import ENDLESS, RowSet
+from ..batch_sizer import BatchSizer, Pace
+from ..division import Division
+from .worker import CoordinatorSync
+
+#: A lease lasts for this many steps, besides those that pass until it is renewed.
+_LEASED_STEPS = 4
+#: The link should carry the whole adapter within this many steps. Beyond that, the replicas drift apart too far.
+_SWEEP_STEPS = 32
+
+
+class LeaseDivision(Division[CoordinatorSync]):
+    """The rows of this worker.
+
+    Args:
+        batch_size: This worker's largest batch.
+        sizing: ``"global"`` divides the batch of ``plan`` by throughput, ``"balanced"`` makes all steps take as long as the
+            fastest worker's, and ``"fixed"`` keeps ``batch_size``.
+        trained: The rows that a checkpoint has trained.
+    """
+
+    def __init__(
+        self, engine: CoordinatorSync, plan: Experiment, batches: int, batch_size: int, sizing: str, trained: RowSet
+    ):
+        super().__init__(engine, plan, batches)
+        self._sizer, self._sizing, self._carry = BatchSizer(batch_size, batches), sizing, 0.5
+        self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
+        self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
+        if sizing == "global":
+            engine.notices.is_new("slow")  # its batch is not the user's to choose
+        engine.dataset, engine.report = plan.dataset, lambda: {"rows": self._unreported(), "wants": self._wanted()}
+        self._request = engine.client.send({"dataset": plan.dataset} | engine.report())
+        view = engine.client.poll(self._request, 10.0)
+        if view.committed >= self._request and not engine.client.has_result and not view.state.ledger.trained:
+            raise SyncError(
+                f"an older version aggregates run {engine.ledger.id}. Upgrade the coordinator and all workers"
+            )
+
+    @property
+    def trained(self) -> RowSet:
+        return self.engine.ledger.trained_rows(self.plan.dataset) | self._unreported()
+
+    def _unreported(self) -> RowSet:
+        if self._epoch != self.engine.view_epoch:  # the weights were replaced by those of another run
+            self._own, self._epoch = RowSet(), self.engine.view_epoch
+        self._own -= RowSet(self.engine.ledger.trained.get(self.plan.dataset, ()))
+        return self._own
+
+    @property
+    def peers(self) -> list[WorkerRecord]:
+        """The other workers that train on these rows, or start together with this one. In an outage, there are none."""
+        ledger, client = self.engine.ledger, self.engine.client
+        starting = {k: w for k, w in ledger.present().items() if not w.steps and self._steps < _LEASED_STEPS}
+        others = (w for k, w in (starting | ledger.active()).items() if k != client.id and not client.is_unreachable)
+        return [w for w in others if w.dataset == self.plan.dataset or not w.steps]
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether another worker has more than twice the throughput."""
+        return 0 < 2 * self._throughput < max((w.throughput for w in self.peers), default=0.0)
+
+    @property
+    def _throughput(self) -> float:
+        return self.engine.activity.step_s and self.engine.activity.batch_size / self.engine.activity.step_s
+
+    # ---- The size of a batch ---------------------------------------------------------------------------------------------
+
+    @property
+    def size(self) -> int:
+        return int(self._share() + self._carry)
+
+    def _share(self) -> float:
+        """Return the rows of this worker's batches, as a mean."""
+        if self._sizing != "global":
+            return self._sizer.size
+        rates, planned = [self._throughput, *(w.throughput for w in self.peers)], self.plan.batch_size
+        usual = statistics.fmean([rate for rate in rates if rate] or [1.0])  # for those that are not yet known
+        share = planned * (rates[0] or usual) / sum(rate or usual for rate in rates)
+        smallest = max(self._growth.smallest, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
+        return max(max(share, min(smallest, share * self._growth.limit, planned)) / self._batches, 1.0)
+
+    def begin_step(self) -> None:
+        activity, peers, client = self.engine.activity, self.peers, self.engine.client
+        if self._sizing == "balanced":
+            paces = (Pace(w.batch_size, w.step_s) for k, w in self.engine.ledger.active().items() if k != client.id)
+            self._sizer.update(Pace(self._last_step[0], activity.last_step_s), paces)
+        elif self._sizing == "global":
+            if self._steps > 1:  # the first step includes one-time costs
+                self._growth.time(*self._last_step, activity.last_step_s)
+            if self._growth.needs_probes and 1.5 * self._share() * self._batches <= self.plan.batch_size:
+                self._growth.start_probes()
+            shortest_s = min([activity.step_s, *(w.step_s for w in peers if w.step_s)])
+            self._growth.follow(shortest_s * (self._throughput + sum(w.throughput for w in peers)))
+        is_running_out = (self._lease() - self.trained).size < _LEASED_STEPS * self._batches * self.size
+        if is_running_out and client.view.committed >= self._request:  # deltas are too rare to renew it
+            self._request = client.send({"dataset": self.plan.dataset, "wants": self._own.size + self._wanted()})
+
+    def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
+        self._own, self._last_step, self._steps = self._unreported() | rows, (samples, tokens), self._steps + 1
+
+    # ---- The rows of a batch ---------------------------------------------------------------------------------------------
+
+    def _lease(self) -> RowSet:
+        return RowSet(self.engine.ledger.workers.get(self.engine.client.id, WorkerRecord()).lease)
+
+    def _leased_to_others(self) -> RowSet:
+        client = self.engine.client
+        return RowSet() if client.is_unreachable else self.engine.ledger.leased_rows(self.plan.dataset, client.id)
+
+    def _wanted(self) -> int:
+        steps = _LEASED_STEPS + 2 + 3 * self.engine.client.round_trip_s / (self.engine.activity.step_s or math.inf)
+        return math.ceil(self._share() * (steps * self._batches + len(self._loaded)))
+
+    def draw(self, end: int) -> list[int]:
+        share, peers, left = self._share(), self.peers, self._left(end) or self._left(ENDLESS)
+        share = min(share * self._growth.probe(1 / self._batches), self._sizer.max_size)
+        size, self._carry = int(share + self._carry), (share + self._carry) % 1
+        free, rank = (
+            left - self._leased_to_others(),
+            sum((w.worker_index or 0) < self.engine.worker_index for w in peers),
+        )
+        rows = (free & self._lease()).first(size) if peers else free and self._within_epoch(free).first(size)
+        if peers:  # which may have run out too, so each looks further ahead
+            rows |= ((free - rows).skip(rank * self._wanted()) or free - rows).first(size - rows.size)
+        rows = rows or left.skip(max(left.size - size * (rank + 1), 0)).first(size)
+        self._loaded.append((rows, rows.size))
+        return rows.positions()
+
+    def has_rows(self, end: int) -> bool:
+        return bool(left := self._left(end)) and self._wait_s(left) is None
+
+    def wait_for_others(self, end: int) -> None:
+        """If the other workers are about to train the last rows before ``end``, send everything and wait for them."""
+        if (left := RowSet.below(end) - self.trained) and (seconds := self._wait_s(left)) is not None:
+            engine = self.engine
+            engine.flush()
+            engine.clock.wait(lambda: not left - engine.ledger.trained_rows(self.plan.dataset), seconds)
+
+    def _wait_s(self, left: RowSet) -> float | None:
+        """Return how long to wait for the others to train these rows, or None if this worker should help."""
+        own_s, waits = self.engine.activity.step_s, []
+        for w in self.peers:
+            if (rows := left & RowSet(w.lease)) and w.step_s:
+                left, steps = left - rows, math.ceil(rows.size / w.batch_size - 0.25)
+                # What is known of a worker is up to a step old.
+                waits.append(
+                    steps * w.step_s + own_s + 3 * w.round_trip_s if steps * w.step_s <= 3 * own_s else math.inf
+                )
+        return None if left or math.inf in waits else max(waits)

@@ -1,0 +1,142 @@
+"""Divides the rows of each step among the ranks of a job. ``coordinator/leases.py`` does so in an elastic run.
+
+A position counts rows in the shuffled order of all epochs. A row is *loaded* from :meth:`Division.draw` until its step ends.
+"""
+
+from __future__ import annotations
+
+import itertools
+from abc import ABC, abstractmethod
+from collections import deque
+from typing import Generic, TypeVar
+
+import torch
+
+from ..runlog.experiment import Experiment
+from ..runlog.rows import ENDLESS, RowSet
+from .batch_sizer import Pace, StepTimer
+from .collective import CollectiveSync
+from .engine import LocalSGD
+from .growth import Growth
+
+#: The ranks exchange their speeds after the first steps, and then at this interval.
+FIRST_EXCHANGE, EXCHANGE_INTERVAL = 3, 10
+E = TypeVar("E", bound=LocalSGD)
+
+
+class Division(ABC, Generic[E]):
+    """Hands out each row of ``plan`` to one worker.
+
+    Args:
+        batches: The number of batches in an optimizer step.
+    """
+
+    def __init__(self, engine: E, plan: Experiment, batches: int):
+        self.engine, self.plan, self._batches = engine, plan, batches
+        self._growth = Growth(engine, plan.batch_size, plan.steps)
+        self._loaded: deque[tuple[RowSet, int]] = deque()  # per batch, the rows that it completes, and its size
+
+    @property
+    @abstractmethod
+    def trained(self) -> RowSet:
+        """The rows that are known to be trained, by any worker."""
+
+    @property
+    @abstractmethod
+    def size(self) -> int:
+        """The size of this worker's next batch."""
+
+    @abstractmethod
+    def draw(self, end: int) -> list[int]:
+        """Return the positions of this worker's next batch, which lie before ``end`` as long as rows are left there."""
+
+    @abstractmethod
+    def begin_step(self) -> None:
+        """Call it after the handle's step has begun."""
+
+    @abstractmethod
+    def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
+        """Record a step."""
+
+    def end_step(self, batches: int, tokens: float = 0.0) -> int:
+        """Count the oldest loaded batches as trained, after their backward passes. Return their number of rows."""
+        ended = [self._loaded.popleft() for _ in range(min(batches, len(self._loaded)))]
+        samples = sum(size for _, size in ended)
+        self._add(RowSet(pair for rows, _ in ended for pair in rows), samples, tokens)
+        return samples
+
+    def unload(self) -> None:
+        """Hand out the loaded rows again, because their batches were dropped."""
+        self._loaded.clear()
+
+    def has_rows(self, end: int) -> bool:
+        """Return whether rows before ``end`` are left for this worker to draw."""
+        return bool(self._left(end))
+
+    def _left(self, end: int) -> RowSet:
+        return RowSet.below(end) - self.trained - RowSet(pair for rows, _ in self._loaded for pair in rows)
+
+    def _within_epoch(self, rows: RowSet) -> RowSet:
+        return rows & RowSet.below((rows[0][0] // self.plan.rows + 1) * self.plan.rows)
+
+
+class RankDivision(Division[CollectiveSync]):
+    """All ranks draw the same global batch, and each takes a slice in proportion to its throughput.
+
+    Args:
+        trained: The rows that a checkpoint has trained.
+        device: Where the steps are timed, or None for equal slices.
+    """
+
+    def __init__(
+        self, engine: CollectiveSync, plan: Experiment, batches: int, trained: RowSet, device: torch.device | None
+    ):
+        super().__init__(engine, plan, batches)
+        self._trained, self._timer, self._steps = trained, StepTimer(device or torch.device("cpu")), 0
+        self._adapts = device is not None and engine.world_size > 1
+        self._rates, self._total = [1.0] * engine.world_size, max(plan.batch_size // batches, engine.world_size)
+        self._paces: deque[Pace] = deque(maxlen=2 * EXCHANGE_INTERVAL)
+
+    @property
+    def trained(self) -> RowSet:
+        return self._trained
+
+    @property
+    def size(self) -> int:
+        return len(self._slice(list(range(self._total))))
+
+    def draw(self, end: int) -> list[int]:
+        total = self._total * self._growth.probe(1 / self._batches)
+        rows = self._within_epoch(self._left(end) or self._left(ENDLESS)).first(total)
+        own = self._slice(rows.positions())
+        self._loaded.append((rows, len(own)))
+        return own
+
+    def _slice(self, positions: list[int]) -> list[int]:
+        """Give each rank a row, and each further one to the rank that would end soonest with it."""
+        sizes, rank = [1] * len(self._rates), self.engine.rank
+        for _ in range(len(positions) - len(sizes)):
+            sizes[min(range(len(sizes)), key=lambda i: (sizes[i] + 1) / self._rates[i])] += 1
+        return list(itertools.islice(itertools.cycle(positions), sum(sizes[:rank]), sum(sizes[: rank + 1])))
+
+    def begin_step(self) -> None:
+        if self._adapts and self._steps % EXCHANGE_INTERVAL == FIRST_EXCHANGE:
+            rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
+            own = rows / seconds if rows and seconds else 0.0, self._growth.smallest, self._growth.needs_probes
+            rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
+            if any(need_probes):
+                self._growth.start_probes()
+            self._rates = list(rates) if all(rates) else self._rates
+            planned, fastest = self.plan.batch_size, self._rates.index(max(self._rates))
+            wanted = min(smallest[fastest], planned) * sum(self._rates) / self._rates[fastest]
+            total = min(max(wanted, planned), planned * self._growth.limit)
+            self._total = max(round(total / self._batches), len(rates))
+        self._growth.follow(self._total * self._batches)
+        self._timer.start()
+
+    def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
+        self._trained, self._steps = self._trained | rows, self._steps + 1
+        if self._adapts and self._steps > 1:  # the first step includes one-time costs
+            for timing in self._timer.stop(samples, tokens):
+                self._growth.time(*timing)
+                self._paces.append(Pace(timing[0], timing[2]))

@@ -1,0 +1,81 @@
+"""When a run's global batch grows: only if the workers' shares of it would be inefficient, and only in a long run.
+
+A larger batch means fewer steps. That costs a short run more than the time that it saves.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+from collections import deque
+from statistics import median, quantiles
+
+from .engine import LocalSGD
+
+_log = logging.getLogger(__name__)
+#: The batch grows only so far that the run keeps this many steps.
+MIN_STEPS = 50
+#: If the steps are too alike to tell their fixed cost, this many alternate between one and two shares.
+_PROBES = 6
+#: A smaller growth is left to rounding, and a larger one counts once it has lasted for this many steps.
+_NOTICEABLE, _LASTING = 1.2, 6
+
+
+class Growth:
+    """Measures this worker's smallest efficient batch, and scales the learning rate to the batch of all workers.
+
+    Args:
+        batch_size: The planned rows of a step.
+        steps: The planned steps, or 0 if they are unknown.
+    """
+
+    def __init__(self, engine: LocalSGD, batch_size: int, steps: int):
+        self.limit = max(steps / MIN_STEPS, 1.0)
+        #: The rows of a step whose time is half fixed cost, once they have been measured.
+        self.smallest = 0.0
+        self._engine, self._batch_size = engine, batch_size
+        self._timings: deque[tuple[float, float, int]] = deque(maxlen=32)  # tokens, seconds and rows
+        self._probes_left, self._is_measured = 0.0, self.limit < _NOTICEABLE
+        self._grown_for, self._has_logged = 0, False
+
+    @property
+    def needs_probes(self) -> bool:
+        tokens = [each[0] for each in self._timings]
+        return not self._is_measured and len(tokens) >= 2 and max(tokens) < 1.2 * min(tokens)
+
+    def start_probes(self) -> None:
+        self._probes_left, self._is_measured = _PROBES, True
+
+    def probe(self, steps: float) -> int:
+        """Return the factor for a batch that makes up this fraction of a step."""
+        self._probes_left = max((left := self._probes_left) - steps, 0)
+        return 2 if left > steps / 2 and int(left - steps / 2) % 2 else 1
+
+    def time(self, rows: int, tokens: float, seconds: float) -> None:
+        """Record a step, and fit a line to the last ones. It uses tokens, because rows differ in length."""
+        if not (rows and seconds and self.limit >= _NOTICEABLE):
+            return
+        self._timings.append((tokens or rows, seconds, rows))
+        pairs = itertools.permutations(self._timings, 2)
+        if len(slopes := [(b[1] - a[1]) / (b[0] - a[0]) for a, b in pairs if b[0] > 1.4 * a[0]]) >= 2 * _PROBES:
+            slope, sums = (
+                quantiles(slopes)[2],
+                [sum(column) for column in zip(*self._timings)],
+            )  # noise favors no growth
+            fixed_s = median(seconds - slope * tokens for tokens, seconds, _ in self._timings)
+            self.smallest = fixed_s / slope * sums[2] / sums[0] if slope > 0 else math.inf
+            self._is_measured = True
+
+    def follow(self, rows: float) -> None:
+        """Take the rows that all workers now train per step."""
+        growth = rows / self._batch_size
+        is_grown = growth >= _NOTICEABLE and not self._probes_left
+        self._grown_for = self._grown_for + 1 if is_grown else 0
+        self._engine.grow_batch(growth if self._grown_for >= _LASTING else 1.0)
+        if self._grown_for >= _LASTING and not self._has_logged:
+            self._has_logged = True
+            _log.warning(
+                f"the global batch has grown from {self._batch_size} to about {rows:.0f} examples and the learning rate by "
+                f"{math.sqrt(growth):.2f}x, because smaller shares would be too small for the workers or their link"
+            )
