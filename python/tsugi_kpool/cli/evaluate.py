@@ -23,6 +23,7 @@ from .common import CommandError
 from .finetuning import config_from, explained
 
 _SHOWN = 3
+Rows = Iterable[tuple[str, Example]]
 
 
 @explained
@@ -52,9 +53,7 @@ def main(options: argparse.Namespace) -> int:
     return 0
 
 
-def _ask_model(
-    config: FinetuneConfig, examples: Examples, rows: Iterable[tuple[str, Example]], console: Console
-) -> Score:
+def _ask_model(config: FinetuneConfig, examples: Examples, rows: Rows, console: Console) -> Score:
     with console.capturing():
         from ..data.tokens import Encoder
         from ..finetuning.answers import Examiner
@@ -75,13 +74,12 @@ def _ask_model(
     return score
 
 
-def _ask_server(url: str, name: str | None, rows: Iterable[tuple[str, Example]], console: Console) -> Score:
+def _ask_server(url: str, name: str | None, rows: Rows, console: Console) -> Score:
     client, score = Client(url, name or ""), Score()
     names = [each for each in client.models if name in (each, each.removesuffix(":latest"))]
     if not names and len(client.models) > 1:
-        raise CommandError(
-            f"pass one of the models of {url} as MODEL, and the URL as --against: {', '.join(client.models)}"
-        )
+        listed = ", ".join(client.models)
+        raise CommandError(f"pass one of the models of {url} as MODEL, and the URL as --against: {listed}")
     model = next(iter(names or client.models), name or "")
     console.say("server", f"{model} at {client.url}")
     if name and not names and client.models:

@@ -26,9 +26,9 @@ def config_from(options: argparse.Namespace, file: Path | None = None, **more: s
     names = {field.name for field in dataclasses.fields(FinetuneConfig)}
     given = {name: value for name, value in vars(options).items() if name in names and value is not None}
     try:
-        return (
-            FinetuneConfig.from_yaml(file, **given) if file else FinetuneConfig.from_dict({"data": ""} | given | more)
-        )
+        if file:
+            return FinetuneConfig.from_yaml(file, **given)
+        return FinetuneConfig.from_dict({"data": ""} | given | more)
     except OSError as error:
         raise CommandError(f"--config {file} could not be read: {error.strerror}") from None
     except ValueError as error:

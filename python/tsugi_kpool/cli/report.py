@@ -47,7 +47,7 @@ def _read(path: str, key_file: Path | None) -> list[Source]:
 def page(sources: Sequence[Source]) -> str:
     """Return the report's HTML, which has no external resources or scripts."""
     runs = [source for source in sources if isinstance(source, Run)]
-    parts = [] if not runs else [_overview(runs), *map(_run, runs)]
+    parts = [_overview(runs), *map(_run, runs)]
     parts += [_benchmark(source) for source in sources if isinstance(source, Benchmark)]
     parts += [_simulation(source) for source in sources if isinstance(source, Simulation)]
     parts += [_coordinator(source) for source in sources if isinstance(source, CoordinatorLog)]
@@ -73,23 +73,23 @@ def _curve(title: str, caption: str, lines: Sequence[Line], x: Axis, y: Axis, li
     return figure(title, caption, *plot(lines, x, y, limit))
 
 
+def _lines(series: Mapping[str, Sequence[Sequence[float]]], x: int = 0, y: int = 1, scale: float = 1) -> list[Line]:
+    """Return one line per series, from the columns ``x`` and ``y`` of its rows."""
+    return [Line(name, [(r[x], scale * r[y]) for r in rows], key) for key, (name, rows) in enumerate(series.items())]
+
+
 def _losses(title: str, caption: str, methods: Mapping[str, Sequence[tuple[float, float, float]]], y: Axis) -> str:
     """Plot each method's (seconds, bytes, loss) as loss against time and against bytes."""
-    charts = []
-    for i, (x, over) in enumerate(zip(_axes(row for rows in methods.values() for row in rows), ("time", "bytes"))):
-        lines = [
-            Line(name, [(row[i], row[2]) for row in rows], key) for key, (name, rows) in enumerate(methods.items())
-        ]
-        charts.append(_curve(f"{title} {over}", caption, lines, x, y))
-    return _pair(*charts)
+    time, sent = _axes(row for rows in methods.values() for row in rows)
+    left = _curve(f"{title} time", caption, _lines(methods, 0, 2), time, y)
+    return _pair(left, _curve(f"{title} bytes", caption, _lines(methods, 1, 2), sent, y))
 
 
 def _axes(rows: Iterable[tuple[float, ...]]) -> tuple[Axis, Axis]:
     """Return axes for the first two columns, seconds and bytes."""
     seconds, sent, *_ = map(max, zip(*rows))
-    return Axis("training time", unit_of(SECONDS, seconds), from_zero=True), Axis(
-        "sent per rank", unit_of(BYTES, sent), from_zero=True
-    )
+    time = Axis("training time", unit_of(SECONDS, seconds), from_zero=True)
+    return time, Axis("sent per rank", unit_of(BYTES, sent), from_zero=True)
 
 
 def _mean(values: Sequence[float]) -> float | None:
@@ -101,7 +101,6 @@ def _waited(step: Step) -> str:
 
 
 def _overview(runs: Sequence[Run]) -> str:
-    """Return the summary table and loss curves of all runs."""
     timed = [run for run in runs if run.steps]
     if not timed:
         return ""
@@ -112,9 +111,8 @@ def _overview(runs: Sequence[Run]) -> str:
         some = max(1, len(known) // 20)
         ends = [_mean([step.loss or 0.0 for step in part]) for part in (known[:some], known[-some:])]
         window = _mean([decision.held for decision in run.decisions if decision.fired])
-        rows.append(
-            (run.name, last.step + 1, time.show(last.seconds), *ends, sent.show(last.bytes), _waited(last), window)
-        )
+        seconds, traffic = time.show(last.seconds), sent.show(last.bytes)
+        rows.append((run.name, last.step + 1, seconds, *ends, traffic, _waited(last), window))
         losses[f"{key + 1} {run.name}"] = [(step.seconds, step.bytes, step.loss or 0.0) for step in known]
     headers = ["", "steps", "time", "loss, first 5%", "loss, last 5%", "sent", "waited", "steps per FIRE"]
     caption = "Training loss on the first rank, averaged over neighboring steps."
@@ -123,8 +121,8 @@ def _overview(runs: Sequence[Run]) -> str:
 
 
 def _run(run: Run) -> str:
-    known = run.settings
-    caption, all_learn = "", known.get("all_learn", False)
+    known, caption = run.settings, ""
+    all_learn, wire = known.get("all_learn", False), known.get("wire_dtype")
     sparse = [decision for decision in run.decisions if decision.share is not None]
     if known:
         ranks = f"{known.get('world_size')} rank{'' if known.get('world_size') == 1 else 's'}"
@@ -132,24 +130,19 @@ def _run(run: Run) -> str:
         if sparse:
             caption = f"Local SGD on {ranks}, with the variance trigger from step {sparse[0].step}"
         elif all_learn:
-            caption = f"Local SGD on {ranks}, {some} fragments per sync, in {known.get('wire_dtype')}"
+            caption = f"Local SGD on {ranks}, {some} fragments per sync, in {wire}"
         else:
             caption = f"{some} adapters per step on {ranks}, {known.get('aggregation_mode')}"
         if not all_learn and known.get("aggregation_mode") != "synchronous":
-            caption += (
-                f", trigger {known.get('trigger')} {known.get('threshold')}, wire_dtype {known.get('wire_dtype')}"
-            )
+            caption += f", trigger {known.get('trigger')} {known.get('threshold')}, wire_dtype {wire}"
         caption += ". "
     parts = [_timeline(run.decisions, all_learn)] if run.decisions else []
     if sparse:
         parts = [_pair(*_held(sparse)), _layers(sparse)]
     if any(not decision.fired for decision in run.decisions):
-        windows = [(decision.step, decision.held) for decision in run.decisions if decision.fired]
-        explanation = "Mean number of steps accumulated per FIRE."
-        lengths = _curve(
-            "Windows", explanation, [Line("window", windows)], STEP, Axis("steps per FIRE", from_zero=True)
-        )
-        parts.append(_pair(_trigger(run), lengths))
+        windows = Line("window", [(decision.step, decision.held) for decision in run.decisions if decision.fired])
+        explanation, y = "Mean number of steps accumulated per FIRE.", Axis("steps per FIRE", from_zero=True)
+        parts.append(_pair(_trigger(run), _curve("Windows", explanation, [windows], STEP, y)))
     parts.append(_pair(_drift(run), _ranks(run)))
     return _section(run.name, caption + " ".join(run.notes), *parts)
 
@@ -254,16 +247,10 @@ def _benchmark(benchmark: Benchmark) -> str:
     if any(result.curve for result in results):
         curves = {result.method: result.curve for result in results}
         charts = _losses("Loss over", "Training loss for the first seed.", curves, LOSS) + charts
-    rows = [
-        (
-            f"{key + 1} {r.method}",
-            r.tokens_per_s,
-            f"{1 - r.computed_s / r.seconds:.0%}" if r.seconds else "-",
-            sent.show(r.bytes),
-            f"{r.fires:.0f} / {r.holds:.0f}",
-        )
-        for key, r in enumerate(results)
-    ]
+    rows = []
+    for key, r in enumerate(results, 1):
+        idle = f"{1 - r.computed_s / r.seconds:.0%}" if r.seconds else "-"
+        rows.append((f"{key} {r.method}", r.tokens_per_s, idle, sent.show(r.bytes), f"{r.fires:.0f} / {r.holds:.0f}"))
     headers = ["", "tokens/s", "time not computing", "sent per rank", "FIRE / HOLD"]
     seeds = sorted({result.seeds for result in results})
     caption = f"{len(results)} method{'s' if len(results) > 1 else ''}, {' to '.join(map(str, seeds[:: max(1, len(seeds) - 1)]))} seed{'' if seeds == [1] else 's'} each."
@@ -271,23 +258,15 @@ def _benchmark(benchmark: Benchmark) -> str:
 
 
 def _simulation(simulation: Simulation) -> str:
-    nodes = Axis("nodes", logarithmic=True)
-    goodput, pace = (
-        [
-            Line(name, [(row[0], 100 * row[i]) for row in rows], key)
-            for key, (name, rows) in enumerate(simulation.methods.items())
-        ]
-        for i in (1, 2)
-    )
+    nodes, percent = Axis("nodes", logarithmic=True), Axis("goodput, %", from_zero=True)
     caption = "Useful throughput as a share of the ideal."
-    left = _curve("Goodput", caption, goodput, nodes, Axis("goodput, %", from_zero=True))
+    left = _curve("Goodput", caption, _lines(simulation.methods, y=1, scale=100), nodes, percent)
     caption = "The only losses are from waiting for stragglers and the network."
-    right = _curve("Goodput without failures", caption, pace, nodes, Axis("goodput, %", from_zero=True))
+    right = _curve("Goodput without failures", caption, _lines(simulation.methods, y=2, scale=100), nodes, percent)
     return _section(simulation.name, "Simulated, not measured.", legend(list(simulation.methods)), _pair(left, right))
 
 
 def _coordinator(log: CoordinatorLog) -> str:
-    """Plot an elastic run, and each worker's contribution to it."""
     longest = max(points[-1][0] for points in (*log.added.values(), *log.metrics.values()))
     time = Axis("time", unit_of(SECONDS, longest), from_zero=True)
     series = {"throughput": _rates(log.metrics.get("samples", ()), longest / 50), **log.metrics}
@@ -303,10 +282,9 @@ def _coordinator(log: CoordinatorLog) -> str:
         if log.metrics
     ]
     total = sum(points[-1][1] for points in log.added.values()) or 1.0
-    lines = [Line(name, points, key) for key, (name, points) in enumerate(log.added.items())]
     rows = [(name, f"{points[-1][1]:,.0f}", f"{points[-1][1] / total:.1%}") for name, points in log.added.items()]
     caption = "Steps that each worker contributed. Its line is flat or ends when it is offline."
-    charts.append(_curve("Contribution per worker", caption, lines, time, Axis("steps", from_zero=True)))
+    charts.append(_curve("Contribution per worker", caption, _lines(log.added), time, Axis("steps", from_zero=True)))
     pairs = [_pair(*charts[i : i + 2]) for i in range(0, len(charts), 2)]
     data = table(["", "steps", "share"], rows)
     return _section(log.name, f"{len(rows)} workers.", *pairs, legend(list(log.added)), data)

@@ -5,6 +5,7 @@ The files may be truncated, corrupt or unrelated. Corrupt lines are skipped and 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -55,6 +56,7 @@ class Run:
     decisions: list[Decision] = field(default_factory=list)
     ranks: dict[int, Step] = field(default_factory=dict)  # the last step of each rank
     notes: list[str] = field(default_factory=list)
+    corrupt: int = 0  # lines that were skipped
 
 
 @dataclass(frozen=True)
@@ -113,14 +115,15 @@ def read(paths: Sequence[Path]) -> list[Source]:
             found += _results(path)
             continue
         below = [path] if path.is_file() else sorted(path.rglob("*.json*"))
-        folders = dict.fromkeys(file.parent for file in below if _FILE.fullmatch(file.name))
-        here: list[Source] = [run for folder in folders if (run := _run(folder, _name(folder, path))) is not None]
+        here: list[Source] = []
+        for folder in dict.fromkeys(file.parent for file in below if _FILE.fullmatch(file.name)):
+            is_below = path in folder.parents
+            if run := _run(folder, str(folder.relative_to(path)) if is_below else folder.resolve().name):
+                here.append(run)
         for file in below:
             if file.parent == path and not _FILE.fullmatch(file.name):
-                try:
+                with contextlib.suppress(CommandError):  # a folder may contain unrelated files
                     here += _results(file)
-                except CommandError:
-                    continue  # a folder may contain unrelated files
         if not here:
             raise CommandError(
                 f"{path} has nothing to plot: expected a diagnostics_dir (with "
@@ -130,11 +133,6 @@ def read(paths: Sequence[Path]) -> list[Source]:
     return found
 
 
-def _name(folder: Path, given: Path) -> str:
-    below = folder.relative_to(given) if given.is_dir() else Path()
-    return str(below) if below.parts else folder.resolve().name
-
-
 def _number(value: Any) -> float | None:
     """Return the value as a float, or None unless it is a number small enough to sum and square."""
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not abs(value) < 1e100:
@@ -142,12 +140,15 @@ def _number(value: Any) -> float | None:
     return float(value)
 
 
+def _numbers(row: Mapping[str, Any], *names: str) -> list[Any]:
+    return [_number(row.get(name)) for name in names]
+
+
 def _count(value: Any) -> int | None:
     return value if isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 2**53 else None
 
 
 def _parse(text: str) -> Any:
-    """Parse JSON, or return None."""
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
@@ -155,38 +156,36 @@ def _parse(text: str) -> Any:
 
 
 def _run(folder: Path, name: str) -> Run | None:
-    """Read a diagnostics folder, or return None if no line is usable."""
     files: dict[str, dict[int, Path]] = {"steps": {}, "decisions": {}}
     for path in folder.iterdir():
         if match := _FILE.fullmatch(path.name):
             files[match[1]][int(match[2])] = path
-    run, corrupt = Run(name), [0]
+    run = Run(name)
     for rank, path in sorted(files["steps"].items()):
-        settings, steps = _steps(_rows(path, corrupt), run.notes if not run.steps else [])
+        settings, steps = _steps(_rows(path, run), run.notes if not run.steps else [])
         if steps:
             run.ranks[rank] = steps[-1]
             if not run.steps:
                 run.settings, run.steps = settings, steps
     for _, path in sorted(files["decisions"].items()):
-        run.decisions = _decisions(_rows(path, corrupt), run.steps[-1].step if run.steps else None)
+        run.decisions = _decisions(_rows(path, run), run.steps[-1].step if run.steps else None)
         if run.decisions:
             break
-    if corrupt[0]:
-        run.notes.append(f"{corrupt[0]} corrupt line{'s were' if corrupt[0] > 1 else ' was'} skipped.")
+    if run.corrupt:
+        run.notes.append(f"{run.corrupt} corrupt line{'s were' if run.corrupt > 1 else ' was'} skipped.")
     if run.steps and not any(step.loss is not None for step in run.steps):
         run.notes.append("No loss was recorded: call pool.record_loss(loss) inside `with pool.step():`.")
     return run if run.steps or run.decisions else None
 
 
-def _rows(path: Path, corrupt: list[int]) -> Iterator[dict[str, Any]]:
+def _rows(path: Path, run: Run) -> Iterator[dict[str, Any]]:
     """Yield the file's JSON lines. Count corrupt lines, except an unfinished last one."""
     with path.open(encoding=encoding_of(path), errors="replace") as file:
         for line in file:
-            row = _parse(line)
-            if isinstance(row, dict):
+            if isinstance(row := _parse(line), dict):
                 yield row
             elif line.endswith("\n") and line.strip():
-                corrupt[0] += 1
+                run.corrupt += 1
 
 
 def _steps(rows: Iterator[dict[str, Any]], notes: list[str]) -> tuple[Mapping[str, Any], list[Step]]:
@@ -195,11 +194,10 @@ def _steps(rows: Iterator[dict[str, Any]], notes: list[str]) -> tuple[Mapping[st
     steps: list[Step] = []
     began, before, last = None, 0.0, 0.0  # start of this segment; training time before it; training time so far
     for row in rows:
-        at = _number(row.get("time"))
+        step, at = _count(row.get("step")), _number(row.get("time"))
         if isinstance(row.get("run"), dict):
             settings, began, before = row["run"], at, last
             continue
-        step = _count(row.get("step"))
         if step is None or at is None:
             continue
         if steps and step <= steps[-1].step:
@@ -210,9 +208,7 @@ def _steps(rows: Iterator[dict[str, Any]], notes: list[str]) -> tuple[Mapping[st
                 notes[:] = ["An earlier run in the same folder is not shown."]
         began = at if began is None else began
         last = max(before + at - began, steps[-1].seconds if steps else 0.0)
-        loss, sent, waited, *drift = (
-            _number(row.get(n)) for n in ("loss", "bytes", "waited_ms", "drift_ms", "bound_ms")
-        )
+        loss, sent, waited, *drift = _numbers(row, "loss", "bytes", "waited_ms", "drift_ms", "bound_ms")
         steps.append(Step(step, last, loss, sent or 0.0, (waited or 0.0) / 1e3, *drift))
     return settings, steps
 
@@ -224,9 +220,7 @@ def _decisions(rows: Iterator[dict[str, Any]], last: int | None) -> list[Decisio
         if step is None or adapter is None or (last is not None and step > last):
             continue
         reason, held, sent = row.get("reason"), _count(row.get("m")) or 0, _number(row.get("bytes")) or 0.0
-        names = "V", "signal", "statistic", "threshold", "fired"
-        variance, signal, statistic, threshold, share = (_number(row.get(name)) for name in names)
-        compared = variance, signal, statistic, threshold, share, _layers(row.get("layers"))
+        compared = [*_numbers(row, "V", "signal", "statistic", "threshold", "fired"), _layers(row.get("layers"))]
         fired, planned = row.get("decision") == "FIRE", bool(row.get("planned"))
         found[step, adapter, reason == "fire_flush"] = Decision(step, adapter, fired, held, planned, sent, *compared)
     return sorted(found.values(), key=lambda decision: decision.step)
@@ -252,8 +246,7 @@ def _results(path: Path) -> Sequence[Source]:
         return logs
     if isinstance(document, dict) and isinstance(document.get("rows"), list):  # the first format of `benches link`
         lines = document["rows"]
-    results = _methods(lines or [document])
-    if not results:
+    if not (results := _methods(lines or [document])):
         raise CommandError(
             f"{path} has nothing to plot: expected a coordinator log, or results of `benches link`, `benches ablation` or `simulate --json`"
         )
@@ -264,9 +257,8 @@ def _simulated(rows: Any) -> dict[str, list[tuple[float, ...]]]:
     found: dict[str, list[tuple[float, ...]]] = {}
     for row in rows if isinstance(rows, list) else ():
         if isinstance(row, dict):
-            names = ("nodes", "goodput", "pace", "availability", "bytes")
-            values = [value for name in names if (value := _number(row.get(name))) is not None]
-            if len(values) == len(names):
+            values = _numbers(row, "nodes", "goodput", "pace", "availability", "bytes")
+            if None not in values:
                 found.setdefault(str(row.get("method")), []).append(tuple(values))
     return found
 
@@ -296,7 +288,7 @@ def history(name: str, rows: Sequence[Mapping[str, Any]]) -> CoordinatorLog:
 def _methods(rows: Sequence[Any]) -> list[Result]:
     """Parse rows of `benches link`, [method, seed, [result per rank]], or `benches ablation`, [method, lr, seed, result].
 
-    With several learning by_lr, each method is shown at its best one.
+    With several learning rates, each method is shown at its best one.
     """
     found: dict[str, dict[float, list[dict[str, Any]]]] = {}
     for row in rows:
