@@ -128,9 +128,8 @@ def _guess_code_page(path: Path) -> str | None:
                 continue
             sample += line if len(sample) < _CHUNK else b""
             lines, utf8_lines = lines + 1, utf8_lines + ("\ufffd" not in line.decode(errors="replace"))
-            is_western = is_western and not (
-                _UTF8.search(line) or _NOT_WESTERN.search(line.decode("cp1252", "replace"))
-            )
+            if is_western and (_UTF8.search(line) or _NOT_WESTERN.search(line.decode("cp1252", "replace"))):
+                is_western = False
     if is_western and not utf8_lines:
         return "cp1252"
     if utf8_lines > lines / 20 or sum(byte > 127 for byte in sample) < _MIN_EVIDENCE:

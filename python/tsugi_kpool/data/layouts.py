@@ -44,9 +44,8 @@ def trained_turns(messages: list[Message]) -> list[int]:
 def _pair(fields: Mapping[str, Any], unknown_keys: set[str]) -> list[Message]:
     question, answer = fields["question"], fields["answer"]
     if isinstance(question, list) and question and isinstance(question[0], dict):  # TRL trains only the completion
-        prompt = [
-            m | {"train": False} if m["role"] == "assistant" else m for m in read_messages(question, unknown_keys)
-        ]
+        prompt = read_messages(question, unknown_keys)
+        prompt = [m | {"train": False} if m["role"] == "assistant" else m for m in prompt]
     else:
         text, context = as_text(question, "the question"), as_text(fields.get("context"), "the input")
         prompt = [{"role": "user", "content": f"{text}\n\n{context}" if text and context else text}]

@@ -84,11 +84,8 @@ _EXTENSIONS = {
 # Probes use words that survive escaping, trimming and JSON.
 _SYSTEM, _USER, _ANSWER = ({"role": role, "content": f"zq0{role}0qz"} for role in ("system", "user", "assistant"))
 _CALL = {"type": "function", "function": {"name": "zq0called0qz", "arguments": {"key": "zq0argument0qz"}}}
-_TOOL_USE: list[Any] = [
-    _USER,
-    _ANSWER | {"content": "", "tool_calls": [_CALL]},
-    {"role": "tool", "content": "zq0result0qz"},
-]
+_RESULT = {"role": "tool", "content": "zq0result0qz"}
+_TOOL_USE: list[Any] = [_USER, _ANSWER | {"content": "", "tool_calls": [_CALL]}, _RESULT]
 _SCHEMA = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": ["key"]}
 _TOOLS = [{"type": "function", "function": {"name": "zq0listed0qz", "description": "A tool.", "parameters": _SCHEMA}}]
 
@@ -201,9 +198,8 @@ class ChatTemplate:
                 for call in message["tool_calls"]:
                     function, given, count = call["function"], call.get("id"), count + 1
                     if as_string:
-                        call["function"] = function | {
-                            "arguments": json.dumps(function["arguments"], ensure_ascii=False)
-                        }
+                        arguments = json.dumps(function["arguments"], ensure_ascii=False)
+                        call["function"] = function | {"arguments": arguments}
                     if short_ids:
                         call["id"] = given if given and re.fullmatch("[a-zA-Z0-9]{9}", given) else f"call{count:05}"
                         pending.append((given, call["id"], function["name"]))

@@ -177,9 +177,8 @@ class Encoder:
         stops = self._given_stops
         if stops is None:
             own = self.added_tokens_in(self.template.closing)[-1:]
-            own = own or [
-                t for call in (False, True) for t in self.added_tokens_in(self.template.before_reply(call))[:1]
-            ]
+            if not own:
+                own = [t for call in (False, True) for t in self.added_tokens_in(self.template.before_reply(call))[:1]]
             stops = [self.tokenizer.eos_token, *own]
         return [token for token in stops if token and token not in self._unlearned]
 

@@ -18,6 +18,7 @@ from .tables import HEADER_LINES, choose_header
 
 #: openpyxl keeps the table of distinct strings in memory.
 _MAX_STRING_BYTES = 2**29
+Rows = Iterator[tuple[str, tuple[str, ...], list[str]]]
 
 
 def is_workbook(path: Path) -> bool:
@@ -28,7 +29,7 @@ def is_workbook(path: Path) -> bool:
         return False
 
 
-def read_workbook(path: Path, columns: Columns, report: Report) -> Iterator[tuple[str, tuple[str, ...], list[str]]]:
+def read_workbook(path: Path, columns: Columns, report: Report) -> Rows:
     """Yield the location, column names and cells of each row, from all visible sheets that have a known layout."""
     openpyxl = require("openpyxl", "Excel files")
     try:
@@ -42,9 +43,7 @@ def read_workbook(path: Path, columns: Columns, report: Report) -> Iterator[tupl
         raise DataError(f"{path} is not a valid Excel file: {first_line(error)}. Save it again, or as CSV") from None
 
 
-def _read_sheets(
-    workbook: Any, path: Path, columns: Columns, report: Report
-) -> Iterator[tuple[str, tuple[str, ...], list[str]]]:
+def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) -> Rows:
     errors, is_read = [], False
     for sheet in workbook.worksheets:
         name = f"{path}, sheet {sheet.title!r}" if len(workbook.worksheets) > 1 else str(path)

@@ -43,9 +43,8 @@ class Examiner:
                         answer = self.reply(prompt, len(wanted) + 16)
                     else:
                         answer = self._decode(likeliest[: wrong[0] + 1].tolist())
-                    score.failures.append(
-                        Failure(where, question_of(messages, index), text_of(messages[index]), answer)
-                    )
+                    question, expected = question_of(messages, index), text_of(messages[index])
+                    score.failures.append(Failure(where, question, expected, answer))
         score.loss = total / count if count else None
         return score
 
@@ -53,12 +52,9 @@ class Examiner:
         """Return a row's first question, the expected answer and the prompt's tokens. A text is asked by its start."""
         ids, trained = self._encoder.encode(where, example)[0]
         if "text" in example:
-            decode, length = self._encoder.tokenizer.decode, min((len(ids) + 1) // 2, 32)
-            return (
-                decode(ids[:length], skip_special_tokens=True),
-                self._decode(ids[length:][:48].tolist()),
-                ids[:length],
-            )
+            start, rest = np.split(ids, [min((len(ids) + 1) // 2, 32)])
+            question = self._encoder.tokenizer.decode(start, skip_special_tokens=True)
+            return question, self._decode(rest[:48].tolist()), start
         messages, index = example["messages"], trained_turns(example["messages"])[0]
         return question_of(messages, index), text_of(messages[index]), ids[: np.argmax(trained)]
 

@@ -149,20 +149,12 @@ def _pack(examples: Sequence[Tokens]) -> dict[str, Tensor]:
 
 
 def _packed_attention(
-    module: nn.Module,
-    query: Tensor,
-    key: Tensor,
-    value: Tensor,
-    _: Any,
-    *,
-    to_rows: Tensor,
-    from_rows: Tensor,
-    **kwargs: Any,
+    module: nn.Module, q: Tensor, k: Tensor, v: Tensor, _: Any, *, to_rows: Tensor, from_rows: Tensor, **kwargs: Any
 ) -> tuple[Tensor, None]:
     """Gather [1, heads, tokens, size] into one row per example, attend causally, and pack the result again."""
 
     def unpack(states: Tensor) -> Tensor:
         return states[0].transpose(0, 1).index_select(0, to_rows.flatten()).unflatten(0, to_rows.shape).transpose(1, 2)
 
-    output, _ = ALL_ATTENTION_FUNCTIONS["sdpa"](module, unpack(query), unpack(key), unpack(value), None, **kwargs)
+    output, _ = ALL_ATTENTION_FUNCTIONS["sdpa"](module, unpack(q), unpack(k), unpack(v), None, **kwargs)
     return output.flatten(0, 1).index_select(0, from_rows)[None], None

@@ -17,17 +17,15 @@ from .splits import Splits
 
 _MARK = "<!-- Written by tsugi-kpool. Remove this line to keep your own changes. -->"
 #: What is uploaded. The other files of the folder hold local paths or the user's data.
-_UPLOADED = (
-    "README.md loss.png adapter_* tokenizer* chat_template.jinja generation_config.json additional_chat_templates/*"
-)
+_UPLOADED = f"""README.md loss.png adapter_* tokenizer* chat_template.jinja generation_config.json
+additional_chat_templates/* {CHAT_SETTINGS} special_tokens_map.json vocab.* merges.txt"""
 
 
 def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> None:
     """Replace PEFT's card, which is a form without content. A card that the user has written stays."""
     file, config, name = result.out / "README.md", result.config, result.config.push_to_hub or result.out.resolve().name
-    if file.exists() and not any(
-        text in file.read_text("utf-8", "replace") for text in (_MARK, "[More Information Needed]")
-    ):
+    existing = file.read_text("utf-8", "replace") if file.exists() else _MARK
+    if _MARK not in existing and "[More Information Needed]" not in existing:
         return
     is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
     base = Path(source.base).resolve().name if is_local else source.base
@@ -42,10 +40,8 @@ def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> Non
         facts["Held-out loss"] = f"{min(losses[1:] or losses) if config.keep_best else losses[-1]:.3f}"
     if result.answers:
         facts["Checked training answers that it reproduces"] = f"{result.reproduced} of {result.answers}"
-    table, cls = (
-        "".join(f"| {key} | {value} |\n" for key, value in facts.items()),
-        model_class(source, data.examples.is_earlier).__name__,
-    )
+    table = "".join(f"| {key} | {value} |\n" for key, value in facts.items())
+    cls = model_class(source, data.examples.is_earlier).__name__
     file.write_text(
         f"---\n{metadata.to_yaml()}\n---\n{_MARK}\n\n# {name.rpartition('/')[2]}\n\n"
         f"A LoRA adapter for `{base}`, trained with [tsugi-kpool](https://github.com/tsugiai/tsugi-kpool).\n\n"
@@ -77,8 +73,7 @@ def create(repository: str) -> None:
 def upload(repository: str, out: Path) -> str:
     with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
         url = HfApi().create_repo(repository, private=True, exist_ok=True)  # it adds the owner to a bare name
-        patterns = [*_UPLOADED.split(), CHAT_SETTINGS, "special_tokens_map.json", "vocab.*", "merges.txt"]
         HfApi().upload_folder(
-            repo_id=url.repo_id, folder_path=out, allow_patterns=patterns, commit_message="Upload the adapter"
+            repo_id=url.repo_id, folder_path=out, allow_patterns=_UPLOADED.split(), commit_message="Upload the adapter"
         )
     return str(url)

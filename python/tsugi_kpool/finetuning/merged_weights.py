@@ -182,8 +182,6 @@ class Merger:
         for number, file in enumerate(files):
             (folder / f"{number}").rename(folder / (file if len(files) > 1 else "model.safetensors"))
         if len(files) > 1:
-            index = {
-                "metadata": {"total_size": total},
-                "weight_map": {k: f for f, keys in zip(files, shards) for k in keys},
-            }
+            weight_map = {key: file for file, keys in zip(files, shards) for key in keys}
+            index = {"metadata": {"total_size": total}, "weight_map": weight_map}
             (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=2), encoding="utf-8")

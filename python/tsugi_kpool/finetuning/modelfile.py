@@ -51,9 +51,8 @@ class Markup(NamedTuple):
 
 def _literal(text: str) -> str:
     """Quote what Go or the Modelfile would take for syntax."""
-    return re.sub(
-        r'\{\{|\{$|"""|\r', lambda match: '{{ "' + "".join(f"\\x{ord(c):02x}" for c in match[0]) + '" }}', text
-    )
+    syntax = r'\{\{|\{$|"""|\r'
+    return re.sub(syntax, lambda match: '{{ "' + "".join(f"\\x{ord(c):02x}" for c in match[0]) + '" }}', text)
 
 
 def _prompt(tokenizer: Any, turns: list[str], system: str | None, variables: dict[str, Any]) -> str:
@@ -78,10 +77,8 @@ def find_markup(tokenizer: Any, system: str | None, variables: dict[str, Any]) -
     for turns in _SAMPLES:
         for each in (system, "Be brief.") if len(parts) == 3 else (None,):
             if markup.render(turns, each) != _prompt(tokenizer, turns, each, variables):
-                return (
-                    markup,
-                    f"{'several turns' if turns[1:] else 'a single question'}{' with a system prompt' * bool(each)}",
-                )
+                kind = "several turns" if turns[1:] else "a single question"
+                return markup, f"{kind} with a system prompt" if each else kind
     return markup, None
 
 
@@ -101,9 +98,8 @@ def write_modelfile(folder: Path, source: ModelSource) -> Iterator[str]:
         markup, system = markup._replace(without_system=system.join(markup.with_system)), None
     lines += [f'TEMPLATE """{markup.go_template() if markup else "{{ .Prompt }}"}"""']
     lines += [f'SYSTEM """{system}"""'] if system and markup else []
-    lines += [
-        f'PARAMETER stop "{stop}"' for stop in dict.fromkeys([*source.stops, *filter(None, [tokenizer.eos_token])])
-    ]
+    stops = dict.fromkeys([*source.stops, *filter(None, [tokenizer.eos_token])])
+    lines += [f'PARAMETER stop "{stop}"' for stop in stops]
     lines += ["# Greedy decoding, as in `tsugi-kpool chat`. Raise the temperature for varied answers."]
     lines += ["PARAMETER temperature 0", "PARAMETER repeat_penalty 1"]
     (folder / "Modelfile").write_text("\n".join(lines) + "\n", encoding="utf-8", newline="")

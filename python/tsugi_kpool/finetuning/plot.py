@@ -28,11 +28,9 @@ def plot_loss(history: list[dict[str, Any]], title: str, path: Path) -> None:
             axes.plot(*means, color=_TRAINING, lw=2, label="training" + f" (mean of {window})" * (window > 1))
         if held_out:
             axes.plot(list(held_out), list(held_out.values()), "o--", color=_HELD_OUT, lw=1.2, label="held-out")
+            style = {"xytext": (0, 8), "textcoords": "offset points", "ha": "center", "weight": "bold"}
             for step in {min(held_out), max(held_out)}:
-                position = {"xytext": (0, 8), "textcoords": "offset points", "ha": "center"}
-                axes.annotate(
-                    f"{held_out[step]:.3f}", (step, held_out[step]), color=_HELD_OUT, weight="bold", **position
-                )
+                axes.annotate(f"{held_out[step]:.3f}", (step, held_out[step]), color=_HELD_OUT, **style)
         axes.set(xlabel="step", ylabel="loss per trained token")
         axes.set_title(title, parse_math=False)
         axes.margins(0.05, 0.1)

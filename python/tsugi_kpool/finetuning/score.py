@@ -42,7 +42,6 @@ def question_of(messages: list[Message], index: int) -> str:
 
 def text_of(answer: Message) -> str:
     """Return an answer's content, followed by its tool calls in JSON."""
-    calls = [
-        json.dumps(call["function"], ensure_ascii=False, sort_keys=True) for call in answer.get("tool_calls") or ()
-    ]
+    functions = [call["function"] for call in answer.get("tool_calls") or ()]
+    calls = [json.dumps(function, ensure_ascii=False, sort_keys=True) for function in functions]
     return "\n".join(filter(None, [answer.get("content"), *calls]))

@@ -6,7 +6,7 @@ import datetime
 import functools
 import hashlib
 import json
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -112,17 +112,13 @@ def _as_begun(
     """Rebuild the splits of a run that an earlier version began. If the template prints the date, find that day."""
     fraction = defaults.HELD_OUT_FRACTION if config.eval_fraction is None else config.eval_fraction
     is_dated = "strftime_now" in str(encoder.tokenizer.chat_template)
-    for day in _days(began_at(Path(config.out)), is_dated, examples.count):
-        encode = functools.partial(encode_earlier, encoder, today=day)
+    # The likeliest days come first. A copy of the folder has a later time, and the machine may be in another zone.
+    start, earlier = began_at(Path(config.out)), range(-1, -max(3, min(300_000 // examples.count, 400)), -1)
+    for offset in [0, 1, 2, *earlier] if is_dated else [0]:
+        encode = functools.partial(encode_earlier, encoder, today=start + datetime.timedelta(days=offset))
         store = _tokenize(examples, encoder, encode, console)
         train, rest = _split(store, held_out, fraction, encoder, encode, console)
         if train.fingerprint() == stored_settings(config).get("data"):
             console.say("note", "an earlier version began this run, so it keeps that version's examples and defaults")
             break
     return Splits(examples, encoder, train, rest, False, fraction, {"data": train.fingerprint()})
-
-
-def _days(start: datetime.datetime, is_dated: bool, rows: int) -> Iterator[datetime.datetime]:
-    """Yield the likeliest days first. A copy of the folder has a later time, and the machine may be in another zone."""
-    earlier = range(-1, -max(3, min(300_000 // rows, 400)), -1)
-    return (start + datetime.timedelta(days=offset) for offset in ([0, 1, 2, *earlier] if is_dated else [0]))

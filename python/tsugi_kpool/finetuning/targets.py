@@ -75,9 +75,7 @@ def _select(
             fused = [name, f"{name}.weight", *{name.replace(half, "gate_up_proj") for half in ("gate_proj", "up_proj")}]
             found = _ending_in(raw, fused)
             return {path for path in _ending_in(modules, [name]) if f"{path}.weight" not in found}, found
-        linear = {
-            path for path, module in modules.items() if isinstance(module, (nn.Linear, Conv1D)) and module is not head
-        }
+        linear = {path for path, each in modules.items() if isinstance(each, (nn.Linear, Conv1D)) and each is not head}
         if base.config.get_text_config().model_type in _MAMBA:
             linear -= _ending_in(linear, ["out_proj"])
         return linear, _ending_in(raw, usual_parameters)
