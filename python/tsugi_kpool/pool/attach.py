@@ -53,9 +53,8 @@ def attach_pool(
         _check_holds_all(optimizer, members)
     pool: LocalPool | RotatingPool
     if config.all_learn:
-        pool = LocalPool(
-            model, _checked_sync_config(config, address, is_ordinary=False), optimizer, group, address, config, members
-        )
+        settings = _checked_sync_config(config, address, is_ordinary=False)
+        pool = LocalPool(model, settings, optimizer, group, address, config, members)
     else:
         pool = RotatingPool(model, config, members, optimizer=optimizer, group=group, max_grad_norm=max_grad_norm)
         pool.checks.gradient_state = getattr(wrapper, "gradient_state", None)
@@ -124,9 +123,8 @@ def sync_config(config: KPoolLoraConfig) -> SyncConfig:
     same = ("overlap", "max_mbit_s", "sync_timeout_s", "nonfinite_limit", "diagnostics_dir")
     fields: dict[str, Any] = {name: getattr(config, name) for name in same}
     fields |= dict(wire_dtype=str(config.wire_dtype or "int4"), lr_scaling=config.lr_scaling or "adam")
-    return SyncConfig(
-        trigger="round_robin", num_fragments=config.n_adapters, fragments_per_sync=config.k_active, **fields
-    )
+    fields |= dict(num_fragments=config.n_adapters, fragments_per_sync=config.k_active)
+    return SyncConfig(trigger="round_robin", **fields)
 
 
 def _check_holds_all(optimizer: torch.optim.Optimizer, members: Members) -> None:

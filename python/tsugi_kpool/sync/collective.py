@@ -119,9 +119,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         sizes = [f.global_params.numel() for f in self._fragments]
         cycle_bytes = sum(make_delta_wire(self.wire_dtype, numel, ranks.size, 0).bytes for numel in sizes)
         rounds = math.ceil(len(fragments) / config.fragments_per_sync) + bool(extra)
-        self._budget = Budget(
-            config, ddp_bytes=ring_bytes(4 * sum(sizes), ranks.size), dense_bytes=cycle_bytes / rounds
-        )
+        ddp_bytes = ring_bytes(4 * sum(sizes), ranks.size)
+        self._budget = Budget(config, ddp_bytes=ddp_bytes, dense_bytes=cycle_bytes / rounds)
         self._restart()
         self._interval = 1  # steps between syncs
         self._last_duration = 1  # of the last sync on this rank, in steps
@@ -211,10 +210,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             if payload.residual is not None:
                 delta -= payload.residual
             with atomic(self, f):  # before sending, so that a launched collective is never forgotten
-                self._pending = [
-                    *self._pending,
-                    PendingFragment(f, step, f.steps, payload=payload, sent=delta.div_(f.weight or 1.0)),
-                ]
+                sync = PendingFragment(f, step, f.steps, payload=payload, sent=delta.div_(f.weight or 1.0))
+                self._pending = [*self._pending, sync]
                 f.weight, f.steps, f.previous = 0.0, 0, None
             payload.send(self._ranks)
 
@@ -271,9 +268,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         """Return the reports in all ranks' records. Raises SyncError if the ranks disagree."""
         reports, names = [Report(*row[HEADER_LENGTH:RECORD_END]) for row in rows], self._ranks.names
         mismatch = records.check_headers([Header(*row[:HEADER_LENGTH]) for row in rows], names)
-        mismatch = mismatch or records.check_fingerprints(
-            [r.fingerprint for r in reports], names, sync.fragment.index, sync.step
-        )
+        fingerprints = [report.fingerprint for report in reports]
+        mismatch = mismatch or records.check_fingerprints(fingerprints, names, sync.fragment.index, sync.step)
         if mismatch is not None:
             self._ranks.refuse(mismatch)
         return reports
@@ -346,9 +342,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._lr_scaler.close()
         if resumed.head["world_size"] == self.world_size:
             self._lr_scaler.update(resumed.head.get("lr_factor"), 1.0)
-        gathered = self.gather_objects(
-            "compare the adapters", [int(adapter_fingerprint(f.params)) for f in self._fragments]
-        )
+        own = [int(adapter_fingerprint(f.params)) for f in self._fragments]
+        gathered = self.gather_objects("compare the adapters", own)
         if differing := [f.params for f in self._fragments if len({each[f.index] for each in gathered}) > 1]:
             warn_user(
                 f"{len(differing)} fragments differ between ranks; using the weights of rank {self._ranks.names[0]}"
