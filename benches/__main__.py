@@ -30,6 +30,8 @@ PYTHON = {
     "trigger": "training.trigger",
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
+    "elastic-actions": "training.elastic_actions",
+    "elastic-time": "training.elastic_time",
     "elastic-train": "training.elastic_train",
     "elastic-faults": "training.elastic_faults",
     "elastic-scale": "training.elastic_scale",

@@ -139,7 +139,7 @@ def run_schedule(seed: int, faults: int = 6) -> Counter[str]:
         for fault in draw.choices(FAULTS, k=faults):
             world.sleep(draw.uniform(0, 2))
             happened[fault] += 1
-            _inject(world, fault, [process for process in processes if not process.is_dead])
+            inject(world, fault, [process for process in processes if not process.is_dead])
             while fault == "start" or sum(not process.is_dead for process in processes) < 2:
                 start()
                 fault = ""
@@ -157,7 +157,7 @@ def run_schedule(seed: int, faults: int = 6) -> Counter[str]:
     return happened
 
 
-def _inject(world: World, fault: str, workers: list[Process]) -> None:
+def inject(world: World, fault: str, workers: list[Process]) -> None:
     draw, coordinator = world.random, world.coordinator
     if fault in ("kill", "kill all"):
         for process in workers if fault == "kill all" else [draw.choice(workers)]:

@@ -118,7 +118,7 @@ class Process(Clock):
 
     def __init__(self, world: World):
         self.world, self.paused_until, self.is_dead = world, 0.0, False
-        self._skew = world.random.uniform(-30, 30)
+        self.skew = world.random.uniform(-30, 30)
 
     @property
     def address(self) -> Any:
@@ -131,7 +131,7 @@ class Process(Clock):
         return self.world.now
 
     def unix_time(self) -> float:
-        return self.world.now + self._skew
+        return self.world.now + self.skew
 
     def wait(self, is_ready: Callable[[], object], seconds: float) -> bool:
         deadline = self.world.now + seconds

@@ -228,8 +228,12 @@ class SyncCallback(TrainerCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self._flush_at_end(args, state)
         if self.pool is not None and state.is_world_process_zero:
-            print(self.pool.summary())
+            self.show(self.pool.summary())
         self._release(is_finished=not self.is_interrupted)
+
+    def show(self, summary: str) -> None:
+        """Print the handle's summary at the end of training."""
+        print(summary)
 
     def add_scalars(self, state: TrainerState, logs: dict[str, Any]) -> None:
         """Add the handle's metrics to the training logs, before any tracker sees them."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -24,6 +25,7 @@ from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES
 from tsugi_kpool.finetuning import callbacks, folder
 from tsugi_kpool.readers import FIELDS
+from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.server import Server
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
@@ -183,6 +185,8 @@ def test_bad_data_is_reported_before_the_model_and_any_example(capsys):
     ("options", "message"),
     [
         (["--json"], "needs --dry-run"),
+        (["--global-batch-size", "4", "--batch-size", "2"], "are 4 and 2. Set only one"),
+        (["--coordinator", "127.0.0.1:9"], "--coordinator is 127.0.0.1:9 with no key"),
         (["--out", "qa.csv"], "--out qa.csv is a file"),
         (["--out", "taken"], "already holds an adapter"),
         (["--out", "locked"], "in use by another process"),
@@ -309,3 +313,45 @@ def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypat
     assert "saved     the adapter of step 2 in adapter" in out
     assert "train: ZeroDivisionError" in err and "Traceback" not in err
     assert "Traceback" in Path(err.split()[-1]).read_text()
+
+
+def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_path, monkeypatch, capsys):
+    server = Server("127.0.0.1", 0, key := b"0123456789abcdef", state=tmp_path / "state")
+    arguments = command(model, "--max-steps", "8", "--coordinator", address := f"127.0.0.1:{server.port}#{key.hex()}")
+    monkeypatch.setattr("tsugi_kpool.runlog.objects.UNREACHABLE_S", 0.1)
+    monkeypatch.setattr("tsugi_kpool.finetuning.trainer._DELIVERY_S", 0.5)
+    with monkeypatch.context() as patch:
+        stop = lambda self, args, state, *_, **__: server.close() if state.global_step == 3 else None  # noqa: E731
+        patch.setattr(callbacks.Progress, "on_optimizer_step", stop)
+        assert main(arguments) == 0 and "Repeat the command to send it" in capsys.readouterr().err
+    result = load_file("adapter/adapter_model.safetensors")
+    assert main(arguments) == 0 and "the result was not sent" in capsys.readouterr().err
+    monkeypatch.setattr("tsugi_kpool.finetuning.trainer._DELIVERY_S", 60)
+    with contextlib.closing(Server("127.0.0.1", server.port, key, state=tmp_path / "state")):
+        assert main(arguments) == 0
+        with tsugi_kpool.open_run(address) as run:
+            assert run.status().state == "finished" and run.pull("pulled")[1] == 8
+    assert main(arguments) == 0 and "not sent" not in capsys.readouterr().err
+    for name in ("adapter", "pulled"):
+        torch.testing.assert_close(load_file(f"{name}/adapter_model.safetensors"), result, atol=0, rtol=0)
+
+
+def test_signal_ends_the_wait_for_a_coordinator(model, monkeypatch):
+    (server := Server("127.0.0.1", 0, key := b"0123456789abcdef")).close()
+    monkeypatch.setattr(Client, "wait_until_joined", lambda *_: signal.raise_signal(signal.SIGTERM))
+    assert main(command(model, "--coordinator", f"127.0.0.1:{server.port}#{key.hex()}")) == 128 + signal.SIGTERM
+
+
+def test_network_options_reach_local_sgd(model, coordinator, monkeypatch):
+    seen = []
+    monkeypatch.setattr(
+        callbacks.Progress,
+        "on_optimizer_step",
+        lambda *_, model, **__: seen.append(tsugi_kpool.get_runtime(model).config),
+    )
+    config = dict(
+        model=model, data="qa.csv", max_steps=3, coordinator=coordinator[1], compression=50, diagnostics_dir="logs"
+    )
+    tsugi_kpool.finetune(config, sync=tsugi_kpool.SyncConfig(compression=2, max_mbit_s=7))
+    assert (seen[0].compression, seen[0].max_mbit_s) == (50, 7)
+    assert main(["report", "logs", "--out", "report.html"]) == 0 and "Loss" in Path("report.html").read_text()

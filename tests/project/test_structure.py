@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import graphlib
 import importlib.util
 from pathlib import Path
@@ -45,6 +46,8 @@ BELOW = {
 UTILITIES = {"warn", "texts", "readers", "figures", "_version", "moved"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
+#: Members of named tuples and of torch, whose names begin with an underscore too.
+FOREIGN = {"_asdict", "_fields", "_is_any_autocast_enabled", "_replace", "_version"}
 
 
 def violations(graph: dict[str, set[str]]) -> list[str]:
@@ -67,6 +70,24 @@ def test_modules_import_only_lower_layers():
 @pytest.mark.parametrize("graph", [imports.python_graph, imports.rust_graph])
 def test_no_import_cycles(graph):
     imports.floors(graph(ROOT))
+
+
+def test_no_private_member_is_used_across_packages():
+    defined, used = {}, []
+    for path in (package := ROOT / "python" / "tsugi_kpool").rglob("*.py"):
+        home = path.relative_to(package).parts[0].removesuffix(".py")
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") not in ("self", "cls"):
+                used += [] if "super()" in ast.unparse(node.value) else [(home, node.attr)]
+            elif isinstance(node, ast.ImportFrom) and node.level:
+                used += [(home, alias.name) for alias in node.names]
+            elif isinstance(getattr(node, "ctx", None), ast.Store) or isinstance(node, (ast.FunctionDef, ast.ClassDef)):
+                name = getattr(node, "attr", None) or getattr(node, "id", None) or getattr(node, "name", "")
+                defined.setdefault(name, set()).add(home)
+    private = {(home, name) for home, name in used if name.startswith("_") and not name.startswith("__")}
+    assert [
+        (home, name) for home, name in private if home not in defined.get(name, [home]) and name not in FOREIGN
+    ] == []
 
 
 @pytest.fixture

@@ -10,99 +10,20 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from benches.training.simulated import Process, World
-from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from torch.utils.data import DataLoader, IterableDataset
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from torch.utils.data import DataLoader
 
-from peft_models import tiny_llama
+from simulated_trainers import RATE, Stream, Worker, rows, run
 from sines import trained
 from sync_worker import launch
-from tsugi_kpool import SyncCallback, SyncConfig, SyncError, training
+from tsugi_kpool import SyncCallback, SyncConfig
 from tsugi_kpool.runlog.server import Server
-from tsugi_kpool.sync.coordinator import worker as worker_
 from tsugi_kpool.sync.trainer_run import SharedRun
-
-RATE = 1e-2
-
-
-def rows(count):
-    """Row i starts with the digits of i, and has 3 trained tokens."""
-    ids = torch.tensor([[i // 64, i % 64, 5, 7, 9, 11] for i in range(count)])
-    return [{"input_ids": row, "labels": row.masked_fill(torch.arange(6) < 3, -100)} for row in ids]
-
-
-class Stream(IterableDataset):
-    def __init__(self, count):
-        self.rows = rows(count)
-
-    def __iter__(self):
-        return iter(self.rows)
-
-
-class Worker(TrainerCallback):
-    """A ``Trainer`` that records its steps, each of which takes ``cost`` seconds per sample."""
-
-    def __init__(self, folder, data=None, cost=0.05, sleep=None, sync=SyncCallback, fail_at=None, **settings):
-        torch.manual_seed(0)
-        self.model = get_peft_model(tiny_llama(layers=1), LoraConfig(r=2, target_modules=["q_proj"], task_type="CAUSAL_LM"))  # fmt: skip
-        self.model.register_forward_pre_hook(self.note_batch, with_kwargs=True)
-        self.cost, self.sleep, self.fail_at, self.sync = cost, sleep, fail_at, sync and sync()
-        self.batches, self.rates, self.error = [], [], None
-        usual = dict(per_device_train_batch_size=4, learning_rate=RATE, save_strategy="no", logging_steps=1)
-        args = TrainingArguments(str(folder), use_cpu=True, report_to=[], disable_tqdm=True, **usual | settings)
-        callbacks = [self, *filter(None, [self.sync])]
-        self.trainer = Trainer(self.model, args, None, data or rows(160), rows(4), callbacks=callbacks)
-
-    @property
-    def samples(self):
-        return [sample for batch in self.batches for sample in batch]
-
-    def note_batch(self, model, args, kwargs):
-        if model.training:
-            self.batches.append([64 * high + low for high, low in kwargs["input_ids"][:, :2].tolist()])
-
-    def on_pre_optimizer_step(self, args, state, control, optimizer, **_):
-        self.rates.append(optimizer.param_groups[0]["lr"])
-        self.engine = self.sync and self.sync.pool._engine
-        if self.sleep is not None:
-            self.sleep(self.cost * len(self.batches[-1]))
-        if len(self.rates) == self.fail_at:
-            raise ZeroDivisionError
 
 
 @pytest.fixture
-def world():
-    with (
-        World(0, embedded=True).running() as made,
-        mock.patch.object(worker_, "Clock", lambda: made.current.process),
-        mock.patch.object(training, "_coordinator_address", lambda *_: made.current.process.address),
-        mock.patch.dict(os.environ, TSUGI_KPOOL_COORDINATOR="memory"),
-        mock.patch("gc.collect"),
-    ):
-        yield made
-
-
-def run(world, *workers, delays=(0, 0, 0), resume=(None, None, None)):
-    ended = []
-
-    def train(worker, delay, checkpoint):
-        world.sleep(delay)
-        worker.sleep, started = world.sleep, world.now
-        try:
-            worker.trainer.train(checkpoint and str(checkpoint))
-        except (ZeroDivisionError, SyncError) as error:
-            worker.error = error
-        finally:
-            worker.seconds = world.now - started
-            ended.append(worker)
-
-    for each in zip(workers, delays, resume):
-        Process(world).spawn(lambda each=each: train(*each))
-    while len(ended) < len(workers):
-        world.sleep(1)
-    return workers
+def world(trainer_world):
+    return trainer_world
 
 
 ALONE = {

@@ -55,7 +55,7 @@ def test_status_shows_each_worker(world, monkeypatch):
 def test_dead_run_is_stopped_whatever_the_clocks(world, skew_s):
     worker, reader = join(world, 0), Process(world)
     train(world, [worker], 10)
-    reader._skew = worker.engine.ledger.unix_time - world.now - skew_s
+    reader.skew = worker.engine.ledger.unix_time - world.now - skew_s
     assert status_of(world, reader).state == "training"
     worker.process.kill()
     status = status_of(world, reader)

@@ -192,6 +192,10 @@ class Pool(ABC):
         if not self.is_closed:
             self._close(flush, None)
 
+    def remove_on_close(self, *hooks: Any) -> None:
+        """Call ``remove()`` on these objects when the handle closes."""
+        self._hooks += hooks
+
     def abort(self, error: BaseException | None) -> None:
         """Detach without flushing, and report ``error`` to the other workers. After an error, an elastic run stays open."""
         if not self.is_closed:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import io
 from pathlib import Path
 from typing import Any
 
@@ -96,12 +94,12 @@ class Synchronized(SyncCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         worker = self.pool.worker if isinstance(self.pool, Sync) else None
         self.is_interrupted = self.run is not None and self.run.step < state.max_steps
-        is_alone = worker is None and args.world_size == 1
-        with contextlib.redirect_stdout(io.StringIO()) as summary:
-            super().on_train_end(args, state, **kwargs)
-        if summary.getvalue() and state.global_step and not is_alone:
-            self._console.say("sync", summary.getvalue().strip())
+        super().on_train_end(args, state, **kwargs)
         if worker is not None and worker.client.has_result and args.should_save:
             note_run(self._out, worker.ledger.id, state.max_steps)
         elif worker is not None and not self.is_interrupted and args.should_save:
             self._console.warn("the run does not have this result yet. Repeat the command to send it")
+
+    def show(self, summary: str) -> None:
+        if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):
+            self._console.say("sync", summary)

@@ -67,7 +67,7 @@ def attach_pool(
         if pool.world_size > 1:
             log_default_wire(config)
     unfreeze(members)
-    pool._hooks += watch(members, model)
+    pool.remove_on_close(*watch(members, model))
     if members.is_manual:
         protect_flags(members)
     members.activate_in(model, pool.select(0))

@@ -23,7 +23,7 @@ from ..texts import other_setting
 from .catalog import Catalog
 from .description import difference
 from .experiment import Experiment
-from .ledger import UNKNOWN_RUN, Ledger
+from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord
 from .log import Index, RunLog, RunState, Superseded
 from .objects import Closed, Head, Objects
 
@@ -181,6 +181,8 @@ def _has_workers(log: RunLog) -> bool:
     """Wait until one of the run's workers is heard from, or all have timed out. The hosts' clocks may differ."""
     clock, workers = log.objects.clock, log.state.ledger.present()
     started, timeout_s = clock.now(), max((w.timeout_s for w in workers.values()), default=0.0)
+    if all(w.worker_index is None for w in log.state.ledger.workers.values()):  # its creator is about to join
+        timeout_s = WorkerRecord().timeout_s
     if timeout_s > 30:
         log.objects.warn(f"waiting up to {timeout_s:.0f} s for a sign of the workers of run {log.id}")
     while clock.now() - started < timeout_s and log.state.ledger.status != "finished":

@@ -256,7 +256,7 @@ def _watch_optimizers() -> None:
 def _count_optimizer_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     """Warn about a loop that lacks ``with sync.step():``, in which the ranks would silently diverge."""
     for sync in attached_pools():
-        if isinstance(sync, Sync) and not parameter_ids(optimizer).isdisjoint(map(id, sync._adapters[0])):
+        if isinstance(sync, Sync) and not parameter_ids(optimizer).isdisjoint(map(id, sync.adapter_params[0])):
             sync._unsynced_steps += 1
             if sync._unsynced_steps == MAX_UNSYNCED_STEPS:
                 warn_user(

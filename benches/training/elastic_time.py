@@ -1,0 +1,116 @@
+"""Time until several workers reach the held-out loss that the fastest of them reaches alone, in simulated time.
+
+The workers run the product's protocol, divide a global batch of 8 rows, and train the small GPT (LoRA r=32). A whole batch takes
+1 s on the fastest worker, with 5% of jitter; the link has 50 Mbit/s and a round trip of 100 ms. The learning rate falls linearly
+to 0, so a loss counts only at the end of a run. A group that misses the loss trains again for longer, and its time is
+interpolated between the means of the seeds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import statistics
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from benches.measure import run_missing
+from benches.training import small_gpt
+from benches.training.elastic_loss import BASE, SIZE, Learner
+from benches.training.simulated import Process, World
+from tsugi_kpool import SyncConfig
+from tsugi_kpool.runlog.experiment import Experiment
+from tsugi_kpool.runlog.joining import Intent
+from tsugi_kpool.runlog.rows import RowSet
+from tsugi_kpool.sync.coordinator.leases import LeaseDivision
+from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
+
+BATCH, RATE = 8, 4e-3
+#: The workers' speeds, and the share of the fastest worker's step that does not depend on its rows.
+GROUPS = {
+    "alone": ((1.0,), 0.0),
+    "2 equal": ((1.0,) * 2, 0.0),
+    "4 equal": ((1.0,) * 4, 0.0),
+    "8 equal": ((1.0,) * 8, 0.0),
+    "1, 1/2, 1/4": ((1.0, 1 / 2, 1 / 4), 0.0),
+    "1, 1/8": ((1.0, 1 / 8), 0.0),
+    "1, 1/20": ((1.0, 1 / 20), 0.0),
+    "1 and 7 x 1/8": ((1.0, *[1 / 8] * 7), 0.0),
+    "4 equal, 10% fixed": ((1.0,) * 4, 0.1),
+    "4 equal, 90% fixed": ((1.0,) * 4, 0.9),
+}
+LENGTHS = 1.0, 1.1, 1.25, 1.5, 2.0  # of a group's runs, relative to the run alone
+
+
+def train(group: str, steps: int, seed: int) -> dict[str, float]:
+    (speeds, fixed), world, ended = GROUPS[group], World(seed, embedded=True, latency_s=0.05, mbit_s=50), []
+    plan = Experiment({}, "text", steps * BATCH, BATCH, steps, counts_rows=True, is_binding=True)
+    trained: list[int] = []
+
+    def work(speed: float, process: Process) -> None:
+        learner = Learner(seed, 0)
+        given = {"model": learner.model, "optimizer": learner.optimizer, "clock": process, "intent": Intent(plan)}
+        engine = VarianceCoordinatorSync(
+            small_gpt.to_fragments([learner.params]), SyncConfig(), process.address, **given
+        )
+        division = LeaseDivision(engine, plan, 1, BATCH, "global", RowSet())
+        world.sleep(5 - world.now)
+        while (step := plan.step_of(division.trained)) < steps:
+            engine.before_step(engine.step + 1)
+            division.begin_step()
+            rows = division.draw(plan.end)
+            starts = (np.random.default_rng([seed, row]).integers(len(learner.text) - SIZE.length) for row in rows)
+            block = torch.stack([learner.text[start : start + SIZE.length + 1] for start in starts])
+            small_gpt.loss_of(learner.model, block[:, :-1], block[:, 1:]).backward()
+            world.sleep((fixed + (1 - fixed) * len(rows) / BATCH) / speed * world.random.uniform(0.95, 1.05))
+            engine.after_step(engine.step + 1, division.end_step(1))
+            learner.step(RATE * (1 - step / steps))
+            trained.extend(rows)
+            division.wait_for_others(plan.end)
+        engine.flush()
+        engine.settle()
+        ended.append({"seconds": world.now - 5, "loss": learner.loss()})
+
+    with world.running():
+        for speed in speeds:
+            (process := Process(world)).spawn(lambda speed=speed, process=process: work(speed, process))
+        while len(ended) < len(speeds) and not world.errors:
+            world.sleep(10.0)
+    assert set(trained) >= set(range(plan.end)), "rows were left out"
+    assert len({each["loss"] for each in ended}) == 1, "the workers' adapters differ"
+    return ended[0] | {"repeated": len(trained) / plan.end - 1}
+
+
+def main(arguments: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m benches elastic-time", description=__doc__)
+    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--groups", nargs="+", default=list(GROUPS)[1:], choices=list(GROUPS)[1:], metavar="GROUP")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
+    options = parser.parse_args(arguments)
+    logging.getLogger("tsugi_kpool").setLevel(logging.ERROR)
+    torch.set_num_threads(1)
+    small_gpt.pretrained(SIZE, BASE)
+
+    def mean(group: str, length: float) -> tuple[float, float]:
+        jobs = [[group, round(length * options.steps), seed] for seed in options.seeds]
+        results = [row[-1] for row in run_missing(options.json, jobs, train) if row[:-1] in jobs]
+        return statistics.fmean(each["loss"] for each in results), statistics.fmean(each["seconds"] for each in results)
+
+    (target, alone_s), lines = mean("alone", 1.0), []
+    for group in options.groups:
+        runs = [mean(group, LENGTHS[0])]
+        while runs[-1][0] > target and len(runs) < len(LENGTHS):
+            runs.append(mean(group, LENGTHS[len(runs)]))
+        losses, seconds = zip(*reversed(runs[-2:]))
+        sooner = f"{alone_s / np.interp(target, losses, seconds):.2f}x" if losses[0] <= target else "not reached"
+        lines.append(f"| {group} | {runs[0][0] - target:+.3f} | {sooner} |")
+    print(f"Alone: loss {target:.3f} after {alone_s:.0f} s.\n")
+    print(
+        "| workers | loss of the same plan, above alone | sooner to equal loss |\n| --- | ---: | ---: |",
+        *lines,
+        sep="\n",
+    )
+    return 0

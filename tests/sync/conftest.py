@@ -1,0 +1,1 @@
+from simulated_trainers import trainer_world  # noqa: F401
