@@ -1,7 +1,5 @@
 """Entry point of ``tsugi-kpool`` and ``python -m tsugi_kpool``. The commands are in ``cli/``."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import importlib

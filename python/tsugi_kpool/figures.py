@@ -1,7 +1,5 @@
 """The style of matplotlib figures."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

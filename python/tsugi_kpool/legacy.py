@@ -1,7 +1,5 @@
 """The version 0.1 API, implemented on top of ``attach`` and ``Pool``."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 This module is imported only when a module has no file, or when the packages ``pool`` and ``sync`` lack a name.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import sys

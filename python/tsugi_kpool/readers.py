@@ -1,7 +1,5 @@
 """Convert and check the values of options. Each reader takes a string, and is an argparse ``type``."""
 
-from __future__ import annotations
-
 import argparse
 import io
 import math

@@ -1,7 +1,5 @@
 """Read text files in any Unicode encoding, with or without a byte order mark, and shorten error messages."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

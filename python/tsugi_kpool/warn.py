@@ -1,7 +1,5 @@
 """Warnings attributed to the user's code, however many library frames lie in between."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from types import FrameType

@@ -4,8 +4,6 @@ Target matching, rank and alpha patterns and version conversions are delegated t
 must be known to be safe for merging; anything else is rejected by name.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import warnings

@@ -1,7 +1,5 @@
 """Check that adapters describe the same base model under the same names, so that their tensors can be summed."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import defaultdict

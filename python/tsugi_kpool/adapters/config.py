@@ -1,7 +1,5 @@
 """Read and validate ``adapter_config.json``, which users often edit by hand."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

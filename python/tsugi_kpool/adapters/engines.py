@@ -3,8 +3,6 @@
 Based on the sources of vLLM 0.35, SGLang 1.0.1, llama.cpp b9222 and Ollama as of August 2026.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from peft import LoraConfig

@@ -4,8 +4,6 @@ PEFT matches layers by name suffix. The entries written here match the adapted l
 and ``lora_alpha``, so engines that ignore ``rank_pattern`` and ``alpha_pattern`` compute the same result.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import re

@@ -8,8 +8,6 @@ Inference engines disagree on layers of different ranks: some divide ``lora_alph
 and some reject the adapter. :func:`to_common_rank` therefore pads all layers to one r with an integer ``lora_alpha``.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Mapping

@@ -4,8 +4,6 @@ The sum of ``w_i s_i B_i A_i`` needs only A and B (:mod:`.factors`). A fully tra
 ``base + delta``, so its weighted sum is independent of the base only if the weights add up to 1.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

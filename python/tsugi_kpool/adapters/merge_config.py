@@ -1,7 +1,5 @@
 """Combine the configs of several adapters into the config of their sum."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

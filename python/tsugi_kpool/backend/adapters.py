@@ -4,8 +4,6 @@ Many PEFT variants are plain LoRA with derived factors: a trained diagonal betwe
 factors (BD-LoRA), a tensor as scaling. Autograd differentiates through the derivation.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

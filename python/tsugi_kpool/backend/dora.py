@@ -11,8 +11,6 @@ fixed random token whose output differs once a row changes by more than rounding
 memory-bound, and the probe is appended to the batch for free.
 """
 
-from __future__ import annotations
-
 import weakref
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Inspect a model without changing it: which layers can be accelerated, and what each will run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of supported layer classes."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 from .convolution import PointwisePlan

@@ -1,7 +1,5 @@
 """LoRA on linear layers: fused with the base matmul if that is dense, otherwise added to the base layer's output."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 They run on every call, so they read plain attributes and return the first fallback reason, a string for the user.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeGuard
 
 import torch

@@ -1,7 +1,5 @@
 """``tsugi-kpool bench``: run the benchmarks of a source checkout. They are not part of the wheel."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import sys

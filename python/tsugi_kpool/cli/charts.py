@@ -1,7 +1,5 @@
 """HTML tables and SVG charts for reports. Each chart comes with a table of its values."""
 
-from __future__ import annotations
-
 import html
 import itertools
 import math

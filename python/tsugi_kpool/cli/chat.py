@@ -1,7 +1,5 @@
 """``tsugi-kpool chat``: answer one message, or hold a conversation on a terminal."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import sys

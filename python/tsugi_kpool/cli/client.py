@@ -1,7 +1,5 @@
 """A client that reads next-token log-probabilities and answers from an OpenAI-compatible server."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import ipaddress

@@ -1,7 +1,5 @@
 """Errors and terminal output shared by the commands. Does not import torch."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import PureWindowsPath

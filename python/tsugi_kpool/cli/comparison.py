@@ -1,7 +1,5 @@
 """Train one model with PEFT's layers and with ours. Their steps are interleaved, so timing noise affects both equally."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import statistics

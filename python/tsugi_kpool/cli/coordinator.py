@@ -1,7 +1,5 @@
 """``tsugi-kpool coordinator``, or ``meet``: run the coordinator for elastic training."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ipaddress

@@ -4,8 +4,6 @@ The main comparison trains one LoRA adapter on the model as it is loaded, agains
 several active adapters, MoE, local SGD on two processes, and a K-of-N pool.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """The demo's runs with ``attach``: local SGD on two processes, and a K-of-N pool on several texts."""
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

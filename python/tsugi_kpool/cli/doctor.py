@@ -1,7 +1,5 @@
 """``tsugi-kpool doctor``: describe the installation, and run a LoRA layer on each device and dtype."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import platform

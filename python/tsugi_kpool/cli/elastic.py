@@ -1,7 +1,5 @@
 """``open_run`` for the commands ``status``, ``pull`` and ``report``."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """``tsugi-kpool evaluate``: the loss of a local model and the answers that it reproduces, or those of a server."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """``python -m tsugi_kpool export``: write an adapter's merged model, or convert a saved pool to ordinary LoRA."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -1,7 +1,5 @@
 """What ``train``, ``chat`` and ``evaluate`` share: their config, and failures as one sentence. Does not import torch."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import errno

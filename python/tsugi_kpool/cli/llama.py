@@ -1,7 +1,5 @@
 """Run llama.cpp's server on a GGUF model, with adapters converted by llama.cpp's own script."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Match the log-probabilities that a server returns with the local model's tokens."""
 
-from __future__ import annotations
-
 import functools
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Hardware and software descriptions for ``doctor`` and benchmark results."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

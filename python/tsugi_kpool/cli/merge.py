@@ -1,7 +1,5 @@
 """``python -m tsugi_kpool merge``: sum LoRA adapters without loading the base model."""
 
-from __future__ import annotations
-
 import argparse
 
 from ..adapters.merge import merge

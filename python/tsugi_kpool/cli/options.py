@@ -1,7 +1,5 @@
 """Command-line options. Imports only the standard library, so that ``--help`` and usage errors do not wait for torch."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import sys

@@ -1,7 +1,5 @@
 """Build a model with LoRA layers on the meta device, without loading weights."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import Any

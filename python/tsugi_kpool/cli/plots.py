@@ -1,7 +1,5 @@
 """The demo's plots."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -3,8 +3,6 @@
 A probe has the rank, ``lora_alpha`` and patterns of the user's adapter, and random weights strong enough to show in the output.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import math

@@ -1,7 +1,5 @@
 """``tsugi-kpool pull``: write an elastic run's global adapter as a PEFT checkpoint."""
 
-from __future__ import annotations
-
 import argparse
 
 from .elastic import opened

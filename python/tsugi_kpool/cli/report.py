@@ -1,7 +1,5 @@
 """``tsugi-kpool report``: plot runs, benchmarks and simulations in one self-contained HTML file."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The files may be truncated, corrupt or unrelated. Corrupt lines are skipped and counted; a file with no usable data is an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -3,8 +3,6 @@
 The simulator is native code. This module builds its arguments from the options and from a run's diagnostics.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """``tsugi-kpool status``: show an elastic run's workers and progress."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """``tsugi-kpool verify``: check, layer type by layer type, that a server applies an adapter as PEFT does."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

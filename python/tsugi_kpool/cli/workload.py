@@ -1,7 +1,5 @@
 """Models and training data for the demo and the benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import copy

@@ -1,7 +1,5 @@
 """Step times and transfer times, from which ``max_mbit_s`` is enforced."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

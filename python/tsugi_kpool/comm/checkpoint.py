@@ -1,7 +1,5 @@
 """Checks that states fit the model and each other. Nothing is loaded unless they pass on all ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Everything that can be read from the objects is compared: all configuration fiel
 parameters and buffers. Only the exceptions are listed here.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Stops a DistributedDataParallel wrapper from averaging the gradients of parameters that are synchronized here."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass

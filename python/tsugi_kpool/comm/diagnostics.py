@@ -16,8 +16,6 @@ waited_ms (cumulative). Lines are written one step late, so that reading the los
 Unknown values are null. See ``journal.py`` for write errors and the size limit. ``tsugi-kpool report`` plots both.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """``Engine``: what a handle needs from the object that synchronizes for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

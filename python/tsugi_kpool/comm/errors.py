@@ -1,7 +1,5 @@
 """The errors of distributed training."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 _MAX_LISTED_RANKS = 6  # maximum number of ranks listed in a message

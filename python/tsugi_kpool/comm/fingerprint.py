@@ -5,8 +5,6 @@ sum does not depend on the order of reduction, and an odd factor reveals every c
 collide with a probability of at most about 2^-33 (if only signs differ). This is not a cryptographic hash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The size-bounded JSON Lines file that diagnostics are written to."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

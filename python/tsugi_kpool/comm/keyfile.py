@@ -1,7 +1,5 @@
 """Reads a key file: 64 hexadecimal digits in a regular file that only its owner can access."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import stat

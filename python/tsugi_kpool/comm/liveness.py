@@ -5,8 +5,6 @@ reason; a killed rank is detected by its broken connections. The first failure i
 the root cause. Gradient correctness does not depend on this module, and every wait has a timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hmac
 import json

@@ -1,7 +1,5 @@
 """Collectives on private process groups, with timeouts and errors that name the failed rank."""
 
-from __future__ import annotations
-
 import collections
 import ctypes
 import functools

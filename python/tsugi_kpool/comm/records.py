@@ -1,7 +1,5 @@
 """The float64 record that every rank sends with its data, and the checks that ranks run on all records."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections import Counter

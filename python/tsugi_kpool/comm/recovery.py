@@ -5,8 +5,6 @@ may be one checkpoint behind. All ranks load the same model and resume from the 
 rank. Only the buffers differ between ranks; each rank takes them from its own state if they belong to the same window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

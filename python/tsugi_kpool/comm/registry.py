@@ -1,7 +1,5 @@
 """Which handle is attached to which model. Models are referenced weakly, so their copies and pickles are not attached."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

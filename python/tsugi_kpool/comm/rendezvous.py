@@ -1,7 +1,5 @@
 """Interruptible rendezvous with a timeout over the job's store, used before the ranks share a process group."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

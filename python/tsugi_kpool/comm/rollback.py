@@ -1,7 +1,5 @@
 """Atomic updates: an exception or Ctrl-C at any point leaves weights and counters as they were."""
 
-from __future__ import annotations
-
 import copy
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Creates the router that selects each step's adapters or fragments."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

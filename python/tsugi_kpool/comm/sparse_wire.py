@@ -5,8 +5,6 @@ each one its part of the tensor. It selects from the sum again, keeps the rest f
 all-gathers the result. Parts are interleaved by block, so that drift in a few layers can use the whole budget.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

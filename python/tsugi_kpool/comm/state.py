@@ -4,8 +4,6 @@ A state is a dict of numbers, strings, lists and tensors. It includes a version 
 be verified however it was stored. checkpoint.py checks whether a state matches a pool.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

@@ -1,7 +1,5 @@
 """Batched operations on an adapter's many small tensors; on a GPU, a loop would launch a kernel for each."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Validation of configuration fields."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container
 from typing import Any

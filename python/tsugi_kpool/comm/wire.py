@@ -10,8 +10,6 @@ is added to the next sync (error feedback).
 See ``records.py`` for the record.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Unwrapping of models and optimizers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import peft

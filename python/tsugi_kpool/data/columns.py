@@ -1,7 +1,5 @@
 """Recognize the layout of a row from the names of its columns."""
 
-from __future__ import annotations
-
 import functools
 import re
 import unicodedata

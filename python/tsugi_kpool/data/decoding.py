@@ -1,7 +1,5 @@
 """Open text files in their compression and encoding, and bound the length of their lines."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import io

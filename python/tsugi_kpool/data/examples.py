@@ -1,7 +1,5 @@
 """``read_examples``: from a path, a Hub name or rows in memory to checked examples."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

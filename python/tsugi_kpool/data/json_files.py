@@ -1,7 +1,5 @@
 """Stream the rows of JSON and JSON Lines files."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

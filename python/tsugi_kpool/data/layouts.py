@@ -1,7 +1,5 @@
 """Convert a row of any layout to an example: ``{"messages": [...]}``, perhaps with ``"tools"``, or ``{"text": ...}``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

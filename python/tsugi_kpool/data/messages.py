@@ -4,8 +4,6 @@ A message has a ``role`` and a ``content``. An assistant's may add ``reasoning_c
 ``"train": False``, and a tool's result may add ``name`` and ``tool_call_id``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

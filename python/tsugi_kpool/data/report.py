@@ -1,7 +1,5 @@
 """Errors, and the counts of everything that was read, skipped or changed."""
 
-from __future__ import annotations
-
 import importlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator

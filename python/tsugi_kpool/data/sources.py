@@ -1,7 +1,5 @@
 """Stream the rows of a file, a folder, a data set on the Hugging Face Hub, or an object in memory."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Stream the rows of CSV and TSV files. A row that does not fit the header is an error."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ An extension is Jinja code that runs before the template and rewrites its messag
 inference gets the same prompts as training. Conversations that do not need an extension are rendered as before.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -4,8 +4,6 @@ Each answer follows exactly the tokens of its generation prompt, and ends in a t
 conversation becomes several examples where a prompt does not continue the previous answer's tokens.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The prompt is the template's generation prompt for the history. The template the
 answer, which shows the markup around it. So the answer itself is never trimmed, escaped or dropped.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple

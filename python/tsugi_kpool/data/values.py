@@ -1,7 +1,5 @@
 """Convert the values of a row to text or to lists. Table cells are cleaned, and other strings are left as they are."""
 
-from __future__ import annotations
-
 import ast
 import datetime
 import decimal

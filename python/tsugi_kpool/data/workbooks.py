@@ -1,7 +1,5 @@
 """Stream the rows of Excel workbooks, with each cell as Excel displays it."""
 
-from __future__ import annotations
-
 import datetime
 import itertools
 import re

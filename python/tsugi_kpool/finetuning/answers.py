@@ -1,7 +1,5 @@
 """Measure the loss on rows of data, and find the answers that greedy decoding reproduces word for word."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from typing import Any

@@ -5,8 +5,6 @@ For the architectures in ``PACKABLE``, a micro-batch is one row that holds its e
 architectures, examples of similar length are padded together.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """``Trainer`` callbacks for the progress bar, the held-out loss, divergence, and checkpoints on a timer or a signal."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import signal

@@ -1,7 +1,5 @@
 """Terminal output, if it is asked for. Under ``torchrun``, only the first process of each machine prints."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Read and check all examples once, and keep them in a temporary file."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """The learning rate and the length of a run whose user has chosen neither. docs/benchmark.md has the measurements."""
 
-from __future__ import annotations
-
 import math
 
 #: The rows of a small table are facts to learn. It has at most this many tokens in its answers, and at most this many

@@ -1,7 +1,5 @@
 """Train as one of several ranks or workers, or take the result of an elastic run that finished without this worker."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The exceptions of ``finetune``, and the translation of other libraries' errors into a cause and a remedy."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

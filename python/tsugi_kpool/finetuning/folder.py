@@ -1,7 +1,5 @@
 """The output folder: which run it belongs to, and the checkpoint from which that run resumes."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

@@ -1,7 +1,5 @@
 """Generate text without the sampling settings that a model ships with, which would hide what it has learned."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Write an adapter's model card, and upload the adapter to the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write a merged model's folder: new weights beside the base model's own files, which older tools can read."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Add an adapter to its base model's checkpoint, one tensor at a time, under the checkpoint's own names."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

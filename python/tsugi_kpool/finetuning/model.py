@@ -1,7 +1,5 @@
 """Load a model's weights in the checkpoint's own class, in the fastest configuration for this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import warnings
 from collections import Counter

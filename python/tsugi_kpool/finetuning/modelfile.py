@@ -4,8 +4,6 @@ The translation takes the markup between the messages from probes. It is then ch
 conversations, because a template may do more than put fixed text between messages.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tell the user whether training worked: the held-out loss, the answers that were learned, and what to change."""
 
-from __future__ import annotations
-
 import csv
 import dataclasses
 import json

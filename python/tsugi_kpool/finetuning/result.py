@@ -1,7 +1,5 @@
 """``FinetuneResult``: what ``finetune`` returns."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

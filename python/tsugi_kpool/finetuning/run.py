@@ -1,7 +1,5 @@
 """The stages of ``finetune``: plan, load, train, save and report."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

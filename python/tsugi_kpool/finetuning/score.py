@@ -1,7 +1,5 @@
 """How many answers of some rows a model reproduces, and which it does not. Does not import torch."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Sequence

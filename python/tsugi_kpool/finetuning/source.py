@@ -1,7 +1,5 @@
 """Everything about a model that is known without its weights: its base, config, tokenizer and stop tokens."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tokenize the examples, hold some out, and give the result an identity that does not depend on the date."""
 
-from __future__ import annotations
-
 import datetime
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Add a new LoRA adapter to the layers of a model's language model that the user's names select."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

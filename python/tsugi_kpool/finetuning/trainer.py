@@ -1,7 +1,5 @@
 """Train with transformers' ``Trainer``, from the start or from the last checkpoint."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

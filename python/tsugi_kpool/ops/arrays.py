@@ -1,7 +1,5 @@
 """NumPy views of tensors, for native functions that take arrays."""
 
-from __future__ import annotations
-
 import ctypes
 
 import numpy as np

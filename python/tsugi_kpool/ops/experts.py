@@ -1,7 +1,5 @@
 """Autograd kernel of ``lora_experts``."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

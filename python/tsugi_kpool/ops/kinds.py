@@ -5,8 +5,6 @@ happen in the user's process. Verdicts are stored in ``~/.cache/tsugi-kpool`` (`
 device, driver, torch version and build.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

@@ -4,8 +4,6 @@ x and its gradient are read and written once for all layers. Dropout and row wei
 are concatenated over the layers, and ``counts`` gives each layer's number of adapters.
 """
 
-from __future__ import annotations
-
 import torch
 
 from .autograd import below_autograd, overload

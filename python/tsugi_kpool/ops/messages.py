@@ -1,7 +1,5 @@
 """Sizes in the formats of ``wire_pack`` and ``sparse_pack``; src/ops/wire_pack.rs and sparse_format.rs specify them."""
 
-from __future__ import annotations
-
 import math
 
 BLOCK = 64  # elements that share a scale

@@ -1,7 +1,5 @@
 """Autograd for ``_quantized_linear``, the CPU matmul with a frozen bitsandbytes weight."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -8,8 +8,6 @@ Sources: LoRA (Hu et al. 2021, arXiv:2106.09685); Philox (Salmon, Moraes, Dror, 
 as 1, 2, 3", SC 2011); the unbiased variance from running sums (Chan, Golub, LeVeque, 1983).
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

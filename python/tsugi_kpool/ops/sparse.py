@@ -3,8 +3,6 @@
 They validate their arguments, because the pure Python build runs them. src/ops/sparse_format.rs specifies the message.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -12,8 +12,6 @@ A step is atomic: input callbacks (router digest, drift) run first, state change
 and listeners (diagnostics, ``on_agreed_loss``) run last.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """The part of ``attach`` that needs a ``KPoolLoraConfig``."""
 
-from __future__ import annotations
-
 import copy
 import importlib
 from typing import Any

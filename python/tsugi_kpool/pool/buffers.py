@@ -1,7 +1,5 @@
 """Per-adapter gradient buffers, and helpers for updating them atomically."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What the ``Trainer`` callback does in addition for a pool."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -4,8 +4,6 @@ comm/state.py validates individual states. This module checks them against each 
 them. Nothing is modified until all ranks have accepted their states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """``KPoolLoraConfig``: a ``peft.LoraConfig`` with the fields of a K-of-N pool."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import logging

@@ -9,8 +9,6 @@ Other checkpoint tensors (trained biases, modules and tokens, resized embeddings
 ``get_peft_model_state_dict``.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 PEFT overwrites the flags on every switch: it unfreezes the active adapters and freezes all others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

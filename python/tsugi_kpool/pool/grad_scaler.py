@@ -5,8 +5,6 @@ ranks and steps. The pool therefore unscales them at the end of ``pool.step()``.
 by PyTorch's clipping recipe, accelerate and Lightning, is a no-op.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Implementations of ``hold_action``: how HOLD and FIRE update an adapter."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

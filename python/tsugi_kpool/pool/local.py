@@ -1,7 +1,5 @@
 """A pool with ``all_learn=True``: all N adapters are active, and local SGD treats each one as a fragment."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ..sync.handle import Sync

@@ -1,7 +1,5 @@
 """Handling of non-finite gradients, and synchronization of GradScaler overflows across ranks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

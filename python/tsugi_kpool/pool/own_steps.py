@@ -4,8 +4,6 @@
 stepped separately, just before the other parameters.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

@@ -4,8 +4,6 @@ PEFT modifies the model in place. An existing pool of the same name is replaced 
 LoRA adapters that an earlier ``get_peft_model`` left in a base model are deactivated; other adapters are rejected.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The record of a FIRE: the trigger statistics from which all ranks plan the same windows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

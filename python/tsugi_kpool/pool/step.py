@@ -1,7 +1,5 @@
 """Checks that a training loop loses none of a pool's gradients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Optimizer steps for a single adapter, with learning-rate scaling and rollback."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import weakref

@@ -4,8 +4,6 @@ With stepwise agreement, every rank sends a record in every step. It covers all 
 between ranks. Decisions use the previous step's record, or the current one with ``decision_delay=0``.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Resolve a pool's target modules and parameters, and warn about entries that match nothing."""
 
-from __future__ import annotations
-
 import copy
 import re
 

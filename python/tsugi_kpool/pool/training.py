@@ -1,7 +1,5 @@
 """``RotatingPool``: the training loop's handle for a pool that trains K of its N adapters in each step."""
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The KPOOL method for PEFT. PEFT treats a pool as one adapter and saves, loads, activates and deletes it by name."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import re

@@ -4,8 +4,6 @@ PEFT ties only the first adapter of a layer, through views that any move, cast, 
 adapters, and ties them again after each of these operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

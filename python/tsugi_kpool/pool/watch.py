@@ -4,8 +4,6 @@ Forward and backward must use the same adapters and run inside ``with pool.step(
 The checks hook the model's output, the start and end of backward, and every ``optimizer.step()`` in the process.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 ``Trainer`` has no event before an evaluation, but it always calls ``model.eval()``, and ``model.train()`` before a step.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

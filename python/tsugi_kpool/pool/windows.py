@@ -3,8 +3,6 @@
 Decisions depend only on data that every rank has received, so all ranks decide identically.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

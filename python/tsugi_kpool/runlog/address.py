@@ -1,7 +1,5 @@
 """The address of a run: where it is stored, and its key."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

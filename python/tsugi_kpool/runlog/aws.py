@@ -1,7 +1,5 @@
 """Reads the credentials, region and endpoint of an S3 store from the AWS environment variables and shared files."""
 
-from __future__ import annotations
-
 import configparser
 import json
 import os

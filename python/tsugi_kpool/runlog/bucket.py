@@ -1,7 +1,5 @@
 """The storage calls on an S3-compatible bucket."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """The runs that are stored at one address."""
 
-from __future__ import annotations
-
 from ..comm.errors import SyncError
 from .experiment import Experiment
 from .ledger import Ledger

@@ -4,8 +4,6 @@ It sends one message at a time, follows the log, and publishes the newest state.
 it aggregates if it committed the last entry, or if nobody else does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Time, waiting and threads. The protocol uses nothing else for these, so that tests can run it in simulated time."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The encodings of weights and deltas in a stored object."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

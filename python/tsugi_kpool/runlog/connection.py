@@ -5,8 +5,6 @@ the key; the worker sends its proof. Each message then consists of two lengths, 
 the lengths, the head, the sender and a sequence number. Bodies are objects, which are encrypted and authenticated already.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

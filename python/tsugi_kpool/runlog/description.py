@@ -1,7 +1,5 @@
 """The description of an adapter: what must be equal on all workers, and what is needed to save it without a model."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

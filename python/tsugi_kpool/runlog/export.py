@@ -1,7 +1,5 @@
 """Writes a run's weights as a PEFT checkpoint, without a model."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -14,8 +14,6 @@ stored run's. If a finished run has met its plan, the worker only reads the resu
     another history, and both have steps           is refused; or starts a new run, if that run has no workers
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ..comm.errors import SyncError

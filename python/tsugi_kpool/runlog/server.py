@@ -1,7 +1,5 @@
 """The embedded coordinator: serves a folder per run name over TCP, and aggregates the runs in it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """An aggregator that does not train: the coordinator's, or one beside a bucket."""
 
-from __future__ import annotations
-
 import contextlib
 import traceback
 from collections.abc import Callable

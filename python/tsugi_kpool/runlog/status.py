@@ -6,8 +6,6 @@
 Both are overwritten in place. Training does not depend on them.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The four storage calls that a run needs, and their implementation on a local folder."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """What ``tsugi-kpool status`` shows of a run. The fields of these classes are the keys of its JSON."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 PEFT scores directions by gradients, which differ between ranks here, and saves only those in ``rank_pattern``.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

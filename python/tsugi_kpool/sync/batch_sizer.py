@@ -1,7 +1,5 @@
 """Times a worker's steps, and chooses its batch size so that they take as long as those of the fastest workers."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

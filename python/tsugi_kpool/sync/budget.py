@@ -1,7 +1,5 @@
 """How many bytes a worker may send per step, and which trigger spends them."""
 
-from __future__ import annotations
-
 import logging
 import math
 

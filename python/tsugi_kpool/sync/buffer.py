@@ -10,8 +10,6 @@ worker's steps on its own gradients, which causes oscillations. Counting the las
 than once would be unstable if the user masks or clamps the weights, as AdaLoRA does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

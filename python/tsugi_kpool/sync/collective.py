@@ -17,8 +17,6 @@ The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_sc
 and ``variance.py`` for the trigger that replaces round-robin on slow links.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

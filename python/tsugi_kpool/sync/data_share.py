@@ -4,8 +4,6 @@ All workers scan the same order, and each takes only the positions that it owns.
 all scans advance at the same rate, and together they cover nearly all of the data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import torch

@@ -3,8 +3,6 @@
 A position counts rows in the shuffled order of all epochs. A row is *loaded* from :meth:`Division.draw` until its step ends.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import ABC, abstractmethod
 from collections import deque

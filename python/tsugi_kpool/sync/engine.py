@@ -1,7 +1,5 @@
 """What the two transports of local SGD share: fragments, step counting, recovery from NaN, and the stored state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Fragments: groups of neighboring parameters that are synchronized together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A larger batch means fewer steps. That costs a short run more than the time that it saves.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -9,8 +9,6 @@ The factor is 1 for identical gradients and sqrt(n) for pure noise, which is typ
 the signal is the part of a worker's delta that correlates with the others' deltas.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import weakref

@@ -3,8 +3,6 @@
 Optimizers are recognized by their hyperparameters and state, so third-party implementations need no registration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``BalancedBatchSampler``: smaller batches on slower workers, so that all steps take equally long."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """Makes ``Trainer``'s data loader yield only this worker's share of the run's data. See ``division.py`` and ``data_share.py``."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

@@ -4,8 +4,6 @@
 which one ``Trainer`` alone would be as far as the run. The checkpoints record it, so that any number of workers can continue.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 import warnings

@@ -1,7 +1,5 @@
 """``tsugi-kpool train``: call ``finetune``, or with ``--dry-run`` show what it would train. ``--json`` does not import torch."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

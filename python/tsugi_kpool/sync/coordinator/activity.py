@@ -1,7 +1,5 @@
 """What a worker reports about its training: speed, batch size, loss and a hash of its data."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import statistics

@@ -4,8 +4,6 @@ A worker never waits for a lease. If it has none, it takes free rows, and at the
 a row may be trained twice, but none is left out.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 

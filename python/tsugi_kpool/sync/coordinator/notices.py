@@ -1,7 +1,5 @@
 """What a worker tells its user about the run."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

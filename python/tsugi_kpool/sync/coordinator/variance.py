@@ -4,8 +4,6 @@ A worker uploads the blocks that FIRE, and downloads those of all n workers. So 
 follows the slowest link in the run.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

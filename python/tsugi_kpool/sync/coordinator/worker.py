@@ -8,8 +8,6 @@ takes the newest global weights of these fragments:
 The delta looks ahead along the momentum, half as far as in ``../collective.py``. Quantization error stays in ``local`` and is sent later. While the store is unreachable, the worker simply continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math
