@@ -65,7 +65,9 @@ class Launch:
 
 
 def write_model(path: Path) -> None:
-    tokenizer = Tokenizer(models.WordLevel({word: i for i, word in enumerate(["</s>", *map(str, range(ROWS))])}, "</s>"))
+    tokenizer = Tokenizer(
+        models.WordLevel({word: i for i, word in enumerate(["</s>", *map(str, range(ROWS))])}, "</s>")
+    )
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>").save_pretrained(path)
     sizes = dict(vocab_size=ROWS + 1, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1)

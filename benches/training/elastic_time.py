@@ -68,7 +68,7 @@ def train(group: str, steps: int, seed: int) -> dict[str, float]:
             engine.after_step(engine.step + 1, division.end_step(1))
             learner.step(RATE * (1 - step / steps))
             trained.extend(rows)
-            division.wait_for_others(plan.end)
+            division.wait_for_others(plan.end, engine.flush)
         engine.flush()
         engine.settle()
         ended.append({"seconds": world.now - 5, "loss": learner.loss()})

@@ -70,7 +70,7 @@ class SyncCallback(TrainerCallback):
     #: The handle during training, else None.
     pool: Pool | None = None
     #: The progress of the run during training, if workers or ranks divide it.
-    run: SharedRun | None = None
+    shared_run: SharedRun | None = None
     #: Set it if training stops in order to be resumed, so that an elastic run stays open.
     is_interrupted = False
     #: The elastic run that the checkpoint belongs to, if it does not say so itself.
@@ -132,9 +132,8 @@ class SyncCallback(TrainerCallback):
         if rotates and self.global_batch:
             raise ValueError("SyncCallback: global_batch is True, but a K-of-N pool has no local SGD. Leave it out")
         start = progress_of(state, plan, self.run_id) if plan and (state.global_step or self.run_id) else None
-        pool = self.pool = attach_with(
-            model, optimizer, None, clip, self.config, coordinator, plan and Intent(plan, start)
-        )
+        intent = plan and Intent(plan, start)
+        pool = self.pool = attach_with(model, optimizer, None, clip, self.config, coordinator, intent)
         pool.state_is_saved, self._flushed_at, self.is_interrupted = True, None, False
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
         try:
@@ -150,8 +149,8 @@ class SyncCallback(TrainerCallback):
                     self._load(pool, args, state)
             if plan is not None and isinstance(pool, Sync) and not _is_past(pool, plan, state):
                 sizing = "global" if self.global_batch else "balanced" if self.balance_batches else "fixed"
-                self.run = SharedRun(pool, plan, args, state, kwargs, sizing)
-                self._hooks += (self.run,)
+                self.shared_run = SharedRun(pool, plan, args, state, kwargs, sizing)
+                self._hooks += (self.shared_run,)
         except BaseException as error:
             self.abort(error)
             raise
@@ -184,17 +183,17 @@ class SyncCallback(TrainerCallback):
             self.pool.begin(self.pool.current_step)
             if self._rotation is not None:
                 self._rotation.before_step()
-            if self.run is not None:
-                self.run.begin_step(state)
+            if self.shared_run is not None:
+                self.shared_run.begin_step(state)
 
     def on_substep_end(self, *_: Any, **kwargs: Any) -> None:
-        if self.run is not None:
-            self.run.end_micro_batch()
+        if self.shared_run is not None:
+            self.shared_run.end_micro_batch()
 
     def on_pre_optimizer_step(self, args: TrainingArguments, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self._record_loss(self.pool, args)
-            weight, samples = (1.0, None) if self.run is None else self.run.trained()
+            weight, samples = (1.0, None) if self.shared_run is None else self.shared_run.trained()
             self.pool.record_samples(samples)
             self.pool.end(self.pool.current_step, self.pool.active, weight)
             if self._rotation is not None:
@@ -203,9 +202,9 @@ class SyncCallback(TrainerCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.pool is None:
             return
-        if self.run is not None and self.run.end_step(state, control):
+        if self.shared_run is not None and self.shared_run.end_step(state, control):
             self._flush(self.pool)
-            self.run.settle()
+            self.shared_run.settle()
         # save_strategy="best" decides after the evaluation, and saves the weights that were evaluated.
         may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
         wants_flush = (may_save and self.flush_on_save) or (control.should_evaluate and self.flush_on_evaluate)
@@ -214,8 +213,8 @@ class SyncCallback(TrainerCallback):
         elif may_save or control.should_evaluate:
             self.pool.abandon()
             self.pool.finish()
-        if self.run is not None:
-            self.run.record(state)
+        if self.shared_run is not None:
+            self.shared_run.record(state)
 
     on_epoch_end = on_step_end
 
@@ -228,10 +227,10 @@ class SyncCallback(TrainerCallback):
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self._flush_at_end(args, state)
         if self.pool is not None and state.is_world_process_zero:
-            self.show(self.pool.summary())
+            self.show_summary(self.pool.summary())
         self._release(is_finished=not self.is_interrupted)
 
-    def show(self, summary: str) -> None:
+    def show_summary(self, summary: str) -> None:
         """Print the handle's summary at the end of training."""
         print(summary)
 
@@ -241,8 +240,8 @@ class SyncCallback(TrainerCallback):
             scalars = self.pool.scalars()
             if self.pool.world_size == 1 and not self._holds_gradients():  # omit what always stays 0
                 scalars = {name: value for name, value in scalars.items() if value}
-            if self.run is not None:
-                scalars["run_step"] = self.run.step
+            if self.shared_run is not None:
+                scalars["run_step"] = self.shared_run.step
             logs.update(scalars)
             state.log_history[-1].update(scalars)
 
@@ -255,9 +254,7 @@ class SyncCallback(TrainerCallback):
             del logs[name]
 
     def _holds_gradients(self) -> bool:
-        return (
-            self.pool is not None and self._rotation is not None and self.pool.config.aggregation_mode != "synchronous"
-        )
+        return bool(self.pool and self._rotation and self.pool.config.aggregation_mode != "synchronous")
 
     def _prepare_pool(self, model: nn.Module, for_optimizer: bool) -> None:
         if not is_ordinary(unwrap(model), self.config):
@@ -281,7 +278,7 @@ class SyncCallback(TrainerCallback):
         """Detach without flushing."""
         for hook in self._hooks:
             hook.remove()
-        pool, self.pool, self._rotation, self.run, self._hooks = self.pool, None, None, None, ()
+        pool, self.pool, self._rotation, self.shared_run, self._hooks = self.pool, None, None, None, ()
         if pool is not None:
             _detach(pool, is_finished)
 

@@ -175,10 +175,10 @@ def unequal_ranks(rank):
 @pytest.mark.long("two ranks")
 def test_ranks_take_equally_many_steps_of_equal_duration():
     (fast, _, gathers, first), (slow, weights, _, second) = launch(2, unequal_ranks, timeout=240.0)
-    assert len(fast) == len(slow) == 30 and gathers == 4 and torch.equal(first, second)
+    assert len(fast) == len(slow) == 30 and gathers == 6 and torch.equal(first, second)
     assert {len(each) for each in fast} == {16} and statistics.mode(map(len, slow)) == 4
     assert weights == [len(each) ** 0.5 for each in slow]
-    assert len(set(sum(fast, [])) & set(sum(slow, []))) < 20
+    assert not set(sum(fast, [])) & set(sum(slow, []))
 
 
 def test_loop_that_is_not_measured_warns():

@@ -5,8 +5,6 @@ activations are saved in 16 bits. This wraps transformers' ``"sdpa"`` attention 
 whose projections are accelerated.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -5,8 +5,6 @@ over cache-sized chunks, in float32, and tokens without a label are skipped. Thi
 logits that an accelerated layer has just computed. Float32 logits are left alone unless torch allows TF32-class precision.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from inspect import signature

@@ -4,8 +4,6 @@ The subclass plans every call anew and falls back to PEFT's forward if there is 
 dtypes and modes may change at any time. Only DoRA's norms are cached, and they are validated on every call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import sys

@@ -43,9 +43,8 @@ class Synchronized(SyncCallback):
     """Reports through the console, notes an elastic run in the output folder, and does not flush for an evaluation."""
 
     def __init__(self, config: FinetuneConfig, sync: SyncConfig, experiment: dict[str, Any], console: Console):
-        is_global = not config.per_device_train_batch_size
-        sizing: dict[str, Any] = {"global_batch": is_global, "balance_batches": not is_global}
-        super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, **sizing)
+        super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, balance_batches=True)
+        self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out = console, Path(config.out)
         self._names: list[str] = []  # of the other workers
@@ -60,25 +59,20 @@ class Synchronized(SyncCallback):
     @property
     def is_slow(self) -> bool:
         """Whether another worker is so much faster that this one should not spend its time on evaluations."""
-        division = self.run and self.run.division
-        return (
-            self.workers > 1
-            and isinstance(division, LeaseDivision)
-            and division.engine.world_size == 1
-            and division.is_slow
-        )
+        division = self.shared_run and self.shared_run.division
+        return isinstance(division, LeaseDivision) and division.engine.world_size == 1 and division.is_slow
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
-        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and self.run is not None:
+        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
                 note_run(self._out, worker.ledger.id)
-            if self.run.step >= state.max_steps:
+            if self.shared_run.step >= state.max_steps:
                 self.pool.flush()
-                self.run.settle()
-                self.run.record(state)
+                self.shared_run.settle()
+                self.shared_run.record(state)
                 raise Complete
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
@@ -91,13 +85,13 @@ class Synchronized(SyncCallback):
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         worker = self.pool.worker if isinstance(self.pool, Sync) else None
-        self.is_interrupted = self.run is not None and self.run.step < state.max_steps
+        self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
         super().on_train_end(args, state, **kwargs)
         if worker is not None and worker.client.has_result and args.should_save:
             note_run(self._out, worker.ledger.id, state.max_steps)
         elif worker is not None and not self.is_interrupted and args.should_save:
             self._console.warn("the run does not have this result yet. Repeat the command to send it")
 
-    def show(self, summary: str) -> None:
+    def show_summary(self, summary: str) -> None:
         if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):
             self._console.say("sync", summary)

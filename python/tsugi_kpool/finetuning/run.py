@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import gc
 import json
 import shlex
@@ -133,8 +132,8 @@ def _experiment(config: FinetuneConfig, settings: dict[str, Any], model: Any, so
     """Return what all workers must share. The run compares base models by their weights, in any path and precision."""
     shared = {name: value for name, value in settings.items() if name not in ("model", "batch size", "--load-in-4bit")}
     shared["--global-batch-size"] = None if config.per_device_train_batch_size else settings["batch size"]
-    weights = (p.detach().float().cpu().numpy() for p in model.parameters() if p.requires_grad and source.adapter)
-    adapter = functools.reduce(lambda crc, values: zlib.crc32(values.tobytes(), crc), weights, 0)
+    weights = (p.detach().float().cpu() for p in model.parameters() if p.requires_grad and source.adapter)
+    adapter = sum(zlib.crc32(each.numpy().tobytes()) for each in weights)
     return shared | {"--warmup-steps": config.warmup_steps, "adapter": adapter}
 
 
@@ -191,6 +190,7 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
                 trainer._save_checkpoint(trainer.model, None)
             save_adapter(trainer, source, data)
             note_failure(trainer.out)
+            step = step if is_diverged else trainer.run_step()
             saved = f". The adapter of step {step} is saved in {trainer.out}"
     if is_diverged:
         raise FinetuneError(f"{error}{saved}") from None

@@ -116,6 +116,7 @@ class AdapterTrainer(Trainer):
         super().__init__(model, args, collator, data.train, data.held_out or None, callbacks=callbacks)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = is_elastic(config), not config.per_device_train_batch_size
+        self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
         is_shared = self.is_elastic or args.world_size > 1
@@ -137,7 +138,8 @@ class AdapterTrainer(Trainer):
 
     def run_step(self) -> int:
         """Return the progress out of ``total_steps``, including the steps of other workers."""
-        return run_step_of(self.state) if self.sync is None or self.sync.run is None else self.sync.run.step
+        shared = self.sync and self.sync.shared_run
+        return shared.step if shared else run_step_of(self.state)
 
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
@@ -184,7 +186,6 @@ class AdapterTrainer(Trainer):
     def train_or_resume(self) -> None:
         """Train from the last checkpoint in the output folder. If that ended the run, only load it."""
         args, out, say = self.args, self.out, self.console.say
-        self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
         checkpoint, step = last_checkpoint(out)
         steps, identities = zip(*gather_object([(step, self.identity)]))
         if any(identity != self.identity for identity in identities):
@@ -194,26 +195,20 @@ class AdapterTrainer(Trainer):
                 f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
                 "to every machine and pass --save-on-each-node"
             )
-        step, is_complete = self.run_step(), checkpoint is not None and self.run_step() >= self.total_steps
-        if checkpoint is not None and is_complete:
+        if (step := self.run_step()) >= self.total_steps and checkpoint is not None:
             say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
             self.load_weights(checkpoint)
             if self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
                 self._deliver(checkpoint)
             return
         size = args.train_batch_size * (1 if self._is_global else args.world_size)
-        plan, epochs = (
-            f"{counted(self.total_steps, 'step')} of {counted(size, 'example')}",
-            self.total_steps / self.epoch_steps,
-        )
+        plan = f"{counted(self.total_steps, 'step')} of {counted(size, 'example')}"
+        epochs = self.total_steps / self.epoch_steps
         plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
         say("plan", plan + f", resuming after step {step}" * (step > 0))
         args.eval_on_start = checkpoint is None and self.eval_dataset is not None
         if not self._train(checkpoint):
-            say(
-                "finished",
-                "the run has already completed this experiment; taking its adapter. --overwrite starts again",
-            )
+            say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")
         self.guard.check_result(self.run_step())
 
     def _deliver(self, checkpoint: Path) -> None:
@@ -232,8 +227,7 @@ class AdapterTrainer(Trainer):
             try:
                 self.train(resume_from_checkpoint=checkpoint and str(checkpoint))
             except Complete:
-                assert self.sync is not None
-                self.sync.on_train_end(self.args, self.state)
+                self.callback_handler.on_train_end(self.args, self.state, self.control)
                 self.state.global_step += 1
                 self._save_checkpoint(self.model, None)
                 return False

@@ -17,8 +17,6 @@ The operators that local SGD uses, such as :func:`wire_pack`, also run without t
 the same results. The others need the library, and CPU or CUDA tensors.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

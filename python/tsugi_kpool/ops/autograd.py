@@ -1,7 +1,5 @@
 """Autograd and autocast kernels of the operators."""
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

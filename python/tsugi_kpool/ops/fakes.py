@@ -1,7 +1,5 @@
 """Fake kernels for torch.compile and torch.export, and errors for unsupported kinds of tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -16,8 +16,6 @@ Only faults of the kernels are remembered permanently. After a transient failure
 retried with exponential backoff.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import threading

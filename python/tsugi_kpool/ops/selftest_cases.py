@@ -3,8 +3,6 @@
 ``python -m tsugi_kpool.ops.selftest_cases DEVICE`` prints the verdict as JSON. ``kinds.py`` uses this to test GPUs in a subprocess.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

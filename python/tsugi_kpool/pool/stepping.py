@@ -98,8 +98,6 @@ def _counted_as(steps: int, optimizer: torch.optim.Optimizer, params: Iterable[n
             optimizer.state[p]["step"].mul_(steps).round_()
 
 
-# ---- Per-adapter state in parameter groups ---------------------------------------------------------------------------
-
 # Some optimizers keep state in the parameter group: step counts and weights (schedule-free), a learned rate (Prodigy,
 # D-Adaptation) or a step count (apex fused optimizers). A pool's adapters share a group but step independently, so the
 # entries that a step changes are stored per adapter. They live in the group and are saved with the optimizer. The

@@ -195,9 +195,8 @@ class RotatingPool(Pool):
     def _summary_rows(self) -> list[tuple[str, str]]:
         (_, steps), *rows = super()._summary_rows()
         if self.config.aggregation_mode != "synchronous":
-            updates = (
-                f"{self.counts['fire']:,} updates, each from {self.scalars()['kpool/window']:.1f} steps on average"
-            )
+            window = self.scalars()["kpool/window"]
+            updates = f"{self.counts['fire']:,} updates, each from {window:.1f} steps on average"
             rows.insert(
                 len(rows) - (self.world_size > 1), ("gradients", f"{updates}; held {self.counts['hold']:,} times")
             )

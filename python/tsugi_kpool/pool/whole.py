@@ -70,9 +70,6 @@ def check_not_whole(model: nn.Module | None, members: Members, call: str) -> Non
             )
 
 
-# ---- Under Trainer ---------------------------------------------------------------------------------------------------
-
-
 class _Train:
     """Replaces ``model.train``. A copy of the model gets its own; pickled models refer to this class by name."""
 

@@ -53,8 +53,7 @@ class Aggregator:
         self.log, self._name, self._announce = log, name, announce
         self._objects, self._inbox = log.objects, f"{log.id}/inbox"
         self._status = StatusWriter(log.objects, log.id)
-        plan = Experiment.stored_in(log.description)
-        self._plan = plan if plan is not None and plan.is_binding else None
+        self._plan = Experiment.stored_in(log.description, if_binding=True)
         self._residuals: dict[int, Tensor] = {}
 
     def step(self) -> float | None:

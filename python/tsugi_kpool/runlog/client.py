@@ -135,8 +135,6 @@ class Client:
             self.objects.close()
             self._clock.wait(lambda: self._has_ended, min(seconds, 1.0))
 
-    # ---- The thread ----------------------------------------------------------------------------------------------------
-
     def client(self) -> None:
         try:
             self.objects.retry(check_conditional_writes, self.objects.store)

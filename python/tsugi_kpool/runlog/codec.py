@@ -67,9 +67,8 @@ def square_sum(part: Part, numel: int) -> float:
     _check(part, numel)
     # The scales suffice, which saves decoding twice: the largest of 64 normal values is about 2.6 standard deviations.
     bits = _BITS[part.encoding]
-    scales = (
-        part.data.view(-1, message_bytes(GROUP, bits))[:, : 2 * GROUP // BLOCK].flatten().clone().view(torch.bfloat16)
-    )
+    groups = part.data.view(-1, message_bytes(GROUP, bits))
+    scales = groups[:, : 2 * GROUP // BLOCK].flatten().clone().view(torch.bfloat16)
     return BLOCK * (float(scales.double().norm()) * 2 ** (bits - 1) / 2.6) ** 2
 
 

@@ -23,10 +23,10 @@ class Experiment(NamedTuple):
     is_restart: bool = False  # whether the user has asked not to continue earlier runs
 
     @staticmethod
-    def stored_in(head: Head) -> Experiment | None:
+    def stored_in(head: Head, if_binding: bool = False) -> Experiment | None:
         """Return the experiment in a run's header or description. Fields of later releases are ignored."""
-        fields = head.get("experiment")
-        return None if fields is None else Experiment(*fields[: len(Experiment._fields)])
+        found = Experiment(*fields[: len(Experiment._fields)]) if (fields := head.get("experiment")) else None
+        return found if found and (found.is_binding or not if_binding) else None
 
     @property
     def epoch_steps(self) -> int:

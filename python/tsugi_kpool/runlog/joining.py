@@ -72,8 +72,7 @@ def join(objects: Objects, description: Head, own: RunState, intent: Intent) -> 
 
 def _mismatch(log: RunLog, description: Head, own: Experiment | None) -> str | None:
     """Say why a worker with this description and binding experiment cannot train in this run."""
-    run = Experiment.stored_in(log.description)
-    run = run if run is not None and run.is_binding else None
+    run = Experiment.stored_in(log.description, if_binding=True)
     if run is None or own is None:
         if run is not own:
             has, lacks = ("the run", "this worker") if own is None else ("this worker", "the run")

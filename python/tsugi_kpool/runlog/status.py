@@ -143,9 +143,8 @@ def read_ledger(objects: Objects, run_id: str, snapshots: Sequence[int]) -> Ledg
     status, entry = _read_head(objects, f"{run_id}/status"), newest_entry(objects, run_id)
     ledger = Ledger.from_json(status["ledger"]) if status else None
     if ledger is None or ledger.version < max(entry, snapshots[-1]):
-        name = (
-            f"{run_id}/log/{entry:012d}" if entry >= max(snapshots[-1], 1) else f"index/{run_id}.{snapshots[-1]:012d}"
-        )
+        is_in_log = entry >= max(snapshots[-1], 1)
+        name = f"{run_id}/log/{entry:012d}" if is_in_log else f"index/{run_id}.{snapshots[-1]:012d}"
         try:
             if (newest := objects.read(name, 0)) is not None:
                 return (ledger or Ledger(run_id)).updated(newest.head["ledger"])

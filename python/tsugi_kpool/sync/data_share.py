@@ -1,4 +1,4 @@
-"""Divides data that has no agreed rows, such as a stream, without communication.
+"""Divides a stream, which has no numbered rows, without communication.
 
 All workers scan the same order, and each takes only the positions that it owns. Ownership is proportional to throughput, so
 all scans advance at the same rate, and together they cover nearly all of the data.
@@ -19,14 +19,10 @@ class DataShare:
 
     def __init__(self, owners: Collection[int]):
         self._owners = owners
-        self._owned = torch.ones(_SLOTS, dtype=torch.bool)
+        self._owned = torch.ones(_SLOTS, dtype=torch.bool).share_memory_()  # with the processes of a DataLoader
 
     def __contains__(self, position: int) -> bool:
         return bool(self._owned[position * _STRIDE % _SLOTS])
-
-    def share_memory(self) -> None:
-        """Let the processes of a DataLoader see later divisions."""
-        self._owned.share_memory_()
 
     def divide(self, rates: Mapping[int, float]) -> None:
         """Divide the positions in proportion to ``rates``, by worker index. A rate of 0 is unknown, and counts as the mean."""

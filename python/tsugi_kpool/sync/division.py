@@ -6,19 +6,18 @@ A position counts rows in the shuffled order of all epochs. A row is *loaded* fr
 import itertools
 from abc import ABC, abstractmethod
 from collections import deque
+from statistics import median_low
 from typing import Generic, TypeVar
-
-import torch
 
 from ..runlog.experiment import Experiment
 from ..runlog.rows import ENDLESS, RowSet
-from .batch_sizer import Pace, StepTimer
+from .batch_sizer import BatchSizer, Pace, StepTimer
 from .collective import CollectiveSync
 from .engine import LocalSGD
 from .growth import Growth
 
-#: The ranks exchange their speeds after the first steps, and then at this interval.
-FIRST_EXCHANGE, EXCHANGE_INTERVAL = 3, 10
+#: The ranks exchange their speeds after these steps, and then at this interval.
+_FIRST_EXCHANGES, _INTERVAL = (3, 8), 10
 E = TypeVar("E", bound=LocalSGD)
 
 
@@ -82,18 +81,21 @@ class RankDivision(Division[CollectiveSync]):
     """All ranks draw the same global batch, and each takes a slice in proportion to its throughput.
 
     Args:
+        sizing: ``"global"`` divides the batch of ``plan``. ``"balanced"`` takes ``largest`` as this rank's batch, and shrinks
+            it until its steps take as long as the fastest rank's. ``"fixed"`` gives all ranks equal slices.
         trained: The rows that a checkpoint has trained.
-        device: Where the steps are timed, or None for equal slices.
     """
 
     def __init__(
-        self, engine: CollectiveSync, plan: Experiment, batches: int, trained: RowSet, device: torch.device | None
+        self, engine: CollectiveSync, plan: Experiment, batches: int, largest: int, sizing: str, trained: RowSet
     ):
         super().__init__(engine, plan, batches)
-        self._trained, self._timer, self._steps = trained, StepTimer(device or torch.device("cpu")), 0
-        self._adapts = device is not None and engine.world_size > 1
+        self._sizing, self._sizer = sizing if engine.world_size > 1 else "fixed", BatchSizer(largest, batches)
+        self._trained, self._timer, self._steps = trained, StepTimer(engine.device), 0
         self._rates, self._total = [1.0] * engine.world_size, max(plan.batch_size // batches, engine.world_size)
-        self._paces: deque[Pace] = deque(maxlen=2 * EXCHANGE_INTERVAL)
+        self._paces, self._peers = deque[Pace](maxlen=2 * _INTERVAL), list[Pace]()
+        if self._sizing == "balanced":
+            self._exchange_sizes()
 
     @property
     def trained(self) -> RowSet:
@@ -105,7 +107,8 @@ class RankDivision(Division[CollectiveSync]):
 
     def draw(self, end: int) -> list[int]:
         total = self._total * self._growth.probe(1 / self._batches)
-        rows = self._within_epoch(self._left(end) or self._left(ENDLESS)).first(total)
+        left = self._left(ENDLESS)
+        rows = (left if self._sizing == "balanced" else self._within_epoch(left)).first(total)
         own = self._slice(rows.positions())
         self._loaded.append((rows, len(own)))
         return own
@@ -118,23 +121,35 @@ class RankDivision(Division[CollectiveSync]):
         return list(itertools.islice(itertools.cycle(positions), sum(sizes[:rank]), sum(sizes[: rank + 1])))
 
     def begin_step(self) -> None:
-        if self._adapts and self._steps % EXCHANGE_INTERVAL == FIRST_EXCHANGE:
-            rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
-            own = rows / seconds if rows and seconds else 0.0, self._growth.smallest, self._growth.needs_probes
-            rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
-            if any(need_probes):
-                self._growth.start_probes()
-            self._rates = list(rates) if all(rates) else self._rates
-            planned, fastest = self.plan.batch_size, self._rates.index(max(self._rates))
-            wanted = min(smallest[fastest], planned) * sum(self._rates) / self._rates[fastest]
-            total = min(max(wanted, planned), planned * self._growth.limit)
-            self._total = max(round(total / self._batches), len(rates))
-        self._growth.follow(self._total * self._batches)
+        if self._sizing != "fixed" and (
+            self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
+        ):
+            self._exchange_rates() if self._sizing == "global" else self._exchange_sizes()
+        if self._sizing == "global":
+            self._growth.follow(self._total * self._batches)
         self._timer.start()
+
+    def _exchange_rates(self) -> None:
+        rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
+        own = rows / seconds if rows and seconds else 0.0, self._growth.smallest, self._growth.needs_probes
+        rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
+        if any(need_probes):
+            self._growth.start_probes()
+        self._rates = list(rates) if all(rates) else self._rates
+        planned, fastest = self.plan.batch_size, self._rates.index(max(self._rates))
+        wanted = min(smallest[fastest], planned) * sum(self._rates) / self._rates[fastest]
+        total = min(max(wanted, planned), planned * self._growth.limit)
+        self._total = max(round(total / self._batches), len(rates))
+
+    def _exchange_sizes(self) -> None:
+        latest = median_low([pace for pace in self._paces if pace.samples == self._paces[-1].samples] or [Pace(0, 0)])
+        sizes, paces = zip(*self.engine.gather_objects("compare the batch sizes", (self._sizer.size, latest)))
+        self._peers = [pace for rank, pace in enumerate(paces) if rank != self.engine.rank]
+        self._rates, self._total = list(sizes), sum(sizes)
 
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
         self._trained, self._steps = self._trained | rows, self._steps + 1
-        if self._adapts and self._steps > 1:  # the first step includes one-time costs
-            for timing in self._timer.stop(samples, tokens):
-                self._growth.time(*timing)
-                self._paces.append(Pace(timing[0], timing[2]))
+        for timing in self._timer.stop(samples, tokens) if self._steps > 1 else ():  # the first has one-time costs
+            self._growth.time(*timing)
+            self._paces.append(Pace(timing[0], timing[2]))
+            self._sizer.update(self._paces[-1], self._peers)

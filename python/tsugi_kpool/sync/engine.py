@@ -54,6 +54,7 @@ class LocalSGD:
     ):
         groups = with_extra(fragments, extra)
         self._fragments = [Fragment(i, list(params), flatten(params).float()) for i, params in enumerate(groups)]
+        self.device = self._fragments[0].global_params.device
         self._num_fragments = len(fragments)  # without the extra ones
         self._config, self._optimizer, self._diagnostics = config, optimizer, diagnostics
         self._limit = BandwidthLimit(config.max_mbit_s)

@@ -57,10 +57,8 @@ class Growth:
         self._timings.append((tokens or rows, seconds, rows))
         pairs = itertools.permutations(self._timings, 2)
         if len(slopes := [(b[1] - a[1]) / (b[0] - a[0]) for a, b in pairs if b[0] > 1.4 * a[0]]) >= 2 * _PROBES:
-            slope, sums = (
-                quantiles(slopes)[2],
-                [sum(column) for column in zip(*self._timings)],
-            )  # noise favors no growth
+            slope = quantiles(slopes)[2]  # the upper quartile, so that noise does not make the batch grow
+            sums = [sum(column) for column in zip(*self._timings)]
             fixed_s = median(seconds - slope * tokens for tokens, seconds, _ in self._timings)
             self.smallest = fixed_s / slope * sums[2] / sums[0] if slope > 0 else math.inf
             self._is_measured = True

@@ -145,10 +145,8 @@ class Sync(Pool):
         return _as_decisions(flushed, "fire_flush")
 
     def weight_of(self, data: float) -> float:
-        """Return the weight of a step on this much data. Adam normalizes its steps, so their signal grows with the root."""
-        groups = (
-            [] if self._optimizer is None or self.worker else self._optimizer.param_groups
-        )  # a worker takes it itself
+        """Return the weight of a step on this much data: its root under Adam, which an elastic run takes by itself."""
+        groups = [] if self._optimizer is None or self.worker else self._optimizer.param_groups
         return data**0.5 if any(is_adam_like(self._optimizer, group) for group in groups) else data
 
     @property
@@ -179,9 +177,8 @@ class Sync(Pool):
         return scalars if drift_ms is None else scalars | {"kpool/drift_ms": drift_ms}
 
     def __repr__(self) -> str:
-        return (
-            f"<Sync of {len(self._adapters)} fragments, {'closed' if self.is_closed else f'step {self.current_step}'}>"
-        )
+        state = "closed" if self.is_closed else f"step {self.current_step}"
+        return f"<Sync of {len(self._adapters)} fragments, {state}>"
 
     def _mode_state(self, finish: bool) -> State:
         if finish and not self.is_closed:

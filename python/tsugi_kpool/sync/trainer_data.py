@@ -38,7 +38,7 @@ def plan_of(args: TrainingArguments, steps: int, loader: Any, is_global: bool, s
     size, is_binding = size * args.gradient_accumulation_steps, is_global or settings is not None
     if settings is None:
         settings = {name: getattr(args, name) for name in ("learning_rate", "lr_scheduler_type", "seed")}
-        settings |= {"global batch size": size} if is_global else {}
+    settings = settings | ({"global batch size": size} if is_global else {})
     return Experiment(settings, dataset, rows, size, steps, is_global or args.max_steps <= 0, is_binding)
 
 
@@ -126,7 +126,6 @@ class SharedStream(IterableDataset):
         holder = getattr(loader, "base_dataloader", loader)
         holder = holder.dataset if isinstance(holder.dataset, IterableDatasetShard) else holder
         self.dataset, self.share, self._start = holder.dataset, share, start
-        share.share_memory()
         vars(holder)["dataset"] = self  # DataLoader forbids the assignment
 
     def __len__(self) -> int:

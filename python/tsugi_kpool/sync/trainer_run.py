@@ -48,9 +48,8 @@ def progress_of(state: TrainerState, plan: Experiment, run_id: str | None = None
     """Return how far the weights of this state are trained, and in which run."""
     stored, step = state.stateful_callbacks.get(_PROGRESS, {}), run_step_of(state)
     rows = RowSet(stored["rows"]) if "rows" in stored else RowSet.below(plan.rows_at(step))
-    return Ledger(
-        stored.get("run") or run_id or UNKNOWN_RUN, steps=step, samples=rows.size, trained={plan.dataset: rows}
-    )
+    run_id = stored.get("run") or run_id or UNKNOWN_RUN
+    return Ledger(run_id, steps=step, samples=rows.size, trained={plan.dataset: rows})
 
 
 class SharedRun:
@@ -76,11 +75,11 @@ class SharedRun:
             SharedStream(loader, self._share, 0 if state.global_step else round(worker.run_samples))
         elif (source := batch_source(loader)) is not None and plan.rows:
             rows = start.trained_rows(plan.dataset)
+            size = plan.batch_size // batches if sizing == "global" else source.batch_size
             if isinstance(engine := sync.engine, CollectiveSync):
-                self.division = RankDivision(engine, plan, batches, rows, args.device if sizing == "global" else None)
+                self.division = RankDivision(engine, plan, batches, size, sizing.replace("balanced", "fixed"), rows)
             else:
                 rows = rows if rows.size > engine.ledger.trained_rows(plan.dataset).size else RowSet()
-                size = plan.batch_size // batches if sizing == "global" else source.batch_size
                 self.division = LeaseDivision(engine, plan, batches, size, sizing, rows)
             skipped = 0 if args.ignore_data_skip else state.global_step % plan.epoch_steps * batches
             seed = args.seed if args.data_seed is None else args.data_seed
@@ -140,7 +139,7 @@ class SharedRun:
             return False
         args, plan, self._own_step = self._args, self.plan, state.global_step
         if isinstance(self.division, LeaseDivision) and plan.counts_rows:
-            self.division.wait_for_others(plan.end)
+            self.division.wait_for_others(plan.end, self._sync.flush)
         self.step = self._agreed(self.step + 1)
         if not plan.is_binding and state.global_step >= plan.steps:  # Trainer's loop allows no further step
             self.step = plan.steps
@@ -166,9 +165,7 @@ class SharedRun:
     def record(self, state: TrainerState) -> None:
         """Note in ``state`` what the weights are trained on, for a checkpoint."""
         worker, rows = self._sync.worker, {} if self.division is None else {"rows": self.division.trained}
-        step = (
-            max(self.step, min(self._progress(self.step), self.plan.steps)) if self._args.world_size == 1 else self.step
-        )
+        step = self._agreed(self.step) if self._args.world_size == 1 else self.step  # a flush may have brought news
         state.stateful_callbacks[_PROGRESS] = {"step": step, "run": worker and worker.ledger.id, **rows}
 
     def _progress(self, own: int) -> int:

@@ -116,8 +116,6 @@ class VarianceSync(BufferedSync, CollectiveSync):
         self._ranks.barrier("measure the latency")
         return time.perf_counter() - began
 
-    # ---- A sync --------------------------------------------------------------------------------------------------------
-
     def _start_round(self, step: int) -> None:
         if not self._budget.fires_by_variance(self._link):
             return super()._start_round(step)
@@ -179,8 +177,6 @@ class VarianceSync(BufferedSync, CollectiveSync):
         weights = MixingWeights(shares[self.rank], 1 - shares[self.rank], sum(share**2 for share in shares))
         self._scale_lr(sketches[self.rank], torch.tensor(shares) @ sketches, weights, steps)
 
-    # ---- The budget ----------------------------------------------------------------------------------------------------
-
     def _plan_interval(self, reports: Sequence[Report]) -> None:
         if self._buffer is None:
             super()._plan_interval(reports)
@@ -195,8 +191,6 @@ class VarianceSync(BufferedSync, CollectiveSync):
             self._link = follow_link(self._link, *self._last_sent, int(min(report.duration for report in reports)))
         self._last_sent = sent_bytes(sync.plan.nbytes, self.world_size), self._due - sync.step
         self._min_interval = max(math.ceil(2 * latency * len(sync.payload.exchanges)), 1)
-
-    # ---- Flush and resume ----------------------------------------------------------------------------------------------
 
     def _begin_flush(self) -> None:
         """Put everything that is held into the weights, which the flush then sends densely."""
@@ -216,8 +210,6 @@ class VarianceSync(BufferedSync, CollectiveSync):
     def resume(self, resumed: Resumed) -> None:
         self._buffer = None
         super().resume(resumed)
-
-    # ---- Diagnostics ---------------------------------------------------------------------------------------------------
 
     def _log_sparse(
         self, sync: PendingSparse, buffer: DriftBuffer, add_sent: Add, reports: Sequence[Report], waited_s: float

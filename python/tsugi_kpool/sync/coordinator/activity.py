@@ -38,9 +38,7 @@ class Activity:
     @property
     def step_s(self) -> float:
         """Seconds per step, without the time spent on syncs; 0 if unknown. It is smooth when batch sizes vary."""
-        return (
-            statistics.median_low(p.seconds / p.samples for p in self._paces) * self.batch_size if self._paces else 0.0
-        )
+        return statistics.median_low([p.seconds / p.samples for p in self._paces] or [0.0]) * self.batch_size
 
     @property
     def batch_size(self) -> float:

@@ -6,6 +6,7 @@ a row may be trained twice, but none is left out.
 
 import math
 import statistics
+from collections.abc import Callable
 
 from ...comm.errors import SyncError
 from ...runlog.experiment import Experiment
@@ -38,15 +39,14 @@ class LeaseDivision(Division[CoordinatorSync]):
         self._sizer, self._sizing, self._carry = BatchSizer(batch_size, batches), sizing, 0.5
         self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
         self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
-        if sizing == "global":
-            engine.notices.is_new("slow")  # its batch is not the user's to choose
+        engine.notices.told |= (
+            {"data", "slow"} if sizing == "global" else {"data"}
+        )  # these are not the user's to choose
         engine.dataset, engine.report = plan.dataset, lambda: {"rows": self._unreported(), "wants": self._wanted()}
         self._request = engine.client.send({"dataset": plan.dataset} | engine.report())
         view = engine.client.poll(self._request, 10.0)
         if view.committed >= self._request and not engine.client.has_result and not view.state.ledger.trained:
-            raise SyncError(
-                f"an older version aggregates run {engine.ledger.id}. Upgrade the coordinator and all workers"
-            )
+            raise SyncError(f"an older version aggregates run {engine.ledger.id}. Upgrade all its processes")
 
     @property
     def trained(self) -> RowSet:
@@ -74,8 +74,6 @@ class LeaseDivision(Division[CoordinatorSync]):
     @property
     def _throughput(self) -> float:
         return self.engine.activity.step_s and self.engine.activity.batch_size / self.engine.activity.step_s
-
-    # ---- The size of a batch ---------------------------------------------------------------------------------------------
 
     @property
     def size(self) -> int:
@@ -110,8 +108,6 @@ class LeaseDivision(Division[CoordinatorSync]):
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
         self._own, self._last_step, self._steps = self._unreported() | rows, (samples, tokens), self._steps + 1
 
-    # ---- The rows of a batch ---------------------------------------------------------------------------------------------
-
     def _lease(self) -> RowSet:
         return RowSet(self.engine.ledger.workers.get(self.engine.client.id, WorkerRecord()).lease)
 
@@ -127,10 +123,8 @@ class LeaseDivision(Division[CoordinatorSync]):
         share, peers, left = self._share(), self.peers, self._left(end) or self._left(ENDLESS)
         share = min(share * self._growth.probe(1 / self._batches), self._sizer.max_size)
         size, self._carry = int(share + self._carry), (share + self._carry) % 1
-        free, rank = (
-            left - self._leased_to_others(),
-            sum((w.worker_index or 0) < self.engine.worker_index for w in peers),
-        )
+        free = left - self._leased_to_others()
+        rank = sum((w.worker_index or 0) < self.engine.worker_index for w in peers)
         rows = (free & self._lease()).first(size) if peers else free and self._within_epoch(free).first(size)
         if peers:  # which may have run out too, so each looks further ahead
             rows |= ((free - rows).skip(rank * self._wanted()) or free - rows).first(size - rows.size)
@@ -141,21 +135,18 @@ class LeaseDivision(Division[CoordinatorSync]):
     def has_rows(self, end: int) -> bool:
         return bool(left := self._left(end)) and self._wait_s(left) is None
 
-    def wait_for_others(self, end: int) -> None:
+    def wait_for_others(self, end: int, flush: Callable[[], object]) -> None:
         """If the other workers are about to train the last rows before ``end``, send everything and wait for them."""
         if (left := RowSet.below(end) - self.trained) and (seconds := self._wait_s(left)) is not None:
-            engine = self.engine
-            engine.flush()
-            engine.clock.wait(lambda: not left - engine.ledger.trained_rows(self.plan.dataset), seconds)
+            flush()
+            self.engine.clock.wait(lambda: not left - self.engine.ledger.trained_rows(self.plan.dataset), seconds)
 
     def _wait_s(self, left: RowSet) -> float | None:
         """Return how long to wait for the others to train these rows, or None if this worker should help."""
-        own_s, waits = self.engine.activity.step_s, []
+        own_s, longest_s = self.engine.activity.step_s, 0.0
         for w in self.peers:
-            if (rows := left & RowSet(w.lease)) and w.step_s:
-                left, steps = left - rows, math.ceil(rows.size / w.batch_size - 0.25)
-                # What is known of a worker is up to a step old.
-                waits.append(
-                    steps * w.step_s + own_s + 3 * w.round_trip_s if steps * w.step_s <= 3 * own_s else math.inf
-                )
-        return None if left or math.inf in waits else max(waits)
+            rows = left & RowSet(w.lease)
+            # What is known of a worker is up to a step old.
+            if w.step_s and (seconds := math.ceil(rows.size / w.batch_size - 0.25) * w.step_s) <= 3 * own_s:
+                left, longest_s = left - rows, max(longest_s, seconds + own_s + 3 * w.round_trip_s)
+        return None if left else longest_s

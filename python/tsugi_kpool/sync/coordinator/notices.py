@@ -18,22 +18,22 @@ class Notices:
 
     def __init__(self, address: object):
         self._address, self._slow_syncs = address, 0
-        self._told: set[str] = set()
+        #: The topics that are not mentioned any more.
+        self.told: set[str] = set()
 
-    def is_new(self, topic: str) -> bool:
-        is_new = topic not in self._told
-        self._told.add(topic)
+    def _is_new(self, topic: str) -> bool:
+        is_new = topic not in self.told
+        self.told.add(topic)
         return is_new
 
     def joined(self, run: Ledger, own: Ledger, others: int) -> None:
         """Report that the worker continues from other weights than ``own``'s, if it does."""
         where = f"run {run.id} at {self._address}"
-        if run.steps > own.steps and self.is_new(run.id):
+        if run.steps > own.steps and run.status != "finished" and self._is_new(run.id):
             action = f"joined {others} other worker{'s' * (others > 1)} in" if others else "continuing the unfinished"
             remedy = "" if others or own.steps else ". For a separate experiment, add a run name to the address"
-            if run.status != "finished":
-                _log.warning("%s", f"{action} {where}, from its adapter of step {run.steps:,}{remedy}")
-        elif not (own.steps or own.is_related(run)) and self.is_new(run.id):
+            _log.warning("%s", f"{action} {where}, from its adapter of step {run.steps:,}{remedy}")
+        elif not (own.steps or run.steps or own.is_related(run)) and self._is_new(run.id):
             _log.warning("joined %s, from its initial adapter", where)
 
     def replaced(self, what: str, run: Ledger) -> None:
@@ -45,29 +45,26 @@ class Notices:
     def synced(self, record: WorkerRecord, peers: Sequence[WorkerRecord], slowdown: float) -> None:
         """Advise on the worker's data order and batch size."""
         twin = next((peer for peer in peers if peer.data and peer.data == record.data), None)
-        if twin is not None and self.is_new("data"):
+        if twin is not None and self._is_new("data"):
             warn_user(
                 f"this worker began with the same batch as {twin.name}, and training on the same data gains nothing. Add "
                 "sync.worker_index to the seed of the data order"
             )
         self._slow_syncs = self._slow_syncs + 1 if slowdown > SLOW else 0
-        if self._slow_syncs == _SLOW_SYNCS and self.is_new("slow"):
+        if self._slow_syncs == _SLOW_SYNCS and self._is_new("slow"):
             better, now = record.batch_size / slowdown, record.batch_size
+            size = f"{better:.0f} instead of {now:.0f}" if better >= 1 else f"1/{slowdown:.0f} of the current one"
             _log.warning(
-                "this worker's steps take %.1f times as long as the fastest worker's, so its deltas are stale and count "
-                "less. It would help more with a batch size of %s",
-                slowdown,
-                f"{better:.0f} instead of {now:.0f}" if better >= 1 else f"1/{slowdown:.0f} of the current one",
+                f"this worker's steps take {slowdown:.1f} times as long as the fastest worker's, so its deltas are stale "
+                f"and count less. It would help more with a batch size of {size}"
             )
 
     def stalled(self, seconds: float) -> None:
-        if self.is_new("stalled"):
+        if self._is_new("stalled"):
             _log.warning("%s has not committed a delta in %g s; check its log", self._address, seconds)
 
     def finished_early(self, run: Ledger, others: int) -> None:
         _log.warning(
-            "this worker has finished, but %d more may still train, so its adapter is not final. `tsugi-kpool pull ADDRESS "
-            "--into DIR` writes the result of run %s",
-            others,
-            run.id,
+            f"this worker has finished, but {others} more may still train, so its adapter is not final. `tsugi-kpool pull "
+            f"ADDRESS --into DIR` writes the result of run {run.id}"
         )

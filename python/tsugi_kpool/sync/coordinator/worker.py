@@ -163,9 +163,8 @@ class CoordinatorSync(LocalSGD):
         return max(rounds * self.client.round_trip_s, 2 * size / link, self._limit.link_s(size))
 
     def summary(self) -> str:
-        progress = (
-            f"step {self.ledger.steps if self._intent.binding else self.run_steps:,}, {self.run_samples:,.0f} samples"
-        )
+        steps = self.ledger.steps if self._intent.binding else self.run_steps
+        progress = f"step {steps:,}, {self.run_samples:,.0f} samples"
         return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other worker{'s' * (len(self.peers) != 1)}"
 
     # ---- One step: before_step, the user's forward and backward passes, after_step, the user's optimizer ---------------
