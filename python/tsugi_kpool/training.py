@@ -198,14 +198,14 @@ def find_coordinator(coordinator: str | None, meet: str | None = None) -> Coordi
 
 
 def _coordinator_address(coordinator: Coordinator, is_local_sgd: bool, group: Any) -> Any:
-    name = coordinator.source
+    name, text = coordinator
     if not is_local_sgd:
         raise ValueError(f"{name} is set, but a K-of-N pool cannot use a coordinator; build it with all_learn=True")
     if group is not None:
         raise ValueError(f"{name} is set, and so is group; a coordinator's workers are in no process group")
     from .runlog.address import parse_address
 
-    return parse_address(coordinator.text, name)
+    return parse_address(text, name)
 
 
 def _warn_if_not_training(handle: Pool, address: Any) -> None:

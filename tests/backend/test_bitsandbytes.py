@@ -173,3 +173,25 @@ def test_operator_checks_its_arguments():
         op(x, weight[:1], *rest)
     with pytest.raises(RuntimeError, match=r"are \[3, 64, 0\]"):
         op(x, weight, None, 3, 64, 0, *rest[4:])
+
+
+@pytest.mark.parametrize("format", ["nf4", "int8"])
+def test_training_continues_after_a_merge_in_inference_mode(format):
+    model = lora_model(Model(format, 64, 64, torch.float32), count=1, targets=["first"])
+    use_backend(model)
+    with torch.inference_mode():
+        model.merge_adapter()
+        model.unmerge_adapter()
+    model(x := torch.randn(4, 64, requires_grad=True)).sum().backward()
+    assert x.grad.isfinite().all() and x.grad.any()
+
+
+def test_compute_dtype_is_followed_where_it_is_fast(monkeypatch):
+    monkeypatch.setattr("tsugi_kpool.backend.quantized._HAS_BFLOAT16", True)
+    model = lora_model(Model("nf4", 64, 64, torch.bfloat16), count=1, targets=["first"])
+    use_backend(model)
+    layer, x = model.base_model.model.first.base_layer, torch.randn(40, 64)
+    assert layer(x).dtype is torch.float32 and torch.equal(layer(x), layer(x.bfloat16()).float())
+    with torch.no_grad():
+        without_grad = model(x)
+    assert torch.equal(without_grad, model(x))

@@ -1,9 +1,13 @@
 """A whole training step on the CPU: the int16 GEMM in every kind of layer, the attention backward pass, and the loss."""
 
+import functools
+import pickle
+
 import pytest
 import torch
 import transformers
 from torch.profiler import profile
+from transformers.loss import loss_utils
 
 from moe_models import adapted_moe
 from peft_models import lora_model, tiny_llama
@@ -145,3 +149,19 @@ def test_loss_allows_what_torch_allows(precision):
             model(input_ids=IDS, labels=IDS + VOCABULARY)
         assert model(input_ids=IDS, labels=torch.full_like(IDS, -100)).loss.isnan()
     assert all(error(ours, theirs) < 2e-3 for theirs, ours in zip(*results))
+
+
+@pytest.mark.parametrize("owner, name", [(loss_utils, "fixed_cross_entropy"), (torch.nn.functional, "cross_entropy")])
+def test_patched_cross_entropy_stays_the_loss(owner, name, monkeypatch):
+    use_backend(model := build(torch.bfloat16))
+    loss, gradient = step(model, BATCHES["full"])
+    plain = getattr(owner, name)
+    monkeypatch.setattr(owner, name, functools.wraps(plain)(lambda *args, **kwargs: 2 * plain(*args, **kwargs)))
+    doubled = step(model, BATCHES["full"])
+    assert error(doubled[0], 2 * loss) < 1e-3 and error(doubled[1], 2 * gradient) < 0.02
+
+
+def test_stored_loss_function_is_pickled_without_this_package():
+    use_backend(model := build(torch.bfloat16))
+    pickled = pickle.dumps(model.base_model.model.loss_function)
+    assert b"tsugi" not in pickled and pickle.loads(pickled).func is loss_utils.ForCausalLMLoss

@@ -91,16 +91,53 @@ def test_context_manager_keeps_earlier_swap():
     assert len(swapped(model)) == ALL
 
 
-def test_pickles_and_copies_have_plain_layers():
+def test_pickles_have_plain_layers_and_copies_keep_their_speed():
     model = lora_model(tiny_llama(), count=1, targets=["q_proj"], dtype=torch.bfloat16, modules_to_save=["lm_head"])
     use_backend(model)
     file = io.BytesIO()
     torch.save(model, file)
     file.seek(0)
-    for other in (copy.deepcopy(model), torch.load(file, weights_only=False)):
-        assert swapped(other) == set()
+    for other, fast in ((copy.deepcopy(model), swapped(model)), (torch.load(file, weights_only=False), set())):
+        assert swapped(other) == fast
         assert other.state_dict().keys() == model.state_dict().keys()
         assert (other(IDS).logits - model(IDS).logits).norm() <= 0.02 * model(IDS).logits.norm()
+
+
+@pytest.mark.parametrize("change", ["hook", "resize", "copy"])
+def test_head_stays_accelerated(change):
+    model, seen = model_of(), []
+    use_backend(model)
+    if change == "hook":
+        model.lm_head.register_forward_hook(lambda *_: seen.append(1))
+    elif change == "resize":
+        model.resize_token_embeddings(80, mean_resizing=False)
+    model = copy.deepcopy(model) if change == "copy" else model
+    model(IDS)
+    assert model.lm_head._tsugi_calls.fast == 1 and len(seen) == (change == "hook")
+
+
+def test_merged_copy_has_plain_layers():
+    use_backend(model := model_of())
+    assert swapped(copy.deepcopy(model).merge_and_unload()) == set()
+
+
+def test_report_names_a_layer_that_was_never_called():
+    report = use_backend(model := model_of())
+    model.base_model.model.model(IDS)  # as a trainer that multiplies by the head's weight itself
+    assert "never called, so not faster: lm_head" in str(report)
+    model(IDS)
+    assert "never called" not in str(report)
+
+
+@pytest.mark.parametrize("config", [{}, dict(modules_to_save=["lm_head"])], ids=["frozen head", "trained head"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_grad_mode_does_not_change_the_result(dtype, config):
+    base = tiny_llama(hidden_size=256, intermediate_size=256, vocab_size=256)
+    use_backend(model := lora_model(base, count=1, targets=["v_proj"], dtype=dtype, **config))
+    with torch.autocast("cpu"):
+        logits = model(IDS.repeat(2, 1)).logits
+        with torch.no_grad():
+            assert torch.equal(model(IDS.repeat(2, 1)).logits, logits)
 
 
 def test_frozen_layer_gets_lora_later():
@@ -247,7 +284,8 @@ def test_experts(monkeypatch, family, implementation, adapted):
     }
     copied = copy.deepcopy(model)
     use_backend(model, "peft")
-    for other in (model,) if adapted else (copied, model):
+    use_backend(copied, "peft")
+    for other in (copied, model):
         assert not any(hasattr(module, "_tsugi_peft_class") for module in experts_of(other).modules())
 
 

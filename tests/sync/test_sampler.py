@@ -17,6 +17,7 @@ from pool_models import two_linears
 from sines import adamw, batch, loss_of, trained
 from sync_worker import launch
 from tsugi_kpool import BalancedBatchSampler, SyncConfig, attach
+from tsugi_kpool.runlog.ledger import Ledger, WorkerRecord
 from tsugi_kpool.sync import batch_sizer
 from tsugi_kpool.sync.batch_sizer import BatchSizer, Pace
 from tsugi_kpool.sync.coordinator import worker as worker_
@@ -87,8 +88,10 @@ def test_worker_with_the_highest_throughput_sets_the_time():
 
 def test_shares_are_disjoint_complete_and_proportional():
     shares = [DataShare({i}) for i in (0, 2, 5)]
+    rates = {0: 6.0, 2: 2.0, 5: 0.0}
+    workers = {str(i): WorkerRecord("", i, status="training", step_s=1.0, batch_size=rate) for i, rate in rates.items()}
     for share in shares:
-        share.divide({0: 6.0, 2: 2.0, 5: 0.0})
+        share.follow(Ledger("run", workers=workers))
     owned = [[x for x in range(1000, 1120) if x in share] for share in shares]
     assert sorted(sum(owned, [])) == list(range(1000, 1120))
     assert [len(each) for each in owned] == pytest.approx([60, 20, 40], abs=2)

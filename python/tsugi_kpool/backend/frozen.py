@@ -7,8 +7,7 @@ LoRA layers for when no adapter is active. That covers
 - large float32 layers, which skip zero gradient rows and use the int16 GEMM if torch allows TF32-class precision;
 - bitsandbytes layers (``quantized.py``).
 
-A copy of a model has plain layers until ``use_backend`` is called on it. MoE experts keep their forward; while it runs,
-:class:`FastMatmulMode` replaces the matmuls in it.
+MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
 """
 
 from __future__ import annotations
@@ -25,13 +24,11 @@ from .. import ops
 from ..ops.selftest import dtype_name
 from .calls import CALLS
 from .plan import BY_TORCH, Plan, is_dense, is_linear, refuse_context, refuse_hooks, refuse_input, weight_of
-from .quantized import is_quantized, read_layout
+from .quantized import BUILD_INFO, HALF, is_quantized, read_layout
 
-_INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
 #: The instruction set of the int16 GEMM, or None if it is not used on this CPU.
-INT16_KERNEL: str | None = _INFO.get("int16_kernel")
-_HALF = (torch.bfloat16, torch.float16)
-SLOW_DTYPES = frozenset(dtype for dtype in _HALF if not _INFO.get(f"torch_{dtype_name(dtype)}_product_is_fast", True))
+INT16_KERNEL: str | None = BUILD_INFO.get("int16_kernel")
+SLOW_DTYPES = frozenset(each for each in HALF if not BUILD_INFO.get(f"torch_{dtype_name(each)}_product_is_fast", True))
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
 #: Input and output features from which the operators choose the int16 GEMM.
@@ -45,7 +42,7 @@ def is_slow_in_torch(weight: Tensor) -> bool:
 def uses_int16(dtype: torch.dtype) -> bool:
     """Return whether large frozen CPU matmuls of this dtype run on the int16 GEMM now."""
     if INT16_KERNEL is None or dtype is not torch.float32:
-        return INT16_KERNEL is not None and dtype in _HALF
+        return INT16_KERNEL is not None and dtype in HALF
     return _allows_tf32()
 
 
@@ -105,7 +102,7 @@ def kernel_of(layer: Any, dtype: torch.dtype) -> str:
         if isinstance(plan, str):
             return f"bitsandbytes, because {plan}" if layer.weight.is_cpu else ""
         compute = layer.__dict__.get("compute_dtype")
-        kernel = kernel_name(compute if compute in _HALF else dtype, min(plan.sizes[:2]) >= _MIN_WIDTH)
+        kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]) >= _MIN_WIDTH)
         return f"{plan.format} decoded into {kernel}"
     weight = layer._parameters.get("weight") if is_linear(layer) else None
     weight = max(frozen_weights(layer), key=Tensor.numel, default=weight)
@@ -122,13 +119,15 @@ class FrozenPlan(Plan):
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
-        frozen = not (args or kwargs) and is_dense(layer) and can_gain(layer._parameters["weight"])
+        frozen = not (args or kwargs) and is_dense(layer, is_called=True) and can_gain(layer._parameters["weight"])
         return cls() if frozen else BY_TORCH
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
         weight = weight_of(layer)
         if refuse_input(layer, x, weight) is not None or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
+        if torch.is_autocast_enabled("cpu") and (INT16_KERNEL or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
+            return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
         if _is_too_small(x.shape[:-1].numel(), weight) or not (gains_now(weight) or x.requires_grad):
             return BY_TORCH
         return None if x.dtype is weight.dtype or torch.is_autocast_enabled("cpu") else BY_TORCH

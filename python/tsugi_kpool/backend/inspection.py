@@ -84,8 +84,8 @@ def inspect_model(model: nn.Module) -> list[LayerSnapshot]:
         LayerSnapshot(_describe(each, dtype), each.is_lora, each.module.__dict__.get(CALLS))
         for each in find_tuner_layers(model)
     ]
-    frozen = [each for each in frozen_layers(model) if not each[0].endswith(".base_layer")]
-    return layers + [LayerSnapshot(_describe_frozen(*each, dtype), False, None, is_peft=False) for each in frozen]
+    frozen = {name: each for name, each in frozen_layers(model) if not name.endswith(".base_layer")}.items()
+    return layers + [LayerSnapshot(_describe_frozen(n, m, dtype), False, vars(m).get(CALLS), False) for n, m in frozen]
 
 
 def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:

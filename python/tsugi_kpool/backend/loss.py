@@ -27,6 +27,17 @@ _CHUNK = 2**18
 _SCALE = 2**15
 
 
+class _Loss(functools.partial[Tensor]):
+    """Wraps ``ForCausalLMLoss``. A model that has stored it is pickled with that function instead."""
+
+    def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        result = _causal_lm_loss(logits, *args, **kwargs) if _applies(logits, self.func.__globals__) else None
+        return self.func(logits, *args, **kwargs) if result is None else result
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, (self.func,)
+
+
 def install(model_class: Any, original: Callable) -> None:
     """Wrap the ``loss_function`` property of transformers' ``PreTrainedModel``, once. ``original`` is ``ForCausalLMLoss``.
 
@@ -36,11 +47,7 @@ def install(model_class: Any, original: Callable) -> None:
     is_known = original.__module__.startswith("transformers.") and [*signature(original).parameters] == _PARAMETERS
     if hasattr(getter, "_tsugi_original") or not is_known:
         return
-
-    @functools.wraps(original)
-    def loss(logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        result = _causal_lm_loss(logits, *args, **kwargs) if _applies(logits) else None
-        return original(logits, *args, **kwargs) if result is None else result
+    loss = functools.update_wrapper(_Loss(original), original)
 
     def loss_function(model: nn.Module) -> Callable:
         found = getter(model)
@@ -50,14 +57,16 @@ def install(model_class: Any, original: Callable) -> None:
     model_class.loss_function = model_class.loss_function.getter(loss_function)
 
 
-def _applies(logits: Tensor) -> bool:
+def _applies(logits: Tensor, helpers: dict[str, Any]) -> bool:
     return (
         isinstance(logits.grad_fn, autograd.LoraBackward)
         and torch.is_grad_enabled()
         and logits.is_cpu
         and logits.numel() >= _CHUNK
         and (logits.dtype in (torch.bfloat16, torch.float16) or frozen.uses_int16(logits.dtype))
-        and F.cross_entropy.__module__ == "torch.nn.functional"  # Liger replaces it
+        # Liger and others replace these functions, and may copy their names.
+        and getattr(F.cross_entropy, "__globals__", None) is vars(F)
+        and getattr(helpers.get("fixed_cross_entropy"), "__globals__", None) is helpers
     )
 
 

@@ -176,20 +176,17 @@ def is_plain(weight: Any) -> TypeGuard[Tensor]:
     return type(weight) is Parameter or type(weight) is Tensor
 
 
-def is_dense(base: nn.Module) -> bool:
-    """Return whether calling ``base`` is exactly ``F.linear`` with a weight that needs no gradient."""
+def is_dense(base: nn.Module, is_called: bool = False) -> bool:
+    """Return whether ``base`` is exactly ``F.linear`` with a frozen weight. If it ``is_called``, its hooks run anyway."""
     if type(base) is not nn.Linear and class_name(type(base)) not in (LINEAR, CONV1D):
         return False
     own = base.__dict__
-    if own["_forward_hooks"] or own["_forward_pre_hooks"] or own["_backward_hooks"] or own["_backward_pre_hooks"]:
-        return False
-    if "forward" in own and not is_plain_forward(base):
+    hooks = own["_forward_hooks"] or own["_forward_pre_hooks"] or own["_backward_hooks"] or own["_backward_pre_hooks"]
+    if (hooks and not is_called) or ("forward" in own and not is_plain_forward(base)):
         return False
     # A parametrized weight (weight norm, ...) is not in _parameters.
     weight, bias = own["_parameters"].get("weight"), own["_parameters"].get("bias", base)
-    if not is_plain(weight) or (weight.requires_grad and torch.is_grad_enabled()):
-        return False
-    return bias is None or is_plain(bias)
+    return is_plain(weight) and not weight.requires_grad and (bias is None or is_plain(bias))
 
 
 def weight_of(base: nn.Module) -> Tensor:

@@ -22,7 +22,9 @@ from .plan import BY_TORCH, Plan, class_name, is_autocast, refuse_context, refus
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
 QUANTIZED = tuple(_MODULE + name for name in ("Linear4bit", "LinearNF4", "LinearFP4", "Linear8bitLt"))
-_HALF = (torch.bfloat16, torch.float16)
+HALF = (torch.bfloat16, torch.float16)
+BUILD_INFO = ops.native.build_info() if ops.available() else {}
+_HAS_BFLOAT16 = torch.cpu._is_avx512_bf16_supported() and not BUILD_INFO.get("int16_kernel")
 
 
 def is_quantized(layer: nn.Module) -> bool:
@@ -46,21 +48,25 @@ class QuantizedPlan(Plan):
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
         if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
             return BY_TORCH
-        return None if x.dtype is torch.float32 or x.dtype in _HALF else BY_TORCH
+        return None if x.dtype is torch.float32 or x.dtype in HALF else BY_TORCH
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:
-        allow_int16 = _computes_in_half(layer)
-        if is_autocast(x):
-            allow_int16 = True
-            if self.format == "int8" and layer.training:  # the only case in which bitsandbytes changes the output dtype
-                x = x.to(torch.get_autocast_dtype("cpu"))
-        bias = layer._parameters["bias"]
-        return quantized_linear(x, self.weight, None if bias is None else bias.to(x.dtype), self.sizes, allow_int16)
+        allow_int16 = _computes_in_half(layer) or is_autocast(x)
+        if is_autocast(x) and self.format == "int8" and layer.training:  # only then does bitsandbytes change the dtype
+            x = x.to(torch.get_autocast_dtype("cpu"))
+        bias, dtype = layer._parameters["bias"], _matmul_dtype(layer, x)
+        bias = None if bias is None else bias.to(dtype)
+        return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allow_int16).to(x.dtype)
+
+
+def _matmul_dtype(layer: nn.Module, x: Tensor) -> torch.dtype:
+    """Follow ``bnb_4bit_compute_dtype`` where the CPU has instructions for it. Elsewhere the int16 GEMM is faster."""
+    return torch.bfloat16 if _HAS_BFLOAT16 and layer.__dict__.get("compute_dtype") is torch.bfloat16 else x.dtype
 
 
 def _computes_in_half(layer: nn.Module) -> bool:
     """Return whether bitsandbytes would round the operands to 16 bits, which is less precise than the int16 GEMM."""
-    return layer.__dict__.get("compute_dtype") in _HALF
+    return layer.__dict__.get("compute_dtype") in HALF
 
 
 def lora_without_grad(
@@ -71,7 +77,7 @@ def lora_without_grad(
     if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
         return None
     plan, bias = read_layout(layer), layer._parameters["bias"]
-    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64:
+    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or _matmul_dtype(layer, x) is not x.dtype:
         return None
     args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
     return native(overload("_quantized_linear"), x, *args, A, B, scaling)

@@ -102,7 +102,7 @@ class BackendReport:
     @property
     def frozen(self) -> list[LayerReport]:
         """Frozen linear layers and MoE experts without LoRA that are accelerated too."""
-        return [seen.layer for seen in self._refresh() if not seen.is_peft and seen.layer.accelerated]
+        return [seen.with_calls() for seen in self._refresh() if not seen.is_peft and seen.layer.accelerated]
 
     @property
     def accelerated(self) -> list[LayerReport]:
@@ -172,6 +172,9 @@ class BackendReport:
         if self.fast_calls or fallback:
             lines.append(f"calls: {self.fast_calls:,} by tsugi, {sum(fallback.values()):,} by PEFT")
             lines += [f"  {count:,}: {reason}" for reason, count in fallback.items()]
+            counted = (seen for seen in self._snapshots if seen.calls and not (seen.calls.fast or seen.calls.fallback))
+            if idle := [seen.layer.name.removeprefix("base_model.model.") for seen in counted]:
+                lines.append(f"never called, so not faster: {idle[0]}" + f" and {len(idle) - 1} more" * (len(idle) > 1))
         return lines
 
 

@@ -6,6 +6,7 @@ dtypes and modes may change at any time. Only DoRA's norms are cached, and they 
 
 import contextlib
 import copy
+import functools
 import sys
 import types
 import weakref
@@ -90,13 +91,14 @@ def _accelerated_class(peft_class: Any) -> Any:
         if class_name(peft_class) == LINEAR:
             forward = _named_input(forward)
     members = {"forward": forward, "__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
-    # PEFT's wrappers forward attributes to the plain layer inside, so its __deepcopy__ would drop the wrapper.
-    if peft_class.__module__.startswith("peft."):
-        members["__deepcopy__"] = deep_copy
     # Keep the name and module: PEFT, transformers and users print them and match on them.
     members |= {"__module__": peft_class.__module__, "__qualname__": peft_class.__qualname__}
     members["__doc__"] = f"{class_name(peft_class)} with the forward of torch.ops.tsugi."
     cls: Any = type(peft_class)(peft_class.__name__, (peft_class,), members)
+    if peft_class.__module__.startswith("peft."):
+        cls.__deepcopy__ = deep_copy
+    else:  # PEFT's wrappers forward attributes to the plain layer inside, so its __deepcopy__ would drop the wrapper
+        vars(copy).get("_deepcopy_dispatch", {})[cls] = deep_copy
     SUBCLASSES[peft_class] = cls
     return cls
 
@@ -207,7 +209,7 @@ def _wrap_replace_module(original: Callable) -> Callable:
         if isinstance(layer, BaseTunerLayer):
             _swap_new_layer(self, layer, child_name)
             _link_children(parent)
-        elif self.model in _with_frozen_layers:  # PEFT is unloading the model
+        elif self.model in _with_frozen_layers or CALLS in layer.__dict__:  # PEFT is unloading the model, or a copy
             _restore_frozen_layers(self.model)
 
     _replace_module.__dict__["_tsugi_original"] = original
@@ -252,6 +254,22 @@ def _swap_frozen_layers(model: nn.Module, shared: Calls | None = None) -> None:
         with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
             attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
             loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
+            _patch_resizing(modeling.PreTrainedModel)
+
+
+def _patch_resizing(model_class: Any) -> None:
+    """Accelerate the layer that ``resize_token_embeddings`` builds in place of an accelerated head. Idempotent."""
+    original = model_class._get_resized_lm_head
+
+    @functools.wraps(original)
+    def resized(self: Any, old_lm_head: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
+        new = original(self, old_lm_head, *args, **kwargs)
+        if CALLS in old_lm_head.__dict__ and type(new) is nn.Linear:
+            _swap(new, old_lm_head.__dict__[CALLS])
+        return new
+
+    if original.__globals__ is not globals():
+        model_class._get_resized_lm_head = resized
 
 
 def _restore_frozen_layers(model: nn.Module) -> None:

@@ -91,8 +91,6 @@ class PeerMonitor:
         self._thread = threading.Thread(target=self._listen, name="tsugi_kpool lines", daemon=True)
         self._thread.start()
 
-    # ---- Sending -----------------------------------------------------------------------------------------------------
-
     def ping(self, seconds: float) -> tuple[dict[int, PingReply], tuple[int, ...]]:
         """Ping all ranks. Return the replies received in time, and the ranks that neither replied nor left."""
         with self._changed:
@@ -155,8 +153,6 @@ class PeerMonitor:
     def _send(self, rank: int, message: dict) -> None:
         with contextlib.suppress(OSError, KeyError):  # the reader thread handles broken connections
             self._sockets[rank].sendall(json.dumps(message).encode() + b"\n")
-
-    # ---- Receiving (background thread) -------------------------------------------------------------------------------
 
     def _listen(self) -> None:
         try:
@@ -235,9 +231,6 @@ def _close_in_child() -> None:
 
 if hasattr(os, "register_at_fork"):  # Windows does not fork
     os.register_at_fork(after_in_child=_close_in_child)
-
-
-# ---- Connection setup ------------------------------------------------------------------------------------------------
 
 
 def listen(host: str) -> socket.socket:

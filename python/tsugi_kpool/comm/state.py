@@ -30,8 +30,6 @@ CORRUPTED = "the state is corrupted or was modified, so nothing was loaded: use 
 OTHER_POOL = "nothing was loaded: load it into a pool with the same configuration as the saved one"
 
 
-# ---- Schema ----------------------------------------------------------------------------------------------------------
-
 Kinds = dict[str, tuple[type, ...]]
 _NONE, _ROW = type(None), (list, tuple)
 
@@ -143,9 +141,6 @@ def _check_aggregator_fields(state: Any) -> None:
         for key, length in {"sum": entry["numel"], "anchor": entry["numel"], "stats": LENGTH, "loss": 2}.items():
             if entry[key] is not None and entry[key].shape != (length,):
                 raise ValueError(f"adapters[{i}].{key} is {_shown(entry[key])}, expected {length} elements")
-
-
-# ---- Versions and checksums ------------------------------------------------------------------------------------------
 
 
 def checksum(state: dict[str, Any]) -> str:
@@ -268,9 +263,6 @@ def check_same_step(steps: Mapping[int, int]) -> None:
             f"the ranks' states differ in step: {each}. Nothing was loaded: use an earlier checkpoint in which all "
             "ranks are at the same step"
         )
-
-
-# ---- Files -----------------------------------------------------------------------------------------------------------
 
 
 def file_of(path: Path_, rank: int, world_size: int) -> Path:

@@ -31,9 +31,8 @@ class Progress(TrainerCallback):
     """
 
     def __init__(self, run_step: Callable[[], int], workers: Callable[[], int], console: Console) -> None:
-        self._console, self._workers, self._had_help = console, workers, False
+        self._console, self._workers, self._counted, self._had_help = console, workers, 0, False
         self._marks: deque[tuple[int, float]] = deque(maxlen=64)  # the run's step and the seconds, with these workers
-        self._counted = 0
         self.tokens, self.seconds = 0, 0.0
         self._run_step, self._loss, self._printed_at = run_step, "", -math.inf
         self._bar: Any = None

@@ -94,4 +94,6 @@ class Synchronized(SyncCallback):
 
     def show_summary(self, summary: str) -> None:
         if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):
-            self._console.say("sync", summary)
+            self._console.say(
+                "sync", "\n".join(line.strip() for line in summary.splitlines()[2:])
+            )  # without its own steps

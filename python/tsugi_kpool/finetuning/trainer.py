@@ -77,6 +77,7 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         save_on_each_node=config.save_on_each_node,
         disable_tqdm=True,
         report_to="none",
+        log_level_replica="error",
         run_name=Path(config.out).resolve().name,
     )
     if (ranks := int(os.environ.get("WORLD_SIZE", 1))) > args.world_size and not is_elastic(config):
@@ -198,8 +199,8 @@ class AdapterTrainer(Trainer):
         if (step := self.run_step()) >= self.total_steps and checkpoint is not None:
             say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
             self.load_weights(checkpoint)
-            if self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
-                self._deliver(checkpoint)
+            if self.sync and self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
+                self._deliver(self.sync, checkpoint)
             return
         size = args.train_batch_size * (1 if self._is_global else args.world_size)
         plan = f"{counted(self.total_steps, 'step')} of {counted(size, 'example')}"
@@ -211,10 +212,9 @@ class AdapterTrainer(Trainer):
             say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")
         self.guard.check_result(self.run_step())
 
-    def _deliver(self, checkpoint: Path) -> None:
+    def _deliver(self, sync: Synchronized, checkpoint: Path) -> None:
         """Give the run a result that it lacks, or take the one that it has. Without a connection, keep this one."""
-        assert self.sync is not None
-        self.sync.config = dataclasses.replace(self.sync.config, sync_timeout_s=_DELIVERY_S)
+        sync.config = dataclasses.replace(sync.config, sync_timeout_s=_DELIVERY_S)
         try:
             self._train(checkpoint)
         except SyncError as error:

@@ -28,13 +28,12 @@ class _QuantizedLinear(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, bias: Tensor | None, sizes: Sizes, allow_int16: bool, backward: bool, *weight: Tensor
     ) -> Tensor:
-        ctx.save_for_backward(*weight)
-        ctx.settings = sizes, allow_int16, not backward
+        # A merge under inference_mode leaves tensors that save_for_backward refuses.
+        ctx.weight, ctx.settings = list(weight), (sizes, allow_int16, not backward)
         return quantized_linear(x, list(weight), bias, sizes, allow_int16, backward)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        weight = list(ctx.saved_tensors)
-        dx = quantized_linear(grad, weight, None, *ctx.settings) if ctx.needs_input_grad[0] else None
+        dx = quantized_linear(grad, ctx.weight, None, *ctx.settings) if ctx.needs_input_grad[0] else None
         dbias = grad.sum_to_size(grad.shape[-1:]) if ctx.needs_input_grad[1] else None
-        return dx, dbias, *(None,) * (3 + len(weight))
+        return dx, dbias, *(None,) * (3 + len(ctx.weight))

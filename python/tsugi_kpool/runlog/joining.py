@@ -49,12 +49,10 @@ def join(objects: Objects, description: Head, own: RunState, intent: Intent) -> 
         try:
             index = Index.read(objects)
             newest = RunLog.open(objects, index)
-            if newest is None:
-                chosen: RunLog | RunState = own
-            elif intent.binding is not None:
+            if newest is not None and intent.binding is not None:
                 chosen = _choose_by_experiment(newest, description, own, intent.binding)
             else:
-                chosen = newest if _should_join(newest, description, own.ledger, intent) else own
+                chosen = newest if newest and _should_join(newest, description, own.ledger, intent) else own
         except Superseded:
             continue
         if isinstance(chosen, RunLog):

@@ -139,8 +139,6 @@ class RunLog:
     def run_time(self) -> float:
         return self.state.ledger.run_time + self._clock.now() - self.updated_at
 
-    # ---- Reading -------------------------------------------------------------------------------------------------------
-
     def follow(self, wait_s: float = 0.0, is_enough: Callable[[Ledger], object] = lambda ledger: False) -> bool:
         """Apply new entries until there are no more or ``is_enough``, and return whether the state changed.
 
@@ -231,8 +229,6 @@ class RunLog:
 
     def _entry_name(self, version: int) -> str:
         return f"{self.id}/log/{version:012d}"
-
-    # ---- Writing -------------------------------------------------------------------------------------------------------
 
     def append(self, ledger: Ledger, changed: Sequence[str], parts: Sequence[Part], is_full: bool) -> bool:
         """Try to commit the next entry, and return whether it is known to be committed. Either way, the state is current.

@@ -67,10 +67,9 @@ class Run:
             ValueError: If the folder holds something else, or the version is not stored.
             SyncError: If the store fails, or the checkpoint needs tensors that a run does not store.
         """
-        log = self._load(version)
-        ledger, catalog = log.state.ledger, Catalog(self._objects)
-        pull(log, Path(folder), overwrite)
-        others = [each for each in catalog.numbers if each != self.id and each not in ledger.ancestors]
+        pull(log := self._load(version), Path(folder), overwrite)
+        ledger = log.state.ledger
+        others = [each for each in Catalog(self._objects).numbers if each != self.id and each not in ledger.ancestors]
         if not ledger.steps or (ledger.status == "training" and version is None):
             state = "the run has not finished" if ledger.steps else "this run has taken no steps"
             self._objects.warn(state + f". --run selects another: {', '.join(others)}" * bool(others))

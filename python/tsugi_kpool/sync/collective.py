@@ -137,8 +137,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
     def held(self) -> list[int]:
         return super().held if self.world_size > 1 else [0] * len(self._fragments)
 
-    # ---- One step: before_step, the user's forward and backward passes, after_step, the user's optimizer ---------------
-
     @outside_autograd
     def before_step(self, step: int) -> None:
         """If a sync is due, apply the pending one and start the next. After an error, the local weights are intact."""
@@ -287,8 +285,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
                     f"fragment {i}: {format_ranks(ranks)} had no finite parameters in the last {max(streak)} steps "
                     f"(nonfinite_limit is {limit}). Check the data and the learning rate there"
                 )
-
-    # ---- Between steps -------------------------------------------------------------------------------------------------
 
     @outside_autograd
     def flush(self) -> list[int]:

@@ -4,7 +4,8 @@ All workers scan the same order, and each takes only the positions that it owns.
 all scans advance at the same rate, and together they cover nearly all of the data.
 """
 
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Collection
 
 import torch
 
@@ -15,7 +16,7 @@ _STRIDE = 2531  # odd, and near _SLOTS divided by the golden ratio, which spread
 
 
 class DataShare:
-    """The positions that the workers with the indices ``owners`` take; all of them until the first :meth:`divide`."""
+    """The positions that the workers with the indices ``owners`` take; all of them until the first :meth:`follow`."""
 
     def __init__(self, owners: Collection[int]):
         self._owners = owners
@@ -24,8 +25,10 @@ class DataShare:
     def __contains__(self, position: int) -> bool:
         return bool(self._owned[position * _STRIDE % _SLOTS])
 
-    def divide(self, rates: Mapping[int, float]) -> None:
-        """Divide the positions in proportion to ``rates``, by worker index. A rate of 0 is unknown, and counts as the mean."""
+    def follow(self, ledger: Ledger) -> None:
+        """Divide the positions among the workers that start or train. An unknown throughput counts as the mean."""
+        recent = (w for w in ledger.present().values() if ledger.run_time - (w.stepped_at or math.inf) <= w.timeout_s)
+        rates = {w.worker_index or 0: w.throughput for w in recent}
         known = [rate for rate in rates.values() if rate > 0] or [1.0]
         shares = {i: rates.get(i) or sum(known) / len(known) for i in sorted({*rates, *self._owners})}
         owned, start, scale = torch.zeros_like(self._owned), 0.0, _SLOTS / sum(shares.values())
@@ -34,9 +37,3 @@ class DataShare:
             if index in self._owners:
                 owned[first : max(round(start), first + 1)] = True
         self._owned.copy_(owned)
-
-    def follow(self, ledger: Ledger) -> None:
-        """Divide the positions among the workers of an elastic run that are starting or training."""
-        workers = ledger.present().values()
-        recent = (w for w in workers if w.stepped_at is None or ledger.run_time - w.stepped_at <= w.timeout_s)
-        self.divide({w.worker_index or 0: w.throughput for w in recent})

@@ -26,9 +26,8 @@ class Activity:
         self.data = ""
         #: Steps since the last report.
         self.steps = 0
-        self._clock, self._samples, self._weight = clock, 0.0, 0.0
+        self._clock, self._samples, self._last_samples, self._weight = clock, 0.0, 1.0, 0.0
         self._paces: deque[Pace] = deque(maxlen=_HISTORY)
-        self._last_samples = 1.0
         self._periods: deque[float] = deque(maxlen=_HISTORY)
         self._began_at = self._reported_at = math.nan
         self._has_trained = self._is_in_step = False
