@@ -21,12 +21,13 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-all lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
 	@echo "make test          lints, all but the long tests, and a sample of PEFT's LoRA suite"
-	@echo "make test-all      all lints and tests, and all of PEFT's LoRA suite"
+	@echo "make test-long     the remaining lints, the long tests, and all of PEFT's LoRA suite"
+	@echo "make test-all      both"
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
@@ -67,7 +68,12 @@ test: lint
 	$(PYTEST) -m "not long"
 	$(PY) tests/peft_suite/run.py --every 7
 
-test-all: lint-all test-rust test-python test-peft
+# What `make test` leaves out.
+test-long: lint-all build/seaweedfs build/ollama build/ray test-peft
+	cargo test --quiet --workspace --features executor,cuda --lib --tests -- --ignored
+	@FUZZ_SECONDS=60 tools/beside "tools/fuzz" $(PYTEST) -m long
+
+test-all: test test-long
 
 lint: setup
 	@cargo fmt --version >/dev/null && cargo clippy --version >/dev/null || \
@@ -89,7 +95,7 @@ test-rust: setup
 
 PYTEST := $(PY) -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
 # The tests run many small layers in parallel processes, so idle OpenMP threads must not spin.
-test test-python test-peft: export OMP_WAIT_POLICY ?= passive
+test test-long test-python test-peft: export OMP_WAIT_POLICY ?= passive
 
 # Runs each fuzz target for a minute in the background. In a new checkout, longer runs would outlast
 # the tests.
