@@ -197,7 +197,7 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
     if isinstance(error, NonFiniteError):
         raise FinetuneError(f"{first_line(error).rstrip('.')}. Lower --learning-rate{saved}") from error
     if isinstance(error, SyncError):
-        retry = "" if isinstance(error, Conflict) else ". Run the same command to try again"
+        retry = ". Run the same command to continue" if saved and not isinstance(error, Conflict) else ""
         raise FinetuneError(f"{str(error).removeprefix('attach: ').rstrip('.')}{saved}{retry}") from error
     if is_out_of_memory(error):
         fixes = "Lower --micro-batch-tokens and --max-length, or pass --gradient-checkpointing or --load-in-4bit"
