@@ -114,7 +114,6 @@ class SyncCallback(TrainerCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         model = kwargs["model"]
         self._release()
-        state.num_train_epochs //= SPARE_EPOCHS if self.is_binding else 1
         if (left_over := find_pool(model)) is not None:
             if not left_over.state_is_saved:  # else it is a callback's, from a run that failed
                 raise RuntimeError(
@@ -123,6 +122,7 @@ class SyncCallback(TrainerCallback):
                 )
             _detach(left_over, is_finished=False)
         _check_supported(args, kwargs["optimizer"])
+        state.num_train_epochs //= SPARE_EPOCHS if self.is_binding else 1
         # accelerate's wrapper steps only after the last micro-batch, but a pool may step before the first.
         optimizer = kwargs["optimizer"].optimizer
         rotates = not uses_local_sgd(unwrap(model), self.config)
@@ -162,11 +162,10 @@ class SyncCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, loader: Any, coordinator: Coordinator | None
     ) -> Experiment | None:
         """Return the plan that this worker shares with the others, or None if it counts only its own steps."""
-        is_asked = self.is_binding or self.balance_batches
         if coordinator is None:
             is_shared = self.global_batch or has_shared_progress(state)
         else:
-            is_shared = is_asked or not coordinator.has_old_name
+            is_shared = self.is_binding or self.balance_batches or not coordinator.has_old_name
         plan = plan_of(args, state.max_steps, loader, self.global_batch, self.experiment) if is_shared else None
         return plan and plan._replace(is_restart=self.overwrite and not state.global_step)
 
@@ -460,10 +459,8 @@ _initial_values = Trainer.set_initial_training_values
 def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: Any) -> tuple[Any, ...]:
     """Let ``SharedRun`` end the loop. A worker whose helpers die needs more steps of its own than the run has."""
     epochs, *others = _initial_values(self, args, *more, **kwargs)
-    for callback in self.callback_handler.callbacks:
-        if isinstance(callback, SyncCallback) and callback.is_binding:
-            return SPARE_EPOCHS * epochs, *others
-    return epochs, *others
+    is_binding = any(isinstance(each, SyncCallback) and each.is_binding for each in self.callback_handler.callbacks)
+    return epochs * (SPARE_EPOCHS if is_binding else 1), *others
 
 
 Trainer.set_initial_training_values = _allow_more_steps

@@ -186,7 +186,10 @@ def is_dense(base: nn.Module, is_called: bool = False) -> bool:
         return False
     # A parametrized weight (weight norm, ...) is not in _parameters.
     weight, bias = own["_parameters"].get("weight"), own["_parameters"].get("bias", base)
-    return is_plain(weight) and not weight.requires_grad and (bias is None or is_plain(bias))
+    # Under no_grad, FSDP1's views of a frozen weight may still claim to require gradients.
+    if not is_plain(weight) or (weight.requires_grad and (type(weight) is Parameter or torch.is_grad_enabled())):
+        return False
+    return bias is None or is_plain(bias)
 
 
 def weight_of(base: nn.Module) -> Tensor:
