@@ -22,16 +22,15 @@ from .comm.handle import Pool, State, loss_in
 from .comm.registry import find_pool
 from .comm.state import file_of, read_all, read_candidates
 from .comm.wrappers import unwrap
-from .runlog.experiment import Experiment
-from .runlog.joining import Intent
 from .sync.handle import Sync
-from .sync.trainer_data import plan_of
-from .sync.trainer_run import SharedRun, has_shared_progress, progress_of, resumed_folder
 from .training import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
 from .warn import warn_user
 
 if TYPE_CHECKING:
     from .pool.callback import Rotation
+    from .runlog.experiment import Experiment
+    from .runlog.joining import Intent
+    from .sync.trainer_run import SharedRun
 
 __all__ = ["KPoolCallback", "SyncCallback"]
 
@@ -128,11 +127,10 @@ class SyncCallback(TrainerCallback):
         rotates = not uses_local_sgd(unwrap(model), self.config)
         clip = args.max_grad_norm if rotates and (args.max_grad_norm or 0) > 0 else None
         coordinator = find_coordinator(self.coordinator)
-        plan = None if rotates else self._plan(args, state, kwargs["train_dataloader"], coordinator)
+        intent = None if rotates else self._intent(args, state, kwargs["train_dataloader"], coordinator)
+        plan = intent and intent.experiment
         if rotates and self.global_batch:
             raise ValueError("SyncCallback: global_batch is True, but a K-of-N pool has no local SGD. Leave it out")
-        start = progress_of(state, plan, self.run_id) if plan and (state.global_step or self.run_id) else None
-        intent = plan and Intent(plan, start)
         pool = self.pool = attach_with(model, optimizer, None, clip, self.config, coordinator, intent)
         pool.state_is_saved, self._flushed_at, self.is_interrupted = True, None, False
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
@@ -147,7 +145,9 @@ class SyncCallback(TrainerCallback):
             if state.global_step > 0 and not (plan and plan.is_binding and coordinator):  # else it has joined with it
                 with pool.resuming() if isinstance(pool, Sync) else contextlib.nullcontext():
                     self._load(pool, args, state)
-            if plan is not None and isinstance(pool, Sync) and not _is_past(pool, plan, state):
+            if plan and isinstance(pool, Sync) and not _is_past(pool, plan, state):
+                from .sync.trainer_run import SharedRun
+
                 sizing = "global" if self.global_batch else "balanced" if self.balance_batches else "fixed"
                 self.shared_run = SharedRun(pool, plan, args, state, kwargs, sizing)
                 self._hooks += (self.shared_run,)
@@ -158,16 +158,22 @@ class SyncCallback(TrainerCallback):
         if self._needs_loss or pool.diagnostics.writes:
             self._hooks += (model.register_forward_hook(self._collect_loss, with_kwargs=True),)
 
-    def _plan(
-        self, args: TrainingArguments, state: TrainerState, loader: Any, coordinator: Coordinator | None
-    ) -> Experiment | None:
+    def _intent(
+        self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
+    ) -> Intent | None:
         """Return the plan that this worker shares with the others, or None if it counts only its own steps."""
-        if coordinator is None:
-            is_shared = self.global_batch or has_shared_progress(state)
-        else:
-            is_shared = self.is_binding or self.balance_batches or not coordinator.has_old_name
-        plan = plan_of(args, state.max_steps, loader, self.global_batch, self.experiment) if is_shared else None
-        return plan and plan._replace(is_restart=self.overwrite and not state.global_step)
+        is_elastic = at is not None and (self.is_binding or self.balance_batches or not at.has_old_name)
+        if not (is_elastic or self.global_batch or (state.global_step and at is None)):
+            return None
+        from .runlog.joining import Intent
+        from .sync.trainer_data import plan_of
+        from .sync.trainer_run import has_shared_progress, progress_of
+
+        if not (is_elastic or self.global_batch or has_shared_progress(state)):
+            return None
+        plan = plan_of(args, state.max_steps, loader, self.global_batch, self.experiment)
+        start = progress_of(state, plan, self.run_id) if state.global_step or self.run_id else None
+        return Intent(plan._replace(is_restart=self.overwrite and not state.global_step), start)
 
     def abort(self, error: BaseException) -> None:
         """Detach after ``train()`` has raised: tell the others, and leave an elastic run open."""
@@ -309,6 +315,8 @@ class SyncCallback(TrainerCallback):
         if isinstance(args.resume_from_checkpoint, str):
             folders.insert(0, Path(args.resume_from_checkpoint))
         if pool.run_samples is not None:  # the checkpoint may be another worker's
+            from .sync.trainer_run import resumed_folder
+
             folders = folders if (resumed := resumed_folder()) is None else [resumed]
 
         def candidates() -> dict[Path, list[State]]:

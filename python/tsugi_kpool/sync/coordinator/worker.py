@@ -123,8 +123,6 @@ class CoordinatorSync(LocalSGD):
         self._restart(self.client.poll())
         self.notices.joined(self.ledger, own, sum(peer.timeout_s > self.client.idle_s for peer in self.peers))
 
-    # ---- The run -------------------------------------------------------------------------------------------------------
-
     @property
     def ledger(self) -> Ledger:
         return self.client.view.state.ledger
@@ -166,8 +164,6 @@ class CoordinatorSync(LocalSGD):
         steps = self.ledger.steps if self._intent.binding else self.run_steps
         progress = f"step {steps:,}, {self.run_samples:,.0f} samples"
         return f"{self.ledger.id} at {self._address}: {progress}, {len(self.peers)} other worker{'s' * (len(self.peers) != 1)}"
-
-    # ---- One step: before_step, the user's forward and backward passes, after_step, the user's optimizer ---------------
 
     @outside_autograd
     def before_step(self, step: int) -> None:
@@ -316,8 +312,6 @@ class CoordinatorSync(LocalSGD):
             return SyncError(f"{error}. This worker's adapter is only in memory: {failure}")
         return SyncError(f"{error}. This worker's adapter was saved to {folder}")
 
-    # ---- Between steps -------------------------------------------------------------------------------------------------
-
     @outside_autograd
     def flush(self) -> list[int]:
         """Send all local progress and take the global weights, independently of the other workers."""
@@ -393,8 +387,6 @@ class CoordinatorSync(LocalSGD):
     def gather_objects(self, what: str, value: Any) -> list[Any]:
         """Return only this worker's value, because workers do not wait for each other."""
         return [value]
-
-    # ---- Checkpoints ---------------------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         ledger = self.ledger._replace(steps=self.run_steps, samples=self.run_samples)
