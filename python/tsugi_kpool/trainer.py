@@ -56,7 +56,7 @@ class SyncCallback(TrainerCallback):
         coordinator: See :func:`tsugi_kpool.attach`.
         balance_batches: With a coordinator, give slower workers smaller batches, as :class:`BalancedBatchSampler` does.
         global_batch: Make the batch that this job would train alone the batch of the whole run. Its workers and ranks
-            divide it by throughput, so the run takes the same steps whoever helps. All need the same data and arguments.
+            divide it by throughput, so the steps do not depend on the number of workers. All need the same arguments and data.
         experiment: JSON values that identify the experiment, such as a hash of the data. An elastic run stores them with
             its length, and refuses a worker that differs. With ``global_batch``, the default is taken from the arguments.
         overwrite: Start a new elastic run instead of continuing a stopped one, or taking the result of a finished one.

@@ -1,4 +1,4 @@
-"""One global batch that workers and ranks divide: the same steps and every row, whoever helps."""
+"""One global batch that workers and ranks divide: the same steps and every row, for any number of workers."""
 
 import os
 import statistics
