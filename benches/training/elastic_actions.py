@@ -7,10 +7,7 @@ and reach only the experiment's own column of each ``lora_B``, so an adapter sho
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import json
-import logging
 import signal
 import tempfile
 import warnings
@@ -25,8 +22,7 @@ import transformers
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from benches.measure import append_run
-from benches.training.elastic_schedules import FAULTS, inject
+from benches.training.elastic_schedules import FAULTS, check_seeds, inject
 from benches.training.simulated import Process, World
 from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, training
 from tsugi_kpool.cli.workload import silence_transformers
@@ -218,21 +214,6 @@ def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m benches elastic-actions", description=__doc__)
-    parser.add_argument("--schedules", type=int, default=200)
-    parser.add_argument("--first-seed", type=int, default=0)
-    parser.add_argument("--json", type=Path, help="JSONL results file")
-    options = parser.parse_args(arguments)
-    logging.getLogger("tsugi_kpool").setLevel(logging.ERROR)
     silence_transformers()
     torch.set_num_threads(1)
-    happened, failed = Counter(), []
-    for seed in range(options.first_seed, options.first_seed + options.schedules):
-        try:
-            happened += run_schedule(seed)
-        except Exception as error:
-            failed.append(seed)
-            print(f"seed {seed}: {error!r}", flush=True)
-    print(f"{options.schedules - len(failed)} of {options.schedules} schedules passed: {json.dumps(happened)}")
-    append_run(options.json, ["actions", {"schedules": options.schedules, "failed": failed, "happened": happened}])
-    return 1 if failed else 0
+    return check_seeds("actions", run_schedule, 200, "happened", arguments)

@@ -134,17 +134,23 @@ def run(group: str, method: str, steps: int, seed: int) -> dict[str, float]:
     return train_elastic(speeds, rows, lr, steps, seed, **METHODS[method])
 
 
-def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m benches elastic-loss", description=__doc__)
+def prepare(parser: argparse.ArgumentParser, groups: list[str], arguments: list[str] | None) -> argparse.Namespace:
+    """Parse the options that the simulated loss benchmarks share, and pretrain their base model."""
     parser.add_argument("--steps", type=int, default=300)
-    parser.add_argument("--groups", nargs="+", default=list(GROUPS), choices=list(GROUPS), metavar="GROUP")
-    parser.add_argument("--methods", nargs="+", default=list(METHODS)[:2], choices=list(METHODS), metavar="METHOD")
+    parser.add_argument("--groups", nargs="+", default=groups, choices=groups, metavar="GROUP")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)
     logging.getLogger("tsugi_kpool").setLevel(logging.ERROR)
     torch.set_num_threads(1)
     small_gpt.pretrained(SIZE, BASE)
+    return options
+
+
+def main(arguments: list[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m benches elastic-loss", description=__doc__)
+    parser.add_argument("--methods", nargs="+", default=list(METHODS)[:2], choices=list(METHODS), metavar="METHOD")
+    options = prepare(parser, list(GROUPS), arguments)
     cells = [
         (group, method)
         for group, method in itertools.product(options.groups, ["alone", "DDP", *options.methods])

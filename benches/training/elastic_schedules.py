@@ -9,9 +9,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import logging
+import sys
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -176,9 +177,11 @@ def inject(world: World, fault: str, workers: list[Process]) -> None:
         world.start_coordinator()
 
 
-def main(arguments: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m benches elastic-schedules", description=__doc__)
-    parser.add_argument("--schedules", type=int, default=1000)
+def check_seeds(name: str, run: Callable[[int], Counter], count: int, key: str, arguments: list[str] | None) -> int:
+    """Run the benchmark ``elastic-<name>``: one schedule per seed. Its results list what happened under ``key``."""
+    description = sys.modules[run.__module__].__doc__
+    parser = argparse.ArgumentParser(prog=f"python -m benches elastic-{name}", description=description)
+    parser.add_argument("--schedules", type=int, default=count)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--json", type=Path, help="JSONL results file")
     options = parser.parse_args(arguments)
@@ -186,10 +189,14 @@ def main(arguments: list[str] | None = None) -> int:
     happened, failed = Counter(), []
     for seed in range(options.first_seed, options.first_seed + options.schedules):
         try:
-            happened += run_schedule(seed)
+            happened += run(seed)
         except Exception as error:
             failed.append(seed)
             print(f"seed {seed}: {error!r}", flush=True)
-    print(f"{options.schedules - len(failed)} of {options.schedules} schedules passed, with faults {dict(happened)}")
-    append_run(options.json, ["schedules", {"schedules": options.schedules, "failed": failed, "faults": happened}])
+    print(f"{options.schedules - len(failed)} of {options.schedules} schedules passed, with {dict(happened)}")
+    append_run(options.json, [name, {"schedules": options.schedules, "failed": failed, key: happened}])
     return 1 if failed else 0
+
+
+def main(arguments: list[str] | None = None) -> int:
+    return check_seeds("schedules", run_schedule, 1000, "faults", arguments)

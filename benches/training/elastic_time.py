@@ -9,16 +9,14 @@ interpolated between the means of the seeds.
 from __future__ import annotations
 
 import argparse
-import logging
 import statistics
-from pathlib import Path
 
 import numpy as np
 import torch
 
 from benches.measure import run_missing
 from benches.training import small_gpt
-from benches.training.elastic_loss import BASE, SIZE, Learner
+from benches.training.elastic_loss import SIZE, Learner, prepare
 from benches.training.simulated import Process, World
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.runlog.experiment import Experiment
@@ -85,14 +83,7 @@ def train(group: str, steps: int, seed: int) -> dict[str, float]:
 
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m benches elastic-time", description=__doc__)
-    parser.add_argument("--steps", type=int, default=300)
-    parser.add_argument("--groups", nargs="+", default=list(GROUPS)[1:], choices=list(GROUPS)[1:], metavar="GROUP")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
-    options = parser.parse_args(arguments)
-    logging.getLogger("tsugi_kpool").setLevel(logging.ERROR)
-    torch.set_num_threads(1)
-    small_gpt.pretrained(SIZE, BASE)
+    options = prepare(parser, list(GROUPS)[1:], arguments)
 
     def mean(group: str, length: float) -> tuple[float, float]:
         jobs = [[group, round(length * options.steps), seed] for seed in options.seeds]
