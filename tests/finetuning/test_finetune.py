@@ -288,3 +288,12 @@ def test_adapter_whose_weights_have_other_names_is_refused(train):
     save_file(renamed, "adapter/adapter_model.safetensors")
     with pytest.raises(FinetuneError, match="has no weights for some of its layers"):
         train("adapter", out="second")
+
+
+def test_torchrun_without_a_process_group_is_refused(train, monkeypatch):
+    """On a Mac's GPU, accelerate starts no group, and every rank would train alone into the same folder."""
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr("transformers.TrainingArguments.world_size", 1)
+    monkeypatch.setattr("transformers.TrainingArguments._setup_devices", torch.device("cpu"))
+    with pytest.raises(FinetuneError, match="torchrun started 2 processes, but they cannot form a group on cpu"):
+        train()

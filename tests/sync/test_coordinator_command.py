@@ -20,6 +20,7 @@ from safetensors.torch import load_file
 import tsugi_kpool
 from peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
+from tsugi_kpool.cli.common import CommandError
 from tsugi_kpool.cli.coordinator import main as serve
 from tsugi_kpool.runlog.address import load_key
 from tsugi_kpool.runlog.server import Server
@@ -163,3 +164,18 @@ def test_coordinator_survives_output_that_cannot_be_written(monkeypatch, tmp_pat
     )
     with pytest.raises(ZeroDivisionError):  # it has reached its main loop
         serve(options)
+
+
+def test_meet_runs_without_a_writable_home(monkeypatch, tmp_path, capsys):
+    (tmp_path / "home").touch()  # no folder can be created below a file, not even by root
+    (tmp_path / "key").touch(0o600)
+    (tmp_path / "key").write_text("ab" * 32)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr("tsugi_kpool.cli.coordinator.time", mock.Mock(sleep=mock.Mock(side_effect=ZeroDivisionError)))
+    settings = dict(bucket=None, host="127.0.0.1", port=0, key_file=tmp_path / "key", state=None, log=None)
+    with pytest.raises(ZeroDivisionError):  # it has reached its main loop
+        serve(argparse.Namespace(command="meet", **settings))
+    said = capsys.readouterr().out
+    assert "so runs are lost on exit" in said and "export TSUGI_KPOOL_MEET='127.0.0.1:" in said
+    with pytest.raises(CommandError, match="cannot be used.*Choose another with --state"):
+        serve(argparse.Namespace(command="coordinator", **settings))

@@ -10,9 +10,11 @@ from benches.training.simulated import KEY, MemoryStore
 from simulated_trainers import Worker, rows, run
 from sines import trained
 from tsugi_kpool import SyncCallback, SyncConfig
+from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.objects import MAGIC, Objects
 from tsugi_kpool.runlog.reader import Run
 
+LEASING = {"rows", "wants"}
 SAVING = dict(save_strategy="steps", save_steps=10)
 
 
@@ -168,3 +170,20 @@ def test_old_names_of_the_config_can_be_assigned():
     config = SyncConfig()
     config.k_active, config.n_adapters = 1, 4
     assert (config.fragments_per_sync, config.num_fragments, config.k_active) == (1, 4, 1)
+
+
+def test_worker_refuses_an_aggregator_that_leases_no_rows(world, tmp_path, monkeypatch):
+    """The aggregator of 340339c ignores the fields that it does not know."""
+    send = Client.send
+    monkeypatch.setattr(
+        Client, "send", lambda self, fields, *more: send(self, {k: fields[k] for k in fields.keys() - LEASING}, *more)
+    )
+    (worker,) = run(world, bound(tmp_path))
+    assert "an older version aggregates run" in str(worker.error) and not worker.rates
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_forked_data_loaders_train_the_same_rows(world, tmp_path):
+    (alone,) = run(world, bound(tmp_path, max_steps=20))
+    (forked,) = run(world, bound(tmp_path, max_steps=20, overwrite=True, dataloader_num_workers=2))
+    assert forked.error is None and forked.batches == alone.batches

@@ -9,6 +9,7 @@ from transformers import TrainerState, TrainingArguments
 from ..runlog.address import parse_address
 from ..sync.config import SyncConfig
 from ..sync.coordinator.leases import LeaseDivision
+from ..sync.coordinator.worker import CoordinatorSync
 from ..sync.handle import Sync
 from ..trainer import SyncCallback
 from ..training import find_coordinator
@@ -50,10 +51,14 @@ class Synchronized(SyncCallback):
         self._names: list[str] = []  # of the other workers
 
     @property
+    def worker(self) -> CoordinatorSync | None:
+        return self.pool.worker if isinstance(self.pool, Sync) else None
+
+    @property
     def workers(self) -> int:
         """The number of processes that train now."""
-        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None:
-            return 1 if worker.client.is_unreachable else 1 + len(self._names)
+        if self.worker is not None:
+            return 1 if self.worker.client.is_unreachable else 1 + len(self._names)
         return 1 if self.pool is None else self.pool.world_size
 
     @property
@@ -65,7 +70,7 @@ class Synchronized(SyncCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
-        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and self.shared_run is not None:
+        if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
                 note_run(self._out, worker.ledger.id)
@@ -77,14 +82,14 @@ class Synchronized(SyncCallback):
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         super().on_step_begin(args, state, **kwargs)
-        if isinstance(self.pool, Sync) and (worker := self.pool.worker) is not None and not worker.client.has_result:
+        if (worker := self.worker) is not None and not worker.client.has_result:
             before, self._names = set(self._names), sorted(peer.name for peer in worker.peers)
             news = [f"{name} joined" for name in self._names if name not in before]
             if news := news + [f"{name} left" for name in sorted(before.difference(self._names))]:
                 self._console.say("workers", f"{', '.join(news)}; {1 + len(self._names)} now train")
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        worker = self.pool.worker if isinstance(self.pool, Sync) else None
+        worker = self.worker
         self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
         super().on_train_end(args, state, **kwargs)
         if worker is not None and worker.client.has_result and args.should_save:
@@ -94,6 +99,5 @@ class Synchronized(SyncCallback):
 
     def show_summary(self, summary: str) -> None:
         if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):
-            self._console.say(
-                "sync", "\n".join(line.strip() for line in summary.splitlines()[2:])
-            )  # without its own steps
+            lines = summary.splitlines()[2:]  # without its own steps
+            self._console.say("sync", "\n".join(line.strip() for line in lines))

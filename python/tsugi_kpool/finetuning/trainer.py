@@ -50,12 +50,13 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
     device, per_epoch = find_device(config), steps_per_epoch(config, len(data.train))
     dtype = choose_dtype(config.dtype, device, model_type) if device.type == "cuda" else None
     steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
+    ranks, has_coordinator = int(os.environ.get("WORLD_SIZE", 1)), is_elastic(config)
     # Logging makes the ranks wait for each other, and the history stays in memory.
-    logging_steps = max(1, steps // 2000, min(10, steps // 10) * (int(os.environ.get("WORLD_SIZE", 1)) > 1))
+    logging_steps = max(1, steps // 2000, min(10, steps // 10) * (ranks > 1))
     args = TrainingArguments(
         str(checkpoints_in(Path(config.out))),
         # An elastic run's epochs count the examples of all workers. Trainer rounds their steps up.
-        max_steps=-1 if is_elastic(config) and not config.max_steps else steps,
+        max_steps=-1 if has_coordinator and not config.max_steps else steps,
         num_train_epochs=(steps - 0.5) / per_epoch,
         per_device_train_batch_size=batch_size(config),
         learning_rate=config.learning_rate,
@@ -80,7 +81,7 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         log_level_replica="error",
         run_name=Path(config.out).resolve().name,
     )
-    if (ranks := int(os.environ.get("WORLD_SIZE", 1))) > args.world_size and not is_elastic(config):
+    if ranks > args.world_size and not has_coordinator:
         raise FinetuneError(
             f"torchrun started {ranks} processes, but they cannot form a group on {device.type}. Pass --use-cpu, or start "
             "one process on each machine with --coordinator"
@@ -116,7 +117,7 @@ class AdapterTrainer(Trainer):
         collator = Collator(model, data.longest, config.micro_batch_tokens)
         super().__init__(model, args, collator, data.train, data.held_out or None, callbacks=callbacks)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
-        self.is_elastic, self._is_global = is_elastic(config), not config.per_device_train_batch_size
+        self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
         self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
@@ -145,9 +146,7 @@ class AdapterTrainer(Trainer):
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
         indexes: Any = range(len(self.train_dataset))
-        loader = DataLoader(
-            indexes, self.args.train_batch_size, shuffle=True, collate_fn=lambda batch: {"indexes": batch}
-        )
+        loader = DataLoader(indexes, self.args.train_batch_size, shuffle=True, collate_fn=lambda ids: {"indexes": ids})
         # The ranks divide a global batch by their throughput, which accelerate cannot do.
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 

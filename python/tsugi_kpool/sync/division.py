@@ -121,9 +121,8 @@ class RankDivision(Division[CollectiveSync]):
         return list(itertools.islice(itertools.cycle(positions), sum(sizes[:rank]), sum(sizes[: rank + 1])))
 
     def begin_step(self) -> None:
-        if self._sizing != "fixed" and (
-            self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
-        ):
+        is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
+        if is_due and self._sizing != "fixed":
             self._exchange_rates() if self._sizing == "global" else self._exchange_sizes()
         if self._sizing == "global":
             self._growth.follow(self._total * self._batches)

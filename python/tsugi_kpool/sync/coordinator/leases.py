@@ -39,9 +39,7 @@ class LeaseDivision(Division[CoordinatorSync]):
         self._sizer, self._sizing, self._carry = BatchSizer(batch_size, batches), sizing, 0.5
         self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
         self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
-        engine.notices.told |= (
-            {"data", "slow"} if sizing == "global" else {"data"}
-        )  # these are not the user's to choose
+        engine.notices.told |= {"data", "slow"} if sizing == "global" else {"data"}  # the user cannot change these
         engine.dataset, engine.report = plan.dataset, lambda: {"rows": self._unreported(), "wants": self._wanted()}
         self._request = engine.client.send({"dataset": plan.dataset} | engine.report())
         view = engine.client.poll(self._request, 10.0)
