@@ -17,10 +17,9 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from .comm.checkpoint import Resumed
-from .comm.handle import Pool, State, loss_in
+from .comm.handle import Pool, loss_in
 from .comm.registry import find_pool
-from .comm.state import file_of, read_all, read_candidates
+from .comm.state import State, file_of, read_all, read_candidates
 from .comm.wrappers import unwrap
 from .sync.handle import Sync
 from .training import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
@@ -331,7 +330,7 @@ class SyncCallback(TrainerCallback):
                 f"SyncCallback: no synchronization state of step {step} was found in {' or '.join(map(str, folders))}. "
                 "Training resumes from the model and the optimizer alone, and the learning-rate factor is measured again"
             )
-        pool.engine.resume(Resumed({"epoch": 0, "step": step - 1, "world_size": None}, None, []))
+        pool.engine.resume({"epoch": 0, "step": step - 1, "world_size": None})
 
 
 KPoolCallback = SyncCallback

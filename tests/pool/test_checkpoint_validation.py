@@ -11,7 +11,7 @@ import torch
 
 from sync_worker import Toy, advance, config
 from tsugi_kpool.comm import checkpoint as shared_checkpoint
-from tsugi_kpool.comm.checkpoint import Resumed, validate_across_ranks
+from tsugi_kpool.comm.checkpoint import validate_across_ranks
 from tsugi_kpool.pool import checkpoint
 from tsugi_kpool.sync import Aggregator
 
@@ -59,8 +59,8 @@ def load(one, states, rank, size):
 )
 def test_each_gradient_is_loaded_once(one, saved, size, rank, ranks, total):
     found = load(one, states_of(one, saved, size), rank, ranks)
-    assert {buffers.flat.unique().item() for buffers in found.buffers} == {total} and found.step == 2
-    assert {buffers.loss.unique().item() for buffers in found.buffers} == {total}
+    assert {entry["sum"].unique().item() for entry in found["adapters"]} == {total} and found["step"] == 2
+    assert {entry["loss"].unique().item() for entry in found["adapters"]} == {total}
 
 
 @pytest.mark.parametrize(("saved", "size", "rank", "ranks"), [([0], 2, 1, 2), ([0], 2, 0, 1), ([1], 2, 1, 3)])
@@ -93,9 +93,9 @@ def test_pending_record_needs_all_ranks(one, monkeypatch):
     states = states_of(one, [0, 1], 2)
     for state in states:
         state["pending"] = "a record"
-    assert [load(one, states, 0, ranks).pending for ranks in (2, 1, 3)] == ["a record", None, None]
+    assert [load(one, states, 0, ranks)["pending"] for ranks in (2, 1, 3)] == ["a record", None, None]
     states[1]["pending"] = None
-    assert load(one, states, 0, 2).pending is None
+    assert load(one, states, 0, 2)["pending"] is None
 
 
 def test_new_rank_gets_zero_residual(one):
@@ -103,7 +103,7 @@ def test_new_rank_gets_zero_residual(one):
     left = torch.ones(states[0]["adapters"][0]["numel"])
     states[0]["adapters"][0]["rest"] = (left, 2.0)
     for rank, (flat, weight) in [(0, (left, 2.0)), (1, (left * 0, 0.0))]:
-        rest, other = (buffers.rest for buffers in load(one, states, rank, 3).buffers[:2])
+        rest, other = (entry["rest"] for entry in load(one, states, rank, 3)["adapters"][:2])
         assert torch.equal(rest.flat, flat) and rest.weight == weight and other is None
 
 
@@ -112,7 +112,7 @@ def test_residuals_are_summed(one):
     for state in states:
         entry = state["adapters"][0]
         entry["rest"] = (entry["sum"] * 2, state["rank"] + 1.0)
-    rest = load(one, states, 0, 1).buffers[0].rest
+    rest = load(one, states, 0, 1)["adapters"][0]["rest"]
     assert rest.flat.unique().item() == 6.0 and rest.weight == 3.0
 
 
@@ -134,12 +134,12 @@ def compare(monkeypatch, read, *others):
 
 def test_inconsistent_states_raise(monkeypatch):
     def read():
-        return Resumed({"step": 5}, "a record", [])
+        return {"step": 5, "pending": "a record"}
 
     mine = ("", 6, "alike", True)
     told, found = compare(monkeypatch, read, mine)
-    assert told == [mine] and found.pending == "a record"
-    assert compare(monkeypatch, read, ("", 6, "alike", False))[1].pending is None
+    assert told == [mine] and found["pending"] == "a record"
+    assert compare(monkeypatch, read, ("", 6, "alike", False))[1]["pending"] is None
     for other, said in [
         (("", 4, "alike", True), "the ranks' states differ in step: rank 4 is at step 6, rank 6 is at step 4."),
         (("", 6, "other", True), "the ranks' states are all at step 6 but inconsistent:"),

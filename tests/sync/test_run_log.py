@@ -13,7 +13,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 from tsugi_kpool import SyncConfig, SyncError
-from tsugi_kpool.comm.checkpoint import Resumed
 from tsugi_kpool.runlog import log as log_
 from tsugi_kpool.runlog.codec import ENCODINGS, Part, encode, square_sum
 from tsugi_kpool.runlog.ledger import WorkerRecord, mix
@@ -65,7 +64,7 @@ def resume(worker, saved):
     with torch.no_grad():
         for p, values in zip(worker.params, saved[1]):
             p.copy_(values)
-    worker.engine.resume(Resumed(saved[0], None, []))
+    worker.engine.resume(saved[0])
     return worker
 
 

@@ -1,11 +1,11 @@
 """Checks that states fit the model and each other. Nothing is loaded unless they pass on all ranks."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from . import state as state_
 from .ranks import Ranks
+from .state import State
 
 #: Adapter fields that are rank-local or need special handling on load.
 _SPECIAL_FIELDS = {"numel", "sum", "stats", "loss", "anchor", "flight", "rest"}
@@ -13,20 +13,7 @@ _SPECIAL_FIELDS = {"numel", "sum", "stats", "loss", "anchor", "flight", "rest"}
 REPLICATED_FIELDS = tuple(name for name in state_.ADAPTER_FIELDS if name not in _SPECIAL_FIELDS)
 
 
-@dataclass
-class Resumed:
-    """A validated checkpoint. ``head`` holds the fields that are identical on all ranks."""
-
-    head: dict[str, Any]
-    pending: list[Any] | None  # the in-flight record
-    buffers: list[Any]  # a pool's gradient buffers, one per adapter
-
-    @property
-    def step(self) -> int:
-        return self.head["step"]
-
-
-def validate_across_ranks(ranks: Ranks, read: Callable[[], Resumed]) -> Resumed:
+def validate_across_ranks(ranks: Ranks, read: Callable[[], State]) -> State:
     """Return ``read()`` after checking that all ranks have states from the same point in training.
 
     Raises:
@@ -35,8 +22,8 @@ def validate_across_ranks(ranks: Ranks, read: Callable[[], Resumed]) -> Resumed:
     """
     what = "compare the states to load"
     try:
-        resumed = read()
-        verdict = "", resumed.step + 1, replicated_checksum(resumed.head), resumed.pending is not None
+        state = read()
+        verdict = "", state["step"] + 1, replicated_checksum(state), state["pending"] is not None
     except Exception as error:
         ranks.gather_objects(what, (str(error), None, None, False))
         raise
@@ -47,12 +34,10 @@ def validate_across_ranks(ranks: Ranks, read: Callable[[], Resumed]) -> Resumed:
     state_.check_same_step(dict(zip(ranks.names, next_steps)))
     if len(set(checksums)) > 1:
         raise ValueError(
-            f"the ranks' states are all at step {resumed.step + 1} but inconsistent: only some ranks had applied a "
+            f"the ranks' states are all at step {state['step'] + 1} but inconsistent: only some ranks had applied a "
             "sync. Nothing was loaded: use an earlier checkpoint"
         )
-    if not all(have_pending):
-        resumed.pending = None  # use the record on all ranks or on none
-    return resumed
+    return state if all(have_pending) else {**state, "pending": None}  # use the record on all ranks or on none
 
 
 def replicated_checksum(state: dict[str, Any]) -> str:

@@ -23,15 +23,15 @@ from ..backend.calls import CALLS, count_calls
 from ..warn import warn_user
 from . import registry
 from . import state as state_
-from .checkpoint import Resumed, check_same_pool
+from .checkpoint import check_same_pool
 from .ddp import DDPWatcher
 from .diagnostics import Diagnostics
 from .engine import Engine
 from .errors import SyncError
 from .router import make_router
+from .state import State
 
 Loss = float | Tensor | Callable[[], float | Tensor]
-State = dict[str, Any]
 ReadStates = Callable[[], list[State]]
 ReadCandidates = Callable[[], dict[Path, list[State]]]
 
@@ -438,14 +438,14 @@ class Pool(ABC):
             )
         self._restore(head, resumed)
 
-    def _restore(self, head: State, resumed: Resumed) -> None:
+    def _restore(self, head: State, resumed: State) -> None:
         self._router.losses, self._active = head["router"]["losses"], tuple(head["active"])
         self.counts = dict(head["counts"] or self.counts)
         if head["telemetry"] is not None:
             self.diagnostics.load_state_dict(head["telemetry"])
         self._engine.resume(resumed)
 
-    def _validated(self, read: ReadStates) -> tuple[list[State], Resumed]:
+    def _validated(self, read: ReadStates) -> tuple[list[State], State]:
         states: list[State] = []
 
         def read_engine_states() -> list[State]:
@@ -456,7 +456,7 @@ class Pool(ABC):
 
         return states, self._engine.prepare(read_engine_states)
 
-    def _recover(self, call: str, read: ReadCandidates, weights: int) -> tuple[list[State], Resumed] | None:
+    def _recover(self, call: str, read: ReadCandidates, weights: int) -> tuple[list[State], State] | None:
         """Return the newest states that were saved with these weights, or None on all ranks."""
         from . import recovery
 

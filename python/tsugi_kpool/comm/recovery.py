@@ -14,9 +14,8 @@ from torch import Tensor, nn
 
 from ..warn import warn_user
 from .errors import format_ranks
-from .state import checksum
+from .state import State, checksum
 
-State = dict[str, Any]  # a validated pool state
 Gather = Callable[[Any], list[Any]]  # all-gather in rank order
 
 

@@ -25,6 +25,7 @@ from ..ops.statistics import LENGTH
 VERSION = 2
 
 Path_ = str | os.PathLike
+State = dict[str, Any]
 
 CORRUPTED = "the state is corrupted or was modified, so nothing was loaded: use an earlier checkpoint"
 OTHER_POOL = "nothing was loaded: load it into a pool with the same configuration as the saved one"

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from .. import ops
 from ..comm import state as state_
 from ..comm.bandwidth import BandwidthLimit
-from ..comm.checkpoint import Resumed, validate_across_ranks
+from ..comm.checkpoint import validate_across_ranks
 from ..comm.consistency import check_ranks_match
 from ..comm.errors import SyncError
 from ..comm.fingerprint import adapter_fingerprint, as_record_field
@@ -531,7 +531,7 @@ class Aggregator(CollectiveEngine):
         self.resume(self.prepare(lambda: [state_.checked_aggregator(each) for each in state_.parts(state)]))
 
     @outside_autograd
-    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
+    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
         """Validate a checkpoint on all ranks without loading it. Raises like :meth:`load_state_dict`.
 
         Args:
@@ -543,16 +543,15 @@ class Aggregator(CollectiveEngine):
         return validate_across_ranks(self._ranks, lambda: checkpoint.fitting(read(), kind, self._adapters))
 
     @outside_autograd
-    def resume(self, resumed: Resumed) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`prepare` and resend in-flight FIREs. Call on all ranks."""
-        head = resumed.head
         self._ranks.broken = None
-        self._epoch, self._step = head["epoch"] + 1, head["step"]
+        self._epoch, self._step = state["epoch"] + 1, state["step"]
         self._active, self._two_phase = (), []
-        self.agreed_losses = list(head["agreed_losses"])
-        for a, entry, buffers in zip(self._adapters, head["adapters"], resumed.buffers):
-            checkpoint.load_adapter(a, entry, buffers, self._config.buffer_capacity)
-        for a, entry in zip(self._adapters, head["adapters"]):
+        self.agreed_losses = list(state["agreed_losses"])
+        for a, entry in zip(self._adapters, state["adapters"]):
+            checkpoint.load_adapter(a, entry, self._config.buffer_capacity)
+        for a, entry in zip(self._adapters, state["adapters"]):
             if (saved := entry["flight"]) is not None and self._stepped is not None:  # otherwise it counts as held
                 moment = self._step_info(saved["step"], tuple(saved["active"]))
                 resent = self._fire({a: Decision(*saved["decision"])}, moment, self._wire)[a]

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from ..comm import state as state_
-from ..comm.checkpoint import REPLICATED_FIELDS, Resumed, replicated_checksum
+from ..comm.checkpoint import REPLICATED_FIELDS, replicated_checksum
+from ..comm.state import State
 from .buffers import AdapterBuffer, LandedLoss, PendingFire, Residual, Trend, WindowStats
 
 _TUPLES = {"trend": Trend, "agreed": WindowStats, "landed": LandedLoss}
@@ -27,16 +28,6 @@ class PoolKind:
     hold_action: str
     agreement: str
     groups: int | None
-
-
-@dataclass
-class SavedBuffers:
-    """One adapter's buffers, ready to load."""
-
-    flat: Tensor  # S: float32 [numel]
-    stats: Tensor  # float64 [8]
-    loss: Tensor  # float64 [2]
-    rest: Residual | None
 
 
 def saved_adapter(a: AdapterBuffer, with_flight: bool) -> dict[str, Any]:
@@ -67,8 +58,8 @@ def _plain(value: Any) -> Any:
     return tuple(value) if isinstance(value, tuple) else value
 
 
-def fitting(states: list[dict[str, Any]], kind: PoolKind, adapters: Sequence[AdapterBuffer]) -> Resumed:
-    """Validate ``states`` and sum the buffers assigned to this rank. Raises ValueError on a mismatch."""
+def fitting(states: list[State], kind: PoolKind, adapters: Sequence[AdapterBuffer]) -> State:
+    """Validate ``states``, and return one with the sums of the buffers assigned to this rank. Raises ValueError on a mismatch."""
     head, size = states[0], states[0]["world_size"]
     _check_complete(states, kind)
     state_.check_same_step({s["rank"]: s["step"] + 1 for s in states})
@@ -80,11 +71,8 @@ def fitting(states: list[dict[str, Any]], kind: PoolKind, adapters: Sequence[Ada
     # A single state is this rank's own. From a full list, ranks beyond the old world size get none.
     mine = states if len(states) == 1 < size else states[kind.rank :: kind.world_size]
     pending = head["pending"] if size == kind.world_size and all(s["pending"] is not None for s in states) else None
-    buffers = [_sum_buffers(a, [s["adapters"][a.index] for s in mine]) for a in adapters]
-    for buffer, entry in zip(buffers, head["adapters"]):
-        if buffer.rest is None and entry["rest"] is not None:  # a zero residual, to flush with the other ranks
-            buffer.rest = Residual(torch.zeros_like(buffer.flat), 0.0)
-    return Resumed(head, pending, buffers)
+    entries = [_with_sums(a, head["adapters"][a.index], [s["adapters"][a.index] for s in mine]) for a in adapters]
+    return {**head, "pending": pending, "adapters": entries}
 
 
 def _check_complete(states: list[dict[str, Any]], kind: PoolKind) -> None:
@@ -131,28 +119,29 @@ def _check_adapter_fits(a: AdapterBuffer, entry: dict[str, Any], kind: PoolKind,
         )
 
 
-def _sum_buffers(a: AdapterBuffer, entries: list[dict[str, Any]]) -> SavedBuffers:
-    added = SavedBuffers(torch.zeros_like(a.flat), torch.zeros_like(a.stats), torch.zeros_like(a.loss), None)
+def _with_sums(a: AdapterBuffer, head: State, entries: list[State]) -> State:
+    """Return ``head`` with the sums of the buffers in ``entries``, which all have a residual if ``head`` has one."""
+    sums = {"sum": torch.zeros_like(a.flat), "stats": torch.zeros_like(a.stats), "loss": torch.zeros_like(a.loss)}
+    # A rank without entries gets a zero residual, to flush with the other ranks.
+    rest = None if head["rest"] is None else Residual(torch.zeros_like(a.flat), 0.0)
     for entry in entries:
-        if entry["sum"] is not None:
-            added.flat += entry["sum"].to(a.device)
-        added.stats += entry["stats"].to(a.device)
-        added.loss += entry["loss"].to(a.device)
-        if entry["rest"] is not None:
+        for name, total in sums.items():
+            if entry[name] is not None:
+                total += entry[name].to(a.device)
+        if rest is not None:
             flat, weight = entry["rest"]
-            before = added.rest or Residual(torch.zeros_like(a.flat), 0.0)
-            added.rest = Residual(before.flat + flat.to(a.device), before.weight + weight)
-    return added
+            rest = Residual(rest.flat + flat.to(a.device), rest.weight + weight)
+    return {**head, **sums, "rest": rest}
 
 
-def load_adapter(a: AdapterBuffer, entry: dict[str, Any], buffers: SavedBuffers, capacity: int) -> None:
-    """Restore an adapter's state, except for an in-flight FIRE."""
+def load_adapter(a: AdapterBuffer, entry: State, capacity: int) -> None:
+    """Restore an adapter from its entry in the result of :func:`fitting`, except for an in-flight FIRE."""
     ranks = len(a.rows_without_finite)
     a.end_window(capacity)
-    a.flat.copy_(buffers.flat)
-    a.stats.copy_(buffers.stats)
-    a.loss.copy_(buffers.loss)
-    a.rest = buffers.rest
+    a.flat.copy_(entry["sum"])
+    a.stats.copy_(entry["stats"])
+    a.loss.copy_(entry["loss"])
+    a.rest = entry["rest"]
     for name in REPLICATED_FIELDS:
         value = entry[name]
         setattr(a, name, value if value is None or name not in _TUPLES else _TUPLES[name](*value))

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..comm.checkpoint import Resumed
 from ..comm.errors import SyncError
 from ..comm.handle import AggregationDecision
 from ..comm.ranks import Collective
@@ -190,19 +189,19 @@ class LegacyAggregator(Aggregator):
             return None
         return [record.step, list(record.active), record.rows.tolist()]
 
-    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
+    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
         n = len(self._adapters)
         return super().prepare(lambda: [{**state, "pending": _upgrade_record(state["pending"], n)} for state in read()])
 
-    def resume(self, resumed: Resumed) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         self._record = None
         if self._stepwise is not None:
-            self._stepwise.drift_ms = resumed.head["drift_ms"]
-            if resumed.pending is not None:
-                step, active, rows = resumed.pending
+            self._stepwise.drift_ms = state["drift_ms"]
+            if state["pending"] is not None:
+                step, active, rows = state["pending"]
                 arrived = Collective(0, "", None)
                 self._record = StepRecord(step, tuple(active), torch.tensor(rows, dtype=torch.float64), arrived)
-        super().resume(resumed)
+        super().resume(state)
 
 
 def _upgrade_record(record: Sequence[Any] | None, adapters: int) -> list[Any] | None:

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
-from ..comm.checkpoint import Resumed
-from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates, State
+from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
+from ..comm.state import State
 from ..warn import warn_user
 from . import own_steps as own_steps  # registers its optimizer hooks
 from .config import KPoolLoraConfig
@@ -211,7 +211,7 @@ class RotatingPool(Pool):
         check_not_whole(self._model(), self.members, call)
         super().load_states(call, read, read_candidates)
 
-    def _restore(self, head: State, resumed: Resumed) -> None:
+    def _restore(self, head: State, resumed: State) -> None:
         if not self.config.names_wire:
             # Keep the run's format. A state without one is from the build that sent held gradients in int4.
             default = "float32" if self.config.aggregation_mode == "synchronous" else "int4"

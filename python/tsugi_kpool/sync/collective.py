@@ -17,6 +17,7 @@ The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_sc
 and ``variance.py`` for the trigger that replaces round-robin on slow links.
 """
 
+import functools
 import math
 import statistics
 from collections import deque
@@ -28,7 +29,7 @@ import torch
 from torch import Tensor, nn
 
 from ..comm import records
-from ..comm.checkpoint import Resumed, validate_across_ranks
+from ..comm.checkpoint import validate_across_ranks
 from ..comm.consistency import broadcast_from_first, check_ranks_match
 from ..comm.errors import NonFiniteError, format_ranks
 from ..comm.fingerprint import adapter_fingerprint, as_record_field, fingerprint
@@ -322,20 +323,19 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._lr_scaler.close()
         super().close(error)
 
-    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
-        """Validate a state on all ranks, without changing anything."""
-        return validate_across_ranks(self._ranks, lambda: self._check_state(read))
+    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
+        return validate_across_ranks(self._ranks, functools.partial(super().prepare, read))
 
     @outside_autograd
-    def resume(self, resumed: Resumed) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         """Continue at a state's step, with the model's current weights as the global ones."""
         self._ranks.broken = None
-        self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
+        self._epoch, self.step = state["epoch"] + 1, state["step"]
         self._pending = []
         self._restart()
         self._lr_scaler.close()
-        if resumed.head["world_size"] == self.world_size:
-            self._lr_scaler.update(resumed.head.get("lr_factor"), 1.0)
+        if state["world_size"] == self.world_size:
+            self._lr_scaler.update(state.get("lr_factor"), 1.0)
         own = [int(adapter_fingerprint(f.params)) for f in self._fragments]
         gathered = self.gather_objects("compare the adapters", own)
         if differing := [f.params for f in self._fragments if len({each[f.index] for each in gathered}) > 1]:

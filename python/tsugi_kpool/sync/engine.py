@@ -9,7 +9,6 @@ from torch import Tensor, nn
 
 from ..comm import state as state_
 from ..comm.bandwidth import BandwidthLimit
-from ..comm.checkpoint import Resumed
 from ..comm.rollback import atomic, backup_tensors
 from ..comm.tensors import flatten
 from ..warn import warn_user
@@ -145,14 +144,15 @@ class LocalSGD:
         own = {"world_size": self.world_size, "rank": self.rank, "epoch": self._epoch, "step": self.step}
         return state_.without_buffers(_MODE, self._sizes()) | own | {"lr_factor": self._lr_scaler.factor}
 
-    def _check_state(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
+    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
+        """Validate this rank's state and return it, without changing anything."""
         heads = read()
         head = next((each for each in heads if each["rank"] == self.rank), heads[0])
         if head["hold_action"] != _MODE:
             raise ValueError(f"state was saved by a K-of-N pool, not by local SGD (all_learn): {state_.OTHER_POOL}")
         if (sizes := [entry["numel"] for entry in head["adapters"]]) != self._sizes():
             raise ValueError(f"state has fragments of {sizes} elements, expected {self._sizes()}: {state_.OTHER_POOL}")
-        return Resumed(head, None, [])
+        return head
 
     def _sizes(self) -> list[int]:
         return [f.global_params.numel() for f in self._fragments[: self._num_fragments]]

@@ -17,8 +17,9 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..comm.errors import SyncError
-from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates, State
+from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
 from ..comm.registry import attached_pools
+from ..comm.state import State
 from ..warn import warn_user
 from .config import SyncConfig
 from .fragments import adapter_parameters, split_parameters

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..comm.checkpoint import Resumed
 from ..comm.records import RECORD_LENGTH
 from ..comm.rollback import uninterrupted
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
@@ -207,9 +206,9 @@ class VarianceSync(BufferedSync, CollectiveSync):
             self._buffer.release()
             self._buffer = None
 
-    def resume(self, resumed: Resumed) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         self._buffer = None
-        super().resume(resumed)
+        super().resume(state)
 
     def _log_sparse(
         self, sync: PendingSparse, buffer: DriftBuffer, add_sent: Add, reports: Sequence[Report], waited_s: float

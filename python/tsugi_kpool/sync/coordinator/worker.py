@@ -20,7 +20,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from ...comm.checkpoint import Resumed
 from ...comm.errors import SyncError
 from ...comm.rollback import atomic, backup_tensors
 from ...comm.tensors import all_finite, outside_autograd, unflatten
@@ -408,18 +407,15 @@ class CoordinatorSync(LocalSGD):
                 self._own = own
                 _assign(self._fragments, [f.global_params for f in self._fragments])
 
-    def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> Resumed:
-        return self._check_state(read)
-
-    def resume(self, resumed: Resumed) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         """Continue at a state's step, with the newer of the model's weights and the run's; see ``joining.py``."""
-        stored, self._own = resumed.head.get("run"), None
-        ledger = Ledger(UNKNOWN_RUN, steps=resumed.step + 1) if stored is None else Ledger.from_json(json.loads(stored))
+        step, stored, self._own = state["step"], state.get("run"), None
+        ledger = Ledger(UNKNOWN_RUN, steps=step + 1) if stored is None else Ledger.from_json(json.loads(stored))
         self.client.rejoin(self._as_state(ledger))
         self._join("load", ledger)
         if not ledger.is_related(self.ledger) and ledger.steps:
             self.notices.replaced("the checkpoint belongs to no elastic run, so its adapter", self.ledger)
-        self._epoch, self.step = resumed.head["epoch"] + 1, resumed.step
+        self._epoch, self.step = state["epoch"] + 1, step
 
 
 def _is_trained(model: nn.Module) -> bool:
