@@ -7,6 +7,7 @@ import math
 import numbers
 import os
 import sys
+import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
@@ -95,6 +96,7 @@ class Pool(ABC):
         self._samples: float | None = None  # of the open step, if they differ from its weight
         self._ddp: DDPWatcher | None = None
         self._hooks: list[Any] = []
+        self._last_step_end: float | None = None  # for the sideband
         self._saved_step: int | None = None
         # File -> the last collective before it was written. Once a later one has ended, all ranks have saved.
         self._saved_after: dict[Path, float] = {}
@@ -299,7 +301,8 @@ class Pool(ABC):
         scalars = self.diagnostics.scalars() | {"kpool/held": float(sum(self.held))}
         scalars |= {f"kpool/{kind}": float(count) for kind, count in self.counts.items()}  # includes those in flight
         fast, by_peft = count_calls(self._layers)
-        return scalars | ({"kpool/accelerated": fast / calls} if (calls := fast + by_peft.total()) else {})
+        scalars |= {"kpool/accelerated": fast / calls} if (calls := fast + by_peft.total()) else {}
+        return scalars if (drift_ms := self._drift_ms()) is None else scalars | {"kpool/drift_ms": drift_ms}
 
     def summary(self) -> str:
         """Return a short table of steps, layer calls and network traffic, to print after training."""
@@ -490,6 +493,16 @@ class Pool(ABC):
     def _step_loss(self) -> float | Tensor | None:
         losses = self._losses or self._output_losses
         return sum(losses) / len(losses) if losses else None
+
+    def _drift_ms(self) -> float | None:
+        return None if self.sideband is None else self.sideband.max_drift_ms_across_peers()
+
+    def _report_to_sideband(self, step: int, fill: float) -> tuple[float, float] | None:
+        """Report the step, and return the largest drift to a node and its error bound, if they are logged."""
+        now = time.monotonic()
+        duration_ms, self._last_step_end = (now - (self._last_step_end or now)) * 1e3, now
+        self.sideband.report_step(step, duration_ms, fill, self.counts["fire"], self.counts["hold"])
+        return self.sideband.furthest() if self.diagnostics.writes else None
 
     def _check_in_step(self, call: str) -> None:
         if not self.is_open:

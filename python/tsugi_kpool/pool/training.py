@@ -1,17 +1,16 @@
 """``RotatingPool``: the training loop's handle for a pool that trains K of its N adapters in each step."""
 
-import time
 import weakref
 from collections.abc import Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
 from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
 from ..comm.state import State
+from ..sync.handle import start_sideband
 from ..warn import warn_user
 from . import own_steps as own_steps  # registers its optimizer hooks
 from .config import KPoolLoraConfig
@@ -54,7 +53,6 @@ class RotatingPool(Pool):
         self._last_scaler: GradScaler | None = None  # of an earlier step
         self._found_inf: bool | Tensor | None = None  # None if not reported
         self._chosen: tuple[int, tuple[int, ...]] | None = None  # the last step that was begun, and its adapters
-        self._last_step_end: float | None = None
         self._clips = max_grad_norm is not None
         self._copies_optimizer = config.hold_action != "local"
         try:
@@ -76,11 +74,7 @@ class RotatingPool(Pool):
         self._aggregator.on_agreed_loss = self._take_agreed_loss
         self.checks.alone, self.checks.steps_itself = self.world_size == 1, self._aggregator.steps_itself
         patch_grad_scaler()
-        try:
-            self.sideband = _start_sideband(config, group)
-        except BaseException as error:
-            self._aggregator.close(error)
-            raise
+        self.sideband = start_sideband(config, group, self._aggregator, self.world_size > 1)
         self._register(model, {name: getattr(config, name) for name in _LOGGED_FIELDS})
 
     def select(self, step: int) -> tuple[int, ...]:
@@ -122,9 +116,10 @@ class RotatingPool(Pool):
         for flag in overflowed[1:]:
             flag.copy_(overflowed[0])
         self._count(self.decisions)
-        if self.diagnostics.writes:
-            self.diagnostics.end_step(step, loss, None if self.sideband is None else self.sideband.furthest())
-        self._report_to_sideband()
+        drift = None
+        if self.sideband is not None:
+            drift = self._report_to_sideband(step, max(self.held) / self.config.buffer_capacity)
+        self.diagnostics.end_step(step, loss, drift)
 
     def abandon(self) -> None:
         super().abandon()
@@ -142,10 +137,6 @@ class RotatingPool(Pool):
         self._count(decisions)
         leave_unscaled(self)
         return decisions
-
-    def scalars(self) -> dict[str, float]:
-        drift = self._drift_ms()
-        return super().scalars() | ({} if drift is None else {"kpool/drift_ms": drift})
 
     def __repr__(self) -> str:
         state = "closed" if self.is_closed else f"step {self.current_step}, active {self._active}"
@@ -179,18 +170,6 @@ class RotatingPool(Pool):
     def _take_agreed_loss(self, step: int, active: Sequence[int], loss: float) -> None:
         if self.config.routing_strategy == "loss_aware":
             self._router.record_loss(list(active), loss)
-
-    def _drift_ms(self) -> float | None:
-        return None if self.sideband is None else self.sideband.max_drift_ms_across_peers()
-
-    def _report_to_sideband(self) -> None:
-        if self.sideband is None:
-            return
-        now = time.monotonic()
-        duration_ms = 0.0 if self._last_step_end is None else (now - self._last_step_end) * 1e3
-        self._last_step_end = now
-        fill = max(self.held) / self.config.buffer_capacity
-        self.sideband.report_step(self._aggregator.step, duration_ms, fill, self.counts["fire"], self.counts["hold"])
 
     def _summary_rows(self) -> list[tuple[str, str]]:
         (_, steps), *rows = super()._summary_rows()
@@ -237,12 +216,3 @@ class RotatingPool(Pool):
             if self.sideband is not None:
                 self.sideband.stop()
             unprotect_flags(self.members)
-
-
-def _start_sideband(config: KPoolLoraConfig, group: Any) -> Any:
-    has_peers = config.sideband_peers or (dist.is_available() and dist.is_initialized())
-    if not (config.sideband_enabled and has_peers):
-        return None
-    from ..sideband import Sideband
-
-    return Sideband.from_config(config, group).start()

@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import functools
 import math
-import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +15,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from ..comm.engine import Engine
 from ..comm.errors import SyncError
 from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
 from ..comm.registry import attached_pools
@@ -99,9 +99,7 @@ class Sync(Pool):
         except BaseException:
             self.diagnostics.close()
             raise
-        self._last_step_end: float | None = None
-        if config.sideband_enabled:
-            self._start_sideband(config, group)
+        self.sideband = start_sideband(config, group, self.engine, self._is_distributed)
         self._around_flush: Callable[[], Any] = contextlib.nullcontext
         adalora = next((module for module in model.modules() if "rankallocator" in vars(module)), None)
         if adalora is not None and self._is_distributed:
@@ -135,7 +133,7 @@ class Sync(Pool):
             self.worker.after_step(step, weight, float(samples), loss)
         self._in_flight = self.engine.in_flight
         self.counts["fire"] += len(self._in_flight)
-        self.diagnostics.end_step(step, loss, None if self.sideband is None else self._report_to_sideband(step))
+        self.diagnostics.end_step(step, loss, None if self.sideband is None else self._report_to_sideband(step, 0.0))
 
     def flush(self) -> list[AggregationDecision]:
         self._check_not_closed("flush")
@@ -173,9 +171,7 @@ class Sync(Pool):
 
     def scalars(self) -> dict[str, float]:
         factor = self.lr_factors[0]
-        scalars = super().scalars() | ({} if factor == 1.0 else {"kpool/lr_factor": factor})
-        drift_ms = None if self.sideband is None else self.sideband.max_drift_ms_across_peers()
-        return scalars if drift_ms is None else scalars | {"kpool/drift_ms": drift_ms}
+        return super().scalars() | ({} if factor == 1.0 else {"kpool/lr_factor": factor})
 
     def __repr__(self) -> str:
         state = "closed" if self.is_closed else f"step {self.current_step}"
@@ -202,25 +198,6 @@ class Sync(Pool):
             if self.sideband is not None:
                 self.sideband.stop()
 
-    def _start_sideband(self, config: SyncConfig, group: Any) -> None:
-        from ..sideband import Sideband
-
-        try:
-            if config.sideband_peers or (dist.is_available() and dist.is_initialized()):
-                self.sideband = Sideband.from_config(config, group).start()
-            elif self._is_distributed:
-                raise ValueError("attach: sideband_enabled is True without a process group; set sideband_peers too")
-        except BaseException as error:
-            self.engine.close(error)
-            raise
-
-    def _report_to_sideband(self, step: int) -> tuple[float, float] | None:
-        """Report the step, and return the largest drift to a node and its error bound, if they are logged."""
-        now = time.monotonic()
-        duration_ms, self._last_step_end = (now - (self._last_step_end or now)) * 1e3, now
-        self.sideband.report_step(step, duration_ms, 0.0, self.counts["fire"], self.counts["hold"])
-        return self.sideband.furthest() if self.diagnostics.writes else None
-
     def _warn_if_not_optimized(self) -> None:
         if self._optimizer is not None and (unfrozen := {id(p) for p in self._frozen if p.grad is not None}):
             self._frozen = [p for p in self._frozen if id(p) not in unfrozen]
@@ -240,6 +217,21 @@ class Sync(Pool):
                     f"{len(missing)} trainable parameters are not synchronized, because they were frozen when attach was "
                     "called. Unfreeze them first, or close the handle and attach again"
                 )
+
+
+def start_sideband(config: Any, group: Any, engine: Engine, is_distributed: bool) -> Any:
+    """Return a running sideband, or None if it is disabled or this process is alone. A failure closes ``engine``."""
+    try:
+        if config.sideband_enabled and (config.sideband_peers or (dist.is_available() and dist.is_initialized())):
+            from ..sideband import Sideband
+
+            return Sideband.from_config(config, group).start()
+        if config.sideband_enabled and is_distributed:
+            raise ValueError("attach: sideband_enabled is True without a process group; set sideband_peers too")
+    except BaseException as error:
+        engine.close(error)
+        raise
+    return None
 
 
 def _as_decisions(fragments: Sequence[int], reason: str) -> list[AggregationDecision]:
