@@ -14,7 +14,7 @@ from ..sync.handle import Sync
 from ..sync.optimizers import parameter_ids
 from ..warn import warn_user
 from .config import KPoolLoraConfig, log_default_wire, suggest_trigger
-from .freezing import protect_flags, trainable_flags, unfreeze
+from .freezing import ProtectedFlags, trainable_flags, unfreeze
 from .local import LocalPool
 from .members import Members, find_members, find_tuner
 from .training import RotatingPool
@@ -67,7 +67,7 @@ def attach_pool(
     unfreeze(members)
     pool.remove_on_close(*watch(members, model))
     if members.is_manual:
-        protect_flags(members)
+        pool.remove_on_close(ProtectedFlags(members))
     members.activate_in(model, pool.select(0))
     return pool
 

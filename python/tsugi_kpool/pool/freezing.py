@@ -12,7 +12,8 @@ from typing import Any
 from peft.tuners.lora import LoraLayer
 from torch import nn
 
-from .members import Members, collect_parameters
+from ..sync.fragments import adapter_parameters
+from .members import Members
 
 
 def set_requires_grad_flags(parameters: Iterable[nn.Parameter], flags: Iterable[bool]) -> None:
@@ -59,29 +60,27 @@ def unfreeze(members: Members) -> None:
 _protected_layers: weakref.WeakKeyDictionary[LoraLayer, tuple[str, ...]] = weakref.WeakKeyDictionary()
 
 
-def protect_flags(members: Members) -> None:
-    """Stop PEFT from changing these adapters' flags. Only manually built pools need this."""
-    for name in ("set_adapter", "enable_adapters"):  # PEFT has no hooks for these
-        method = getattr(LoraLayer, name)
-        if not hasattr(method, "__wrapped__"):
-            setattr(LoraLayer, name, _preserving_flags(method))
-    for layer in members.layers:
-        _protected_layers[layer] = members.names
+class ProtectedFlags:
+    """Stops PEFT from changing these adapters' flags until :meth:`remove`. Only manually built pools need this."""
 
+    def __init__(self, members: Members):
+        for name in ("set_adapter", "enable_adapters"):  # PEFT has no hooks for these
+            method = getattr(LoraLayer, name)
+            if not hasattr(method, "__wrapped__"):
+                setattr(LoraLayer, name, _preserving_flags(method))
+        self._layers = members.layers
+        _protected_layers.update(dict.fromkeys(members.layers, members.names))
 
-def unprotect_flags(members: Members) -> None:
-    """Undo :func:`protect_flags`."""
-    for layer in members.layers:
-        _protected_layers.pop(layer, None)
+    def remove(self) -> None:
+        for layer in self._layers:
+            _protected_layers.pop(layer, None)
 
 
 def _preserving_flags(method: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(method)
     def call(self: LoraLayer, *args: Any, **kwargs: Any) -> None:
-        own: dict[str, list[nn.Parameter]] = {name: [] for name in _protected_layers.get(self, ())}
-        if own:
-            collect_parameters(self, own)
-        with preserve_requires_grad(p for parameters in own.values() for p in parameters):
+        names = _protected_layers.get(self, ())
+        with preserve_requires_grad(p for name in names for p in adapter_parameters(self, name)):
             method(self, *args, **kwargs)
 
     return call

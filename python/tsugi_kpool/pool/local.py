@@ -3,7 +3,6 @@
 from typing import Any
 
 from ..sync.handle import Sync
-from .freezing import unprotect_flags
 from .members import Members
 from .whole import check_not_whole, end_evaluation
 
@@ -25,7 +24,3 @@ class LocalPool(Sync):
     def load_states(self, call: str, *readers: Any) -> None:
         check_not_whole(self._model(), self.members, call)
         super().load_states(call, *readers)
-
-    def _close(self, flush: bool, error: BaseException | None) -> None:
-        unprotect_flags(self.members)
-        super()._close(flush, error)

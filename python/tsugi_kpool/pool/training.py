@@ -14,7 +14,6 @@ from ..sync.handle import start_sideband
 from ..warn import warn_user
 from . import own_steps as own_steps  # registers its optimizer hooks
 from .config import KPoolLoraConfig
-from .freezing import unprotect_flags
 from .grad_scaler import leave_unscaled, patch_grad_scaler, unscaled, unscaled_without_data
 from .members import Members
 from .step import StepChecks
@@ -215,4 +214,3 @@ class RotatingPool(Pool):
         finally:
             if self.sideband is not None:
                 self.sideband.stop()
-            unprotect_flags(self.members)
