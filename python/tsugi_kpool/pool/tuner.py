@@ -395,13 +395,29 @@ class KPoolModel(PoolTuner):
 
     @classmethod
     def _remove_adapter_name_from_key(cls, key: str, adapter_name: str) -> str:
-        return _to_checkpoint_key(key, adapter_name)
+        """Convert a parameter name to its checkpoint key, which uses ``adapter_{i}`` regardless of the pool's name."""
+        if adapter_name == "default":
+            return key
+        return re.sub(rf"(\.lora_\w+\.){re.escape(adapter_name)}_(adapter_\d+)(?=\.|$)", r"\1\2", key)
 
     @classmethod
     def _remap_adapter_state_dict_for_load(
         cls, model: nn.Module, config: KPoolLoraConfig, adapter_name: str, state_dict: dict[str, Any]
     ) -> dict[str, Any]:
-        return _from_checkpoint_keys(model, config, adapter_name, state_dict)
+        """Convert checkpoint keys to parameter names. Raises ValueError unless all N adapters are present."""
+        if adapter_name != "default":
+            pattern = re.compile(r"(\.lora_\w+\.)(adapter_\d+)(?=\.|$)")
+            state_dict = {pattern.sub(rf"\1{adapter_name}_\2", key): value for key, value in state_dict.items()}
+        members = set(member_names(adapter_name, config.n_adapters))
+        plain = {key.removeprefix("base_model.model.") for key in state_dict}
+        keys = (name.removeprefix("base_model.model.") for name in model.state_dict())
+        own = (key for key in keys if ".lora_" in key and not members.isdisjoint(key.split(".")))
+        if missing := [key for key in own if key not in plain]:
+            raise ValueError(
+                f"the checkpoint is incomplete for a pool with n_adapters={config.n_adapters}: "
+                f"{len(missing)} tensors are missing, the first is {missing[0]}"
+            )
+        return state_dict
 
 
 @contextlib.contextmanager
@@ -437,32 +453,6 @@ def _without_other_pools(model: Any, state: dict[str, Any], pool: str) -> dict[s
     return {key: value for key, value in state.items() if not is_lora(key) or members.intersection(key.split("."))}
 
 
-def _to_checkpoint_key(key: str, pool: str) -> str:
-    """Convert a parameter name to its checkpoint key, which uses ``adapter_{i}`` regardless of the pool's name."""
-    if pool == "default":
-        return key
-    return re.sub(rf"(\.lora_\w+\.){re.escape(pool)}_(adapter_\d+)(?=\.|$)", r"\1\2", key)
-
-
-def _from_checkpoint_keys(
-    model: nn.Module, config: KPoolLoraConfig, pool: str, state: dict[str, Any]
-) -> dict[str, Any]:
-    """Convert checkpoint keys to parameter names. Raises ValueError unless all N adapters are present."""
-    if pool != "default":
-        pattern = re.compile(r"(\.lora_\w+\.)(adapter_\d+)(?=\.|$)")
-        state = {pattern.sub(rf"\1{pool}_\2", key): value for key, value in state.items()}
-    members = set(member_names(pool, config.n_adapters))
-    plain = {key.removeprefix("base_model.model.") for key in state}
-    keys = (name.removeprefix("base_model.model.") for name in model.state_dict())
-    missing = [key for key in keys if ".lora_" in key and not members.isdisjoint(key.split(".")) and key not in plain]
-    if missing:
-        raise ValueError(
-            f"the checkpoint is incomplete for a pool with n_adapters={config.n_adapters}: "
-            f"{len(missing)} tensors are missing, the first is {missing[0]}"
-        )
-    return state
-
-
 @contextlib.contextmanager
 def _upcast_to_float32(base: nn.Module) -> Iterator[None]:
     """Temporarily upcast a layer's 16-bit parameters: rounding after each of N merges would lose most of the update."""
@@ -475,22 +465,6 @@ def _upcast_to_float32(base: nn.Module) -> Iterator[None]:
     finally:
         for name, dtype in dtypes.items():  # look up by name: lora.MultiheadAttention replaces the tensor
             getattr(base, name).data = getattr(base, name).data.to(dtype)
-
-
-def _register() -> None:
-    if PEFT_TYPE_TO_TUNER_MAPPING.get(KPOOL) is KPoolModel:
-        return
-    try:
-        peft.utils.register_peft_method(
-            name="kpool", config_cls=KPoolLoraConfig, model_cls=KPoolModel, prefix=KPoolModel.prefix
-        )
-    except (KeyError, ValueError):
-        # PEFT rejects a duplicate prefix, but KPOOL shares LoRA's on purpose.
-        PEFT_TYPE_TO_PREFIX_MAPPING[KPOOL] = KPoolModel.prefix
-        PEFT_TYPE_TO_CONFIG_MAPPING[KPOOL] = KPoolLoraConfig
-        PEFT_TYPE_TO_TUNER_MAPPING[KPOOL] = KPoolModel
-    if not hasattr(BaseTuner, "_get_adapter_state_dict"):
-        _patch_peft_0_20()
 
 
 def _patch_peft_0_20() -> None:
@@ -507,7 +481,7 @@ def _patch_peft_0_20() -> None:
         if model.peft_config[adapter_name].peft_type == KPOOL:
             warn_if_held(model, "save_pretrained")
             found = _without_other_pools(model, found, adapter_name)
-            found = {_to_checkpoint_key(key, adapter_name): value for key, value in found.items()}
+            found = {KPoolModel._remove_adapter_name_from_key(key, adapter_name): value for key, value in found.items()}
         return found
 
     def set_peft_model_state_dict(
@@ -516,7 +490,7 @@ def _patch_peft_0_20() -> None:
         config = model.peft_config[adapter_name]
         if config.peft_type != KPOOL:
             return put(model, peft_model_state_dict, adapter_name, *args, **kwargs)
-        state = _from_checkpoint_keys(model, config, adapter_name, dict(peft_model_state_dict))
+        state = KPoolModel._remap_adapter_state_dict_for_load(model, config, adapter_name, dict(peft_model_state_dict))
         insert = owner._insert_adapter_name_into_state_dict
         owner._insert_adapter_name_into_state_dict = lambda state_dict, **_: state_dict
         try:
@@ -529,4 +503,9 @@ def _patch_peft_0_20() -> None:
         module.set_peft_model_state_dict = set_peft_model_state_dict
 
 
-_register()
+# register_peft_method rejects a duplicate prefix, but KPOOL shares LoRA's on purpose.
+PEFT_TYPE_TO_PREFIX_MAPPING[KPOOL] = KPoolModel.prefix
+PEFT_TYPE_TO_CONFIG_MAPPING[KPOOL] = KPoolLoraConfig
+PEFT_TYPE_TO_TUNER_MAPPING[KPOOL] = KPoolModel
+if not hasattr(BaseTuner, "_get_adapter_state_dict"):
+    _patch_peft_0_20()
