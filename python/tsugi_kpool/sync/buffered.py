@@ -57,6 +57,7 @@ class BufferedSync(LocalSGD):
         with uninterrupted():
             self._buffer = DriftBuffer(self._fragments, parts)
             self._sketches.clear()
+            self._extrapolates = False  # the buffer has its own lookahead, and round-robin never returns
             for f in self._fragments:
                 f.previous = None
         return self._buffer

@@ -152,8 +152,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             self._start_round(step)
             if not self._config.overlap:
                 self._apply_pending(step)
-        if step + 1 == self._next_sync:
-            self._keep_for_lookahead(self._extrapolated())
+        if self._extrapolates and step + 1 == self._next_sync:
+            self._keep_for_lookahead(self._scheduled())
 
     @outside_autograd
     def after_step(self, step: int, weight: float = 1.0) -> None:
@@ -173,10 +173,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._credit = math.ceil(cost) - cost
         self._round, self._due = self._round + 1, step + self._interval
         self._next_sync = max(self._due, step + math.ceil(cost))
-
-    def _extrapolated(self) -> list[Fragment]:
-        """Return the fragments whose last step the next sync needs."""
-        return self._scheduled() if self._extrapolates else []
 
     def _header(self, fragments: Sequence[Fragment], step: int, *more: Any) -> Header:
         indices, digest = tuple(f.index for f in fragments), self._schedule.digest(self._round)

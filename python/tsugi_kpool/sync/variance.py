@@ -147,9 +147,6 @@ class VarianceSync(BufferedSync, CollectiveSync):
             record[_SKETCH].view(torch.bfloat16).copy_(buffer.take_summary().sketch)
             payload.send(self._ranks, record)
 
-    def _extrapolated(self) -> list[Any]:
-        return super()._extrapolated() if self._buffer is None else []
-
     def _apply_sync(self, sync: Any, step: int) -> list[Report]:
         if self._buffer is None:
             return super()._apply_sync(sync, step)

@@ -83,10 +83,6 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
             fields = {"scale": scale, "sketch": [float(f"{value:.2g}") for value in sketch.tolist()]}
             self._send([PendingSparse(self._fragments[0], step, steps, part, sketch)], [part], fields)
 
-    def _prepare_lookahead(self) -> None:
-        if self._buffer is None:
-            super()._prepare_lookahead()
-
     def _apply_sync(self, view: View, waited_s: float) -> None:
         if (buffer := self._buffer) is None:
             return super()._apply_sync(view, waited_s)

@@ -178,7 +178,8 @@ class CoordinatorSync(LocalSGD):
             if not self._config.overlap:
                 self._poll(self._timeout_s)
         if self._extrapolates and self._slowdown() < SLOW:  # a slow worker would extrapolate too far
-            self._prepare_lookahead()
+            self._next = self._next or self._scheduled()
+            self._keep_for_lookahead(self._next)
         self._run_step, self._is_in_step = max(self._run_step, self.ledger.steps), True
         self.activity.begin_step()
 
@@ -194,10 +195,6 @@ class CoordinatorSync(LocalSGD):
 
     def _start_round(self, step: int) -> None:
         self._start_sync(step, self._next or self._scheduled(), self._encoding)
-
-    def _prepare_lookahead(self) -> None:
-        self._next = self._next or self._scheduled()
-        self._keep_for_lookahead(self._next)
 
     def _slowdown(self) -> float:
         """Return this worker's step time divided by the fastest worker's."""
