@@ -31,7 +31,10 @@ _BITS_OF_SUMS = 8  # for the all-gather after a reduce-scatter
 
 @dataclass
 class Payload:
-    """A packed tensor. ``residual`` is this rank's quantization residual, float32 [numel], or None if there is none."""
+    """A packed tensor. ``residual`` is this rank's quantization residual, float32 [numel], or None if there is none.
+
+    It is sent in a single all-gather of the quantized tensor and the record. Subclasses use other collectives.
+    """
 
     wire: Any  # the Wire that packed it
     numel: int
@@ -53,7 +56,8 @@ class Payload:
         self.memory[..., -RECORD_BYTES:] = record.view(torch.uint8)
 
     def send(self, to: Ranks) -> None:
-        raise NotImplementedError
+        self.rows, exchange = to.all_to_all(self.memory.flatten()) if self.two_phase else to.all_gather(self.memory)
+        self.exchanges.append(exchange)
 
     def start_second_phase(self, to: Ranks) -> None:
         """Wait for the first collective and start the second, if pending. Call at the same point on all ranks."""
@@ -63,21 +67,18 @@ class Payload:
 
         The caller owns the reduced tensor. Safe to call again after an interruption.
         """
-        raise NotImplementedError
+        to.wait(self.exchanges[-1])
+        return _records(self.rows), ops.wire_unpack(self.rows, self.numel, self.wire.bits)
 
 
 class Wire:
     """A communication format for tensors of up to ``longest`` elements."""
 
     exact = True  # no residual is kept; bfloat16 rounding error is dropped
+    bytes: int  # sent by each rank per sync
 
     def __init__(self, longest: int, ranks: int, rank: int):
         self.longest, self.ranks, self.rank = longest, ranks, rank
-
-    @property
-    def bytes(self) -> int:
-        """Bytes sent by each rank per sync."""
-        raise NotImplementedError
 
     def pack(self, share: Tensor, before: Tensor | None) -> Payload:
         """Pack ``share``, float32 [numel], plus the previous residual ``before``."""
@@ -110,10 +111,7 @@ class AllReduceWire(Wire):
         super().__init__(longest, ranks, rank)
         self._dtype = dtype
         self._length = longest + ranks * RECORD_BYTES
-
-    @property
-    def bytes(self) -> int:
-        return ring_bytes(self._length * self._dtype.itemsize, self.ranks)
+        self.bytes = ring_bytes(self._length * dtype.itemsize, ranks)
 
     def pack(self, share: Tensor, before: Tensor | None) -> Payload:
         memory = torch.zeros(self._length, dtype=self._dtype, device=share.device)
@@ -147,34 +145,19 @@ class QuantizedWire(Wire):
         groups = -(-longest // GROUP)
         #: Elements per rank in a reduce-scatter.
         self.part = -(-groups // ranks) * GROUP
-
-    @property
-    def bytes(self) -> int:
-        if self.ranks <= FEW_RANKS:
-            codes = message_bytes(self.longest, self.bits)
+        if ranks <= FEW_RANKS:
+            codes = message_bytes(longest, bits)
         else:
-            codes = message_bytes(self.part, self.bits) + message_bytes(self.part, _BITS_OF_SUMS)
-        return (self.ranks - 1) * (codes + RECORD_BYTES)
+            codes = message_bytes(self.part, bits) + message_bytes(self.part, _BITS_OF_SUMS)
+        self.bytes = (ranks - 1) * (codes + RECORD_BYTES)
 
     def pack(self, share: Tensor, before: Tensor | None) -> Payload:
         codes, residual = ops.wire_pack(share, torch.zeros_like(share) if before is None else before, self.bits)
         if self.ranks <= FEW_RANKS:
             memory = pad(codes, (0, message_bytes(self.longest, self.bits) + RECORD_BYTES - codes.numel()))
-            return _AllGather(self, share.numel(), memory, residual)
+            return Payload(self, share.numel(), memory, residual)
         memory = pad(codes, (0, self.ranks * message_bytes(self.part, self.bits) - codes.numel()))
         return _ReduceScatter(self, share.numel(), memory, residual)
-
-
-class _AllGather(Payload):
-    """A single all-gather of the quantized tensor and the record."""
-
-    def send(self, to: Ranks) -> None:
-        self.rows, exchange = to.all_gather(self.memory)
-        self.exchanges.append(exchange)
-
-    def receive(self, to: Ranks) -> tuple[Tensor, Tensor]:
-        to.wait(self.exchanges[-1])
-        return _records(self.rows), ops.wire_unpack(self.rows, self.numel, self.wire.bits)
 
 
 class _ReduceScatter(Payload):
@@ -184,10 +167,6 @@ class _ReduceScatter(Payload):
 
     def attach_record(self, record: Tensor) -> None:
         self.record = record.view(torch.uint8)
-
-    def send(self, to: Ranks) -> None:
-        self.rows, exchange = to.all_to_all(self.memory)
-        self.exchanges.append(exchange)
 
     def start_second_phase(self, to: Ranks) -> None:
         if len(self.exchanges) != 1:
@@ -220,10 +199,7 @@ class ReduceScatterWire(QuantizedWire):
     def __init__(self, longest: int, ranks: int, rank: int, bits: int, carried: Tensor | None):
         super().__init__(longest, ranks, rank, bits)
         self.carried = carried
-
-    @property
-    def bytes(self) -> int:
-        return (self.ranks - 1) * (2 * message_bytes(self.part, self.bits) + RECORD_BYTES)
+        self.bytes = (ranks - 1) * (2 * message_bytes(self.part, bits) + RECORD_BYTES)
 
     def pack(self, share: Tensor, before: Tensor | None) -> Payload:
         codes, residual = ops.wire_pack(share, torch.zeros_like(share) if before is None else before, self.bits)
@@ -237,10 +213,6 @@ class _Relay(Payload):
     """One row per destination rank: its chunk of the quantized tensor, and the record."""
 
     two_phase = True
-
-    def send(self, to: Ranks) -> None:
-        self.rows, exchange = to.all_to_all(self.memory.flatten())
-        self.exchanges.append(exchange)
 
     def start_second_phase(self, to: Ranks) -> None:
         if len(self.exchanges) != 1:

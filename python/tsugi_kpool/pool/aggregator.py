@@ -33,7 +33,7 @@ from ..comm.ranks import CollectiveEngine, Ranks
 from ..comm.records import StepInfo, header_at
 from ..comm.rollback import Undo, atomic
 from ..comm.tensors import outside_autograd
-from ..comm.wire import AllReduceWire, Payload, Wire, make_wire
+from ..comm.wire import Payload, Wire, make_wire
 from ..warn import warn_user
 from . import checkpoint
 from .buffers import (
@@ -160,9 +160,7 @@ class Aggregator(CollectiveEngine):
         longest = max(a.numel for a in self._adapters)  # all payloads are padded to this length
         self._wire = make_wire(wire_dtype, longest, self.world_size, self.rank)
         # A flush must leave no quantization residual.
-        self._flush_wire = (
-            self._wire if self._wire.exact else AllReduceWire(longest, self.world_size, self.rank, torch.float32)
-        )
+        self._flush_wire = self._wire if self._wire.exact else make_wire("float32", longest, self.world_size, self.rank)
 
     @property
     def steps_itself(self) -> bool:
