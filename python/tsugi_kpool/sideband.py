@@ -177,6 +177,7 @@ class Sideband:
             hello["job"] = secrets.token_hex(16)
             hello["key"] = None if self._psk_file else secrets.token_hex(32)
         hellos = {other: json.loads(text) for other, text in rendezvous.exchange("hello", json.dumps(hello)).items()}
+        _starts[tuple(ranks)] += 1  # only now, so that all ranks can retry if one did not join
 
         leaders: dict[str, int] = {}  # lowest rank per host, in rank order
         for other in ranks:
@@ -194,29 +195,23 @@ class Sideband:
         self, rendezvous: _Rendezvous, node: int, leaders: list[int], key: str | None, job: str, epoch: int
     ) -> None:
         """Start this host's agent, and publish its address or its error so that the other hosts do not hang."""
-        agent: SidebandAgent | None = None
-        address = ""
-        failure: Exception | None = None
         try:
             if self._psk_file is not None:  # a key file always overrides a key from the store
                 key = read_sideband_key(self._psk_file)
             agent, address = self._listen(alone=len(leaders) == 1)
         except (ValueError, OSError) as error:
-            failure = error
+            rendezvous.exchange("address", json.dumps({"address": "", "failure": str(error)}), leaders)
+            raise
         try:
-            answer = json.dumps({"address": address, "failure": str(failure or "")})
-            values = rendezvous.exchange("address", answer, leaders)
-            if failure is not None:
-                raise failure
+            values = rendezvous.exchange("address", json.dumps({"address": address, "failure": ""}), leaders)
             answers = [json.loads(values[leader]) for leader in leaders]
             for leader, answer in zip(leaders, answers, strict=True):
                 if answer["failure"]:
                     raise ValueError(f"the sideband of rank {leader} could not start: {answer['failure']}")
         except BaseException:
-            if agent is not None:
-                agent.stop()  # a retained traceback would otherwise keep the port open
+            agent.stop()  # a retained traceback would otherwise keep the port open
             raise
-        if agent is not None and key is not None:  # always true here; narrows the types
+        if key is not None:  # always true here; narrows the type
             self._run(agent, node, [answer["address"] for answer in answers], key, job, epoch)
 
     def _listen(self, alone: bool) -> tuple[SidebandAgent, str]:
@@ -315,23 +310,18 @@ class _Rendezvous:
         self._ranks, self._rank, self._timeout_s = tuple(ranks), rank, timeout_s
         self._end = time.monotonic() + timeout_s
         self._name = f"tsugi_kpool/sideband/{'-'.join(map(str, ranks))}/{_starts[self._ranks]}"
-        self._begun = False
 
     def exchange(self, topic: str, value: str, ranks: Sequence[int] | None = None) -> dict[int, str]:
-        """Publish ``value`` under ``topic`` and return the values of ``ranks`` (default and first call: all ranks).
+        """Publish ``value`` under ``topic`` and return the values of ``ranks`` (default: all ranks).
 
-        Raises SyncError if a rank or the store times out. A failed call does not count as joining, so all can retry.
+        Raises SyncError if a rank or the store times out.
         """
         store = dist.distributed_c10d._get_default_store()
         rendezvous = Rendezvous(store, f"{self._name}/{topic}", ranks or self._ranks, self._rank, again=True)
         try:
-            values = rendezvous.hold(value, max(self._end - time.monotonic(), 0.0))
+            return rendezvous.hold(value, max(self._end - time.monotonic(), 0.0))
         except RendezvousError as absence:
             raise self._timeout_error(absence) from absence.__cause__
-        if not self._begun:
-            self._begun = True
-            _starts[self._ranks] += 1
-        return values
 
     def _timeout_error(self, absence: RendezvousError) -> SyncError:
         limit, start = f"within {self._timeout_s:g} s (sync_timeout_s)", "the sideband could not start:"
