@@ -124,8 +124,5 @@ def pool_config_attribute(config: Any, name: str) -> Any:
 class _Loader(Loader):
     """Creates a module that resolves its names with :func:`look_up`."""
 
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Use the default module type."""
-
     def exec_module(self, module: ModuleType) -> None:
         vars(module)["__getattr__"] = functools.partial(look_up, module.__name__)

@@ -1,8 +1,6 @@
 """Batched operations on an adapter's many small tensors; on a GPU, a loop would launch a kernel for each."""
 
-import functools
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,13 +20,7 @@ def unflatten(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
 
 def outside_autograd(function: Callable) -> Callable:
     """Run ``function`` under no_grad and outside inference mode, because its tensors are later used in training."""
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        with torch.inference_mode(False), torch.no_grad():
-            return function(*args, **kwargs)
-
-    return call
+    return torch.inference_mode(False)(torch.no_grad()(function))
 
 
 def all_finite(values: Tensor) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -61,14 +62,9 @@ class SyncConfig:
     sideband_psk_file: str | None = None
 
     def __post_init__(self) -> None:
-        def check(names: str, allows: Any, expected: str) -> None:
-            check_fields(self, names, allows, expected, _OPTIONAL)
-
-        check(
-            "num_fragments fragments_per_sync nonfinite_limit sideband_heartbeat_ms",
-            is_whole,
-            "a whole number of at least 1",
-        )
+        check = functools.partial(check_fields, self, optional=_OPTIONAL)
+        counts = "num_fragments fragments_per_sync nonfinite_limit sideband_heartbeat_ms"
+        check(counts, is_whole, "a whole number of at least 1")
         check("max_mbit_s sync_timeout_s", is_positive, "a finite number above 0")
         check("compression", lambda value: is_finite(value) and value >= 1, "a finite number of at least 1")
         for name, kind in (("wire_dtype", WireDtype), ("trigger", Trigger)):
