@@ -76,7 +76,7 @@ def averaged(rank, few_ranks, fields):
     optimizer = torch.optim.Adam(parameters(alone), lr=1e-3)
     with mock.patch.object(wire, "FEW_RANKS", few_ranks):
         sync, model, local = attached(torch.optim.Adam, **fields)
-        initial, scale = weights(model), sync._engine._lr_scaler
+        initial, scale = weights(model), sync._engine.lr_scaler
         with sync:
             for _ in range(90):
                 train(sync, model, local, 1, lambda step: gradient(rank, step), lambda step: 1.0 + rank)

@@ -49,7 +49,7 @@ class BufferedSync(LocalSGD):
         super().before_step(step)
         if self._buffer is not None:
             with uninterrupted():
-                self._buffer.publish(local_share(self._lr_scaler.factor))
+                self._buffer.publish(local_share(self.lr_scaler.factor))
 
     def _open_buffer(self, parts: int = 1) -> DriftBuffer:
         from .buffer import DriftBuffer
@@ -72,7 +72,7 @@ class BufferedSync(LocalSGD):
         self._sketches.append(torch.stack((own, mean)))
         own, mean = torch.cat(tuple(self._sketches), 1)
         factor = estimate_factor(own, mean, weights, max(steps, _MIN_STEPS))
-        self._lr_scaler.update(factor, min(steps / _MIN_STEPS, 1.0))
+        self.lr_scaler.update(factor, min(steps / _MIN_STEPS, 1.0))
 
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
         if not self._budget.fires_by_variance():  # otherwise this is a flush of what did not fire

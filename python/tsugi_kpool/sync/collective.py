@@ -304,7 +304,10 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         for f in self._fragments if is_schedule_free(self._optimizer) else ():
             average_z(self._ranks, self._optimizer, f.params, self._unflushed)
         self._unflushed = 0.0
-        return self._reset(stale)
+        for f in stale:
+            with atomic(undo=[backup_tensors(f.params, self)]):
+                f.reset()
+        return [f.index for f in stale]
 
     def _begin_flush(self) -> None:
         if self._config.compression is not None or self._budget.fires_by_variance():
@@ -316,7 +319,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._apply_pending(self.step + 1)
 
     def close(self, error: BaseException | None = None) -> None:
-        self._lr_scaler.close()
+        self.lr_scaler.close()
         super().close(error)
 
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
@@ -329,9 +332,9 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._epoch, self.step = state["epoch"] + 1, state["step"]
         self._pending = []
         self._restart()
-        self._lr_scaler.close()
+        self.lr_scaler.close()
         if state["world_size"] == self.world_size:
-            self._lr_scaler.update(state.get("lr_factor"), 1.0)
+            self.lr_scaler.update(state.get("lr_factor"), 1.0)
         own = [int(adapter_fingerprint(f.params)) for f in self._fragments]
         gathered = self.gather_objects("compare the adapters", own)
         if differing := [f.params for f in self._fragments if len({each[f.index] for each in gathered}) > 1]:

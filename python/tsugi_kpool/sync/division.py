@@ -30,7 +30,7 @@ class Division(ABC, Generic[E]):
 
     def __init__(self, engine: E, plan: Experiment, batches: int):
         self.engine, self.plan, self._batches = engine, plan, batches
-        self._growth = Growth(engine, plan.batch_size, plan.steps)
+        self._growth = Growth(engine.lr_scaler, plan.batch_size, plan.steps)
         self._loaded: deque[tuple[RowSet, int]] = deque()  # per batch, the rows that it completes, and its size
 
     @property

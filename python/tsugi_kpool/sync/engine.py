@@ -57,7 +57,7 @@ class LocalSGD:
         self._num_fragments = len(fragments)  # without the extra ones
         self._config, self._optimizer, self._diagnostics = config, optimizer, diagnostics
         self._limit = BandwidthLimit(config.max_mbit_s)
-        self._lr_scaler = LRScaler(None if config.lr_scaling == "none" else optimizer)
+        self.lr_scaler = LRScaler(None if config.lr_scaling == "none" else optimizer)
         self._pending: list[Any] = []
         self._epoch = 0  # number of resumes
         self.step = -1  # the last step that has ended
@@ -65,11 +65,7 @@ class LocalSGD:
 
     @property
     def lr_factors(self) -> list[float]:
-        return [self._lr_scaler.factor] * len(self._fragments)
-
-    def grow_batch(self, growth: float) -> None:
-        """Scale the learning rate to a global batch that is ``growth`` times as large as planned."""
-        self._lr_scaler.grow(growth)
+        return [self.lr_scaler.factor] * len(self._fragments)
 
     @property
     def in_flight(self) -> list[int]:
@@ -107,14 +103,7 @@ class LocalSGD:
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
         if sync.steps:
             fraction = sent.numel() / sum(f.global_params.numel() for f in self._fragments)
-            self._lr_scaler.update(estimate_factor(sent, moved, weights, sync.steps), fraction)
-
-    def _reset(self, fragments: Sequence[Fragment]) -> list[int]:
-        """End a flush by taking the global weights, and return the fragments' indices."""
-        for f in fragments:
-            with atomic(undo=[backup_tensors(f.params, self)]):
-                f.reset()
-        return [f.index for f in fragments]
+            self.lr_scaler.update(estimate_factor(sent, moved, weights, sync.steps), fraction)
 
     def _recover_from_nan(self, who: str) -> None:
         """Restore the global weights and clear the optimizer state; one NaN weight has spread to all gradients."""
@@ -142,7 +131,7 @@ class LocalSGD:
     def state_dict(self) -> dict[str, Any]:
         """Return the step and the learning-rate factor. Everything else is in the model and the optimizer."""
         own = {"world_size": self.world_size, "rank": self.rank, "epoch": self._epoch, "step": self.step}
-        return state_.without_buffers(_MODE, self._sizes()) | own | {"lr_factor": self._lr_scaler.factor}
+        return state_.without_buffers(_MODE, self._sizes()) | own | {"lr_factor": self.lr_scaler.factor}
 
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
         """Validate this rank's state and return it, without changing anything."""

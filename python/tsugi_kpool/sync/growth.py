@@ -9,7 +9,7 @@ import math
 from collections import deque
 from statistics import median, quantiles
 
-from .engine import LocalSGD
+from .lr_scale import LRScaler
 
 _log = logging.getLogger(__name__)
 #: The batch grows only so far that the run keeps this many steps.
@@ -28,11 +28,11 @@ class Growth:
         steps: The planned steps, or 0 if they are unknown.
     """
 
-    def __init__(self, engine: LocalSGD, batch_size: int, steps: int):
+    def __init__(self, lr_scaler: LRScaler, batch_size: int, steps: int):
         self.limit = max(steps / MIN_STEPS, 1.0)
         #: The rows of a step whose time is half fixed cost, once they have been measured.
         self.smallest = 0.0
-        self._engine, self._batch_size = engine, batch_size
+        self._lr_scaler, self._batch_size = lr_scaler, batch_size
         self._timings: deque[tuple[float, float, int]] = deque(maxlen=32)  # tokens, seconds and rows
         self._probes_left, self._is_measured = 0.0, self.limit < _NOTICEABLE
         self._grown_for, self._has_logged = 0, False
@@ -68,7 +68,7 @@ class Growth:
         growth = rows / self._batch_size
         is_grown = growth >= _NOTICEABLE and not self._probes_left
         self._grown_for = self._grown_for + 1 if is_grown else 0
-        self._engine.grow_batch(growth if self._grown_for >= _LASTING else 1.0)
+        self._lr_scaler.grow(growth if self._grown_for >= _LASTING else 1.0)
         if self._grown_for >= _LASTING and not self._has_logged:
             self._has_logged = True
             _log.warning(

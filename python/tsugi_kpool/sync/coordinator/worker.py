@@ -171,7 +171,7 @@ class CoordinatorSync(LocalSGD):
         self._warn_if_replaced()
         self._poll(0.0)
         if self.client.is_unreachable:  # a worker that trains alone needs no scaling
-            self._lr_scaler.close()
+            self.lr_scaler.close()
         is_throttled = self.clock.now() - self._sent_at < self._limit.link_s(self._sent_bytes)
         if not (self._pending or is_throttled) and any(f.weight for f in self._fragments):
             self._start_round(step)
@@ -362,7 +362,7 @@ class CoordinatorSync(LocalSGD):
 
     def close(self, error: BaseException | None = None) -> None:
         """Leave the run. Steps since the last sync are not sent, and then the run stays unfinished."""
-        self._lr_scaler.close()
+        self.lr_scaler.close()
         self.activity.close()
         is_in_order = error is None and not any(self.held)
         self.client.close("finished" if is_in_order else "failed", min(_LEAVE_S, self._timeout_s))
