@@ -10,11 +10,15 @@ from tsugi_kpool.runlog.ledger import Ledger
 from tsugi_kpool.runlog.rows import RowSet
 
 
+def rows_at(positions):
+    return RowSet((position, position + 1) for position in positions)
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_operations_are_those_of_sets(seed):
     draw = random.Random(seed)
     a, b = (set(draw.sample(range(40), draw.randrange(40))) for _ in "ab")
-    x, y, count = RowSet.of(a), RowSet(json.loads(json.dumps(RowSet.of(b)))), draw.randrange(-2, 45)
+    x, y, count = rows_at(a), RowSet(json.loads(json.dumps(rows_at(b)))), draw.randrange(-2, 45)
     assert [each.positions() for each in (x | y, x - y, x & y)] == [sorted(a | b), sorted(a - b), sorted(a & b)]
     assert x.size == len(a) and x.first(count).positions() + x.skip(count).positions() == sorted(a)
     assert x.first(count).size == max(min(count, len(a)), 0)

@@ -21,10 +21,6 @@ class RowSet(tuple[tuple[int, int], ...]):
         return super().__new__(cls, merged)
 
     @staticmethod
-    def of(positions: Iterable[int]) -> RowSet:
-        return RowSet((position, position + 1) for position in positions)
-
-    @staticmethod
     def below(end: int) -> RowSet:
         return RowSet([(0, end)])
 
