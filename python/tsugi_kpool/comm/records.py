@@ -12,6 +12,7 @@ from torch import Tensor
 
 from .consistency import describe_values
 from .errors import format_ranks
+from .ranks import Ranks
 from .tensors import all_finite
 
 
@@ -82,6 +83,12 @@ _MUST_AGREE = {
     "digest": "chose different adapters",
     "scaled": "do not all pass found_inf as a tensor (1 = tensor; pass the GradScaler's on every rank that has data)",
 }
+
+
+def check_sync(ranks: Ranks, headers: Sequence[Header], fingerprints: Sequence[float], adapter: int, step: int) -> None:
+    """Raise SyncError on all ranks if their headers differ, or their weights did before the sync."""
+    if mismatch := check_headers(headers, ranks.names) or check_fingerprints(fingerprints, ranks.names, adapter, step):
+        ranks.refuse(mismatch)
 
 
 def check_headers(headers: Sequence[Header], names: Sequence[int]) -> str | None:

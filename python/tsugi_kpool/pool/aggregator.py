@@ -30,7 +30,7 @@ from ..comm.errors import SyncError
 from ..comm.fingerprint import adapter_fingerprint, as_record_field
 from ..comm.handle import AggregationDecision
 from ..comm.ranks import CollectiveEngine, Ranks
-from ..comm.records import StepInfo, header_at
+from ..comm.records import StepInfo, check_sync, header_at
 from ..comm.rollback import Undo, atomic
 from ..comm.tensors import outside_autograd
 from ..comm.wire import Payload, Wire, make_wire
@@ -48,7 +48,7 @@ from .buffers import (
 )
 from .holding import check_choices, kind_of
 from .nonfinite import NonFinite, ScaledStep, Scalers, Withheld
-from .records import FireResult, check_fires, pack_fire, row_of, unpack_fires
+from .records import FireResult, pack_fire, row_of, unpack_fires
 from .stepping import clip, learning_rates
 from .windows import Planned, Synchronous, Windows, rule_of
 
@@ -374,9 +374,8 @@ class Aggregator(CollectiveEngine):
         waited_ms = (time.perf_counter() - started) * 1e3
         fires, finite = unpack_fires(codes, body)
         self._limit.arrived(self._ranks.waited_s)
-        mismatch = check_fires(fires, self._ranks.names, a.index, flight.moment.step)
-        if mismatch is not None:
-            self._ranks.refuse(mismatch)
+        headers, fingerprints = [fire.header for fire in fires], [fire.fingerprint for fire in fires]
+        check_sync(self._ranks, headers, fingerprints, a.index, flight.moment.step)
         return FireResult(fires, body, finite, waited_ms)
 
     def _finish(self, a: AdapterBuffer, flight: PendingFire) -> Decision:

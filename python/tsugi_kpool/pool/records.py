@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..comm.records import HEADER_LENGTH, Header, check_fingerprints, check_headers, read_records
+from ..comm.records import HEADER_LENGTH, Header, read_records
 from .buffers import AdapterBuffer, Decision, WindowStats
 
 
@@ -91,12 +91,6 @@ def unpack_fires(codes: Tensor, body: Tensor) -> tuple[list[FireRecord], bool]:
 def mean_loss(headers: Sequence[Header]) -> float | None:
     weight = math.fsum(h.loss_weight for h in headers)
     return math.fsum(h.loss for h in headers) / weight if weight > 0 else None
-
-
-def check_fires(fires: Sequence[FireRecord], names: Sequence[int], adapter: int, step: int) -> str | None:
-    """Describe a mismatch in the ranks' headers or in their weights before a FIRE, or return None."""
-    mismatch = check_headers([fire.header for fire in fires], names)
-    return mismatch or check_fingerprints([fire.fingerprint for fire in fires], names, adapter, step)
 
 
 def row_of(

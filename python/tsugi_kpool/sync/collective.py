@@ -259,12 +259,10 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
 
     def _read_reports(self, sync: PendingCollective, rows: list[list[float]]) -> list[Report]:
         """Return the reports in all ranks' records. Raises SyncError if the ranks disagree."""
-        reports, names = [Report(*row[HEADER_LENGTH:RECORD_END]) for row in rows], self._ranks.names
-        mismatch = records.check_headers([Header(*row[:HEADER_LENGTH]) for row in rows], names)
+        headers = [Header(*row[:HEADER_LENGTH]) for row in rows]
+        reports = [Report(*row[HEADER_LENGTH:RECORD_END]) for row in rows]
         fingerprints = [report.fingerprint for report in reports]
-        mismatch = mismatch or records.check_fingerprints(fingerprints, names, sync.fragment.index, sync.step)
-        if mismatch is not None:
-            self._ranks.refuse(mismatch)
+        records.check_sync(self._ranks, headers, fingerprints, sync.fragment.index, sync.step)
         return reports
 
     def _plan_interval(self, reports: Sequence[Report]) -> None:
