@@ -18,6 +18,8 @@ from installed import coordinator
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
+#: Of the files that modules read from their own folder.
+DATA_SUFFIXES = (".css", ".csv", ".ini")
 TIMEOUT_S = 900
 
 
@@ -46,7 +48,7 @@ def test_wheel_is_the_package_without_its_library(wheel):
     with zipfile.ZipFile(wheel) as files:
         packaged = {name for name in files.namelist() if ".dist-info/" not in name}
     source = ROOT / "python"
-    files = [path for path in source.rglob("*") if path.suffix in (".py", ".pyi", ".css", ".typed")]
+    files = [path for path in source.rglob("*") if path.suffix in (".py", ".pyi", ".typed", *DATA_SUFFIXES)]
     assert packaged >= {path.relative_to(source).as_posix() for path in files}
     assert not [name for name in packaged if name.endswith((".so", ".pyc"))]
 

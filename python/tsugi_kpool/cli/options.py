@@ -1,6 +1,7 @@
 """Command-line options. Imports only the standard library, so that ``--help`` and usage errors do not wait for torch."""
 
 import argparse
+import configparser
 import dataclasses
 import sys
 from collections.abc import Sequence
@@ -43,26 +44,27 @@ class VersionAction(argparse.Action):
 
 def read_options(arguments: list[str] | None) -> argparse.Namespace:
     """Parse the command line; ``command`` names the subcommand. Exits after ``--help`` or a usage error."""
-    parser = argparse.ArgumentParser(
-        prog="tsugi-kpool" if Path(sys.argv[0]).name == "tsugi-kpool" else "python -m tsugi_kpool",
-        description="Faster LoRA layers for PEFT, and low-bandwidth distributed training of an ordinary LoRA adapter.",
-        epilog=examples("train MODEL chats.jsonl", "doctor --help"),
-        formatter_class=HelpFormatter,
-    )
+    prose = configparser.ConfigParser(interpolation=None)
+    prose.read_string(Path(__file__).with_name("help.ini").read_text(encoding="utf-8"))
+    program, *names = prose.sections()
+    prog = program if Path(sys.argv[0]).name == program else "python -m tsugi_kpool"
+    parser = argparse.ArgumentParser(prog, **help_of(prose[program]))
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version and exit")
     commands = parser.add_subparsers(dest="command", metavar="command", required=True)
-    for name, (add_options, summary) in COMMANDS.items():
-        aliases = ALIASES.get(name, ())
-        add_options(commands.add_parser(name, aliases=aliases, help=summary, formatter_class=HelpFormatter))
+    for name in names:
+        aliases, add_options = ALIASES.get(name, ()), globals()[f"add_{name}"]
+        add_options(commands.add_parser(name, aliases=aliases, help=prose[name]["summary"], **help_of(prose[name])))
     if not (sys.argv[1:] if arguments is None else arguments):
         parser.print_help(sys.stderr)
         parser.exit(2)
     return parser.parse_args(arguments)
 
 
-def examples(*arguments: str) -> str:
-    """Return the end of a ``--help``. Each example is given without the command's name."""
-    return EXAMPLES + "".join(f"\n  %(prog)s {each}".rstrip() for each in arguments)
+def help_of(section: configparser.SectionProxy) -> dict[str, Any]:
+    """Return the arguments of a parser whose ``--help`` has this section of help.ini."""
+    epilog = EXAMPLES + section["examples"].replace("\n", "\n  ")
+    texts = {"usage": section.get("usage"), "description": section["description"], "epilog": epilog}
+    return texts | {"formatter_class": HelpFormatter}
 
 
 def add_json(parser: argparse.ArgumentParser) -> None:
@@ -94,11 +96,6 @@ def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = (
 
 
 def add_train(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Fine-tune a causal language model with LoRA, write a PEFT adapter, and count the answers
-        that it has learned. Conversations are trained on their assistant turns, and texts on all tokens. Ctrl-C saves,
-        and the same command resumes."""
-    parser.epilog = examples("HuggingFaceTB/SmolLM2-135M-Instruct builtin:faq --merge", "MODEL faq.xlsx --dry-run")
-    parser.usage = "%(prog)s MODEL DATA [options]"
     # --config may supply both, and --json needs only DATA. nargs="?" would not allow options between the two.
     for field in dataclasses.fields(FinetuneConfig)[:2]:
         parser.add_argument(field.name, metavar=field.name.upper(), help=field.metadata["option"].help).required = False
@@ -112,23 +109,15 @@ def add_train(parser: argparse.ArgumentParser) -> None:
 
 
 def add_chat(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Answer MESSAGE or standard input once, or hold a conversation on a terminal. The system
-        prompt is the one that `train` saw in the data."""
-    parser.epilog = examples("my-adapter", 'my-adapter "When are you open?"')
     parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
     parser.add_argument("message", metavar="MESSAGE", help="answer this and exit").required = False
     parser.add_argument("--system", metavar="TEXT", help="use this system prompt instead")
     parser.add_argument("--temperature", type=from_zero, default=0.0, metavar="X", help="0 takes the likeliest token")
     parser.add_argument("--max-new-tokens", type=positive, default=512, metavar="N", help="tokens per answer")
-    parser.usage = "%(prog)s MODEL [MESSAGE] [options]"
     add_config_options(parser, MODEL_OPTIONS)
 
 
 def add_evaluate(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Measure the loss on any data that `train` reads, and count the answers that greedy decoding
-        reproduces word for word. With --against, ask a server (Ollama, llama-server, vLLM) for its answers instead."""
-    parser.epilog = examples("my-adapter faq.csv", "my-model faq.csv --against http://127.0.0.1:11434")
-    parser.usage = "%(prog)s MODEL DATA [options]"
     parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model, or a model's name on the server")
     parser.add_argument("data", metavar="DATA", help="file, folder or Hub data set")
     parser.add_argument("--against", metavar="URL", help="URL of an OpenAI-compatible server")
@@ -138,12 +127,6 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
 
 
 def add_demo(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Train one LoRA adapter twice from the same seed: with tsugi-kpool on the model as it is
-        loaded, and with PEFT in its fastest dtype on this machine. Print and plot loss and step time, and check that
-        both runs learn the same. Shorter runs then show several active adapters, MoE, local SGD on two processes (CPU
-        only) and a K-of-N pool. Exit with 1 if a check fails."""
-    parser.epilog = examples("--quick", "--model path/or/name --text mine.txt --steps 200")
-    parser.usage = "%(prog)s [options]"
     parser.add_argument("--quick", action="store_true", help="stop after the single-adapter comparison")
     data = parser.add_argument_group("model and data")
     data.add_argument("--model", default=MODEL, help="causal language model: Hub name, folder or .gguf file")
@@ -184,10 +167,6 @@ def add_demo(parser: argparse.ArgumentParser) -> None:
 
 
 def add_doctor(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Print versions, CPU features and devices. Run a LoRA layer on each device and dtype to check
-        that it is accelerated and matches PEFT. Exit with 1 if the native library fails to load or a result is
-        wrong."""
-    parser.epilog = examples("", "--model HuggingFaceTB/SmolLM2-135M")
     parser.add_argument(
         "--model",
         metavar="PATH",
@@ -203,9 +182,6 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
 
 
 def add_coordinator(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Run the coordinator until Ctrl-C, and print the setting that workers need to connect.
-        Workers can join and leave at any time, and each trains at its own speed."""
-    parser.epilog = examples("--host 0.0.0.0 --state runs", "s3://bucket/run")
     parser.add_argument(
         "bucket", nargs="?", metavar="BUCKET", help="aggregate the run at s3://bucket/run#key instead of listening"
     )
@@ -250,17 +226,11 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 
 
 def add_status(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Show an elastic run's state, progress and loss, each worker's speed, staleness and share of
-        the updates, and the stored runs and snapshots. Waits a few seconds to see whether a recent run is alive."""
-    parser.epilog = examples("", "s3://bucket/run --key-file key --json")
     add_run(parser)
     add_json(parser)
 
 
 def add_pull(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Write the global adapter of an elastic run, or an earlier snapshot, during the run or after
-        every process has ended. The base model is not needed."""
-    parser.epilog = examples("--into my-lora", "state-folder --into earlier --version 120")
     add_run(parser)
     parser.add_argument("--into", type=Path, required=True, metavar="DIR", help="output folder")
     parser.add_argument(
@@ -270,10 +240,6 @@ def add_pull(parser: argparse.ArgumentParser) -> None:
 
 
 def add_merge(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Write the weighted sum of LoRA adapters for the same base model as one adapter, either exact
-        or compressed to a given rank. The adapters may differ in rank, target modules and scaling. The base model is
-        not needed."""
-    parser.epilog = examples("law medicine --into both", "law medicine jokes --weights 1 1 0.5 --r 32 --into all")
     parser.add_argument("adapters", nargs="+", type=Path, metavar="ADAPTER", help="adapter folders or Hub names")
     parser.add_argument("--into", type=Path, required=True, metavar="FOLDER", help="output folder")
     parser.add_argument("--weights", type=weight, nargs="+", metavar="W", help="one weight per adapter (default: 1)")
@@ -283,11 +249,6 @@ def add_merge(parser: argparse.ArgumentParser) -> None:
 
 
 def add_verify(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Compare a server's log-probabilities with PEFT's. Probe adapters change one layer type each,
-        which locates a fault: `lm_head: ignored`, `down_proj: scaled by 2`. If the server has not loaded the adapter
-        and its probes, print the options that load them. Exit with 1 if anything is wrong or the adapter could not be
-        checked."""
-    parser.epilog = examples("my-lora --against http://127.0.0.1:8000", "my-lora --against model-Q8_0.gguf")
     parser.add_argument("adapter", help="adapter folder or Hub name")
     parser.add_argument(
         "--against",
@@ -304,9 +265,6 @@ def add_verify(parser: argparse.ArgumentParser) -> None:
 
 
 def add_report(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Plot loss, traffic, wait time and worker contributions; for pools also HOLD and FIRE
-        decisions, the trigger statistic and drift between nodes. The HTML file is self-contained."""
-    parser.epilog = examples("runs/kpool", "runs/a runs/b --out compared.html")
     parser.add_argument(
         "paths",
         nargs="+",
@@ -319,17 +277,10 @@ def add_report(parser: argparse.ArgumentParser) -> None:
 
 
 def add_bench(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Run one of the repository's benchmarks, or list them if no name is given. Further arguments
-        go to the benchmark."""
-    parser.epilog = examples("", "layer --help")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="NAME ...", help="benchmark and its options")
 
 
 def add_export(parser: argparse.ArgumentParser) -> None:
-    parser.description = """With --mode merged, merge a LoRA adapter into its base model, and add a Modelfile for
-        Ollama. The other modes convert a pool saved by save_pretrained or Trainer to ordinary LoRA for PEFT, vLLM,
-        SGLang, llama.cpp and other engines, without the base model's weights."""
-    parser.epilog = examples("my-adapter my-model --mode merged", "my-pool my-lora --mode svd --r 16")
     parser.add_argument("pool", type=Path, metavar="ADAPTER", help="folder with an adapter_config.json")
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="output folder")
     parser.add_argument(
@@ -347,12 +298,6 @@ def add_export(parser: argparse.ArgumentParser) -> None:
 
 
 def add_simulate(parser: argparse.ArgumentParser) -> None:
-    parser.description = """Simulate a pool on nodes with stragglers, failures and slow links. Compare synchronization
-        on every step (blocking or overlapped), at a fixed interval, on the variance trigger, and with a quorum."""
-    parser.epilog = examples(
-        "--run runs/kpool --mbit 100 --latency-ms 10", "--nodes 64 --lifetime-days 30 --json > fleet.json"
-    )
-    parser.usage = "%(prog)s [options]"
     sizes = [10, 100, 1_000, 10_000, 100_000]
     parser.add_argument("--nodes", type=positive, nargs="+", default=sizes, help="cluster sizes")
     parser.add_argument(
@@ -384,22 +329,3 @@ def add_simulate(parser: argparse.ArgumentParser) -> None:
     )
     methods.add_argument("--quorum", type=share, default=0.5, help="fraction of the nodes that a sync waits for")
     methods.add_argument("--grace-s", type=from_zero, default=1.0, help="seconds to wait for the remaining nodes")
-
-
-#: For each command, the function that adds its description and options, and its summary in ``--help``.
-COMMANDS = {
-    "train": (add_train, "fine-tune a LoRA adapter on your data, on one machine or several"),
-    "chat": (add_chat, "talk to an adapter or a model"),
-    "evaluate": (add_evaluate, "measure the loss of a model, and count the answers that it reproduces"),
-    "demo": (add_demo, "fine-tune a model with PEFT's layers and with ours, and compare speed and loss"),
-    "doctor": (add_doctor, "check the installation, or list which layers of a model are accelerated"),
-    "coordinator": (add_coordinator, "run the coordinator for elastic multi-node training of one adapter"),
-    "status": (add_status, "show the workers and progress of an elastic run"),
-    "pull": (add_pull, "write the adapter of an elastic run as a PEFT checkpoint"),
-    "merge": (add_merge, "merge separately trained LoRA adapters into one"),
-    "verify": (add_verify, "check that an inference server applies an adapter correctly"),
-    "report": (add_report, "plot training runs in one HTML file"),
-    "bench": (add_bench, "run a benchmark (needs a source checkout)"),
-    "export": (add_export, "write an adapter's full model for Ollama, or convert a saved K-of-N pool"),
-    "simulate": (add_simulate, "estimate the utilization of 10 to 100,000 nodes that train a pool"),
-}
