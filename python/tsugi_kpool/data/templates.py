@@ -9,6 +9,7 @@ import itertools
 import json
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from .layouts import Example
@@ -23,60 +24,12 @@ PLAIN_TEMPLATE = (
 #: The variables with which templates turn reasoning on.
 THINKING = {"enable_thinking": True, "thinking": True}
 
-_CALLS_AS_TEXT = """
-{%- set rewritten = namespace(messages=[], after_tool=false) -%}
-{%- for m in messages -%}
-    {%- if m.role == 'tool' -%}
-        {%- set earlier = rewritten.messages[-1].content ~ '\\n' if rewritten.after_tool else '' -%}
-        {%- set text = earlier ~ '<tool_response>\\n' ~ m.content ~ '\\n</tool_response>' -%}
-        {%- set kept = rewritten.messages[:-1] if rewritten.after_tool else rewritten.messages -%}
-        {%- set rewritten.messages = kept + [{'role': 'user', 'content': text}] -%}
-    {%- elif m.tool_calls -%}
-        {%- set turn = namespace(text=m.content or '') -%}
-        {%- for call in m.tool_calls -%}
-            {%- set f = call.function or call -%}
-            {%- set arguments = f.arguments if f.arguments is string else f.arguments | tojson -%}
-            {%- set body = '{"name": "' ~ f.name ~ '", "arguments": ' ~ arguments ~ '}' -%}
-            {%- set turn.text = turn.text ~ ('\\n' if turn.text else '') ~ '<tool_call>\\n' ~ body ~ '\\n</tool_call>' -%}
-        {%- endfor -%}
-        {%- set rewritten.messages = rewritten.messages + [{'role': m.role, 'content': turn.text}] -%}
-    {%- else -%}
-        {%- set rewritten.messages = rewritten.messages + [m] -%}
-    {%- endif -%}
-    {%- set rewritten.after_tool = m.role == 'tool' -%}
-{%- endfor -%}
-{%- set messages = rewritten.messages -%}
-"""
-_TOOLS_IN_SYSTEM = """
-{%- if tools -%}
-    {%- set listing = 'You can call these tools:\\n<tools>\\n' ~ tools | tojson ~ '\\n</tools>' -%}
-    {%- if messages[0].role == 'system' -%}
-        {%- set messages = [{'role': 'system', 'content': messages[0].content ~ '\\n\\n' ~ listing}] + messages[1:] -%}
-    {%- else -%}
-        {%- set messages = [{'role': 'system', 'content': listing}] + messages -%}
-    {%- endif -%}
-{%- endif -%}
-"""
-_SYSTEM_IN_USER = """
-{%- if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' -%}
-    {%- set text = messages[0].content ~ '\\n\\n' ~ messages[1].content -%}
-    {%- set messages = [{'role': 'user', 'content': text}] + messages[2:] -%}
-{%- endif -%}
-"""
-_TEXT_AS_PARTS = """
-{%- set wrapped = namespace(messages=[]) -%}
-{%- for m in messages -%}
-    {%- set parts = [{'type': 'text', 'text': m.content}] if m.content is string else m.content -%}
-    {%- set wrapped.messages = wrapped.messages + [{'role': m.role, 'content': parts}] -%}
-{%- endfor -%}
-{%- set messages = wrapped.messages -%}
-"""
-#: The extensions in the order in which they run, with what the user is told.
+#: The files in extensions/, in the order in which they run, with what the user is told.
 _EXTENSIONS = {
-    _CALLS_AS_TEXT: "has no tool calls, so they are written as <tool_call> and <tool_response> text",
-    _TOOLS_IN_SYSTEM: "does not list tools, so they are added to the system prompt",
-    _SYSTEM_IN_USER: "has no system role, so the system prompt starts the first user turn",
-    _TEXT_AS_PARTS: "takes only lists of content parts, so strings are wrapped in one",
+    "calls_as_text": "has no tool calls, so they are written as <tool_call> and <tool_response> text",
+    "tools_in_system": "does not list tools, so they are added to the system prompt",
+    "system_in_user": "has no system role, so the system prompt starts the first user turn",
+    "text_as_parts": "takes only lists of content parts, so strings are wrapped in one",
 }
 
 # Probes use words that survive escaping, trimming and JSON.
@@ -99,7 +52,7 @@ class ChatTemplate:
         self._source, self._checked, self._added = tokenizer.chat_template, set[str](), set[str]()
         #: Whether the template needs arguments as a JSON string, and ids of 9 characters.
         self._dialect: tuple[bool, ...] = (False, False)
-        self._extend_unless(_TEXT_AS_PARTS, lambda: _USER["content"] in self._probe([_USER], True))
+        self._extend_unless("text_as_parts", lambda: _USER["content"] in self._probe([_USER], True))
 
     def render(self, messages: list[Message], tools: Any = None, prompt: bool = False, **variables: Any) -> str:
         return self._tokenizer.apply_chat_template(
@@ -114,11 +67,11 @@ class ChatTemplate:
         """Add the extensions that this conversation needs."""
         messages = example["messages"]
         if "tools" in example or messages[0]["role"] == "system":
-            self._extend_unless(_SYSTEM_IN_USER, lambda: _SYSTEM["content"] in self._probe([_SYSTEM, _USER], True))
+            self._extend_unless("system_in_user", lambda: _SYSTEM["content"] in self._probe([_SYSTEM, _USER], True))
         if "tools" in example:
-            self._extend_unless(_TOOLS_IN_SYSTEM, lambda: "zq0listed0qz" in self._probe([_USER], True, _TOOLS))
+            self._extend_unless("tools_in_system", lambda: "zq0listed0qz" in self._probe([_USER], True, _TOOLS))
         if any("tool_calls" in message or message["role"] == "tool" for message in messages):
-            self._extend_unless(_CALLS_AS_TEXT, self._find_dialect)
+            self._extend_unless("calls_as_text", self._find_dialect)
 
     @functools.cached_property
     def reasoning_key(self) -> str | None:
@@ -171,7 +124,8 @@ class ChatTemplate:
 
     def _set(self, extensions: set[str]) -> None:
         self._added, source = extensions, self._source
-        prefix = "".join(extension.lstrip() for extension in _EXTENSIONS if extension in extensions)
+        files = (Path(__file__).parent / "extensions" / f"{name}.jinja" for name in _EXTENSIONS if name in extensions)
+        prefix = "".join(file.read_text(encoding="utf-8") for file in files)
         is_named = isinstance(source, dict)
         self._tokenizer.chat_template = {k: prefix + v for k, v in source.items()} if is_named else prefix + source
 
