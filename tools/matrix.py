@@ -48,7 +48,7 @@ SOURCES = (
     "src/**/*",
     "cpp/**/*",
     "kernels/**/*",
-    "python/**/*.py*",
+    *(f"python/**/*.{suffix}" for suffix in "py* css csv html ini jinja json md mplstyle".split()),
 )
 
 

@@ -2,24 +2,15 @@
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
-
-STYLE = {
-    "font.size": 10.5,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.grid": True,
-    "grid.color": "#e5e7eb",
-    "axes.axisbelow": True,
-    "axes.titlelocation": "left",
-}
 
 
 @contextlib.contextmanager
 def styled_figure(**size: Any) -> Iterator[Any]:
     """Yield a matplotlib figure. Draw and save it inside the block, where the style applies."""
-    import matplotlib
+    import matplotlib.style
     from matplotlib.figure import Figure
 
-    with matplotlib.rc_context(STYLE):
+    with matplotlib.style.context(Path(__file__).with_suffix(".mplstyle")):
         yield Figure(**size)

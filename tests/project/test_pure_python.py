@@ -19,7 +19,7 @@ from installed import coordinator
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 #: Of the files that modules read from their own folder.
-DATA_SUFFIXES = (".css", ".csv", ".ini", ".jinja")
+DATA_SUFFIXES = (".css", ".csv", ".html", ".ini", ".jinja", ".json", ".md", ".mplstyle")
 TIMEOUT_S = 900
 
 

@@ -26,27 +26,8 @@ from .outline import kind_of, read_adapter
 from .probes import TRANSPOSITIONS, Probe, Reference
 from .workload import DTYPES, silence_transformers
 
-TEXTS = (
-    "The capital of France is",
-    "Once upon a time there was a little",
-    "To be, or not to be, that is the",
-    "def add(a, b):\n    return",
-    "Water boils at a temperature of",
-    "She opened the door and saw",
-    "1, 2, 3, 4, 5,",
-    "The doctor told him to take",
-    "Dear Sir or Madam, I am writing to",
-    "In 1969 the first man walked on",
-)
-CHATS = (
-    [{"role": "user", "content": "Name a city in France."}],
-    [{"role": "user", "content": "Hello!"}],
-    [
-        {"role": "user", "content": "What is 2 + 2?"},
-        {"role": "assistant", "content": "4"},
-        {"role": "user", "content": "And 3 + 3?"},
-    ],
-)
+_PROMPTS = json.loads(Path(__file__).with_name("prompts.json").read_bytes())
+TEXTS, CHATS = _PROMPTS["texts"], _PROMPTS["chats"]
 #: Allowed error of the base model, relative to the variation between prompts. 8-bit weights give 0.02, and the chat version
 #: of the same model 0.2.
 BASE_TOLERANCE = 0.12
@@ -144,7 +125,7 @@ def _findings(
     """Yield (subject, verdict) for the base model, the chat template and each of ``probes``, given by served name."""
     base = reference.base
     matcher = TokenMatcher(tokenizer, base.shape[1])
-    observed = matcher.match(client.complete(list(TEXTS)), base)
+    observed = matcher.match(client.complete(TEXTS), base)
     if observed is None or not _is_close(observed, base):
         yield "base model", OTHER_BASE
         return
@@ -155,7 +136,7 @@ def _findings(
     replies, errors = {}, {}
     for name in folders:
         try:
-            replies[name] = client.complete(list(TEXTS), name)
+            replies[name] = client.complete(TEXTS, name)
         except NotFoundError as error:
             errors[name] = error
     if errors:
@@ -180,7 +161,7 @@ def _check_template(client: Client, reference: Reference, tokenizer: Any, matche
     if not tokenizer.chat_template:
         return NO_LOCAL_TEMPLATE
     try:
-        reply, lengths = client.chat(list(CHATS))
+        reply, lengths = client.chat(CHATS)
     except (NotFoundError, BadRequestError):
         return NO_CHAT_ENDPOINT
     prompts = [tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False) for chat in CHATS]

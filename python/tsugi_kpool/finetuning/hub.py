@@ -40,15 +40,9 @@ def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> Non
         facts["Checked training answers that it reproduces"] = f"{result.reproduced} of {result.answers}"
     table = "".join(f"| {key} | {value} |\n" for key, value in facts.items())
     cls = model_class(source, data.examples.is_earlier).__name__
-    file.write_text(
-        f"---\n{metadata.to_yaml()}\n---\n{_MARK}\n\n# {name.rpartition('/')[2]}\n\n"
-        f"A LoRA adapter for `{base}`, trained with [tsugi-kpool](https://github.com/tsugiai/tsugi-kpool).\n\n"
-        f"```python\nfrom peft import PeftModel\nfrom transformers import {cls}, AutoTokenizer\n\n"
-        f'model = PeftModel.from_pretrained({cls}.from_pretrained("{base}"), "{name}")\n'
-        f'tokenizer = AutoTokenizer.from_pretrained("{name}")\n```\n\n'
-        f"Or talk to it with `tsugi-kpool chat {name}`.\n\n| Training | |\n| --- | ---: |\n{table}\n![Loss by step](loss.png)\n",
-        encoding="utf-8",
-    )
+    card = Path(__file__).with_name("card.md").read_text(encoding="utf-8")
+    head = {"metadata": metadata.to_yaml(), "mark": _MARK, "title": name.rpartition("/")[2]}
+    file.write_text(card.format(**head, name=name, base=base, cls=cls, table=table), encoding="utf-8")
 
 
 @contextlib.contextmanager
