@@ -10,7 +10,7 @@ import pytest
 from chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.data import DataError, Report, tokens
 from tsugi_kpool.data.store import TokenStore
-from tsugi_kpool.data.tokens import Tokens, tokenize
+from tsugi_kpool.data.tokens import Encoder, Tokens
 
 TURNS = [("system", "S"), ("user", "é?"), ("assistant", "é?"), ("user", "Q"), ("assistant", "A"), ("user", "Thanks")]
 CHAT = {"messages": [{"role": role, "content": content} for role, content in TURNS]}
@@ -27,7 +27,7 @@ UNSTABLE = {
 
 def trained_runs(example: dict, template: str = TEMPLATE, max_length: int = 99) -> tuple[list[str], str]:
     tokenizer, report, runs = byte_tokenizer(template), Report(), []
-    for ids, trained in tokenize([("line 1", example)], tokenizer, max_length, report):
+    for ids, trained in Encoder(tokenizer, max_length, report, [tokenizer.eos_token]).encode("line 1", example):
         assert len(ids) == len(trained) <= max_length and trained[-1] and not trained[0]
         groups = itertools.groupby(range(len(ids)), trained.__getitem__)
         runs += [tokenizer.decode(ids[list(indexes)]) for is_trained, indexes in groups if is_trained]
@@ -85,7 +85,9 @@ def test_huge_text_is_tokenized_in_pieces_without_loss(monkeypatch):
 
 
 def split(numbers, fraction: float = 0.1, most: int = 99) -> list[list[int]]:
-    store = TokenStore(Tokens(np.array([0, n]), np.array([False, True])) for n in numbers)
+    store = TokenStore()
+    for row, number in enumerate(numbers):
+        store.add(Tokens(np.array([0, number]), np.array([False, True])), row)
     assert store[0].trained.tolist() == [False, True] and store[0].ids[0] == 0
     return [[int(part[i].ids[1]) for i in range(len(part))] for part in store.split(fraction, most)]
 

@@ -7,7 +7,6 @@ import copy
 import hashlib
 import os
 import tempfile
-from collections.abc import Iterable
 
 import numpy as np
 
@@ -17,12 +16,10 @@ from .tokens import Tokens
 class TokenStore:
     """A map-style data set of ``Tokens``. Only an index of 32 bytes per example stays in memory."""
 
-    def __init__(self, examples: Iterable[Tokens] = ()):
+    def __init__(self) -> None:
         self._file, self._entries = tempfile.TemporaryFile(), array.array("q")
         self._selected: np.ndarray | None = None
         self.trained_tokens = 0
-        for row, example in enumerate(examples):
-            self.add(example, row)
 
     def add(self, example: Tokens, row: int, identity: bytes | None = None) -> None:
         """Append an example from the data's row number ``row``. It is hashed by ``identity``, or else by its tokens."""

@@ -14,10 +14,8 @@ import numpy as np
 from ..texts import first_line
 from .layouts import Example, trained_turns
 from .report import DataError, Report
-from .templates import PLAIN_TEMPLATE, ChatTemplate
+from .templates import ChatTemplate
 from .turns import Turn, split_turn
-
-__all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "tokenize"]
 
 #: The most characters that are tokenized at once. Tokenizers need over 100 bytes for each.
 _PIECE = 2**18
@@ -28,15 +26,6 @@ class Tokens(NamedTuple):
     ids: np.ndarray
     #: For each token, whether the loss includes its prediction.
     trained: np.ndarray
-
-
-def tokenize(
-    examples: Iterable[tuple[str, Example]], tokenizer: Any, max_length: int, report: Report
-) -> Iterator[Tokens]:
-    """Tokenize located examples, for a model that stops on its template's end token."""
-    encoder = Encoder(tokenizer, max_length, report)
-    for where, example in examples:
-        yield from encoder.encode(where, example)
 
 
 def windows(tokens: Tokens, is_text: bool, max_length: int) -> Iterator[Tokens]:
@@ -54,20 +43,15 @@ class Encoder:
     """Turns examples into ``Tokens``.
 
     Args:
-        stops: The tokens on which the model stops, best first. By default, these are the template's own end tokens.
+        stops: The tokens on which the model stops, best first.
         unlearned: Tokens that the model cannot learn to write, and that are therefore left out after an answer.
     """
 
     def __init__(
-        self,
-        tokenizer: Any,
-        max_length: int,
-        report: Report,
-        stops: Sequence[str] | None = None,
-        unlearned: Collection[str] = (),
+        self, tokenizer: Any, max_length: int, report: Report, stops: Sequence[str], unlearned: Collection[str] = ()
     ):
         self.tokenizer, self.max_length, self.report = tokenizer, max_length, report
-        self._given_stops, self._unlearned = stops, unlearned
+        self._stops, self._unlearned = [token for token in stops if token and token not in unlearned], unlearned
         #: The markup and the stop token after answers, whether any example was too long, and whether any needed thinking.
         self.endings, self.has_cut, self.has_thought = set[tuple[str, str]](), False, False
         self._added = tokenizer.get_added_vocab()
@@ -169,16 +153,6 @@ class Encoder:
             if ids[: len(start)] == start:
                 return ids[len(start) :], before == prompt[-256:]
         return self._ids(text), False
-
-    @functools.cached_property
-    def _stops(self) -> list[str]:
-        stops = self._given_stops
-        if stops is None:
-            own = self.added_tokens_in(self.template.closing)[-1:]
-            if not own:
-                own = [t for call in (False, True) for t in self.added_tokens_in(self.template.before_reply(call))[:1]]
-            stops = [self.tokenizer.eos_token, *own]
-        return [token for token in stops if token and token not in self._unlearned]
 
     def _ending(self, turn: Turn, is_call: bool) -> tuple[str, str]:
         """Return the markup that closes an answer, and the stop token after it."""
