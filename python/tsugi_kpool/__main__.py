@@ -7,10 +7,9 @@ import logging
 import os
 import signal
 import sys
-import threading
 from collections.abc import Iterator
 
-from .cli.common import CommandError
+from .cli.common import CommandError, handling
 from .cli.options import read_options
 
 INTERRUPTED = 128 + signal.SIGINT
@@ -24,7 +23,7 @@ def main(arguments: list[str] | None = None) -> int:
         # When PEFT imports bitsandbytes, it logs a warning about a missing 4-bit CPU kernel.
         logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
         name = "coordinator" if options.command == "meet" else options.command
-        with exit_on_interrupt(), status_line("importing torch and PEFT ..."):
+        with handling(exit_interrupted, signal.SIGINT), status_line("importing torch and PEFT ..."):
             command = importlib.import_module(f".cli.{name}", __package__)
         try:
             return command.main(options)
@@ -72,23 +71,10 @@ def print_interrupted() -> None:
     print("\ninterrupted", file=sys.stderr, flush=True)
 
 
-@contextlib.contextmanager
-def exit_on_interrupt() -> Iterator[None]:
+def exit_interrupted(*_: object) -> None:
     """Exit immediately on Ctrl-C. During import, libraries mistake a KeyboardInterrupt for a missing module and continue."""
-
-    def handler(*_: object) -> None:
-        print_interrupted()
-        os._exit(INTERRUPTED)
-
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
-        yield  # the caller has its own handler, or ignores SIGINT
-        return
-    signal.signal(signal.SIGINT, handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+    print_interrupted()
+    os._exit(INTERRUPTED)
 
 
 if __name__ == "__main__":

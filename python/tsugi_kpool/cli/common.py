@@ -1,18 +1,34 @@
-"""Errors and terminal output shared by the commands. Does not import torch."""
+"""Errors, signals and terminal output shared by the commands. Does not import torch."""
 
+import contextlib
 import os
+import signal
 import sys
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import PureWindowsPath
 
 from ..texts import first_line, is_run_address, without_key
 
-__all__ = ["CommandError", "colored", "first_line", "is_run_address", "shell_assignment", "without_key"]
+__all__ = ["CommandError", "colored", "first_line", "handling", "is_run_address", "shell_assignment", "without_key"]
 
 _COLORS = {"red": 31, "green": 32, "yellow": 33}
 
 
 class CommandError(Exception):
     """An error that ``__main__`` prints without a traceback, before exiting with status 1."""
+
+
+@contextlib.contextmanager
+def handling(handler: Callable[..., object], *numbers: int) -> Iterator[None]:
+    """Handle these signals in the block, except those that the caller handles or ignores."""
+    with contextlib.ExitStack() as stack:
+        for number in numbers:
+            default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is default:
+                signal.signal(number, handler)
+                stack.callback(signal.signal, number, default)
+        yield
 
 
 def colored(text: str, color: str) -> str:

@@ -8,17 +8,18 @@ import socket
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 from .client import open_url
-from .common import CommandError
+from .common import CommandError, handling
 
 START_TIMEOUT_S = 300
 STOP_TIMEOUT_S = 10
+#: Signals that become ``SystemExit``, because their default action would leave child processes running.
+_TERMINATING = signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)  # Windows has no SIGHUP
 
 
 @contextlib.contextmanager
@@ -34,7 +35,7 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
             "convert_lora_to_gguf.py"
         )
     base_option = ["--base" if Path(base).is_dir() else "--base-model-id", base]
-    with _unwind_on_termination(), tempfile.TemporaryDirectory() as folder:
+    with handling(lambda number, _: sys.exit(128 + number), *_TERMINATING), tempfile.TemporaryDirectory() as folder:
         files = [f"{folder}/{name}.gguf" for name in adapters]
         for file, adapter in zip(files, adapters.values()):
             command = [sys.executable, str(script), *base_option, "--outtype", "f32", "--outfile", file, str(adapter)]
@@ -59,17 +60,6 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
                         server.wait(STOP_TIMEOUT_S)
                 finally:
                     server.kill()
-
-
-@contextlib.contextmanager
-def _unwind_on_termination() -> Iterator[None]:
-    """Turn SIGTERM and SIGHUP into ``SystemExit``. Their default action would leave child processes running."""
-    with contextlib.ExitStack() as stack:
-        for number in (signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)):  # Windows has no SIGHUP
-            if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is signal.SIG_DFL:
-                signal.signal(number, lambda received, _: sys.exit(128 + received))
-                stack.callback(signal.signal, number, signal.SIG_DFL)
-        yield
 
 
 def _wait_until_ready(server: subprocess.Popen[bytes], url: str, log: Path) -> None:
