@@ -211,7 +211,7 @@ def test_coordinator_log_shows_contributions(tmp_path):
     rows = [{"time": 100.0, "added": {"desktop": 30.0}}, {"time": 110.0, "added": {"desktop": 90.0, "laptop <b>": 10}}]
     log = tmp_path / "log.jsonl"
     log.write_text("".join(json.dumps(row) + "\n" for row in rows) + "{damaged")
-    (source,) = runs.read([log])
+    (source,) = runs.read(log)
     assert source.added == {"desktop": [(0.0, 30.0), (10.0, 90.0)], "laptop <b>": [(10.0, 10.0)]}
     html = reports.page([source])
     assert "2 workers" in html and ">90.0%<" in html and "laptop &lt;b&gt;" in html and "laptop <b>" not in html

@@ -120,7 +120,7 @@ def test_coordinator_log_has_the_metrics_of_each_run(world, tmp_path):
         for _ in range(2):
             coordinator._append_rows(log, [worker.engine.ledger], seen)
         ids.append(worker.engine.ledger.id)
-    sources = runs.read([log])
+    sources = runs.read(log)
     assert [source.name for source in sources] == ["log", *(f"log, run {each}" for each in ids)]
     assert [source.metrics.get("steps") for source in sources] == [None, [(0, 4)], [(0, 6)]]
     assert report.page(sources).count("<h3>Throughput</h3>") == 2

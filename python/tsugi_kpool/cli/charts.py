@@ -1,10 +1,10 @@
 """HTML tables and SVG charts for reports. Each chart comes with a table of its values."""
 
-import html
 import itertools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from html import escape
 
 import numpy as np
 
@@ -67,29 +67,25 @@ def number(value: float | None) -> str:
     return f"{value:,.{digits}f}"
 
 
-def text(value: str) -> str:
-    return html.escape(value, quote=True)
-
-
 def figure(title: str, caption: str, chart: str, data: str = "") -> str:
     """Return a chart with its title, caption and collapsible data table."""
     more = f"<details><summary>As a table</summary>{data}</details>" if data else ""
-    return f"<figure><figcaption><h3>{text(title)}</h3><p>{text(caption)}</p></figcaption>{chart}{more}</figure>"
+    return f"<figure><figcaption><h3>{escape(title)}</h3><p>{escape(caption)}</p></figcaption>{chart}{more}</figure>"
 
 
 def table(headers: Sequence[str], rows: Iterable[Sequence[str | float | None]]) -> str:
     """Return a table whose first column holds the row headers."""
-    head = "".join(f'<th scope="col">{text(name)}</th>' for name in headers)
+    head = "".join(f'<th scope="col">{escape(name)}</th>' for name in headers)
     body = []
     for row in rows:
-        first, *others = (text(cell if isinstance(cell, str) else number(cell)) for cell in row)
+        first, *others = (escape(cell if isinstance(cell, str) else number(cell)) for cell in row)
         body.append(f'<tr><th scope="row">{first}</th>{"".join(f"<td>{cell}</td>" for cell in others)}</tr>')
     return f'<div class="wide" tabindex="0"><table><thead><tr>{head}</tr></thead><tbody>{"".join(body)}</tbody></table></div>'
 
 
 def legend(names: Sequence[str]) -> str:
     """Return a numbered legend, so that lines can be identified without color."""
-    items = (f'<li><b class="c{key % COLORS}">{key + 1}</b> {text(name)}</li>' for key, name in enumerate(names))
+    items = (f'<li><b class="c{key % COLORS}">{key + 1}</b> {escape(name)}</li>' for key, name in enumerate(names))
     return f'<ul class="legend">{"".join(items)}</ul>'
 
 
@@ -132,11 +128,11 @@ def _path(css: str, points: Iterable[Point]) -> str:
 
 
 def _label(px: float, py: float, caption: str, anchor: str = "middle", kind: str = "") -> str:
-    return f'<text x="{px:.1f}" y="{py:.1f}" text-anchor="{anchor}" class="{kind}">{text(caption)}</text>'
+    return f'<text x="{px:.1f}" y="{py:.1f}" text-anchor="{anchor}" class="{kind}">{escape(caption)}</text>'
 
 
 def _svg(width: int, height: int, caption: str, parts: Iterable[str]) -> str:
-    return f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{text(caption)}">{"".join(parts)}</svg>'
+    return f'<svg viewBox="0 0 {width} {height}" role="img" aria-label="{escape(caption)}">{"".join(parts)}</svg>'
 
 
 def plot(lines: Sequence[Line], x: Axis, y: Axis, limit: float | None = None) -> tuple[str, str]:

@@ -26,6 +26,7 @@ from .common import CommandError, shell_assignment
 LOG_S = 5.0
 #: Documentation addresses. Connecting a UDP socket to them selects a route without sending anything.
 _UNROUTED = "192.0.2.1", "2001:db8::1"
+Services = Callable[[], Collection[AggregationService]]
 
 
 def main(options: argparse.Namespace) -> NoReturn:
@@ -65,9 +66,7 @@ def _append_rows(file: Path, ledgers: Collection[Ledger], seen: dict[str, tuple[
                 stream.write(json.dumps(row | {"run": ledger.id}) + "\n")
 
 
-def _serve_folder(
-    options: argparse.Namespace, stack: contextlib.ExitStack
-) -> Callable[[], Collection[AggregationService]]:
+def _serve_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> Services:
     try:
         key = load_key(options.key_file)
     except SyncError as error:
@@ -105,9 +104,7 @@ def _state_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> A
     return options.state
 
 
-def _serve_bucket(
-    options: argparse.Namespace, stack: contextlib.ExitStack
-) -> Callable[[], Collection[AggregationService]]:
+def _serve_bucket(options: argparse.Namespace, stack: contextlib.ExitStack) -> Services:
     if options.state is not None:
         raise CommandError(f"--state is {options.state}, but the run is stored in the bucket. Leave it out.")
     try:

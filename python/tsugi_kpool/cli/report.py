@@ -3,10 +3,11 @@
 import argparse
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from html import escape
 from pathlib import Path
 
 from .._version import __version__
-from .charts import BYTES, SECONDS, Axis, Line, Unit, figure, legend, number, plot, table, text, timeline, unit_of
+from .charts import BYTES, SECONDS, Axis, Line, Unit, figure, legend, number, plot, table, timeline, unit_of
 from .common import CommandError, is_run_address
 from .runs import Benchmark, CoordinatorLog, Decision, Run, Simulation, Source, Step, history, read
 
@@ -29,13 +30,13 @@ def main(options: argparse.Namespace) -> int:
     return 0
 
 
-def _read(path: str, key_file: Path | None) -> list[Source]:
+def _read(path: str, key_file: Path | None) -> Sequence[Source]:
     """Read files, or the history of the newest run at an address."""
     exists = os.path.exists(path)
     folder = Path(path if exists else path.partition("#")[0])
     is_store = any(any(folder.glob(f"{each}index/000001")) for each in ("", "runs/*/"))
     if not (is_store or (is_run_address(path) and not exists)):
-        return read([Path(path)])
+        return read(Path(path))
     from .elastic import opened
 
     with opened(path, key_file) as run:
@@ -49,13 +50,13 @@ def page(sources: Sequence[Source]) -> str:
     parts += [_benchmark(source) for source in sources if isinstance(source, Benchmark)]
     parts += [_simulation(source) for source in sources if isinstance(source, Simulation)]
     parts += [_coordinator(source) for source in sources if isinstance(source, CoordinatorLog)]
-    html, style = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("page.html", "page.css"))
-    title = text(", ".join(source.name for source in sources[:4]) + (", ..." if len(sources) > 4 else ""))
-    return html.format(title=title, style=style, version=__version__, sections="".join(parts))
+    layout, style = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("page.html", "page.css"))
+    title = escape(", ".join(source.name for source in sources[:4]) + (", ..." if len(sources) > 4 else ""))
+    return layout.format(title=title, style=style, version=__version__, sections="".join(parts))
 
 
 def _section(name: str, caption: str, *parts: str) -> str:
-    return f"<section><h2>{text(name)}</h2><p>{text(caption)}</p>{''.join(parts)}</section>\n"
+    return f"<section><h2>{escape(name)}</h2><p>{escape(caption)}</p>{''.join(parts)}</section>\n"
 
 
 def _pair(*figures: str) -> str:

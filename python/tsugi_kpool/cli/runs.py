@@ -99,35 +99,31 @@ class CoordinatorLog:
 Source = Run | Benchmark | Simulation | CoordinatorLog
 
 
-def read(paths: Sequence[Path]) -> list[Source]:
-    """Read all sources in these files and folders, recursively.
+def read(path: Path) -> Sequence[Source]:
+    """Read all sources in a file or a folder, recursively.
 
     Raises:
-        CommandError: a path does not exist, or contains no usable data.
+        CommandError: the path does not exist, or contains no usable data.
     """
+    if not path.exists():
+        raise CommandError(f"{without_key(str(path))} does not exist")
+    if path.is_file() and not _FILE.fullmatch(path.name):
+        return _results(path)
+    below = [path] if path.is_file() else sorted(path.rglob("*.json*"))
     found: list[Source] = []
-    for path in paths:
-        if not path.exists():
-            raise CommandError(f"{without_key(str(path))} does not exist")
-        if path.is_file() and not _FILE.fullmatch(path.name):
-            found += _results(path)
-            continue
-        below = [path] if path.is_file() else sorted(path.rglob("*.json*"))
-        here: list[Source] = []
-        for folder in dict.fromkeys(file.parent for file in below if _FILE.fullmatch(file.name)):
-            is_below = path in folder.parents
-            if run := _run(folder, str(folder.relative_to(path)) if is_below else folder.resolve().name):
-                here.append(run)
-        for file in below:
-            if file.parent == path and not _FILE.fullmatch(file.name):
-                with contextlib.suppress(CommandError):  # a folder may contain unrelated files
-                    here += _results(file)
-        if not here:
-            raise CommandError(
-                f"{path} has nothing to plot: expected a diagnostics_dir (with "
-                "steps-rank0.jsonl and decisions-rank0.jsonl), or results of `benches link`, `benches ablation` or `simulate --json`"
-            )
-        found += here
+    for folder in dict.fromkeys(file.parent for file in below if _FILE.fullmatch(file.name)):
+        is_below = path in folder.parents
+        if run := _run(folder, str(folder.relative_to(path)) if is_below else folder.resolve().name):
+            found.append(run)
+    for file in below:
+        if file.parent == path and not _FILE.fullmatch(file.name):
+            with contextlib.suppress(CommandError):  # a folder may contain unrelated files
+                found += _results(file)
+    if not found:
+        raise CommandError(
+            f"{path} has nothing to plot: expected a diagnostics_dir (with "
+            "steps-rank0.jsonl and decisions-rank0.jsonl), or results of `benches link`, `benches ablation` or `simulate --json`"
+        )
     return found
 
 

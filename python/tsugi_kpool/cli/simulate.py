@@ -104,7 +104,7 @@ def methods(job: Job, every: int, quorum: float, grace_s: float) -> dict[str, di
 
 def measured(folder: Path) -> Job:
     """Estimate the workload from a run's diagnostics, with :class:`Job`'s defaults for missing values."""
-    runs = [run for run in read([folder]) if isinstance(run, Run)]
+    runs = [run for run in read(folder) if isinstance(run, Run)]
     if len(runs) != 1:
         raise CommandError(f"--run is {folder}, which contains {len(runs)} runs; pass the folder of exactly one")
     (run,) = runs
