@@ -39,7 +39,7 @@ _thread_ids = itertools.count()
 class _Backoff:
     """A transient failure, which is not retried before ``end``."""
 
-    verdict: Verdict
+    fault: str | None
     end: float
     seconds: float
 
@@ -54,36 +54,15 @@ def fault(device: torch.device | str) -> str | None:
     """Return why the kernels cannot be used on ``device`` now, or None. The first call runs the self-test."""
     if device in _faults:
         return _faults[device]
-    return _verdict(device).fault
-
-
-def lasting_fault(device: torch.device | str) -> str | None:
-    """Like :func:`fault`, but return None after a transient failure."""
-    if device in _faults:
-        return _faults[device]
-    verdict = _verdict(device)
-    return verdict.fault if verdict.lasting else None
-
-
-def fault_when_compiled(device_type: str, index: int | None) -> str | None:
-    """Like :func:`lasting_fault`, for traced code. ``torch.compile`` calls it once and treats the result as a constant."""
-    return lasting_fault("cpu" if device_type == "cpu" else torch.device(device_type, index or 0))
-
-
-# Equivalent to torch.compiler.assume_constant_result, without importing the compiler.
-fault_when_compiled._dynamo_marked_constant = True  # type: ignore[attr-defined]
-
-
-def _verdict(device: torch.device | str) -> Verdict:
     backoff = _backoffs.get(device)
     if backoff is not None and time.monotonic() < backoff.end:
-        return backoff.verdict
+        return backoff.fault
     on_cuda = str(device).startswith("cuda")
     verdict = kinds.verdict_on(torch.device(device)) if on_cuda else None
     if verdict is None or not verdict.lasting:  # the subprocess may have lacked memory or access to the device
         if on_cuda and torch.cuda.is_current_stream_capturing():
             # Another thread's allocations would invalidate the capture.
-            return inconclusive(device, "a CUDA graph is being captured; run the model once before capturing")
+            return inconclusive(device, "a CUDA graph is being captured; run the model once before capturing").fault
         verdict = _run_in_thread(device)
     if verdict.broken:
         raise RuntimeError(
@@ -93,8 +72,23 @@ def _verdict(device: torch.device | str) -> Verdict:
         _faults[device] = verdict.fault
     else:
         seconds = _FIRST_BACKOFF_S if backoff is None else 2 * backoff.seconds
-        _backoffs[device] = _Backoff(verdict, time.monotonic() + seconds, seconds)
-    return verdict
+        _backoffs[device] = _Backoff(verdict.fault, time.monotonic() + seconds, seconds)
+    return verdict.fault
+
+
+def lasting_fault(device: torch.device | str) -> str | None:
+    """Like :func:`fault`, but return None after a transient failure."""
+    fault(device)
+    return _faults.get(device)
+
+
+def fault_when_compiled(device_type: str, index: int | None) -> str | None:
+    """Like :func:`lasting_fault`, for traced code. ``torch.compile`` calls it once and treats the result as a constant."""
+    return lasting_fault("cpu" if device_type == "cpu" else torch.device(device_type, index or 0))
+
+
+# Equivalent to torch.compiler.assume_constant_result, without importing the compiler.
+fault_when_compiled._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def _run_in_thread(device: torch.device | str) -> Verdict:
