@@ -22,16 +22,9 @@ WRITTEN = "peft_type inference_mode r lora_alpha target_modules target_parameter
 DROPPED = {
     "peft_version": "PEFT fills it in",
     "use_rslora": "folded into lora_alpha",
-    "exclude_modules": "folded into target_modules",
-    "layers_to_transform": "folded into target_modules",
-    "layers_pattern": "folded into target_modules",
+    "exclude_modules layers_to_transform layers_pattern": "folded into target_modules",
     "lora_dropout": "training only",
-    "init_lora_weights": "initialization only",
-    "loftq_config": "initialization only",
-    "eva_config": "initialization only",
-    "corda_config": "initialization only",
-    "lora_ga_config": "initialization only",
-    "astra_config": "initialization only",
+    "init_lora_weights loftq_config eva_config corda_config lora_ga_config astra_config": "initialization only",
     "qalora_group_size": "used only with use_qalora, which is rejected",
     "megatron_core": "used only with megatron_config, which is rejected",
     "runtime_config": "never saved",
@@ -53,7 +46,7 @@ def check_initialization(config: LoraConfig, caller: str = "export") -> None:
 def check_fields(config: LoraConfig, caller: str = "export") -> None:
     """Raise ValueError if a field is set that is not known to be plain LoRA, including fields of future PEFT versions."""
     for f in dataclasses.fields(LoraConfig):
-        if f.name in KEPT or f.name in WRITTEN or f.name in DROPPED:
+        if f.name in KEPT or f.name in WRITTEN or any(f.name in names.split() for names in DROPPED):
             continue
         default = f.default if f.default_factory is dataclasses.MISSING else f.default_factory()
         value = getattr(config, f.name, default)
@@ -73,15 +66,10 @@ def plain_config(
     names: set[str],
     parameters: dict[str, str],
 ) -> LoraConfig:
-    """Build the config of an adapter with exactly these layers.
+    """Build the config of an adapter with exactly these ``layers`` of the base model, from the pool's config ``source``.
 
     Args:
-        source: The pool's config.
-        layers: The layers' names in the base model.
-        r: The rank of all layers.
-        lora_alpha: The alpha of all layers.
-        model: The model that contains the pool.
-        names: The names of all modules.
+        names: The names of all modules of ``model``, which contains the pool.
         parameters: For each layer that adapts a parameter, that parameter's name in the base model.
     """
     config = LoraConfig(**{name: copy.deepcopy(getattr(source, name)) for name in KEPT if name != "auto_mapping"})
