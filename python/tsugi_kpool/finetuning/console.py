@@ -24,7 +24,7 @@ class Console:
         self.is_printing = verbose and os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
         self.is_animated = self.is_printing and sys.stderr.isatty()
         self.warnings: list[str] = []
-        self._verbose, self._file = verbose, file
+        self._file = file
 
     def say(self, label: str, text: str, file: TextIO | None = None, wrap: bool = True) -> None:
         """Print labeled text. On a terminal, it wraps below itself, unless it is a command to be copied."""
