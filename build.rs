@@ -333,16 +333,17 @@ fn output(command: &mut Command) -> String {
     text
 }
 
-/// Compiles the two cxx bridges and cpp/, and links libtorch_cpu by name: Python imports torch first, so the
+/// Compiles the cxx bridges and cpp/, and links libtorch_cpu by name: Python imports torch first, so the
 /// library is found by its SONAME and no path is built in.
 fn bridge() {
     let torch = torch_dir();
-    let mut build = cxx_build::bridges(["src/torch.rs", "src/bridge.rs"]);
+    let mut build = cxx_build::bridges(["src/torch.rs", "src/bridge.rs", "src/bridge/decoder.rs"]);
     if std::env::var_os("CARGO_FEATURE_CUDA").is_some() {
         build.define("TSUGI_CUDA", None);
     }
     build
         .files(["cpp/torch.cpp", "cpp/ops.cpp", "cpp/old_versions.S"])
+        .file("cpp/decoder.cpp")
         .std("c++20")
         .include(torch.join("include"))
         .include(torch.join("include/torch/csrc/api/include"))

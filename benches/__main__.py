@@ -14,6 +14,7 @@ PYTHON = {
     "sft": "training.sft",
     "layer": "kernels.layer",
     "grid": "kernels.grid",
+    "attention": "kernels.attention",
     "experts": "kernels.experts",
     "dora": "kernels.dora",
     "names": "kernels.names",

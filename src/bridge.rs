@@ -14,6 +14,8 @@
     clippy::indexing_slicing
 )]
 
+mod decoder;
+
 use crate::cuda::{self, lora::Mask};
 use crate::error::{Error, Result};
 use crate::memory::{self, Facts};

@@ -14,6 +14,7 @@
 //! | [`cpu`] | CPU matmul kernels and dtype conversions |
 //! | `cpu::int16` | block-scaled int16 GEMM for frozen weights |
 //! | `cpu::quantized` | decoding of NF4, FP4 and int8 weights inside the matmul |
+//! | [`cpu::attention`] | causal attention over packed rows with shared prefixes |
 //! | [`philox`] | counter-based dropout masks |
 //! | [`router`] | deterministic K-of-N adapter selection |
 //! | [`tensor`] | borrowed views of torch's tensors |

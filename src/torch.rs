@@ -232,7 +232,16 @@ fn no_memory(op: &'static str, sizes: &[i64], element: usize, like: &Tensor) -> 
 /// Allocates an uninitialized tensor with another's sizes and dtype, and its strides if it is dense.
 pub fn empty_like(op: &'static str, like: &Tensor) -> Result<UniquePtr<Tensor>> {
     let strides = memory::dense_strides(like.sizes(), like.strides());
-    ffi::empty_strided(like.sizes(), &strides, like.dtype_code(), like)
+    empty_strided(op, like, &strides)
+}
+
+/// Allocates an uninitialized tensor with another's sizes and dtype, and these dense strides.
+pub fn empty_strided(
+    op: &'static str,
+    like: &Tensor,
+    strides: &[i64],
+) -> Result<UniquePtr<Tensor>> {
+    ffi::empty_strided(like.sizes(), strides, like.dtype_code(), like)
         .map_err(|_| no_memory(op, like.sizes(), like.dtype().size(), like))
 }
 

@@ -1,5 +1,6 @@
 //! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the int16 GEMM for frozen weights.
 
+pub mod attention;
 pub mod dense;
 mod features;
 pub(crate) mod few_rows;
@@ -10,6 +11,8 @@ pub mod int16;
 mod lanes;
 pub mod num;
 pub mod quantized;
+pub mod rows;
+pub mod simd;
 pub mod weight;
 
 pub use features::torch_product_is_fast;

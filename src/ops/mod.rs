@@ -4,27 +4,34 @@
 //! Nothing here allocates or frees tensors. Shared modules:
 //!
 //! - [`arguments`]: adapter lists and their checks
+//! - `activations`: checks and threading for attention, RMSNorm, RoPE, the gated activation and the loss
 //! - [`row_weights`]: per-row adapter weights
 //! - [`sparse_format`]: the message of the variance trigger
 //! - `frozen`: the frozen matmul, on `cpu::int16` where possible ([`quantized_linear`] adds `cpu::quantized`)
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
+mod activations;
 pub mod arguments;
+pub mod attention;
 pub mod buffer_variance;
 mod few_rows;
 mod frozen;
+pub mod gated;
 pub mod lora_backward;
 pub mod lora_expand;
 pub mod lora_experts;
 pub mod lora_linear;
 pub mod lora_shrink;
 pub mod quantized_linear;
+pub mod rms_norm;
+pub mod rope;
 pub mod row_weights;
 mod scratch;
 pub mod sideband_accumulate;
 pub mod sideband_drain;
 pub mod sideband_stats;
+pub mod softmax_gradient;
 pub mod sparse_add;
 pub mod sparse_format;
 pub mod sparse_pack;

@@ -14,6 +14,7 @@ import torch
 from benches.device import layers, main, models, sanitizer
 
 import cuda_checks
+from good_arguments import CPU_ONLY
 from tsugi_kpool import _native, ops
 from tsugi_kpool.ops import selftest
 
@@ -25,7 +26,8 @@ OPS = [name.split("::")[1].split(".")[0] for name in torch._C._dispatch_get_all_
 def test_a_build_with_kernels_registers_every_op_for_the_device():
     with_kernels = _native.build_info()["cuda_kernels"]
     for name in OPS:
-        assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA") == bool(with_kernels), name
+        expected = bool(with_kernels) and name not in CPU_ONLY
+        assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA") == expected, name
 
 
 needs_kernels = pytest.mark.skipif(not _native.build_info()["cuda_kernels"], reason="built without the cuda feature")

@@ -1,0 +1,236 @@
+//! Entry points of the CPU-only operators of a decoder layer: attention, RMSNorm, RoPE, the gated activation and the loss.
+
+use super::{Rows, addressable, check_written, guard, has_whole_rows};
+use crate::cpu::attention::{backward, forward};
+use crate::cpu::rows::{RowsMut, has_contiguous_rows};
+use crate::cpu::simd::Isa;
+use crate::error::{Error, Result};
+use crate::ops::attention::{self, Options};
+use crate::ops::gated::{self, Gated};
+use crate::ops::rms_norm::{self, RmsNorm};
+use crate::ops::rope::{self, Rope};
+use crate::ops::softmax_gradient::{self, SoftmaxGradient};
+use crate::tensor::{DType, TensorRef};
+use crate::torch::{self, Tensor, Tensors};
+use cxx::UniquePtr;
+
+// These lints do not apply to the code that the macro generates.
+#[allow(clippy::panic, clippy::unwrap_used, clippy::expect_used)]
+#[cxx::bridge(namespace = "tsugi::bridge")]
+mod ffi {
+    /// Arguments of both passes of attention.
+    struct Attention<'a> {
+        q: &'a Tensor,
+        k: &'a Tensor,
+        v: &'a Tensor,
+        ends: &'a [i64],
+        parents: &'a [i64],
+        scale: f64,
+        window: i64,
+    }
+
+    unsafe extern "C++" {
+        include!("tsugi-kpool/cpp/torch.h");
+
+        #[namespace = "tsugi"]
+        type Tensor = crate::torch::Tensor;
+    }
+
+    extern "Rust" {
+        fn attention(args: &Attention<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn attention_backward(
+            args: &Attention<'_>,
+            grad: &Tensor,
+            out: &Tensor,
+            logsumexp: &Tensor,
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn rms_norm(
+            x: &Tensor,
+            weight: &Tensor,
+            eps: f64,
+            add_one: bool,
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn rms_norm_backward(
+            grad: &Tensor,
+            x: &Tensor,
+            weight: &Tensor,
+            rstd: &Tensor,
+            add_one: bool,
+        ) -> Result<UniquePtr<Tensor>>;
+        fn rope(x: &Tensor, cos: &Tensor, sin: &Tensor, inverse: bool)
+        -> Result<UniquePtr<Tensor>>;
+        fn gated(gate: &Tensor, up: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
+        fn gated_backward(
+            grad: &Tensor,
+            gate: &Tensor,
+            up: &Tensor,
+            kind: i64,
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn softmax_gradient_(
+            logits: &Tensor,
+            targets: &Tensor,
+            scale: f64,
+        ) -> Result<UniquePtr<Tensor>>;
+    }
+}
+
+/// Arguments in a layout that the kernels read: each is the tensor itself, or a contiguous copy.
+struct Inputs<'a, const N: usize>([Rows<'a>; N]);
+
+impl<'a, const N: usize> Inputs<'a, N> {
+    fn new(
+        op: &'static str,
+        tensors: [&'a Tensor; N],
+        fits: fn(&TensorRef<'_>) -> bool,
+    ) -> Result<Self> {
+        all(op, tensors.map(|tensor| addressable(op, tensor, fits))).map(Inputs)
+    }
+
+    fn views(&self, op: &'static str) -> Result<[TensorRef<'_>; N]> {
+        all(op, self.0.each_ref().map(|rows| rows.view(op)))
+    }
+}
+
+/// Returns all values, or the first error. `array::try_map` is not stable.
+fn all<T, const N: usize>(op: &'static str, results: [Result<T>; N]) -> Result<[T; N]> {
+    let values = results.into_iter().collect::<Result<Vec<T>>>()?;
+    values.try_into().map_err(|_| Error::Internal {
+        op,
+        what: "an array changed its length".into(),
+    })
+}
+
+/// Allocates a contiguous tensor with another's sizes and dtype.
+fn empty_like(op: &'static str, like: &Tensor) -> Result<UniquePtr<Tensor>> {
+    torch::empty(op, like.sizes(), like.dtype(), like)
+}
+
+/// The rows of a new tensor, or of a mutated argument that has passed its checks.
+fn output<'a, const N: usize>(op: &'static str, tensor: &'a Tensor) -> Result<RowsMut<'a, N>> {
+    RowsMut::new(tensor.view_mut(op)?).ok_or_else(|| Error::Internal {
+        op,
+        what: "an output has no contiguous rows".into(),
+    })
+}
+
+impl ffi::Attention<'_> {
+    fn options(&self) -> Options<'_> {
+        Options {
+            ends: self.ends,
+            parents: self.parents,
+            scale: self.scale,
+            window: self.window,
+        }
+    }
+}
+
+fn attention(args: &ffi::Attention<'_>) -> Result<Tensors> {
+    let op = attention::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [args.q, args.k, args.v], has_contiguous_rows)?;
+        let attention = attention::check(op, &inputs.views(op)?, &args.options())?;
+        let out = empty_like(op, args.q)?;
+        let sizes = attention::logsumexp_sizes(&attention);
+        let logsumexp = torch::empty(op, &sizes, DType::F32, args.q)?;
+        let (to_out, to_logsumexp) = (output(op, &out)?, output(op, &logsumexp)?);
+        forward(Isa::fastest(), &attention, to_out, to_logsumexp)?;
+        Ok(torch::list([out, logsumexp]))
+    })
+}
+
+fn attention_backward(
+    args: &ffi::Attention<'_>,
+    grad: &Tensor,
+    out: &Tensor,
+    logsumexp: &Tensor,
+) -> Result<Tensors> {
+    let op = attention::BACKWARD;
+    guard(op, || {
+        let inputs = Inputs::new(op, [args.q, args.k, args.v], has_contiguous_rows)?;
+        let attention = attention::check(op, &inputs.views(op)?, &args.options())?;
+        let saved = Inputs::new(op, [grad, out, logsumexp], has_contiguous_rows)?;
+        let saved = attention::check_saved(&attention, &saved.views(op)?)?;
+        let gradients = all(op, [args.q, args.k, args.v].map(|x| empty_like(op, x)))?;
+        let outputs = all(op, gradients.each_ref().map(|x| output(op, x)))?;
+        backward(Isa::fastest(), &attention, &saved, outputs)?;
+        Ok(torch::list(gradients))
+    })
+}
+
+fn rms_norm(x: &Tensor, weight: &Tensor, eps: f64, add_one: bool) -> Result<Tensors> {
+    let op = rms_norm::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x, weight], has_whole_rows)?;
+        let norm = RmsNorm::check(op, &inputs.views(op)?, add_one)?;
+        let y = empty_like(op, x)?;
+        let rstd = torch::empty(op, &norm.rstd_sizes(), DType::F32, x)?;
+        let (to_y, to_rstd) = (output(op, &y)?, output(op, &rstd)?);
+        norm.forward(Isa::fastest(), eps as f32, to_y, to_rstd)?;
+        Ok(torch::list([y, rstd]))
+    })
+}
+
+fn rms_norm_backward(
+    grad: &Tensor,
+    x: &Tensor,
+    weight: &Tensor,
+    rstd: &Tensor,
+    add_one: bool,
+) -> Result<UniquePtr<Tensor>> {
+    let op = rms_norm::BACKWARD;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x, weight, grad, rstd], has_whole_rows)?;
+        let [x_view, weight, grad, rstd] = inputs.views(op)?;
+        let norm = RmsNorm::check(op, &[x_view, weight], add_one)?;
+        let dx = empty_like(op, x)?;
+        norm.backward(Isa::fastest(), &[grad, rstd], output(op, &dx)?)?;
+        Ok(dx)
+    })
+}
+
+fn rope(x: &Tensor, cos: &Tensor, sin: &Tensor, inverse: bool) -> Result<UniquePtr<Tensor>> {
+    let op = rope::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x, cos, sin], has_contiguous_rows)?;
+        let rope = Rope::check(&inputs.views(op)?)?;
+        let out = torch::empty_strided(op, x, &rope.strides())?;
+        rope.run(Isa::fastest(), inverse, output(op, &out)?)?;
+        Ok(out)
+    })
+}
+
+fn gated(gate: &Tensor, up: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>> {
+    let op = gated::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [gate, up], has_whole_rows)?;
+        let gated = Gated::check(op, &inputs.views(op)?, kind)?;
+        let out = empty_like(op, gate)?;
+        gated.forward(Isa::fastest(), output(op, &out)?)?;
+        Ok(out)
+    })
+}
+
+fn gated_backward(grad: &Tensor, gate: &Tensor, up: &Tensor, kind: i64) -> Result<Tensors> {
+    let op = gated::BACKWARD;
+    guard(op, || {
+        let inputs = Inputs::new(op, [gate, up, grad], has_whole_rows)?;
+        let [gate_view, up_view, grad] = inputs.views(op)?;
+        let gated = Gated::check(op, &[gate_view, up_view], kind)?;
+        let (d_gate, d_up) = (empty_like(op, gate)?, empty_like(op, up)?);
+        let outputs = [output(op, &d_gate)?, output(op, &d_up)?];
+        gated.backward(Isa::fastest(), &grad, outputs)?;
+        Ok(torch::list([d_gate, d_up]))
+    })
+}
+
+fn softmax_gradient_(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<UniquePtr<Tensor>> {
+    let op = softmax_gradient::OP;
+    guard(op, || {
+        check_written(op, &[logits], &[targets])?;
+        let softmax = SoftmaxGradient::check(&logits.view(op)?, &targets.view(op)?)?;
+        let losses = torch::empty(op, targets.sizes(), DType::F32, logits)?;
+        let (to_logits, to_losses) = (output(op, logits)?, output(op, &losses)?);
+        softmax.run(Isa::fastest(), scale, to_logits, to_losses)?;
+        Ok(losses)
+    })
+}

@@ -1,0 +1,233 @@
+//! The backward pass: five matmuls per tile and block, one of which recomputes the scores.
+//!
+//! A tile owns its rows of dq, but many tiles add to the same rows of dk and dv. A task therefore sums a run of tiles into its
+//! own buffer, and the buffers are added in order. The runs depend on the shapes only, so the thread count changes no bit.
+
+use super::forest::Tile;
+use super::matrix::Matrix;
+use super::operands::{KeysAndValues, Panel, mask, store_row};
+use super::{Attention, BLOCK_KEYS, TILE_ROWS};
+use crate::cpu::rows::{Rows, RowsMut, with_element};
+use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::error::Result;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Mutex, PoisonError};
+
+/// The number of tasks to aim for, over all key/value heads.
+const TASKS: usize = 32;
+/// Tiles per task, on average, below which clearing and adding its buffer would cost more than a few percent.
+const MIN_TILES: usize = 8;
+
+/// The gradient of the output, and the results of the forward pass.
+pub struct Saved<'a> {
+    pub grad: Rows<'a, 2>,
+    pub out: Rows<'a, 2>,
+    /// [tokens, heads]
+    pub logsumexp: Rows<'a, 1>,
+}
+
+/// Computes the gradients of q, k and v.
+pub fn backward(
+    isa: Isa,
+    attention: &Attention<'_>,
+    saved: &Saved<'_>,
+    [dq, dk, dv]: [RowsMut<'_, 2>; 3],
+) -> Result<()> {
+    let tiles = attention.tiles()?;
+    if tiles.is_empty() {
+        return Ok(());
+    }
+    let runs = split_evenly(&tiles, TASKS.div_ceil(attention.kv_heads()));
+    let totals: Vec<Mutex<Total>> = (0..attention.kv_heads())
+        .map(|_| Mutex::default())
+        .collect();
+    let pass = Pass {
+        attention,
+        saved,
+        dq,
+    };
+    attention.for_each_task(
+        isa,
+        runs.len(),
+        || Workspace::new(attention),
+        |workspace, kv_head, head, task| {
+            // The first task's buffer becomes the total, so it covers all tokens.
+            let tokens = match task {
+                0 => 0..attention.tokens(),
+                _ => span_of_keys(runs[task]),
+            };
+            let mut part = Part {
+                sums: KeysAndValues::zeros(attention.op, tokens.len(), attention.head_dim())?,
+                tokens,
+            };
+            for tile in runs[task] {
+                for tile in head.isolate_non_finite(isa, tile) {
+                    with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile, &mut part));
+                }
+            }
+            let mut total = totals[kv_head].lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(total) = total.add(isa, task, part, runs.len()) {
+                with_simd!(isa, simd => for token in 0..attention.tokens() {
+                    // SAFETY: only one task receives the total of this head.
+                    unsafe {
+                        store_row(simd, total.keys.row(token), 1.0, &dk, [token, kv_head]);
+                        store_row(simd, total.values.row(token), 1.0, &dv, [token, kv_head]);
+                    }
+                });
+            }
+            Ok(())
+        },
+    )
+}
+
+/// Splits the tiles into at most `most` runs with about equal numbers of keys to process.
+fn split_evenly<'a, 'b>(tiles: &'a [Tile<'b>], most: usize) -> Vec<&'a [Tile<'b>]> {
+    let work = |tile: &Tile<'_>| tile.blocks().map(|block| block.tokens.len()).sum::<usize>();
+    let count = (tiles.len() / MIN_TILES).clamp(1, most);
+    let share = tiles.iter().map(work).sum::<usize>().div_ceil(count);
+    let mut done = 0;
+    let runs = tiles.split_inclusive(|tile| {
+        let before = done / share;
+        done += work(tile);
+        done / share > before
+    });
+    runs.collect()
+}
+
+/// The smallest range that contains every token that the tiles attend to.
+fn span_of_keys(tiles: &[Tile<'_>]) -> Range<usize> {
+    let blocks = tiles
+        .iter()
+        .flat_map(Tile::blocks)
+        .map(|block| block.tokens);
+    let span = blocks.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+    span.unwrap_or_default()
+}
+
+/// One task's contribution to dk and dv.
+struct Part {
+    tokens: Range<usize>,
+    sums: KeysAndValues,
+}
+
+/// The sum of one head's parts in the order of their tasks, whichever finishes first.
+#[derive(Default)]
+struct Total {
+    sums: Option<KeysAndValues>,
+    added: usize,
+    waiting: BTreeMap<usize, Part>,
+}
+
+impl Total {
+    /// Adds the part of one of `tasks` tasks. Returns the total once all parts have been added.
+    fn add(&mut self, isa: Isa, task: usize, part: Part, tasks: usize) -> Option<KeysAndValues> {
+        self.waiting.insert(task, part);
+        while let Some(Part { tokens, sums }) = self.waiting.remove(&self.added) {
+            self.added += 1;
+            let Some(total) = &mut self.sums else {
+                self.sums = Some(sums);
+                continue;
+            };
+            with_simd!(isa, simd => for (row, token) in tokens.enumerate() {
+                add_row(simd, total.keys.row_mut(token), sums.keys.row(row));
+                add_row(simd, total.values.row_mut(token), sums.values.row(row));
+            });
+        }
+        self.sums.take_if(|_| self.added == tasks)
+    }
+}
+
+#[inline(always)]
+fn add_row<S: Simd>(simd: S, to: &mut [f32], from: &[f32]) {
+    for (to, from) in to
+        .chunks_exact_mut(S::WIDTH)
+        .zip(from.chunks_exact(S::WIDTH))
+    {
+        (simd.load(to) + simd.load(from)).store(to);
+    }
+}
+
+struct Pass<'a> {
+    attention: &'a Attention<'a>,
+    saved: &'a Saved<'a>,
+    dq: RowsMut<'a, 2>,
+}
+
+struct Workspace {
+    q: Panel,
+    grad: Panel,
+    dq: Panel,
+    /// The scores [keys, queries], then the probabilities.
+    p: Matrix,
+    /// The gradient of the probabilities, then that of the scores.
+    ds: Matrix,
+}
+
+impl Workspace {
+    fn new(attention: &Attention<'_>) -> Result<Self> {
+        let (op, head_dim) = (attention.op, attention.head_dim());
+        Ok(Workspace {
+            q: Panel::new(op, head_dim)?,
+            grad: Panel::new(op, head_dim)?,
+            dq: Panel::new(op, head_dim)?,
+            p: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+            ds: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+        })
+    }
+}
+
+impl Pass<'_> {
+    #[inline(always)]
+    fn tile<S: Simd>(
+        &self,
+        simd: S,
+        Workspace { q, grad, dq, p, ds }: &mut Workspace,
+        kv_head: usize,
+        head: &KeysAndValues,
+        tile: &Tile<'_>,
+        part: &mut Part,
+    ) {
+        let (attention, saved, queries) = (self.attention, self.saved, tile.len());
+        let head_dim = attention.head_dim();
+        q.load(simd, &attention.q, tile, kv_head, attention.scale);
+        grad.load(simd, &saved.grad, tile, kv_head, 1.0);
+        dq.columns.clear();
+        // The softmax's gradient needs the sum of p dp over all keys, which equals grad . out.
+        let (mut logsumexps, mut dots) = ([0.0f32; TILE_ROWS], [0.0f32; TILE_ROWS]);
+        for (row, [token, head]) in tile.queries(kv_head).enumerate() {
+            logsumexps[row] = saved.logsumexp.get([token])[head];
+            dots[row] = with_element!(saved.out.dtype(), E => {
+                let (grad, out) = (grad.rows.row(row), saved.out.get::<E>([token, head]));
+                simd.sum(head_dim, #[inline(always)] |at| simd.load(&grad[at..]) * simd.load(&out[at..]))
+            });
+        }
+
+        for block in tile.blocks() {
+            let ((k, v), keys) = (head.block(&block), block.tokens.len());
+            p.set_product(simd, k, q.columns.view(0..head_dim, queries));
+            mask(simd, p, tile, &block);
+            ds.set_product(simd, v, grad.columns.view(0..head_dim, queries));
+            for at in simd.offsets(queries) {
+                let (logsumexp, dot) = (simd.load(&logsumexps[at..]), simd.load(&dots[at..]));
+                for (p, ds) in p
+                    .column_mut::<S>(keys, at)
+                    .zip(ds.column_mut::<S>(keys, at))
+                {
+                    let probability = (simd.load(p) - logsumexp).exp();
+                    probability.store(p);
+                    (probability * (simd.load(ds) - dot)).store(ds);
+                }
+            }
+            let (p, ds) = (p.view(0..keys, queries), ds.view(0..keys, queries));
+            let (dk, dv) = (&mut part.sums.keys, &mut part.sums.values);
+            let first = block.tokens.start - part.tokens.start;
+            dv.add_product(simd, first, p, grad.rows.view(0..queries, head_dim));
+            dk.add_product(simd, first, ds, q.rows.view(0..queries, head_dim));
+            dq.columns.add_product(simd, 0, k.t(), ds);
+        }
+        let factors = [attention.scale; TILE_ROWS];
+        // SAFETY: each query belongs to one tile, and each tile to one task.
+        unsafe { dq.store(simd, &self.dq, tile, kv_head, &factors) };
+    }
+}

@@ -1,0 +1,187 @@
+//! Which tokens attend to which: a forest of segments, cut into tiles of queries and blocks of keys.
+
+use super::{BLOCK_KEYS, TILE_ROWS};
+use crate::error::Result;
+use crate::refuse;
+use std::ops::Range;
+
+/// Consecutive tokens that continue the same prefix.
+struct Segment {
+    tokens: Range<usize>,
+    /// The position of the first token, which is the total length of the ancestors.
+    position: usize,
+    /// The nearest ancestor that is not empty.
+    parent: Option<usize>,
+}
+
+/// The attention mask. A token attends to its segment's ancestors and causally to its segment, within a window.
+pub struct Forest {
+    segments: Vec<Segment>,
+    /// The number of positions that a token attends to at most, including its own.
+    window: usize,
+}
+
+impl Forest {
+    /// Segment `s` ends before token `ends[s]`, and continues segment `parents[s]`, or none if that is -1. A window of 0 is
+    /// unlimited.
+    pub fn new(
+        op: &'static str,
+        tokens: usize,
+        ends: &[i64],
+        parents: &[i64],
+        window: i64,
+    ) -> Result<Self> {
+        if ends.len() != parents.len() {
+            refuse!(
+                op,
+                "ends has {} entries and parents has {}; both must have one per segment",
+                ends.len(),
+                parents.len()
+            );
+        }
+        let window = match usize::try_from(window) {
+            Ok(0) => tokens,
+            Ok(window) => window.min(tokens),
+            Err(_) => refuse!(op, "window is {window}; it must be positive, or 0 for none"),
+        };
+        let mut segments: Vec<Segment> = Vec::with_capacity(ends.len());
+        let mut start = 0;
+        for (index, (&end, &parent)) in ends.iter().zip(parents).enumerate() {
+            if !(start as i64..=tokens as i64).contains(&end) {
+                refuse!(
+                    op,
+                    "ends[{index}] is {end}; it must be between the segment's start, {start}, and the number of tokens, {tokens}"
+                );
+            }
+            if !(-1..index as i64).contains(&parent) {
+                refuse!(
+                    op,
+                    "parents[{index}] is {parent}; it must be the index of an earlier segment, or -1 for none"
+                );
+            }
+            let parent = match usize::try_from(parent) {
+                Ok(parent) if segments[parent].tokens.is_empty() => segments[parent].parent,
+                parent => parent.ok(),
+            };
+            segments.push(Segment {
+                tokens: start..end as usize,
+                position: parent.map_or(0, |p| segments[p].position + segments[p].tokens.len()),
+                parent,
+            });
+            start = end as usize;
+        }
+        if start != tokens {
+            refuse!(
+                op,
+                "ends covers {start} tokens; it must cover all {tokens} tokens of q"
+            );
+        }
+        Ok(Forest { segments, window })
+    }
+
+    /// Cuts the queries of one key/value head, `group` per token, into tiles.
+    pub(super) fn tiles(&self, group: usize) -> impl Iterator<Item = Tile<'_>> {
+        self.segments.iter().flat_map(move |segment| {
+            let start = segment.position * group;
+            let rows = start..start + segment.tokens.len() * group;
+            chunks(rows, TILE_ROWS).map(move |rows| Tile {
+                forest: self,
+                segment,
+                group,
+                rows,
+            })
+        })
+    }
+}
+
+fn chunks(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
+    let end = range.end;
+    range
+        .step_by(size)
+        .map(move |start| start..end.min(start + size))
+}
+
+/// Up to `TILE_ROWS` consecutive queries of one segment.
+#[derive(Clone)]
+pub(super) struct Tile<'a> {
+    forest: &'a Forest,
+    segment: &'a Segment,
+    /// The number of query heads that share a key/value head.
+    group: usize,
+    /// Row `position * group + i` is the `i`th query head of the token at `position`.
+    rows: Range<usize>,
+}
+
+/// Up to `BLOCK_KEYS` consecutive keys of one segment.
+pub(super) struct Block {
+    pub tokens: Range<usize>,
+    /// The position of the first token.
+    position: usize,
+}
+
+impl<'a> Tile<'a> {
+    pub fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    fn positions(&self) -> Range<usize> {
+        self.rows.start / self.group..self.rows.end.div_ceil(self.group)
+    }
+
+    /// The token and the query head of each row.
+    #[inline(always)]
+    pub fn queries(&self, kv_head: usize) -> impl Iterator<Item = [usize; 2]> {
+        let (segment, group) = (self.segment, self.group);
+        self.rows.clone().map(move |row| {
+            let token = segment.tokens.start + (row / group - segment.position);
+            [token, kv_head * group + row % group]
+        })
+    }
+
+    /// Splits the tile into tiles of one token, in which no key is masked.
+    pub fn by_token(&self) -> impl Iterator<Item = Tile<'a>> {
+        self.positions().map(|position| {
+            let start = position * self.group;
+            Tile {
+                rows: self.rows.start.max(start)..self.rows.end.min(start + self.group),
+                ..*self
+            }
+        })
+    }
+
+    /// The keys that at least one row attends to.
+    pub fn blocks(&self) -> impl Iterator<Item = Block> {
+        let Range { start, end } = self.positions();
+        let oldest = (start + 1).saturating_sub(self.forest.window);
+        let path = std::iter::successors(Some(self.segment), move |segment| {
+            let parent = segment.parent.filter(|_| segment.position > oldest)?;
+            Some(&self.forest.segments[parent])
+        });
+        path.flat_map(move |segment| {
+            let first = segment.position;
+            let visible = oldest.max(first)..end.min(first + segment.tokens.len());
+            chunks(visible, BLOCK_KEYS).map(move |positions| {
+                let start = segment.tokens.start + (positions.start - first);
+                Block {
+                    tokens: start..start + positions.len(),
+                    position: positions.start,
+                }
+            })
+        })
+    }
+
+    /// The keys of a block that only some rows attend to: the key's index in the block, and those rows' indices in the tile.
+    #[inline(always)]
+    pub fn masked_keys(&self, block: &Block) -> impl Iterator<Item = (usize, Range<usize>)> {
+        let (positions, window) = (self.positions(), self.forest.window);
+        let (first, count) = (block.position, block.tokens.len());
+        let index = move |position: usize| position.saturating_sub(first).min(count);
+        // These keys are older than the last token's window, or newer than the first token.
+        let old = 0..index(positions.end.saturating_sub(window));
+        let new = index(positions.start + 1).max(old.end)..count;
+        let Range { start, end } = self.rows;
+        let row = move |position: usize| (position * self.group).clamp(start, end) - start;
+        old.chain(new)
+            .map(move |key| (key, row(first + key)..row(first + key + window)))
+    }
+}

@@ -1,0 +1,121 @@
+//! The forward pass: an online softmax over a tile's blocks of keys.
+
+use super::forest::Tile;
+use super::matrix::Matrix;
+use super::operands::{KeysAndValues, Panel, mask};
+use super::{Attention, BLOCK_KEYS, TILE_ROWS};
+use crate::cpu::rows::RowsMut;
+use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::error::Result;
+
+/// Computes `out` [tokens, heads, head_dim] and the float32 `logsumexp` [tokens, heads] of the scores.
+pub fn forward(
+    isa: Isa,
+    attention: &Attention<'_>,
+    out: RowsMut<'_, 2>,
+    logsumexp: RowsMut<'_, 1>,
+) -> Result<()> {
+    let tiles = attention.tiles()?;
+    let pass = Pass {
+        attention,
+        out,
+        logsumexp,
+    };
+    attention.for_each_task(
+        isa,
+        tiles.len(),
+        || Workspace::new(attention),
+        |workspace, kv_head, head, task| {
+            for tile in head.isolate_non_finite(isa, &tiles[task]) {
+                with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile));
+            }
+            Ok(())
+        },
+    )
+}
+
+struct Pass<'a> {
+    attention: &'a Attention<'a>,
+    out: RowsMut<'a, 2>,
+    logsumexp: RowsMut<'a, 1>,
+}
+
+struct Workspace {
+    q: Panel,
+    /// The sum of the values, weighted by `exp(score - max)`.
+    out: Panel,
+    /// [keys, queries]
+    scores: Matrix,
+}
+
+impl Workspace {
+    fn new(attention: &Attention<'_>) -> Result<Self> {
+        let (op, head_dim) = (attention.op, attention.head_dim());
+        Ok(Workspace {
+            q: Panel::new(op, head_dim)?,
+            out: Panel::new(op, head_dim)?,
+            scores: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+        })
+    }
+}
+
+impl Pass<'_> {
+    #[inline(always)]
+    fn tile<S: Simd>(
+        &self,
+        simd: S,
+        Workspace { q, out, scores }: &mut Workspace,
+        kv_head: usize,
+        head: &KeysAndValues,
+        tile: &Tile<'_>,
+    ) {
+        let (attention, queries) = (self.attention, tile.len());
+        let head_dim = attention.head_dim();
+        q.load(simd, &attention.q, tile, kv_head, attention.scale);
+        out.columns.clear();
+        // The maximum starts finite, so that subtracting it from a masked score gives -inf and not NaN.
+        let (mut maxima, mut sums) = ([f32::MIN; TILE_ROWS], [0.0f32; TILE_ROWS]);
+
+        for block in tile.blocks() {
+            let ((k, v), keys) = (head.block(&block), block.tokens.len());
+            scores.set_product(simd, k, q.columns.view(0..head_dim, queries));
+            mask(simd, scores, tile, &block);
+            for at in simd.offsets(queries) {
+                let previous = simd.load(&maxima[at..]);
+                let (mut older, mut newer) = (previous, previous);
+                for score in scores.column_mut::<S>(keys, at) {
+                    (older, newer) = (newer, older.max(simd.load(score)));
+                }
+                let (max, mut sum) = (older.max(newer), simd.splat(0.0));
+                for score in scores.column_mut::<S>(keys, at) {
+                    let weight = (simd.load(score) - max).exp();
+                    weight.store(score);
+                    sum = sum + weight;
+                }
+                let decay = (previous - max).exp();
+                for value in out.columns.column_mut::<S>(head_dim, at) {
+                    (simd.load(value) * decay).store(value);
+                }
+                let sum = simd.load(&sums[at..]).mul_add(decay, sum);
+                sum.store(&mut sums[at..]);
+                max.store(&mut maxima[at..]);
+            }
+            let weights = scores.view(0..keys, queries);
+            out.columns.add_product(simd, 0, v.t(), weights);
+        }
+
+        let mut factors = [0.0; TILE_ROWS];
+        for (row, [token, head]) in tile.queries(kv_head).enumerate() {
+            // If all scores are -inf, torch returns 0 for both results.
+            let (max, sum) = match sums[row] {
+                0.0 => (0.0, 1.0),
+                sum => (maxima[row], sum),
+            };
+            factors[row] = sum.recip();
+            // SAFETY: each query belongs to one tile, and each tile to one task.
+            unsafe { *self.logsumexp.element([token], head) = max + sum.ln() };
+        }
+        // SAFETY: as above.
+        unsafe { out.store(simd, &self.out, tile, kv_head, &factors) };
+    }
+}

@@ -1,0 +1,110 @@
+//! Causal attention with grouped queries, shared prefixes and sliding windows, in float32.
+//!
+//! As in FlashAttention, a tile of queries visits its keys block by block, so memory is linear in the number of tokens. Scores
+//! are stored transposed, [keys, queries], with one query per vector lane:
+//!
+//! - The softmax needs no reduction across lanes.
+//! - Keys and values are broadcast, so a block can have any length, and no work is spent on padding it.
+//! - The query heads that share a key/value head share a tile. A tile then spans few tokens, which keeps short segments
+//!   efficient and the masked part of the diagonal small.
+//!
+//! A tile never spans two segments, and it reads only the keys of its segment and of the ancestors.
+
+mod backward;
+mod forest;
+mod forward;
+mod matrix;
+mod operands;
+
+pub use backward::{Saved, backward};
+pub use forest::Forest;
+pub use forward::forward;
+
+use crate::cpu::room;
+use crate::cpu::rows::Rows;
+use crate::cpu::simd::Isa;
+use crate::error::Result;
+use crate::host::{parallel_for, threads};
+use forest::Tile;
+use operands::KeysAndValues;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Queries per tile: two vectors of AVX-512.
+const TILE_ROWS: usize = 32;
+/// Keys per block.
+const BLOCK_KEYS: usize = 96;
+
+/// The arguments of both passes.
+pub struct Attention<'a> {
+    pub op: &'static str,
+    /// [tokens, heads, head_dim], where `head_dim` is positive.
+    pub q: Rows<'a, 2>,
+    /// [tokens, kv_heads, head_dim], where `kv_heads` divides `heads` and is 0 only if `heads` is.
+    pub k: Rows<'a, 2>,
+    /// Like `k`.
+    pub v: Rows<'a, 2>,
+    pub forest: Forest,
+    pub scale: f32,
+}
+
+impl Attention<'_> {
+    fn tokens(&self) -> usize {
+        self.q.sizes()[0]
+    }
+
+    fn kv_heads(&self) -> usize {
+        self.k.sizes()[1]
+    }
+
+    fn head_dim(&self) -> usize {
+        self.q.width()
+    }
+
+    /// The tiles of one key/value head.
+    fn tiles(&self) -> Result<Vec<Tile<'_>>> {
+        let group = self.q.sizes()[1].checked_div(self.kv_heads()).unwrap_or(0);
+        let mut tiles = room(self.op, self.forest.tiles(group).count())?;
+        tiles.extend(self.forest.tiles(group));
+        Ok(tiles)
+    }
+
+    /// Calls `body(workspace, kv_head, keys_and_values, task)` for `tasks` tasks of each key/value head.
+    ///
+    /// Tasks differ in cost, so each thread takes the next one when it is free. They are taken head by head, which keeps the
+    /// keys and values in the cache.
+    fn for_each_task<W>(
+        &self,
+        isa: Isa,
+        tasks: usize,
+        workspace: impl Fn() -> Result<W> + Sync,
+        body: impl Fn(&mut W, usize, &KeysAndValues, usize) -> Result<()> + Sync,
+    ) -> Result<()> {
+        let count = self.kv_heads() * tasks;
+        if count == 0 {
+            return Ok(());
+        }
+        let heads: Vec<_> = (0..self.kv_heads()).map(|_| OnceLock::new()).collect();
+        let next = AtomicUsize::new(0);
+        let work = || -> Result<()> {
+            let mut workspace = workspace()?;
+            loop {
+                let index = next.fetch_add(1, Ordering::Relaxed);
+                let (kv_head, task) = (index / tasks, index % tasks);
+                let Some(head) = heads.get(kv_head) else {
+                    return Ok(());
+                };
+                let head = head.get_or_init(|| KeysAndValues::load(isa, self, kv_head));
+                let head = head.as_ref().map_err(Clone::clone)?;
+                body(&mut workspace, kv_head, head, task)?;
+            }
+        };
+        let failure = OnceLock::new();
+        parallel_for(self.op, threads().min(count), 1, &|_| {
+            if let Err(error) = work() {
+                failure.get_or_init(|| error);
+            }
+        })?;
+        failure.into_inner().map_or(Ok(()), Err)
+    }
+}

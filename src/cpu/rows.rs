@@ -1,0 +1,139 @@
+//! Tensors as slices along their last dimension, which must be contiguous. All other strides are arbitrary.
+
+use crate::tensor::{DType, Device, Element, TensorMut, TensorRef};
+use std::marker::PhantomData;
+
+/// Calls `$body` with `$E` bound to the Rust type of `$dtype`, which is float32, bfloat16 or float16.
+macro_rules! with_element {
+    ($dtype:expr, $E:ident => $body:expr) => {
+        match $dtype {
+            $crate::tensor::DType::BF16 => {
+                type $E = half::bf16;
+                $body
+            }
+            $crate::tensor::DType::F16 => {
+                type $E = half::f16;
+                $body
+            }
+            // `Rows::get` asserts the dtype.
+            _ => {
+                type $E = f32;
+                $body
+            }
+        }
+    };
+}
+pub(crate) use with_element;
+
+/// The rows of a CPU tensor with `N` leading dimensions.
+#[derive(Clone, Copy)]
+pub struct Rows<'a, const N: usize> {
+    data: *const u8,
+    dtype: DType,
+    sizes: [usize; N],
+    strides: [isize; N],
+    width: usize,
+    tensor: PhantomData<TensorRef<'a>>,
+}
+
+// SAFETY: see `TensorRef`.
+unsafe impl<const N: usize> Sync for Rows<'_, N> {}
+
+/// Whether the last dimension is contiguous.
+pub fn has_contiguous_rows(tensor: &TensorRef<'_>) -> bool {
+    tensor.strides().last() == Some(&1) || tensor.last() == 1 || tensor.numel() == 0
+}
+
+impl<'a, const N: usize> Rows<'a, N> {
+    /// Views a tensor of `N + 1` dimensions. With `N = 1`, any number of leading dimensions is flattened.
+    ///
+    /// Returns `None` if the tensor's layout, alignment or device does not allow that.
+    pub fn new(tensor: &TensorRef<'a>) -> Option<Self> {
+        let (sizes, strides) = if N == 1 {
+            let matrix = tensor.rows()?;
+            ([matrix.rows; N], [matrix.rs; N])
+        } else {
+            let sizes: [i64; N] = tensor.sizes().split_last()?.1.try_into().ok()?;
+            let strides: [i64; N] = tensor.strides().split_last()?.1.try_into().ok()?;
+            (sizes.map(|n| n as usize), strides.map(|n| n as isize))
+        };
+        let is_aligned = tensor.data().addr().is_multiple_of(tensor.dtype().size());
+        let is_readable = tensor.device() == Device::Cpu && (is_aligned || tensor.numel() == 0);
+        (is_readable && has_contiguous_rows(tensor)).then_some(Rows {
+            data: tensor.data(),
+            dtype: tensor.dtype(),
+            sizes,
+            strides,
+            width: tensor.last(),
+            tensor: PhantomData,
+        })
+    }
+
+    pub fn dtype(&self) -> DType {
+        self.dtype
+    }
+
+    /// The leading sizes.
+    pub fn sizes(&self) -> [usize; N] {
+        self.sizes
+    }
+
+    /// The length of a row.
+    pub fn width(&self) -> usize {
+        self.width
+    }
+
+    #[inline(always)]
+    fn start<E: Element>(&self, index: [usize; N]) -> *mut E {
+        assert!(E::DTYPE == self.dtype);
+        let mut offset = 0;
+        for (dimension, index) in index.into_iter().enumerate() {
+            assert!(index < self.sizes[dimension]);
+            offset += index as isize * self.strides[dimension];
+        }
+        if self.width == 0 {
+            // An empty tensor's pointer may be null.
+            return std::ptr::dangling_mut();
+        }
+        self.data.cast::<E>().cast_mut().wrapping_offset(offset)
+    }
+
+    #[inline(always)]
+    pub fn get<E: Element>(&self, index: [usize; N]) -> &'a [E] {
+        // SAFETY: the row is inside the tensor, of this type, contiguous and aligned, and the tensor lives for 'a.
+        unsafe { std::slice::from_raw_parts(self.start(index), self.width) }
+    }
+}
+
+/// [`Rows`] that several threads write.
+pub struct RowsMut<'a, const N: usize>(Rows<'a, N>);
+
+impl<'a, const N: usize> RowsMut<'a, N> {
+    /// See [`Rows::new`].
+    pub fn new(tensor: TensorMut<'a>) -> Option<Self> {
+        Rows::new(tensor.view()).map(RowsMut)
+    }
+
+    pub fn dtype(&self) -> DType {
+        self.0.dtype
+    }
+
+    /// # Safety
+    /// No other reference to this row exists while the result lives.
+    #[inline(always)]
+    #[allow(clippy::mut_from_ref)]
+    pub unsafe fn get<E: Element>(&self, index: [usize; N]) -> &mut [E] {
+        // SAFETY: as in `Rows::get`. The tensor is borrowed exclusively, and the caller has the only reference to the row.
+        unsafe { std::slice::from_raw_parts_mut(self.0.start(index), self.0.width) }
+    }
+
+    /// # Safety
+    /// No other reference to this element exists while the result lives.
+    #[inline(always)]
+    #[allow(clippy::mut_from_ref)]
+    pub unsafe fn element<E: Element>(&self, index: [usize; N], column: usize) -> &mut E {
+        assert!(column < self.0.width);
+        // SAFETY: as in `get`, for one element of the row.
+        unsafe { &mut *self.0.start::<E>(index).add(column) }
+    }
+}

@@ -1,0 +1,181 @@
+//! Float32 vectors of the CPU's full width, for kernels that compute more than dot products.
+//!
+//! [`Simd`] extends the loads, stores and multiplications of `Lanes` with the remaining arithmetic, and with AVX-512. A kernel
+//! is an `#[inline(always)]` function that is generic over `Simd`, computes on [`Vector`]s, and is called through `with_simd!`.
+
+#[cfg(target_arch = "aarch64")]
+mod arm;
+mod portable;
+mod vector;
+#[cfg(target_arch = "x86_64")]
+mod x86;
+
+pub(crate) use vector::Vector;
+
+use crate::cpu::num::Stored;
+
+/// The number of lanes of the widest vector.
+pub(crate) const MAX_WIDTH: usize = 16;
+
+/// An instruction set that this CPU supports.
+#[derive(Clone, Copy)]
+pub enum Isa {
+    #[cfg(target_arch = "x86_64")]
+    Avx512(x86::Avx512),
+    #[cfg(target_arch = "x86_64")]
+    Avx2(x86::Avx2),
+    #[cfg(target_arch = "aarch64")]
+    Neon(arm::Neon),
+    Portable(portable::Portable),
+}
+
+impl Isa {
+    /// Lists the supported instruction sets, the fastest first.
+    pub fn supported() -> impl Iterator<Item = Isa> {
+        let all = [
+            #[cfg(target_arch = "x86_64")]
+            x86::Avx512::new().map(Isa::Avx512),
+            #[cfg(target_arch = "x86_64")]
+            x86::Avx2::new().map(Isa::Avx2),
+            #[cfg(target_arch = "aarch64")]
+            arm::Neon::new().map(Isa::Neon),
+            Some(Isa::Portable(portable::Portable)),
+        ];
+        all.into_iter().flatten()
+    }
+
+    pub fn fastest() -> Isa {
+        let fallback = Isa::Portable(portable::Portable);
+        Isa::supported().next().unwrap_or(fallback)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            #[cfg(target_arch = "x86_64")]
+            Isa::Avx512(_) => "AVX-512",
+            #[cfg(target_arch = "x86_64")]
+            Isa::Avx2(_) => "AVX2",
+            #[cfg(target_arch = "aarch64")]
+            Isa::Neon(_) => "NEON",
+            Isa::Portable(_) => "scalar",
+        }
+    }
+}
+
+/// Runs `$body` compiled for `$isa`, with `$simd` bound to its [`Simd`].
+macro_rules! with_simd {
+    ($isa:expr, $simd:ident => $body:expr) => {
+        $crate::cpu::simd::with_simd!(@each $isa, $simd, $body,
+            #[cfg(target_arch = "x86_64")] Avx512,
+            #[cfg(target_arch = "x86_64")] Avx2,
+            #[cfg(target_arch = "aarch64")] Neon,
+            Portable
+        )
+    };
+    (@each $isa:expr, $simd:ident, $body:expr, $($(#[$cfg:meta])? $variant:ident),*) => {
+        match $isa {
+            $($(#[$cfg])? $crate::cpu::simd::Isa::$variant($simd) => {
+                $crate::cpu::simd::Simd::run($simd, #[inline(always)] || $body)
+            })*
+        }
+    };
+}
+pub(crate) use with_simd;
+
+/// The operations of one instruction set. A value of such a type proves that the CPU supports it.
+pub(crate) trait Simd: Copy {
+    /// The number of lanes: a power of two, and at most [`MAX_WIDTH`].
+    const WIDTH: usize;
+    type Register: Copy;
+
+    /// Runs `body`, an `#[inline(always)]` closure, compiled for this instruction set.
+    fn run(self, body: impl FnOnce());
+
+    /// # Safety
+    /// `from` points to `WIDTH` elements.
+    unsafe fn read<E: Stored>(self, from: *const E) -> Self::Register;
+    /// # Safety
+    /// `to` points to `WIDTH` elements that this thread may write.
+    unsafe fn write<E: Stored>(self, to: *mut E, value: Self::Register);
+
+    fn broadcast(self, value: f32) -> Self::Register;
+    fn add(self, a: Self::Register, b: Self::Register) -> Self::Register;
+    fn sub(self, a: Self::Register, b: Self::Register) -> Self::Register;
+    fn mul(self, a: Self::Register, b: Self::Register) -> Self::Register;
+    fn div(self, a: Self::Register, b: Self::Register) -> Self::Register;
+    /// a b + c
+    fn fma(self, a: Self::Register, b: Self::Register, c: Self::Register) -> Self::Register;
+    /// The larger value. It is NaN if `b` is NaN, and may be `b` if `a` is NaN.
+    fn max(self, a: Self::Register, b: Self::Register) -> Self::Register;
+    /// `if a < 0 { then } else { otherwise }`
+    fn if_negative(
+        self,
+        a: Self::Register,
+        then: Self::Register,
+        otherwise: Self::Register,
+    ) -> Self::Register;
+    /// Shifts each lane's lowest bits into its exponent field.
+    fn shift_to_exponent(self, a: Self::Register) -> Self::Register;
+    /// Interleaves the lanes: a0, b0, a1, b1, and so on.
+    fn zip(self, a: Self::Register, b: Self::Register) -> [Self::Register; 2];
+
+    /// Rounds each lane to the nearest value of `E`.
+    #[inline(always)]
+    fn round<E: Stored>(self, a: Self::Register) -> Self::Register {
+        let mut rounded = [E::narrow(0.0f32); MAX_WIDTH];
+        // SAFETY: the array has at least `WIDTH` elements.
+        unsafe {
+            self.write(rounded.as_mut_ptr(), a);
+            self.read(rounded.as_ptr())
+        }
+    }
+
+    #[inline(always)]
+    fn splat(self, value: f32) -> Vector<Self> {
+        Vector::new(self, self.broadcast(value))
+    }
+
+    /// Loads the first `WIDTH` elements. Lanes beyond the end of the slice are zero.
+    #[inline(always)]
+    fn load<E: Stored>(self, from: &[E]) -> Vector<Self> {
+        self.load_or(from, 0.0)
+    }
+
+    /// Loads the first `WIDTH` elements. Lanes beyond the end of the slice are `padding`.
+    #[inline(always)]
+    fn load_or<E: Stored>(self, from: &[E], padding: f32) -> Vector<Self> {
+        let padded;
+        let from = if from.len() >= Self::WIDTH {
+            from
+        } else {
+            padded = pad(from, E::narrow(padding));
+            &padded
+        };
+        // SAFETY: the slice has at least `WIDTH` elements.
+        Vector::new(self, unsafe { self.read(from.as_ptr()) })
+    }
+
+    /// The index of each vector's first element in a row of `length` elements.
+    #[inline(always)]
+    fn offsets(self, length: usize) -> impl Iterator<Item = usize> {
+        (0..length.div_ceil(Self::WIDTH)).map(|index| index * Self::WIDTH)
+    }
+
+    /// Sums all lanes of `term(offset)` over [`Self::offsets`]. `term` must be an `#[inline(always)]` closure.
+    #[inline(always)]
+    fn sum(self, length: usize, term: impl Fn(usize) -> Vector<Self>) -> f32 {
+        // Alternating between two sums hides the latency of the addition.
+        let (mut older, mut newer) = (self.splat(0.0), self.splat(0.0));
+        for at in self.offsets(length) {
+            (older, newer) = (newer, older + term(at));
+        }
+        (older + newer).sum_of_lanes()
+    }
+}
+
+#[cold]
+fn pad<E: Copy>(values: &[E], padding: E) -> [E; MAX_WIDTH] {
+    let mut padded = [padding; MAX_WIDTH];
+    padded[..values.len()].copy_from_slice(values);
+    padded
+}

@@ -1,0 +1,250 @@
+//! Arithmetic on vectors, written once for all instruction sets.
+
+use super::{MAX_WIDTH, Simd};
+use crate::cpu::num::Stored;
+use std::ops::{Add, Div, Mul, Sub};
+
+/// `S::WIDTH` float32 values.
+#[derive(Clone, Copy)]
+pub(crate) struct Vector<S: Simd> {
+    simd: S,
+    register: S::Register,
+}
+
+macro_rules! operators {
+    ($($operator:ident::$method:ident),*) => {$(
+        impl<S: Simd> $operator for Vector<S> {
+            type Output = Self;
+            #[inline(always)]
+            fn $method(self, other: Self) -> Self {
+                self.with(self.simd.$method(self.register, other.register))
+            }
+        }
+
+        impl<S: Simd> $operator<f32> for Vector<S> {
+            type Output = Self;
+            #[inline(always)]
+            fn $method(self, other: f32) -> Self {
+                self.$method(self.simd.splat(other))
+            }
+        }
+    )*};
+}
+operators!(Add::add, Sub::sub, Mul::mul, Div::div);
+
+impl<S: Simd> Vector<S> {
+    #[inline(always)]
+    pub(super) fn new(simd: S, register: S::Register) -> Self {
+        Vector { simd, register }
+    }
+
+    #[inline(always)]
+    fn with(self, register: S::Register) -> Self {
+        Vector { register, ..self }
+    }
+
+    /// Stores as many lanes as the slice has room for.
+    #[inline(always)]
+    pub fn store<E: Stored>(self, to: &mut [E]) {
+        if to.len() >= S::WIDTH {
+            // SAFETY: the slice has at least `WIDTH` elements.
+            return unsafe { self.simd.write(to.as_mut_ptr(), self.register) };
+        }
+        let mut all = [E::narrow(0.0f32); MAX_WIDTH];
+        // SAFETY: the array has at least `WIDTH` elements.
+        unsafe { self.simd.write(all.as_mut_ptr(), self.register) };
+        copy_start(&all, to);
+    }
+
+    /// Rounds each lane to the nearest value of `E`.
+    #[inline(always)]
+    pub fn round<E: Stored>(self) -> Self {
+        self.with(self.simd.round::<E>(self.register))
+    }
+
+    /// self b + c
+    #[inline(always)]
+    pub fn mul_add(self, b: Self, c: Self) -> Self {
+        self.with(self.simd.fma(self.register, b.register, c.register))
+    }
+
+    /// The larger value. It is NaN if `other` is NaN, and may be `other` if `self` is NaN.
+    #[inline(always)]
+    pub fn max(self, other: Self) -> Self {
+        self.with(self.simd.max(self.register, other.register))
+    }
+
+    /// `if self < 0 { then } else { otherwise }`
+    #[inline(always)]
+    pub fn if_negative(self, then: Self, otherwise: Self) -> Self {
+        let (then, otherwise) = (then.register, otherwise.register);
+        self.with(self.simd.if_negative(self.register, then, otherwise))
+    }
+
+    /// Computes e^x for x <= 88, within 3 ulp. The result is 0 for x <= -88, including -inf, and NaN for NaN.
+    #[inline(always)]
+    pub fn exp(self) -> Self {
+        /// Adding 1.5 * 2^23 rounds to an integer and leaves it in the lowest bits. 127 is the exponent's bias.
+        const ROUNDER: f32 = 12_582_912.0 + 127.0;
+        /// ln 2 as a sum whose first term has so few bits that its multiples are exact.
+        const LN_2: [f32; 2] = [355.0 / 512.0, -2.121_944_4e-4];
+        /// A minimax polynomial for e^r with |r| <= ln(2) / 2, from the highest degree down.
+        const POLYNOMIAL: [f32; 6] = [
+            0.008_290_297,
+            0.041_898_023,
+            0.166_676_37,
+            0.499_991_48,
+            0.999_999_7,
+            1.0,
+        ];
+
+        // e^x = 2^n e^r, where x = n ln 2 + r. At x = -88, n is -127, whose exponent field encodes 0.
+        let simd = self.simd;
+        let x = simd.splat(-88.0).max(self);
+        let biased = x.mul_add(simd.splat(std::f32::consts::LOG2_E), simd.splat(ROUNDER));
+        let n = biased - ROUNDER;
+        let r = n.mul_add(simd.splat(-LN_2[1]), n.mul_add(simd.splat(-LN_2[0]), x));
+        let mut power = simd.splat(POLYNOMIAL[0]);
+        for &coefficient in &POLYNOMIAL[1..] {
+            power = power.mul_add(r, simd.splat(coefficient));
+        }
+        power * self.with(simd.shift_to_exponent(biased.register))
+    }
+
+    #[inline(always)]
+    pub fn sum_of_lanes(self) -> f32 {
+        self.reduce(|a, b| a + b)
+    }
+
+    /// The largest lane. A NaN may be ignored.
+    #[inline(always)]
+    pub fn max_of_lanes(self) -> f32 {
+        self.reduce(|a, b| if a > b { a } else { b })
+    }
+
+    #[inline(always)]
+    fn reduce(self, combine: impl Fn(f32, f32) -> f32) -> f32 {
+        let mut lanes = [0.0; MAX_WIDTH];
+        self.store(&mut lanes);
+        for level in (0..S::WIDTH.ilog2()).rev() {
+            for lane in 0..1 << level {
+                lanes[lane] = combine(lanes[lane], lanes[lane + (1 << level)]);
+            }
+        }
+        lanes[0]
+    }
+
+    /// Transposes the square matrix whose rows are the first `WIDTH` vectors.
+    #[inline(always)]
+    pub fn transpose(rows: &mut [Self; MAX_WIDTH]) {
+        // A perfect shuffle rotates the bits of an element's index by one, so log2(WIDTH) of them swap row and column.
+        for _ in 0..S::WIDTH.ilog2() {
+            let before = *rows;
+            for row in 0..S::WIDTH / 2 {
+                let (a, b) = (before[row], before[row + S::WIDTH / 2]);
+                let [low, high] = a.simd.zip(a.register, b.register);
+                (rows[2 * row], rows[2 * row + 1]) = (a.with(low), a.with(high));
+            }
+        }
+    }
+}
+
+#[cold]
+fn copy_start<E: Copy>(from: &[E; MAX_WIDTH], to: &mut [E]) {
+    to.copy_from_slice(&from[..to.len()]);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cpu::simd::{Isa, with_simd};
+    use half::{bf16, f16};
+
+    /// Runs the generic function `$check` on every supported instruction set.
+    macro_rules! on_every_isa {
+        ($check:expr) => {
+            for isa in Isa::supported() {
+                with_simd!(isa, simd => $check(simd));
+            }
+        };
+    }
+
+    fn same(a: f32, b: f32) -> bool {
+        a.to_bits() == b.to_bits() || a.is_nan() && b.is_nan()
+    }
+
+    #[inline(always)]
+    fn exp<S: Simd>(simd: S, x: f32) -> f32 {
+        let mut out = [0.0];
+        simd.splat(x).exp().store(&mut out);
+        out[0]
+    }
+
+    #[test]
+    fn exp_is_within_3_ulp() {
+        fn check<S: Simd>(simd: S) {
+            for bits in (0..87f32.to_bits()).step_by(4099) {
+                for x in [f32::from_bits(bits), -f32::from_bits(bits)] {
+                    let exact = f64::from(x).exp();
+                    let ulp = f64::from((exact as f32).next_up() - exact as f32);
+                    let error = (f64::from(exp(simd, x)) - exact).abs() / ulp;
+                    assert!(error <= 3.0, "{error} ulp at {x}");
+                }
+            }
+        }
+        on_every_isa!(check);
+    }
+
+    #[test]
+    fn exp_handles_special_values() {
+        fn check<S: Simd>(simd: S) {
+            assert_eq!(exp(simd, 0.0), 1.0);
+            for x in [-88.0, -1e4, f32::MIN, f32::NEG_INFINITY] {
+                assert_eq!(exp(simd, x), 0.0);
+            }
+            assert!(exp(simd, f32::NAN).is_nan() && exp(simd, -f32::NAN).is_nan());
+        }
+        on_every_isa!(check);
+    }
+
+    #[test]
+    fn conversions_match_the_scalar_ones() {
+        fn converts<S: Simd, E: Stored>(simd: S) {
+            for high in 0..=u32::from(u16::MAX) {
+                let wide = [0, 0x1000, 0x1001, 0x7fff, 0x8000, 0x8001, 0xffff]
+                    .map(|low| f32::from_bits(high << 16 | low));
+                let (mut narrow, mut loaded, mut rounded) = (wide.map(E::narrow), wide, wide);
+                simd.load(&wide).store(&mut narrow);
+                simd.load(&narrow).store(&mut loaded);
+                simd.load(&wide).round::<E>().store(&mut rounded);
+                for (lane, value) in wide.into_iter().enumerate() {
+                    let expected = E::narrow(value).widen();
+                    assert!(same(loaded[lane], expected), "{value:e}");
+                    assert!(same(rounded[lane], expected), "{value:e}");
+                }
+            }
+        }
+        on_every_isa!(converts::<_, bf16>);
+        on_every_isa!(converts::<_, f16>);
+    }
+
+    #[test]
+    fn transposes_and_reduces() {
+        fn check<S: Simd>(simd: S) {
+            let values: Vec<f32> = (0..MAX_WIDTH * MAX_WIDTH).map(|i| i as f32).collect();
+            let mut rows = std::array::from_fn(|row| simd.load(&values[row * MAX_WIDTH..]));
+            Vector::transpose(&mut rows);
+            for (row, vector) in rows.into_iter().enumerate().take(S::WIDTH) {
+                let expected: Vec<f32> = (0..S::WIDTH)
+                    .map(|column| values[column * MAX_WIDTH + row])
+                    .collect();
+                let mut found = vec![0.0f32; S::WIDTH];
+                vector.store(&mut found);
+                assert_eq!(found, expected);
+                assert_eq!(vector.sum_of_lanes(), expected.iter().sum::<f32>());
+                assert_eq!(vector.max_of_lanes(), expected[S::WIDTH - 1]);
+            }
+        }
+        on_every_isa!(check);
+    }
+}

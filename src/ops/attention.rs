@@ -1,0 +1,72 @@
+//! `_attention` and `_attention_backward`: causal attention over a forest of segments. `cpu::attention` has the kernels.
+
+use super::activations::{rows, rows_like};
+use crate::cpu::attention::{Attention, Forest, Saved};
+use crate::error::Result;
+use crate::refuse;
+use crate::tensor::{DType, TensorRef, shape};
+
+pub const OP: &str = "_attention";
+pub const BACKWARD: &str = "_attention_backward";
+
+/// The widest head whose blocks of keys stay in the cache.
+const MAX_HEAD_DIM: usize = 256;
+
+/// The arguments that are not tensors. See [`Forest::new`].
+pub struct Options<'a> {
+    pub ends: &'a [i64],
+    pub parents: &'a [i64],
+    pub scale: f64,
+    pub window: i64,
+}
+
+pub fn check<'a>(
+    op: &'static str,
+    [q, k, v]: &[TensorRef<'a>; 3],
+    options: &Options<'_>,
+) -> Result<Attention<'a>> {
+    let queries = rows(op, "q", q, "[tokens, heads, head_dim]")?;
+    let ([tokens, heads], head_dim) = (queries.sizes(), queries.width());
+    if !(1..=MAX_HEAD_DIM).contains(&head_dim) {
+        let found = shape(q.sizes());
+        refuse!(
+            op,
+            "q is {found}; its head_dim must be from 1 to {MAX_HEAD_DIM}"
+        );
+    }
+    let [_, kv_heads] = rows(op, "k", k, "[tokens, kv_heads, head_dim]")?.sizes();
+    if !heads.is_multiple_of(kv_heads) || heads < kv_heads {
+        refuse!(
+            op,
+            "q has {heads} heads and k has {kv_heads}; every head of k must serve the same positive number of heads of q"
+        );
+    }
+    let sizes = [tokens, kv_heads, head_dim].map(|size| size as i64);
+    Ok(Attention {
+        op,
+        q: queries,
+        k: rows_like(op, "k", k, q.dtype(), &sizes)?,
+        v: rows_like(op, "v", v, q.dtype(), &sizes)?,
+        forest: Forest::new(op, tokens, options.ends, options.parents, options.window)?,
+        scale: options.scale as f32,
+    })
+}
+
+/// The sizes of `logsumexp`.
+pub fn logsumexp_sizes(attention: &Attention<'_>) -> [i64; 2] {
+    attention.q.sizes().map(|size| size as i64)
+}
+
+pub fn check_saved<'a>(
+    attention: &Attention<'_>,
+    [grad, out, logsumexp]: &[TensorRef<'a>; 3],
+) -> Result<Saved<'a>> {
+    let (op, dtype) = (attention.op, attention.q.dtype());
+    let [tokens, heads] = logsumexp_sizes(attention);
+    let sizes = [tokens, heads, attention.q.width() as i64];
+    Ok(Saved {
+        grad: rows_like(op, "grad", grad, dtype, &sizes)?,
+        out: rows_like(op, "out", out, dtype, &sizes)?,
+        logsumexp: rows_like(op, "logsumexp", logsumexp, DType::F32, &[tokens, heads])?,
+    })
+}

@@ -1,0 +1,120 @@
+//! `_gated` and `_gated_backward`: the gated activation `act(gate) up` of an MLP.
+//!
+//! `act(gate)` is rounded to the dtype before the product, as in torch.
+
+use super::activations::{parallel_rows, rows, rows_like};
+use crate::cpu::rows::{Rows, RowsMut, with_element};
+use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
+use crate::error::Result;
+use crate::refuse;
+use crate::tensor::TensorRef;
+
+pub const OP: &str = "_gated";
+pub const BACKWARD: &str = "_gated_backward";
+
+/// A function of the form `x sigmoid(z(x))`.
+#[derive(Clone, Copy)]
+enum Activation {
+    Silu,
+    /// The tanh approximation of GELU, since `(1 + tanh(u)) / 2 = sigmoid(2 u)`.
+    Gelu,
+}
+
+impl Activation {
+    /// Returns the function's value and derivative.
+    #[inline(always)]
+    fn at<S: Simd>(self, simd: S, x: Vector<S>) -> (Vector<S>, Vector<S>) {
+        /// 2 sqrt(2 / pi)
+        const LINEAR: f32 = std::f32::consts::SQRT_2 * std::f32::consts::FRAC_2_SQRT_PI;
+        const CUBIC: f32 = 0.044_715 * LINEAR;
+        let one = simd.splat(1.0);
+        let (z, slope) = match self {
+            Activation::Silu => (x, one),
+            Activation::Gelu => {
+                let cubic = x * x * CUBIC;
+                (x * (cubic + LINEAR), cubic * 3.0 + LINEAR)
+            }
+        };
+        // With e^-|z|, nothing overflows, and neither sigmoid(z) nor 1 - sigmoid(z) suffers cancellation.
+        let exp = z.if_negative(z, simd.splat(0.0) - z).exp();
+        let larger = one / (one + exp);
+        let smaller = exp * larger;
+        let sigmoid = z.if_negative(smaller, larger);
+        (x * sigmoid, (smaller * larger * x).mul_add(slope, sigmoid))
+    }
+}
+
+/// The arguments of both passes.
+pub struct Gated<'a> {
+    op: &'static str,
+    sizes: &'a [i64],
+    gate: Rows<'a, 1>,
+    up: Rows<'a, 1>,
+    activation: Activation,
+}
+
+impl<'a> Gated<'a> {
+    pub fn check(op: &'static str, [gate, up]: &[TensorRef<'a>; 2], kind: i64) -> Result<Self> {
+        Ok(Gated {
+            op,
+            sizes: gate.sizes(),
+            gate: rows(op, "gate", gate, "[..., features]")?,
+            up: rows_like(op, "up", up, gate.dtype(), gate.sizes())?,
+            activation: match kind {
+                0 => Activation::Silu,
+                1 => Activation::Gelu,
+                _ => refuse!(
+                    op,
+                    "kind is {kind}; it must be 0 for SiLU or 1 for tanh-GELU"
+                ),
+            },
+        })
+    }
+
+    /// The number of rows to compute, and their width.
+    fn shape(&self) -> (usize, usize) {
+        match self.gate.width() {
+            0 => (0, 0),
+            width => (self.gate.sizes()[0], width),
+        }
+    }
+
+    pub fn forward(&self, isa: Isa, out: RowsMut<'_, 1>) -> Result<()> {
+        let ((count, width), activation) = (self.shape(), self.activation);
+        parallel_rows(self.op, count, width, |range| {
+            with_element!(self.gate.dtype(), E => with_simd!(isa, simd => for row in range {
+                let (gate, up) = (self.gate.get::<E>([row]), self.up.get::<E>([row]));
+                // SAFETY: each row belongs to one range.
+                let out = unsafe { out.get::<E>([row]) };
+                for at in simd.offsets(width) {
+                    let (value, _) = activation.at(simd, simd.load(&gate[at..]));
+                    (value.round::<E>() * simd.load(&up[at..])).store(&mut out[at..]);
+                }
+            }))
+        })
+    }
+
+    pub fn backward(
+        &self,
+        isa: Isa,
+        grad: &TensorRef<'_>,
+        [d_gate, d_up]: [RowsMut<'_, 1>; 2],
+    ) -> Result<()> {
+        let grad = rows_like(self.op, "grad", grad, self.gate.dtype(), self.sizes)?;
+        let ((count, width), activation) = (self.shape(), self.activation);
+        parallel_rows(self.op, count, width, |range| {
+            with_element!(self.gate.dtype(), E => with_simd!(isa, simd => for row in range {
+                let (gate, up) = (self.gate.get::<E>([row]), self.up.get::<E>([row]));
+                let grad = grad.get::<E>([row]);
+                // SAFETY: each row belongs to one range.
+                let (d_gate, d_up) = unsafe { (d_gate.get::<E>([row]), d_up.get::<E>([row])) };
+                for at in simd.offsets(width) {
+                    let (value, derivative) = activation.at(simd, simd.load(&gate[at..]));
+                    let grad = simd.load(&grad[at..]);
+                    (grad * simd.load(&up[at..]) * derivative).store(&mut d_gate[at..]);
+                    (grad * value.round::<E>()).store(&mut d_up[at..]);
+                }
+            }))
+        })
+    }
+}
