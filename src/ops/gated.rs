@@ -4,7 +4,7 @@
 
 use super::activations::{parallel_rows, rows, rows_like};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
+use crate::cpu::simd::{Isa, Simd, Vector, for_vectors, with_simd};
 use crate::error::Result;
 use crate::refuse;
 use crate::tensor::TensorRef;
@@ -86,10 +86,10 @@ impl<'a> Gated<'a> {
                 let (gate, up) = (self.gate.get::<E>([row]), self.up.get::<E>([row]));
                 // SAFETY: each row belongs to one range.
                 let out = unsafe { out.get::<E>([row]) };
-                for at in simd.offsets(width) {
-                    let (value, _) = activation.at(simd, simd.load(&gate[at..]));
-                    (value.round::<E>() * simd.load(&up[at..])).store(&mut out[at..]);
-                }
+                for_vectors!(simd, at in width => {
+                    let (value, _) = activation.at(simd, simd.load(&gate[at]));
+                    (value.round::<E>() * simd.load(&up[at])).store(&mut out[at]);
+                });
             }))
         })
     }
@@ -108,12 +108,12 @@ impl<'a> Gated<'a> {
                 let grad = grad.get::<E>([row]);
                 // SAFETY: each row belongs to one range.
                 let (d_gate, d_up) = unsafe { (d_gate.get::<E>([row]), d_up.get::<E>([row])) };
-                for at in simd.offsets(width) {
-                    let (value, derivative) = activation.at(simd, simd.load(&gate[at..]));
-                    let grad = simd.load(&grad[at..]);
-                    (grad * simd.load(&up[at..]) * derivative).store(&mut d_gate[at..]);
-                    (grad * value.round::<E>()).store(&mut d_up[at..]);
-                }
+                for_vectors!(simd, at in width => {
+                    let (value, derivative) = activation.at(simd, simd.load(&gate[at]));
+                    let grad = simd.load(&grad[at]);
+                    (grad * simd.load(&up[at]) * derivative).store(&mut d_gate[at]);
+                    (grad * value.round::<E>()).store(&mut d_up[at]);
+                });
             }))
         })
     }

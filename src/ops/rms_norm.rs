@@ -12,7 +12,7 @@
 use super::activations::{parallel_rows, rows, rows_like};
 use crate::cpu::num::Stored;
 use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
+use crate::cpu::simd::{Isa, Simd, Vector, for_vectors, with_simd};
 use crate::error::Result;
 use crate::tensor::{DType, TensorRef};
 
@@ -92,16 +92,16 @@ impl<'a> RmsNorm<'a> {
         let squares = simd.sum(
             x.len(),
             #[inline(always)]
-            |at| simd.load(&x[at..]) * simd.load(&x[at..]),
+            |at| simd.load(&x[at]) * simd.load(&x[at]),
         );
         let rstd = (squares / x.len() as f32 + eps).sqrt().recip();
-        for at in simd.offsets(x.len()) {
-            let mut normalized = simd.load(&x[at..]) * rstd;
+        for_vectors!(simd, at in x.len() => {
+            let mut normalized = simd.load(&x[at]) * rstd;
             if !self.add_one {
                 normalized = normalized.round::<E>();
             }
-            (normalized * self.factor(simd.load(&weight[at..]))).store(&mut y[at..]);
-        }
+            (normalized * self.factor(simd.load(&weight[at]))).store(&mut y[at]);
+        });
         rstd
     }
 
@@ -119,15 +119,15 @@ impl<'a> RmsNorm<'a> {
             x.len(),
             #[inline(always)]
             |at| {
-                let weighted = simd.load(&grad[at..]) * self.factor(simd.load(&weight[at..]));
-                weighted * simd.load(&x[at..])
+                let weighted = simd.load(&grad[at]) * self.factor(simd.load(&weight[at]));
+                weighted * simd.load(&x[at])
             },
         );
         let mean = dot * rstd / x.len() as f32;
-        for at in simd.offsets(x.len()) {
-            let weighted = simd.load(&grad[at..]) * self.factor(simd.load(&weight[at..]));
-            let normalized = simd.load(&x[at..]) * rstd;
-            ((weighted - normalized * mean) * rstd).store(&mut dx[at..]);
-        }
+        for_vectors!(simd, at in x.len() => {
+            let weighted = simd.load(&grad[at]) * self.factor(simd.load(&weight[at]));
+            let normalized = simd.load(&x[at]) * rstd;
+            ((weighted - normalized * mean) * rstd).store(&mut dx[at]);
+        });
     }
 }

@@ -6,7 +6,7 @@
 use super::activations::{parallel_rows, rows, rows_like};
 use crate::cpu::num::Stored;
 use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::tensor::TensorRef;
 
@@ -79,12 +79,12 @@ fn rotate<S: Simd, E: Stored>(
     for (part, x_start, sin_start, sign) in parts {
         let (other, sin) = (&x[x_start..][..part.len()], &sin[sin_start..][..part.len()]);
         let (x, cos, out) = (&x[part.clone()], &cos[part.clone()], &mut out[part]);
-        for at in simd.offsets(out.len()) {
-            let straight = (simd.load(&x[at..]) * simd.load(&cos[at..])).round::<E>();
-            let crossed = (simd.load(&other[at..]) * simd.load(&sin[at..])).round::<E>();
+        for_vectors!(simd, at in out.len() => {
+            let straight = (simd.load(&x[at]) * simd.load(&cos[at])).round::<E>();
+            let crossed = (simd.load(&other[at]) * simd.load(&sin[at])).round::<E>();
             crossed
                 .mul_add(simd.splat(sign), straight)
-                .store(&mut out[at..]);
-        }
+                .store(&mut out[at]);
+        });
     }
 }

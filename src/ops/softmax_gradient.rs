@@ -4,7 +4,7 @@ use super::activations::{parallel_rows, rows};
 use crate::cpu::num::Stored;
 use crate::cpu::room;
 use crate::cpu::rows::{RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::refuse;
 use crate::tensor::{DType, Device, TensorRef, shape};
@@ -76,9 +76,9 @@ impl SoftmaxGradient {
 fn gradient<S: Simd, E: Stored>(simd: S, logits: &mut [E], target: usize, scale: f64) -> f32 {
     const MASKED: f32 = f32::NEG_INFINITY;
     let (mut older, mut newer) = (simd.splat(MASKED), simd.splat(MASKED));
-    for at in simd.offsets(logits.len()) {
-        (older, newer) = (newer, older.max(simd.load_or(&logits[at..], MASKED)));
-    }
+    for_vectors!(simd, at in logits.len() => {
+        (older, newer) = (newer, older.max(simd.load_or(&logits[at], MASKED)));
+    });
     let max = older.max(newer).max_of_lanes();
 
     // The target is left out of the sum. If its probability is near 1, the loss would otherwise be lost to rounding.
@@ -89,16 +89,16 @@ fn gradient<S: Simd, E: Stored>(simd: S, logits: &mut [E], target: usize, scale:
         others += f64::from(simd.sum(
             chunk.len(),
             #[inline(always)]
-            |at| (simd.load_or(&chunk[at..], MASKED) - max).exp(),
+            |at| (simd.load_or(&chunk[at], MASKED) - max).exp(),
         ));
     }
     let sum_minus_one = others + shifted_target.exp_m1();
     let loss = sum_minus_one.ln_1p() - shifted_target;
 
     let factor = (scale / (1.0 + sum_minus_one)) as f32;
-    for at in simd.offsets(logits.len()) {
-        ((simd.load_or(&logits[at..], MASKED) - max).exp() * factor).store(&mut logits[at..]);
-    }
+    for_vectors!(simd, at in logits.len() => {
+        ((simd.load_or(&logits[at], MASKED) - max).exp() * factor).store(&mut logits[at]);
+    });
     logits[target] = E::narrow(scale * (-loss).exp_m1());
     loss as f32
 }

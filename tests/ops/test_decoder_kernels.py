@@ -386,5 +386,5 @@ def test_every_tensor_is_checked(op):
         if not isinstance(tensor, torch.Tensor):
             continue
         for bad in (tensor.double(), tensor.int(), tensor.bool(), tensor.flatten()[0], tensor[..., :0]):
-            with pytest.raises(RuntimeError, match=rf"{op}: \w+ (is|has) "):
+            with pytest.raises(RuntimeError, match=rf"{op}: \S+ (is|has) "):
                 getattr(native, op)(**good | {name: bad})

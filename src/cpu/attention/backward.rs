@@ -192,18 +192,17 @@ impl Pass<'_> {
         let head_dim = attention.head_dim();
         q.load(simd, &attention.q, tile, kv_head, attention.scale);
         grad.load(simd, &saved.grad, tile, kv_head, 1.0);
-        dq.columns.clear();
         // The softmax's gradient needs the sum of p dp over all keys, which equals grad . out.
         let (mut logsumexps, mut dots) = ([0.0f32; TILE_ROWS], [0.0f32; TILE_ROWS]);
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
             logsumexps[row] = saved.logsumexp.get([token])[head];
             dots[row] = with_element!(saved.out.dtype(), E => {
                 let (grad, out) = (grad.rows.row(row), saved.out.get::<E>([token, head]));
-                simd.sum(head_dim, #[inline(always)] |at| simd.load(&grad[at..]) * simd.load(&out[at..]))
+                simd.sum(head_dim, #[inline(always)] |at| simd.load(&grad[at]) * simd.load(&out[at]))
             });
         }
 
-        for block in tile.blocks() {
+        for (index, block) in tile.blocks().enumerate() {
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             p.set_product(simd, k, q.columns.view(0..head_dim, queries));
             mask(simd, p, tile, &block);
@@ -224,7 +223,7 @@ impl Pass<'_> {
             let first = block.tokens.start - part.tokens.start;
             dv.add_product(simd, first, p, grad.rows.view(0..queries, head_dim));
             dk.add_product(simd, first, ds, q.rows.view(0..queries, head_dim));
-            dq.columns.add_product(simd, 0, k.t(), ds);
+            dq.columns.multiply(simd, 0, k.t(), ds, index > 0);
         }
         let factors = [attention.scale; TILE_ROWS];
         // SAFETY: each query belongs to one tile, and each tile to one task.

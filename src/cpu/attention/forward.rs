@@ -72,11 +72,10 @@ impl Pass<'_> {
         let (attention, queries) = (self.attention, tile.len());
         let head_dim = attention.head_dim();
         q.load(simd, &attention.q, tile, kv_head, attention.scale);
-        out.columns.clear();
         // The maximum starts finite, so that subtracting it from a masked score gives -inf and not NaN.
         let (mut maxima, mut sums) = ([f32::MIN; TILE_ROWS], [0.0f32; TILE_ROWS]);
 
-        for block in tile.blocks() {
+        for (index, block) in tile.blocks().enumerate() {
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             scores.set_product(simd, k, q.columns.view(0..head_dim, queries));
             mask(simd, scores, tile, &block);
@@ -93,15 +92,17 @@ impl Pass<'_> {
                     sum = sum + weight;
                 }
                 let decay = (previous - max).exp();
-                for value in out.columns.column_mut::<S>(head_dim, at) {
-                    (simd.load(value) * decay).store(value);
+                if index > 0 {
+                    for value in out.columns.column_mut::<S>(head_dim, at) {
+                        (simd.load(value) * decay).store(value);
+                    }
                 }
                 let sum = simd.load(&sums[at..]).mul_add(decay, sum);
                 sum.store(&mut sums[at..]);
                 max.store(&mut maxima[at..]);
             }
             let weights = scores.view(0..keys, queries);
-            out.columns.add_product(simd, 0, v.t(), weights);
+            out.columns.multiply(simd, 0, v.t(), weights, index > 0);
         }
 
         let mut factors = [0.0; TILE_ROWS];

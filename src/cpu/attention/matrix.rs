@@ -1,12 +1,9 @@
 //! Small float32 matrices in the cache, and their matmul.
 
-use crate::cpu::simd::{MAX_WIDTH, Simd, Vector};
+use crate::cpu::simd::{MAX_WIDTH, Simd};
 use crate::cpu::zeros;
 use crate::error::Result;
 use std::ops::Range;
-
-/// Rows of the microkernel. With 2 vectors per row, its sums and operands fill 15 of AVX2's 16 registers.
-const MR: usize = 6;
 
 /// A row-major matrix whose rows are aligned and padded to whole vectors. It is initially zero.
 pub(super) struct Matrix {
@@ -57,35 +54,35 @@ impl Matrix {
             .map(move |row| &mut row[column..][..S::WIDTH])
     }
 
-    pub fn clear(&mut self) {
-        self.values.fill(0.0);
-    }
-
     #[inline(always)]
     pub fn view(&self, rows: Range<usize>, columns: usize) -> View<'_> {
         assert!(columns <= self.stride);
         View {
             values: &self.values[self.start..][rows.start * self.stride..rows.end * self.stride],
-            sizes: [rows.len(), columns],
-            strides: [self.stride, 1],
+            rows: rows.len(),
+            columns,
+            stride: self.stride,
         }
     }
 
     /// Sets this matrix to the transpose of the first `rows` x `columns` values of `from`, both rounded up to whole vectors.
     #[inline(never)]
     pub fn transpose_from<S: Simd>(&mut self, simd: S, from: &Matrix, rows: usize, columns: usize) {
+        let [rows, columns] = [rows, columns].map(|size| size.next_multiple_of(S::WIDTH));
+        assert!(rows <= self.stride);
+        let (from_stride, to_stride) = (from.stride, self.stride);
+        let from = from.view(0..rows, columns).values;
+        let to = &mut self.values[self.start..][..columns * to_stride];
         simd.run(
             #[inline(always)]
-            || {
-                let mut square = [simd.splat(0.0); MAX_WIDTH];
+            move || {
                 for row in simd.offsets(rows) {
                     for column in simd.offsets(columns) {
-                        for (i, vector) in square[..S::WIDTH].iter_mut().enumerate() {
-                            *vector = simd.load(&from.row(row + i)[column..][..S::WIDTH]);
-                        }
-                        Vector::transpose(&mut square);
-                        for (i, vector) in square[..S::WIDTH].iter().enumerate() {
-                            vector.store(&mut self.row_mut(column + i)[row..][..S::WIDTH]);
+                        // SAFETY: both slices contain the whole square.
+                        unsafe {
+                            let from = from.as_ptr().add(row * from_stride + column);
+                            let to = to.as_mut_ptr().add(column * to_stride + row);
+                            transpose_square(simd, from, from_stride, to, to_stride);
                         }
                     }
                 }
@@ -95,54 +92,58 @@ impl Matrix {
 
     /// Sets the first rows to `a b`.
     #[inline(always)]
-    pub fn set_product<S: Simd>(&mut self, simd: S, a: View<'_>, b: View<'_>) {
+    pub fn set_product<S: Simd, const T: bool>(&mut self, simd: S, a: View<'_, T>, b: View<'_>) {
         self.multiply(simd, 0, a, b, false);
     }
 
     /// Adds `a b` to the rows from `first_row` on.
     #[inline(always)]
-    pub fn add_product<S: Simd>(&mut self, simd: S, first_row: usize, a: View<'_>, b: View<'_>) {
-        self.multiply(simd, first_row, a, b, true);
-    }
-
-    /// `a` may be transposed. The columns of `b` are rounded up to whole vectors.
-    #[inline(never)]
-    fn multiply<S: Simd>(
+    pub fn add_product<S: Simd, const T: bool>(
         &mut self,
         simd: S,
         first_row: usize,
-        a: View<'_>,
+        a: View<'_, T>,
+        b: View<'_>,
+    ) {
+        self.multiply(simd, first_row, a, b, true);
+    }
+
+    /// Writes `a b` to the rows from `first_row` on, or adds it with `accumulate`. The columns of `b` are rounded up to whole vectors.
+    #[inline(never)]
+    pub fn multiply<S: Simd, const T: bool>(
+        &mut self,
+        simd: S,
+        first_row: usize,
+        a: View<'_, T>,
         b: View<'_>,
         accumulate: bool,
     ) {
-        let ([rows, depth], columns) = (a.sizes, b.sizes[1].next_multiple_of(S::WIDTH));
-        assert!(b.sizes[0] == depth && b.strides[1] == 1);
-        assert!(columns <= b.strides[0] && columns <= self.stride);
+        let (rows, columns) = (a.rows, b.columns.next_multiple_of(S::WIDTH));
+        assert!(a.columns == b.rows && columns <= b.stride && columns <= self.stride);
         let c = &mut self.values[self.start + first_row * self.stride..][..rows * self.stride];
-        let product = Product {
-            a: a.values.as_ptr(),
-            a_strides: a.strides,
-            b: b.values.as_ptr(),
-            b_stride: b.strides[0],
-            c: c.as_mut_ptr(),
-            c_stride: self.stride,
-            depth,
-            columns,
-            accumulate,
-        };
+        let (c, c_stride) = (c.as_mut_ptr(), self.stride);
         simd.run(
             #[inline(always)]
-            || {
+            move || {
+                let product = Product {
+                    a,
+                    b,
+                    c,
+                    c_stride,
+                    accumulate,
+                };
                 let mut row = 0;
                 while row < rows {
-                    // SAFETY: the views and `c` have these rows, and the assertions cover the depth and the columns.
+                    // SAFETY: `a` and `c` have these rows, and the assertion covers the columns.
                     row += unsafe {
                         match rows - row {
                             1 => product.strip::<S, 1>(simd, row),
                             2 | 3 => product.strip::<S, 2>(simd, row),
+                            // 8 rows need 19 registers.
+                            8.. if S::WIDTH == MAX_WIDTH => product.strip::<S, 8>(simd, row),
                             // Fewer than 4 rows cannot hide the latency of an FMA, so 8 rows are not split into 6 and 2.
                             4 | 5 | 8 | 9 => product.strip::<S, 4>(simd, row),
-                            _ => product.strip::<S, MR>(simd, row),
+                            _ => product.strip::<S, 6>(simd, row),
                         }
                     };
                 }
@@ -151,52 +152,90 @@ impl Matrix {
     }
 }
 
-/// Some rows of a [`Matrix`], or their transpose.
-#[derive(Clone, Copy)]
-pub(super) struct View<'a> {
-    values: &'a [f32],
-    sizes: [usize; 2],
-    strides: [usize; 2],
+/// Transposes `WIDTH` rows of one vector.
+///
+/// # Safety
+/// Both pointers address that many rows, and the rows of `to` are writable.
+#[inline(always)]
+unsafe fn transpose_square<S: Simd>(
+    simd: S,
+    from: *const f32,
+    from_stride: usize,
+    to: *mut f32,
+    to_stride: usize,
+) {
+    let mut rows = [simd.broadcast(0.0); MAX_WIDTH];
+    for (i, row) in rows[..S::WIDTH].iter_mut().enumerate() {
+        // SAFETY: guaranteed by the caller.
+        *row = unsafe { simd.read(from.add(i * from_stride)) };
+    }
+    simd.transpose(&mut rows);
+    for (i, row) in rows[..S::WIDTH].iter().enumerate() {
+        // SAFETY: guaranteed by the caller.
+        unsafe { simd.write(to.add(i * to_stride), *row) };
+    }
 }
 
-impl View<'_> {
+/// Some rows of a [`Matrix`], or their transpose. The layout is in the type, so that the microkernel's addresses are simple.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a, const TRANSPOSED: bool = false> {
+    values: &'a [f32],
+    rows: usize,
+    columns: usize,
+    stride: usize,
+}
+
+impl<'a> View<'a> {
     #[inline(always)]
-    pub fn t(mut self) -> Self {
-        self.sizes.reverse();
-        self.strides.reverse();
-        self
+    pub fn t(self) -> View<'a, true> {
+        View {
+            values: self.values,
+            rows: self.columns,
+            columns: self.rows,
+            stride: self.stride,
+        }
+    }
+}
+
+impl<const TRANSPOSED: bool> View<'_, TRANSPOSED> {
+    #[inline(always)]
+    fn at(&self, row: usize, column: usize) -> *const f32 {
+        let (major, minor) = if TRANSPOSED {
+            (column, row)
+        } else {
+            (row, column)
+        };
+        self.values
+            .as_ptr()
+            .wrapping_add(major * self.stride)
+            .wrapping_add(minor)
     }
 }
 
 /// The operands of `c = a b` or `c += a b`. Elements of `a` are broadcast, so it needs no packing in either layout.
-struct Product {
-    a: *const f32,
-    a_strides: [usize; 2],
-    b: *const f32,
-    b_stride: usize,
+struct Product<'a, const T: bool> {
+    a: View<'a, T>,
+    b: View<'a>,
     c: *mut f32,
     c_stride: usize,
-    depth: usize,
-    /// A multiple of the vector width.
-    columns: usize,
     accumulate: bool,
 }
 
-impl Product {
+impl<const T: bool> Product<'_, T> {
     /// Computes `ROWS` rows from `row` on, and returns their number.
     ///
     /// # Safety
-    /// `a` and `c` have these rows.
+    /// `a` and `c` have these rows. `b` and `c` have room for the columns of `b` in whole vectors.
     #[inline(always)]
     unsafe fn strip<S: Simd, const ROWS: usize>(&self, simd: S, row: usize) -> usize {
         let mut column = 0;
-        // SAFETY: the caller guarantees the rows, and the conditions guarantee the columns.
+        // SAFETY: guaranteed by the caller, since each vector starts at a column of `b`.
         unsafe {
-            while column + 2 * S::WIDTH <= self.columns {
+            while column + S::WIDTH < self.b.columns {
                 self.microkernel::<S, ROWS, 2>(simd, row, column);
                 column += 2 * S::WIDTH;
             }
-            if column < self.columns {
+            if column < self.b.columns {
                 self.microkernel::<S, ROWS, 1>(simd, row, column);
             }
         }
@@ -216,30 +255,31 @@ impl Product {
     ) {
         let zero = simd.broadcast(0.0);
         let mut sums = [[zero; VECTORS]; ROWS];
-        // SAFETY: every access is within the rows and columns that the caller guarantees, and within the depth.
+        // SAFETY: every access is within the rows and columns that the caller guarantees.
         unsafe {
-            let (a, b) = (self.a.add(row * self.a_strides[0]), self.b.add(column));
-            for k in 0..self.depth {
+            for k in 0..self.b.rows {
                 let mut right = [zero; VECTORS];
                 for (j, right) in right.iter_mut().enumerate() {
-                    *right = simd.read(b.add(k * self.b_stride + j * S::WIDTH));
+                    *right = simd.read(self.b.at(k, column + j * S::WIDTH));
                 }
                 for (i, sums) in sums.iter_mut().enumerate() {
-                    let left = *a.add(i * self.a_strides[0] + k * self.a_strides[1]);
+                    let left = simd.broadcast(*self.a.at(row + i, k));
                     for (sum, right) in sums.iter_mut().zip(right) {
-                        *sum = simd.fma(simd.broadcast(left), right, *sum);
+                        *sum = simd.fma(left, right, *sum);
                     }
                 }
             }
-            for (i, sums) in sums.into_iter().enumerate() {
-                for (j, mut sum) in sums.into_iter().enumerate() {
-                    let c = self
-                        .c
-                        .add((row + i) * self.c_stride + column + j * S::WIDTH);
-                    if self.accumulate {
-                        sum = simd.add(sum, simd.read(c));
+            let c = self.c.add(row * self.c_stride + column);
+            if self.accumulate {
+                for (i, sums) in sums.iter_mut().enumerate() {
+                    for (j, sum) in sums.iter_mut().enumerate() {
+                        *sum = simd.add(*sum, simd.read(c.add(i * self.c_stride + j * S::WIDTH)));
                     }
-                    simd.write(c, sum);
+                }
+            }
+            for (i, sums) in sums.iter().enumerate() {
+                for (j, sum) in sums.iter().enumerate() {
+                    simd.write(c.add(i * self.c_stride + j * S::WIDTH), *sum);
                 }
             }
         }

@@ -4,7 +4,7 @@ use super::forest::{Block, Tile};
 use super::matrix::{Matrix, View};
 use super::{Attention, TILE_ROWS};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 
 /// Sets `to` to `factor` times one row of a tensor.
@@ -12,9 +12,9 @@ use crate::error::Result;
 fn load_row<S: Simd>(simd: S, from: &Rows<'_, 2>, index: [usize; 2], factor: f32, to: &mut [f32]) {
     with_element!(from.dtype(), E => {
         let from = from.get::<E>(index);
-        for at in simd.offsets(from.len()) {
-            (simd.load(&from[at..]) * factor).store(&mut to[at..][..S::WIDTH]);
-        }
+        for_vectors!(simd, at in from.len() => {
+            (simd.load(&from[at]) * factor).store(&mut to[at.whole(simd)]);
+        });
     });
 }
 
@@ -33,9 +33,9 @@ pub(super) unsafe fn store_row<S: Simd>(
     with_element!(to.dtype(), E => {
         // SAFETY: guaranteed by the caller.
         let to = unsafe { to.get::<E>(index) };
-        for at in simd.offsets(to.len()) {
-            (simd.load(&from[at..][..S::WIDTH]) * factor).store(&mut to[at..]);
-        }
+        for_vectors!(simd, at in to.len() => {
+            (simd.load(&from[at.whole(simd)]) * factor).store(&mut to[at]);
+        });
     });
 }
 

@@ -1,6 +1,6 @@
 //! [`Simd`] for NEON, with two registers per vector.
 
-use super::Simd;
+use super::{MAX_WIDTH, Simd, transpose_by_zips};
 use crate::cpu::lanes::{self, LANES, Lanes};
 use crate::cpu::num::Stored;
 use std::arch::aarch64::*;
@@ -69,7 +69,9 @@ impl Simd for Neon {
     }
 
     #[inline(always)]
-    fn zip(self, a: Register, b: Register) -> [Register; 2] {
-        [0, 1].map(|i| unsafe { [vzip1q_f32(a[i], b[i]), vzip2q_f32(a[i], b[i])] })
+    fn transpose(self, rows: &mut [Register; MAX_WIDTH]) {
+        transpose_by_zips(rows, LANES, |a, b| {
+            [0, 1].map(|i| unsafe { [vzip1q_f32(a[i], b[i]), vzip2q_f32(a[i], b[i])] })
+        });
     }
 }

@@ -13,6 +13,7 @@ mod x86;
 pub(crate) use vector::Vector;
 
 use crate::cpu::num::Stored;
+use std::ops::{Index, IndexMut};
 
 /// The number of lanes of the widest vector.
 pub(crate) const MAX_WIDTH: usize = 16;
@@ -82,6 +83,62 @@ macro_rules! with_simd {
 }
 pub(crate) use with_simd;
 
+/// Runs `$body` for each vector of a row of `$length` elements, with `$at` bound to its [`Span`].
+///
+/// The body is compiled twice, so that the loop over whole vectors has no code for a partial one.
+macro_rules! for_vectors {
+    ($simd:expr, $at:ident in $length:expr => $body:block) => {{
+        let (length, width): (usize, usize) = ($length, $crate::cpu::simd::Simd::width($simd));
+        let whole = length - length % width;
+        for start in $crate::cpu::simd::Simd::offsets($simd, whole) {
+            let $at = $crate::cpu::simd::Span {
+                start,
+                length: width,
+            };
+            $body
+        }
+        if whole < length {
+            let $at = $crate::cpu::simd::Span {
+                start: whole,
+                length: length % width,
+            };
+            $body
+        }
+    }};
+}
+pub(crate) use for_vectors;
+
+/// The elements of a row that one vector holds. It indexes slices as a range does, but is `Copy`.
+#[derive(Clone, Copy)]
+pub(crate) struct Span {
+    pub start: usize,
+    pub length: usize,
+}
+
+impl Span {
+    /// The span of a whole vector, for a row that is padded.
+    #[inline(always)]
+    pub fn whole(self, simd: impl Simd) -> Span {
+        let length = simd.width();
+        Span { length, ..self }
+    }
+}
+
+impl<E> Index<Span> for [E] {
+    type Output = [E];
+    #[inline(always)]
+    fn index(&self, span: Span) -> &[E] {
+        &self[span.start..span.start + span.length]
+    }
+}
+
+impl<E> IndexMut<Span> for [E] {
+    #[inline(always)]
+    fn index_mut(&mut self, span: Span) -> &mut [E] {
+        &mut self[span.start..span.start + span.length]
+    }
+}
+
 /// The operations of one instruction set. A value of such a type proves that the CPU supports it.
 pub(crate) trait Simd: Copy {
     /// The number of lanes: a power of two, and at most [`MAX_WIDTH`].
@@ -116,8 +173,8 @@ pub(crate) trait Simd: Copy {
     ) -> Self::Register;
     /// Shifts each lane's lowest bits into its exponent field.
     fn shift_to_exponent(self, a: Self::Register) -> Self::Register;
-    /// Interleaves the lanes: a0, b0, a1, b1, and so on.
-    fn zip(self, a: Self::Register, b: Self::Register) -> [Self::Register; 2];
+    /// Transposes the square matrix whose rows are the first `WIDTH` registers.
+    fn transpose(self, rows: &mut [Self::Register; MAX_WIDTH]);
 
     /// Rounds each lane to the nearest value of `E`.
     #[inline(always)]
@@ -128,6 +185,11 @@ pub(crate) trait Simd: Copy {
             self.write(rounded.as_mut_ptr(), a);
             self.read(rounded.as_ptr())
         }
+    }
+
+    #[inline(always)]
+    fn width(self) -> usize {
+        Self::WIDTH
     }
 
     #[inline(always)]
@@ -161,15 +223,32 @@ pub(crate) trait Simd: Copy {
         (0..length.div_ceil(Self::WIDTH)).map(|index| index * Self::WIDTH)
     }
 
-    /// Sums all lanes of `term(offset)` over [`Self::offsets`]. `term` must be an `#[inline(always)]` closure.
+    /// Sums all lanes of `term` over the vectors of a row. `term` must be an `#[inline(always)]` closure.
     #[inline(always)]
-    fn sum(self, length: usize, term: impl Fn(usize) -> Vector<Self>) -> f32 {
+    fn sum(self, length: usize, term: impl Fn(Span) -> Vector<Self>) -> f32 {
         // Alternating between two sums hides the latency of the addition.
         let (mut older, mut newer) = (self.splat(0.0), self.splat(0.0));
-        for at in self.offsets(length) {
+        for_vectors!(self, at in length => {
             (older, newer) = (newer, older + term(at));
-        }
+        });
         (older + newer).sum_of_lanes()
+    }
+}
+
+/// Transposes `width` rows of `width` lanes. `zip` interleaves two rows into two: a0, b0, a1, b1, and so on.
+///
+/// Each round rotates the bits of an element's index by one, so log2(width) rounds swap row and column.
+#[inline(always)]
+fn transpose_by_zips<R: Copy>(
+    rows: &mut [R; MAX_WIDTH],
+    width: usize,
+    zip: impl Fn(R, R) -> [R; 2],
+) {
+    for _ in 0..width.ilog2() {
+        let before = *rows;
+        for row in 0..width / 2 {
+            [rows[2 * row], rows[2 * row + 1]] = zip(before[row], before[row + width / 2]);
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Simd`] in scalar code, for any CPU.
 
-use super::Simd;
+use super::{MAX_WIDTH, Simd, transpose_by_zips};
 use crate::cpu::lanes::{self, LANES, Lanes};
 use crate::cpu::num::Stored;
 use std::array::from_fn;
@@ -77,7 +77,9 @@ impl Simd for Portable {
     }
 
     #[inline]
-    fn zip(self, a: Register, b: Register) -> [Register; 2] {
-        from_fn(|half| from_fn(|i| [a, b][i % 2][(half * LANES + i) / 2]))
+    fn transpose(self, rows: &mut [Register; MAX_WIDTH]) {
+        transpose_by_zips(rows, LANES, |a, b| {
+            from_fn(|half| from_fn(|i| [a, b][i % 2][(half * LANES + i) / 2]))
+        });
     }
 }

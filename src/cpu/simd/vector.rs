@@ -133,20 +133,6 @@ impl<S: Simd> Vector<S> {
         }
         lanes[0]
     }
-
-    /// Transposes the square matrix whose rows are the first `WIDTH` vectors.
-    #[inline(always)]
-    pub fn transpose(rows: &mut [Self; MAX_WIDTH]) {
-        // A perfect shuffle rotates the bits of an element's index by one, so log2(WIDTH) of them swap row and column.
-        for _ in 0..S::WIDTH.ilog2() {
-            let before = *rows;
-            for row in 0..S::WIDTH / 2 {
-                let (a, b) = (before[row], before[row + S::WIDTH / 2]);
-                let [low, high] = a.simd.zip(a.register, b.register);
-                (rows[2 * row], rows[2 * row + 1]) = (a.with(low), a.with(high));
-            }
-        }
-    }
 }
 
 #[cold]
@@ -232,9 +218,11 @@ mod tests {
     fn transposes_and_reduces() {
         fn check<S: Simd>(simd: S) {
             let values: Vec<f32> = (0..MAX_WIDTH * MAX_WIDTH).map(|i| i as f32).collect();
-            let mut rows = std::array::from_fn(|row| simd.load(&values[row * MAX_WIDTH..]));
-            Vector::transpose(&mut rows);
-            for (row, vector) in rows.into_iter().enumerate().take(S::WIDTH) {
+            let mut rows =
+                std::array::from_fn(|row| simd.load(&values[row * MAX_WIDTH..]).register);
+            simd.transpose(&mut rows);
+            for (row, register) in rows.into_iter().enumerate().take(S::WIDTH) {
+                let vector = Vector::new(simd, register);
                 let expected: Vec<f32> = (0..S::WIDTH)
                     .map(|column| values[column * MAX_WIDTH + row])
                     .collect();

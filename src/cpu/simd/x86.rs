@@ -1,6 +1,6 @@
 //! [`Simd`] for AVX2 and AVX-512.
 
-use super::Simd;
+use super::{MAX_WIDTH, Simd, transpose_by_zips};
 use crate::cpu::features::features;
 use crate::cpu::lanes::{self, LANES, Lanes};
 use crate::cpu::num::Stored;
@@ -111,13 +111,23 @@ impl Simd for Avx2 {
     }
 
     #[inline(always)]
-    fn zip(self, a: __m256, b: __m256) -> [__m256; 2] {
+    fn transpose(self, rows: &mut [__m256; MAX_WIDTH]) {
+        // Shuffles across 128-bit halves are slow, so each 4 x 4 quarter is transposed within its half, and moved once.
+        let (mut upper, mut lower) = (*rows, *rows);
+        lower.copy_within(4..8, 0);
         unsafe {
-            let (low, high) = (_mm256_unpacklo_ps(a, b), _mm256_unpackhi_ps(a, b));
-            [
-                _mm256_permute2f128_ps::<0x20>(low, high),
-                _mm256_permute2f128_ps::<0x31>(low, high),
-            ]
+            for half in [&mut upper, &mut lower] {
+                transpose_by_zips(
+                    half,
+                    4,
+                    #[inline(always)]
+                    |a, b| [_mm256_unpacklo_ps(a, b), _mm256_unpackhi_ps(a, b)],
+                );
+            }
+            for row in 0..4 {
+                rows[row] = _mm256_permute2f128_ps::<0x20>(upper[row], lower[row]);
+                rows[row + 4] = _mm256_permute2f128_ps::<0x31>(upper[row], lower[row]);
+            }
         }
     }
 }
@@ -240,13 +250,20 @@ impl Simd for Avx512 {
     }
 
     #[inline(always)]
-    fn zip(self, a: __m512, b: __m512) -> [__m512; 2] {
+    fn transpose(self, rows: &mut [__m512; MAX_WIDTH]) {
         const LOW: [i32; 16] = [0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23];
         let (f, low) = (self.0.avx512f, bytemuck::cast(LOW));
         let high = f._mm512_add_epi32(low, f._mm512_set1_epi32(8));
-        [
-            f._mm512_permutex2var_ps(a, low, b),
-            f._mm512_permutex2var_ps(a, high, b),
-        ]
+        transpose_by_zips(
+            rows,
+            Self::WIDTH,
+            #[inline(always)]
+            |a, b| {
+                [
+                    f._mm512_permutex2var_ps(a, low, b),
+                    f._mm512_permutex2var_ps(a, high, b),
+                ]
+            },
+        );
     }
 }
