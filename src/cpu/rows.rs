@@ -2,6 +2,7 @@
 
 use crate::tensor::{DType, Device, Element, TensorMut, TensorRef};
 use std::marker::PhantomData;
+use std::ops::Range;
 
 /// Calls `$body` with `$E` bound to the Rust type of `$dtype`, which is float32, bfloat16 or float16.
 macro_rules! with_element {
@@ -105,6 +106,35 @@ impl<'a, const N: usize> Rows<'a, N> {
     }
 }
 
+impl Rows<'_, 2> {
+    /// Asks the CPU to fetch these rows into the cache. `outer` may extend beyond the tensor.
+    #[inline(always)]
+    pub fn prefetch(&self, [outer, inner]: &[Range<usize>; 2]) {
+        const CACHE_LINE: usize = 64;
+        let size = self.dtype.size();
+        for i in outer.start..outer.end.min(self.sizes[0]) {
+            for j in inner.clone() {
+                let offset = i as isize * self.strides[0] + j as isize * self.strides[1];
+                let row = self.data.wrapping_offset(offset * size as isize);
+                for line in 0..(self.width * size).div_ceil(CACHE_LINE) {
+                    prefetch(row.wrapping_add(line * CACHE_LINE));
+                }
+            }
+        }
+    }
+}
+
+/// Does nothing on other architectures, which have no stable intrinsic.
+#[inline(always)]
+#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
+fn prefetch(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: every x86-64 CPU has SSE, and a prefetch never faults.
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
+    }
+}
+
 /// [`Rows`] that several threads write.
 pub struct RowsMut<'a, const N: usize>(Rows<'a, N>);
 
@@ -135,5 +165,13 @@ impl<'a, const N: usize> RowsMut<'a, N> {
         assert!(column < self.0.width);
         // SAFETY: as in `get`, for one element of the row.
         unsafe { &mut *self.0.start::<E>(index).add(column) }
+    }
+}
+
+impl RowsMut<'_, 2> {
+    /// See [`Rows::prefetch`].
+    #[inline(always)]
+    pub fn prefetch(&self, indices: &[Range<usize>; 2]) {
+        self.0.prefetch(indices);
     }
 }

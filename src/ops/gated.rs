@@ -118,3 +118,42 @@ impl<'a> Gated<'a> {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::testing::{Owned, noise};
+
+    #[test]
+    fn matches_the_definitions_and_their_difference_quotients() {
+        let silu = |x: f64| x / (1.0 + (-x).exp());
+        let gelu = |x: f64| {
+            let inner = std::f64::consts::FRAC_2_PI.sqrt() * (x + 0.044_715 * x.powi(3));
+            x * (1.0 + inner.tanh()) / 2.0
+        };
+        let new = |seed| Owned::<f32>::new(&[3, 67], noise(seed));
+        let gate = Owned::<f32>::new(&[3, 67], |i| (i as f64 - 100.0) / 12.0);
+        let (up, grad) = (new(1), new(2));
+        for (kind, act) in [(0, silu as fn(f64) -> f64), (1, gelu)] {
+            let exact = |formula: &dyn Fn(f64, f64, f64) -> f64| -> Vec<f64> {
+                let at = |i: usize| [&gate, &up, &grad].map(|x| f64::from(x.data[i]));
+                (0..gate.data.len())
+                    .map(at)
+                    .map(|[x, up, grad]| formula(x, up, grad))
+                    .collect()
+            };
+            let slope = |x| (act(x + 1e-5) - act(x - 1e-5)) / 2e-5;
+            let gated = Gated::check(OP, &[gate.view(), up.view()], kind).unwrap();
+            for isa in Isa::supported() {
+                let [mut out, mut d_gate, mut d_up] = [3, 4, 5].map(new);
+                gated.forward(isa, out.rows_mut()).unwrap();
+                gated
+                    .backward(isa, &grad.view(), [d_gate.rows_mut(), d_up.rows_mut()])
+                    .unwrap();
+                out.assert_close(&exact(&|x, up, _| act(x) * up), 1e-6);
+                d_gate.assert_close(&exact(&|x, up, grad| grad * up * slope(x)), 1e-6);
+                d_up.assert_close(&exact(&|x, _, grad| grad * act(x)), 1e-6);
+            }
+        }
+    }
+}

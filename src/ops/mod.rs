@@ -44,6 +44,7 @@ mod zero_rows;
 pub(crate) mod testing {
     //! Owned tensors for unit tests.
     use crate::cpu::num::Stored;
+    use crate::cpu::rows::{Rows, RowsMut};
     use crate::tensor::{Device, TensorMut, TensorRef};
 
     pub struct Owned<E> {
@@ -76,6 +77,31 @@ pub(crate) mod testing {
                     E::DTYPE,
                     Device::Cpu,
                 )
+            }
+        }
+
+        pub fn rows<const N: usize>(&self) -> Rows<'_, N> {
+            Rows::new(&self.view()).unwrap()
+        }
+
+        pub fn rows_mut<const N: usize>(&mut self) -> RowsMut<'_, N> {
+            RowsMut::new(self.view_mut()).unwrap()
+        }
+
+        pub fn widened(&self) -> Vec<f64> {
+            self.data.iter().map(|value| value.widen()).collect()
+        }
+
+        /// The tolerance is relative to the largest expected value, or to 1 if that is larger.
+        #[track_caller]
+        pub fn assert_close(&self, expected: &[f64], tolerance: f64) {
+            assert_eq!(self.data.len(), expected.len());
+            let limit = tolerance * expected.iter().fold(1.0, |most, x| x.abs().max(most));
+            for (i, (found, expected)) in self.widened().into_iter().zip(expected).enumerate() {
+                assert!(
+                    (found - expected).abs() <= limit,
+                    "element {i} is {found}, not {expected}"
+                );
             }
         }
 

@@ -131,3 +131,38 @@ impl<'a> RmsNorm<'a> {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::testing::{Owned, noise};
+
+    #[test]
+    fn matches_the_formulas() {
+        for (width, add_one) in [(1, false), (37, false), (37, true), (576, true)] {
+            let [x, weight, grad] = [1, 2, 3].map(|seed| Owned::<f32>::new(&[width], noise(seed)));
+            let (xs, grads) = (x.widened(), grad.widened());
+            let mean =
+                |term: &dyn Fn(usize) -> f64| (0..width).map(term).sum::<f64>() / width as f64;
+            let w = |i: usize| f64::from(weight.data[i]) + f64::from(u8::from(add_one));
+            let r = (mean(&|i| xs[i] * xs[i]) + 0.01).sqrt().recip();
+            let dot = mean(&|i| grads[i] * w(i) * xs[i] * r);
+            let exact_y: Vec<f64> = (0..width).map(|i| xs[i] * r * w(i)).collect();
+            let exact_dx = (0..width).map(|i| r * (grads[i] * w(i) - xs[i] * r * dot));
+            let exact_dx: Vec<f64> = exact_dx.collect();
+
+            let norm = RmsNorm::check(OP, &[x.view(), weight.view()], add_one).unwrap();
+            for isa in Isa::supported() {
+                let [mut y, mut dx, mut rstd] =
+                    [width, width, 1].map(|size| Owned::<f32>::new(&[size], noise(4)));
+                norm.forward(isa, 0.01, y.rows_mut(), rstd.rows_mut())
+                    .unwrap();
+                norm.backward(isa, &[grad.view(), rstd.view()], dx.rows_mut())
+                    .unwrap();
+                rstd.assert_close(&[r], 1e-6);
+                y.assert_close(&exact_y, 1e-6);
+                dx.assert_close(&exact_dx, 1e-6);
+            }
+        }
+    }
+}

@@ -88,3 +88,30 @@ fn rotate<S: Simd, E: Stored>(
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::testing::{Owned, noise};
+
+    #[test]
+    fn matches_the_formula_and_its_transpose() {
+        for (width, inverse) in [(64, false), (64, true), (37, false), (37, true)] {
+            let x = Owned::<f32>::new(&[1, 1, 1, width], noise(1));
+            let [cos, sin] = [2, 3].map(|seed| Owned::<f32>::new(&[1, 1, width], noise(seed)));
+            let (xs, cosines, sines) = (x.widened(), cos.widened(), sin.widened());
+            let mut exact: Vec<f64> = (0..width).map(|i| xs[i] * cosines[i]).collect();
+            for (i, sine) in sines.into_iter().enumerate() {
+                let j = (i + width / 2) % width;
+                let (to, from) = if inverse { (j, i) } else { (i, j) };
+                exact[to] += xs[from] * if j >= width / 2 { -sine } else { sine };
+            }
+            let rope = Rope::check(&[x.view(), cos.view(), sin.view()]).unwrap();
+            for isa in Isa::supported() {
+                let mut out = Owned::<f32>::new(&[1, 1, 1, width], noise(4));
+                rope.run(isa, inverse, out.rows_mut()).unwrap();
+                out.assert_close(&exact, 1e-6);
+            }
+        }
+    }
+}

@@ -102,3 +102,32 @@ fn gradient<S: Simd, E: Stored>(simd: S, logits: &mut [E], target: usize, scale:
     logits[target] = E::narrow(scale * (-loss).exp_m1());
     loss as f32
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::testing::{Owned, noise};
+
+    #[test]
+    fn matches_the_formulas() {
+        for (classes, target) in [(1, 0), (37, 36), (2 * CHUNK + 5, 11)] {
+            let new = || Owned::<f32>::new(&[1, classes], |i| 9.0 * noise(1)(i) - 100.0);
+            let weights: Vec<f64> = new().widened().into_iter().map(f64::exp).collect();
+            let sum: f64 = weights.iter().sum();
+            let mut exact: Vec<f64> = weights.iter().map(|weight| 0.5 * weight / sum).collect();
+            exact[target] -= 0.5;
+            let softmax = SoftmaxGradient {
+                targets: vec![target],
+                classes,
+            };
+            for isa in Isa::supported() {
+                let (mut logits, mut loss) = (new(), Owned::<f32>::new(&[1], noise(2)));
+                softmax
+                    .run(isa, 0.5, logits.rows_mut(), loss.rows_mut())
+                    .unwrap();
+                loss.assert_close(&[(sum / weights[target]).ln()], 1e-6);
+                logits.assert_close(&exact, 1e-7);
+            }
+        }
+    }
+}

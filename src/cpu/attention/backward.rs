@@ -202,10 +202,19 @@ impl Pass<'_> {
             });
         }
 
+        let [current, next] = tile.footprints(kv_head);
         for (index, block) in tile.blocks().enumerate() {
+            // Each prefetch overlaps with the matmul that follows it.
+            let is_first = index == 0;
+            if is_first {
+                attention.q.prefetch(&next);
+            }
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             p.set_product(simd, k, q.columns.view(0..head_dim, queries));
             mask(simd, p, tile, &block);
+            if is_first {
+                saved.grad.prefetch(&next);
+            }
             ds.set_product(simd, v, grad.columns.view(0..head_dim, queries));
             for at in simd.offsets(queries) {
                 let (logsumexp, dot) = (simd.load(&logsumexps[at..]), simd.load(&dots[at..]));
@@ -221,12 +230,39 @@ impl Pass<'_> {
             let (p, ds) = (p.view(0..keys, queries), ds.view(0..keys, queries));
             let (dk, dv) = (&mut part.sums.keys, &mut part.sums.values);
             let first = block.tokens.start - part.tokens.start;
+            if is_first {
+                saved.out.prefetch(&next);
+            }
             dv.add_product(simd, first, p, grad.rows.view(0..queries, head_dim));
+            if is_first {
+                self.dq.prefetch(&current);
+            }
             dk.add_product(simd, first, ds, q.rows.view(0..queries, head_dim));
-            dq.columns.multiply(simd, 0, k.t(), ds, index > 0);
+            dq.columns.multiply(simd, 0, k.t(), ds, !is_first);
         }
         let factors = [attention.scale; TILE_ROWS];
         // SAFETY: each query belongs to one tile, and each tile to one task.
         unsafe { dq.store(simd, &self.dq, tile, kv_head, &factors) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_are_added_in_task_order_whichever_finishes_first() {
+        // Float32 absorbs the 1 unless it is added last.
+        let values = [1e8, -1e8, 1.0];
+        for order in [[0, 1, 2], [2, 1, 0], [0, 2, 1], [1, 2, 0]] {
+            let mut total = Total::default();
+            let results = order.map(|task| {
+                let mut sums = KeysAndValues::zeros("test", 1, 1).unwrap();
+                sums.keys.row_mut(0)[0] = values[task];
+                let total = total.add(Isa::fastest(), task, Part { tokens: 0..1, sums }, 3);
+                total.map(|total| total.keys.row(0)[0])
+            });
+            assert_eq!(results, [None, None, Some(1.0)]);
+        }
     }
 }

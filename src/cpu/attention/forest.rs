@@ -138,6 +138,18 @@ impl<'a> Tile<'a> {
         })
     }
 
+    /// The tokens and query heads of this tile, and those that the next tile probably has.
+    ///
+    /// One head's rows are too far apart for the hardware prefetcher.
+    pub fn footprints(&self, kv_head: usize) -> [[Range<usize>; 2]; 2] {
+        let (positions, segment) = (self.positions(), self.segment);
+        let start = segment.tokens.start + (positions.start - segment.position);
+        let end = start + positions.len();
+        let heads = kv_head * self.group..(kv_head + 1) * self.group;
+        [start..end, end..end + TILE_ROWS.div_ceil(self.group)]
+            .map(|tokens| [tokens, heads.clone()])
+    }
+
     /// Splits the tile into tiles of one token, in which no key is masked.
     pub fn by_token(&self) -> impl Iterator<Item = Tile<'a>> {
         self.positions().map(|position| {

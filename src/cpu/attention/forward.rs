@@ -8,6 +8,9 @@ use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, with_simd};
 use crate::error::Result;
 
+/// A tile prefetches the next one, so a thread takes several at once.
+const TILES_PER_TASK: usize = 4;
+
 /// Computes `out` [tokens, heads, head_dim] and the float32 `logsumexp` [tokens, heads] of the scores.
 pub fn forward(
     isa: Isa,
@@ -16,6 +19,7 @@ pub fn forward(
     logsumexp: RowsMut<'_, 1>,
 ) -> Result<()> {
     let tiles = attention.tiles()?;
+    let runs: Vec<_> = tiles.chunks(TILES_PER_TASK).collect();
     let pass = Pass {
         attention,
         out,
@@ -23,10 +27,13 @@ pub fn forward(
     };
     attention.for_each_task(
         isa,
-        tiles.len(),
+        runs.len(),
         || Workspace::new(attention),
         |workspace, kv_head, head, task| {
-            for tile in head.isolate_non_finite(isa, &tiles[task]) {
+            for tile in runs[task]
+                .iter()
+                .flat_map(|tile| head.isolate_non_finite(isa, tile))
+            {
                 with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile));
             }
             Ok(())
@@ -72,6 +79,8 @@ impl Pass<'_> {
         let (attention, queries) = (self.attention, tile.len());
         let head_dim = attention.head_dim();
         q.load(simd, &attention.q, tile, kv_head, attention.scale);
+        let [current, next] = tile.footprints(kv_head);
+        attention.q.prefetch(&next);
         // The maximum starts finite, so that subtracting it from a masked score gives -inf and not NaN.
         let (mut maxima, mut sums) = ([f32::MIN; TILE_ROWS], [0.0f32; TILE_ROWS]);
 
@@ -79,6 +88,9 @@ impl Pass<'_> {
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             scores.set_product(simd, k, q.columns.view(0..head_dim, queries));
             mask(simd, scores, tile, &block);
+            if index == 0 {
+                self.out.prefetch(&current);
+            }
             for at in simd.offsets(queries) {
                 let previous = simd.load(&maxima[at..]);
                 let (mut older, mut newer) = (previous, previous);

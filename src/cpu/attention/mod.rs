@@ -108,3 +108,6 @@ impl Attention<'_> {
         failure.into_inner().map_or(Ok(()), Err)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,290 @@
+//! Attention, RMSNorm, RoPE, gating and the loss, and their shares of the CPU's peak: `cargo bench --bench decoder`.
+//!
+//! Attention is compared with the float32 FMA peak, counting useful work only. The other kernels are compared with a copy that
+//! moves as many bytes. The shapes are SmolLM2-135M's. Each answer is first checked against the scalar code's.
+
+use criterion::{Criterion, Throughput};
+use half::bf16;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::hint::black_box;
+use std::time::Instant;
+use tsugi_kpool::cpu::attention::{backward, forward};
+use tsugi_kpool::cpu::num::Stored;
+use tsugi_kpool::cpu::rows::RowsMut;
+use tsugi_kpool::cpu::simd::Isa;
+use tsugi_kpool::error::Result;
+use tsugi_kpool::host::{parallel_for, threads};
+use tsugi_kpool::ops::attention::{self, Options};
+use tsugi_kpool::ops::{
+    gated::Gated, rms_norm::RmsNorm, rope::Rope, softmax_gradient::SoftmaxGradient,
+};
+use tsugi_kpool::tensor::{Device, Element, TensorMut, TensorRef};
+
+const OP: &str = "bench";
+const TOKENS: usize = 1024;
+const HEADS: usize = 9;
+const KV_HEADS: usize = 3;
+const HEAD_DIM: usize = 64;
+const INTERMEDIATE: usize = 1536;
+const VOCABULARY: usize = 49152;
+
+/// A contiguous tensor.
+#[derive(Clone)]
+struct Tensor<E> {
+    data: Vec<E>,
+    sizes: Vec<i64>,
+    strides: Vec<i64>,
+}
+
+impl<E: Element> Tensor<E> {
+    fn new(sizes: &[usize], value: impl FnMut(usize) -> E) -> Self {
+        let stride = |dimension: usize| sizes[dimension + 1..].iter().product::<usize>() as i64;
+        Tensor {
+            data: (0..sizes.iter().product()).map(value).collect(),
+            sizes: sizes.iter().map(|&size| size as i64).collect(),
+            strides: (0..sizes.len()).map(stride).collect(),
+        }
+    }
+
+    fn view(&self) -> TensorRef<'_> {
+        let data = self.data.as_ptr().cast();
+        // SAFETY: the vector has this shape and outlives the view.
+        unsafe { TensorRef::new(data, &self.sizes, &self.strides, E::DTYPE, Device::Cpu) }
+    }
+
+    fn rows_mut<const N: usize>(&mut self) -> RowsMut<'_, N> {
+        let data = self.data.as_mut_ptr().cast();
+        // SAFETY: as in `view`, and the borrow is exclusive.
+        let view =
+            unsafe { TensorMut::new(data, &self.sizes, &self.strides, E::DTYPE, Device::Cpu) };
+        RowsMut::new(view).unwrap()
+    }
+}
+
+fn random<E: Stored>(rng: &mut StdRng, sizes: &[usize]) -> Tensor<E> {
+    Tensor::new(sizes, |_| E::narrow(rng.random_range(-1.0f32..1.0)))
+}
+
+/// The shortest of several runs, in seconds.
+fn fastest(mut run: impl FnMut()) -> f64 {
+    let time = |_| {
+        let start = Instant::now();
+        run();
+        start.elapsed().as_secs_f64()
+    };
+    (0..20).map(time).fold(f64::INFINITY, f64::min)
+}
+
+/// What limits a kernel.
+#[derive(Clone, Copy)]
+enum Work {
+    MultiplyAdds(usize),
+    /// Bytes read plus bytes written.
+    Bytes(usize),
+}
+
+impl Work {
+    /// The seconds that all threads need for this work alone.
+    fn seconds_at_peak(self) -> f64 {
+        let on_all_threads = |body: &(dyn Fn(usize) + Sync)| {
+            fastest(|| parallel_for(OP, threads(), 1, &|range| range.for_each(body)).unwrap())
+        };
+        match self {
+            Work::MultiplyAdds(count) => {
+                on_all_threads(&|_| pulp::Arch::new().dispatch(Spin(count / threads())))
+            }
+            Work::Bytes(count) => {
+                let part = vec![1u8; count / 2 / threads()];
+                let parts =
+                    (0..threads()).map(|_| std::sync::Mutex::new([part.clone(), part.clone()]));
+                let parts: Vec<_> = parts.collect();
+                on_all_threads(&|thread| {
+                    let [from, to] = &mut *parts[thread].lock().unwrap();
+                    to.copy_from_slice(black_box(from));
+                })
+            }
+        }
+    }
+}
+
+/// This many multiply-adds on the CPU's widest registers.
+struct Spin(usize);
+
+impl pulp::WithSimd for Spin {
+    type Output = ();
+
+    #[inline(always)]
+    fn with_simd<S: pulp::Simd>(self, simd: S) {
+        let (factor, mut sums) = black_box((simd.splat_f32s(0.5), [simd.splat_f32s(1.0); 12]));
+        for _ in 0..self.0 / (sums.len() * S::F32_LANES) {
+            for sum in &mut sums {
+                *sum = simd.mul_add_e_f32s(*sum, factor, factor);
+            }
+        }
+        black_box((factor, sums));
+    }
+}
+
+/// Checks and times a kernel that writes `outputs`.
+fn measure<E: Stored, const N: usize>(
+    criterion: &mut Criterion,
+    name: &str,
+    work: Work,
+    mut outputs: [Tensor<E>; N],
+    mut kernel: impl FnMut(Isa, &mut [Tensor<E>; N]) -> Result<()>,
+) {
+    let mut expected = outputs.clone();
+    kernel(Isa::supported().last().unwrap(), &mut expected).unwrap();
+    kernel(Isa::fastest(), &mut outputs).unwrap();
+    for (found, expected) in outputs.iter().zip(&expected) {
+        for (found, expected) in found.data.iter().zip(&expected.data) {
+            let (found, expected): (f32, f32) = (found.widen(), expected.widen());
+            assert!(
+                (found - expected).abs() <= 1e-4 + expected.abs() / 50.0,
+                "{name}"
+            );
+        }
+    }
+    let mut run = || kernel(Isa::fastest(), &mut outputs).unwrap();
+    let (throughput, peak) = match work {
+        Work::MultiplyAdds(count) => (Throughput::Elements(2 * count as u64), "the FMA peak"),
+        Work::Bytes(count) => (Throughput::Bytes(count as u64), "a copy's speed"),
+    };
+    let mut group = criterion.benchmark_group(E::DTYPE.to_string());
+    group.sample_size(10).throughput(throughput);
+    group.bench_function(name, |bencher| bencher.iter(&mut run));
+    group.finish();
+    let share = work.seconds_at_peak() / fastest(run);
+    println!("{:24}{name}: {:.0}% of {peak}", "", 100.0 * share);
+}
+
+fn measure_attention<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, length: usize) {
+    let [grad, q, k, v] = [HEADS, HEADS, KV_HEADS, KV_HEADS]
+        .map(|heads| random::<E>(rng, &[TOKENS, heads, HEAD_DIM]));
+    let ends: Vec<i64> = (length as i64..=TOKENS as i64).step_by(length).collect();
+    let options = Options {
+        ends: &ends,
+        parents: &vec![-1; ends.len()],
+        scale: 0.125,
+        window: 0,
+    };
+    let attention = attention::check(OP, &[q.view(), k.view(), v.view()], &options).unwrap();
+    let matmuls = |count| Work::MultiplyAdds(count * TOKENS * (length + 1) / 2 * HEADS * HEAD_DIM);
+    let (mut out, mut logsumexp) = (q.clone(), random::<f32>(rng, &[TOKENS, HEADS]));
+
+    let name = format!("attention {}x{length}", ends.len());
+    measure(criterion, &name, matmuls(2), [q.clone()], |isa, [out]| {
+        forward(isa, &attention, out.rows_mut(), logsumexp.rows_mut())
+    });
+    forward(
+        Isa::fastest(),
+        &attention,
+        out.rows_mut(),
+        logsumexp.rows_mut(),
+    )
+    .unwrap();
+    let saved =
+        attention::check_saved(&attention, &[grad.view(), out.view(), logsumexp.view()]).unwrap();
+    let (name, gradients) = (name + " backward", [&q, &k, &v].map(Tensor::clone));
+    measure(criterion, &name, matmuls(5), gradients, |isa, gradients| {
+        backward(
+            isa,
+            &attention,
+            &saved,
+            gradients.each_mut().map(Tensor::rows_mut),
+        )
+    });
+}
+
+fn measure_rowwise<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng) {
+    let passes = |count, x: &Tensor<E>| Work::Bytes(count * size_of_val(&x.data[..]));
+
+    let [x, grad] = [(); 2].map(|()| random::<E>(rng, &[TOKENS, HEADS * HEAD_DIM]));
+    let (weight, mut rstd) = (
+        random::<E>(rng, &[HEADS * HEAD_DIM]),
+        random::<f32>(rng, &[TOKENS, 1]),
+    );
+    let norm = RmsNorm::check(OP, &[x.view(), weight.view()], false).unwrap();
+    measure(
+        criterion,
+        "rms_norm",
+        passes(2, &x),
+        [x.clone()],
+        |isa, [y]| norm.forward(isa, 1e-5, y.rows_mut(), rstd.rows_mut()),
+    );
+    measure(
+        criterion,
+        "rms_norm backward",
+        passes(3, &x),
+        [x.clone()],
+        |isa, [dx]| norm.backward(isa, &[grad.view(), rstd.view()], dx.rows_mut()),
+    );
+
+    // As in a model, the heads of a token are adjacent.
+    let mut x = random::<E>(rng, &[1, TOKENS, HEADS, HEAD_DIM]);
+    x.sizes.swap(1, 2);
+    x.strides.swap(1, 2);
+    let [cos, sin] = [(); 2].map(|()| random::<E>(rng, &[1, TOKENS, HEAD_DIM]));
+    let rope = Rope::check(&[x.view(), cos.view(), sin.view()]).unwrap();
+    measure(
+        criterion,
+        "rope",
+        passes(2, &x),
+        [x.clone()],
+        |isa, [out]| rope.run(isa, false, out.rows_mut()),
+    );
+
+    let [gate, up, grad] = [(); 3].map(|()| random::<E>(rng, &[TOKENS, INTERMEDIATE]));
+    let gated = Gated::check(OP, &[gate.view(), up.view()], 0).unwrap();
+    measure(
+        criterion,
+        "gated",
+        passes(3, &up),
+        [up.clone()],
+        |isa, [out]| gated.forward(isa, out.rows_mut()),
+    );
+    let gradients = [gate.clone(), up.clone()];
+    measure(
+        criterion,
+        "gated backward",
+        passes(5, &up),
+        gradients,
+        |isa, gradients| {
+            gated.backward(
+                isa,
+                &grad.view(),
+                gradients.each_mut().map(Tensor::rows_mut),
+            )
+        },
+    );
+
+    let (logits, targets) = (
+        random::<E>(rng, &[128, VOCABULARY]),
+        Tensor::new(&[128], |row| row as i64),
+    );
+    let softmax = SoftmaxGradient::check(&logits.view(), &targets.view()).unwrap();
+    let mut losses = random::<f32>(rng, &[128]);
+    measure(
+        criterion,
+        "softmax_gradient",
+        passes(2, &logits),
+        [logits],
+        |isa, [logits]| softmax.run(isa, 1.0, logits.rows_mut(), losses.rows_mut()),
+    );
+}
+
+fn measure_all<E: Stored>(criterion: &mut Criterion) {
+    let rng = &mut StdRng::seed_from_u64(0);
+    for length in [64, 256, 1024] {
+        measure_attention::<E>(criterion, rng, length);
+    }
+    measure_rowwise::<E>(criterion, rng);
+}
+
+fn main() {
+    let criterion = &mut Criterion::default().configure_from_args();
+    println!("kernel: {}, threads: {}", Isa::fastest().name(), threads());
+    measure_all::<f32>(criterion);
+    measure_all::<bf16>(criterion);
+}
