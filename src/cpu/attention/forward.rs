@@ -5,7 +5,7 @@ use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask};
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::rows::RowsMut;
-use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
 use crate::error::Result;
 
 /// A tile prefetches the next one, so a thread takes several at once.
@@ -66,6 +66,61 @@ impl Workspace {
     }
 }
 
+/// Each query's maximum score so far, and its sum of `exp(score - maximum)`.
+struct OnlineSoftmax {
+    maxima: [f32; TILE_ROWS],
+    sums: [f32; TILE_ROWS],
+}
+
+impl OnlineSoftmax {
+    fn new() -> Self {
+        OnlineSoftmax {
+            // A finite maximum, so that subtracting it from a masked score gives -inf and not NaN.
+            maxima: [f32::MIN; TILE_ROWS],
+            sums: [0.0; TILE_ROWS],
+        }
+    }
+
+    /// Replaces the scores of one vector of queries, from `at` on, with `exp(score - maximum)`. Returns the factor that
+    /// converts the weights of earlier blocks to the new maximum.
+    #[inline(always)]
+    fn update<S: Simd>(
+        &mut self,
+        simd: S,
+        scores: &mut Matrix,
+        keys: usize,
+        at: usize,
+    ) -> Vector<S> {
+        let previous = simd.load(&self.maxima[at..]);
+        // Alternating between two maxima hides the latency of the comparison.
+        let (mut older, mut newer) = (previous, previous);
+        for score in scores.column_mut::<S>(keys, at) {
+            (older, newer) = (newer, older.max(simd.load(score)));
+        }
+        let (max, mut sum) = (older.max(newer), simd.splat(0.0));
+        for score in scores.column_mut::<S>(keys, at) {
+            let weight = (simd.load(score) - max).exp();
+            weight.store(score);
+            sum = sum + weight;
+        }
+        let decay = (previous - max).exp();
+        let sum = simd.load(&self.sums[at..]).mul_add(decay, sum);
+        sum.store(&mut self.sums[at..]);
+        max.store(&mut self.maxima[at..]);
+        decay
+    }
+
+    /// Returns the factor that normalizes a query's weights, and its logsumexp.
+    #[inline(always)]
+    fn finish(&self, query: usize) -> (f32, f32) {
+        match self.sums[query] {
+            // All scores are -inf. As in torch, the output and the logsumexp are then 0.
+            0.0 => (1.0, 0.0),
+            sum => (sum.recip(), self.maxima[query] + sum.ln()),
+        }
+    }
+}
+
 impl Pass<'_> {
     #[inline(always)]
     fn tile<S: Simd>(
@@ -81,8 +136,7 @@ impl Pass<'_> {
         q.load(simd, &attention.q, tile, kv_head, attention.scale);
         let [current, next] = tile.footprints(kv_head);
         attention.q.prefetch(&next);
-        // The maximum starts finite, so that subtracting it from a masked score gives -inf and not NaN.
-        let (mut maxima, mut sums) = ([f32::MIN; TILE_ROWS], [0.0f32; TILE_ROWS]);
+        let mut softmax = OnlineSoftmax::new();
 
         for (index, block) in tile.blocks().enumerate() {
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
@@ -92,26 +146,12 @@ impl Pass<'_> {
                 self.out.prefetch(&current);
             }
             for at in simd.offsets(queries) {
-                let previous = simd.load(&maxima[at..]);
-                let (mut older, mut newer) = (previous, previous);
-                for score in scores.column_mut::<S>(keys, at) {
-                    (older, newer) = (newer, older.max(simd.load(score)));
-                }
-                let (max, mut sum) = (older.max(newer), simd.splat(0.0));
-                for score in scores.column_mut::<S>(keys, at) {
-                    let weight = (simd.load(score) - max).exp();
-                    weight.store(score);
-                    sum = sum + weight;
-                }
-                let decay = (previous - max).exp();
+                let decay = softmax.update(simd, scores, keys, at);
                 if index > 0 {
                     for value in out.columns.column_mut::<S>(head_dim, at) {
                         (simd.load(value) * decay).store(value);
                     }
                 }
-                let sum = simd.load(&sums[at..]).mul_add(decay, sum);
-                sum.store(&mut sums[at..]);
-                max.store(&mut maxima[at..]);
             }
             let weights = scores.view(0..keys, queries);
             out.columns.multiply(simd, 0, v.t(), weights, index > 0);
@@ -119,14 +159,10 @@ impl Pass<'_> {
 
         let mut factors = [0.0; TILE_ROWS];
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
-            // If all scores are -inf, torch returns 0 for both results.
-            let (max, sum) = match sums[row] {
-                0.0 => (0.0, 1.0),
-                sum => (maxima[row], sum),
-            };
-            factors[row] = sum.recip();
+            let (factor, logsumexp) = softmax.finish(row);
+            factors[row] = factor;
             // SAFETY: each query belongs to one tile, and each tile to one task.
-            unsafe { *self.logsumexp.element([token], head) = max + sum.ln() };
+            unsafe { *self.logsumexp.element([token], head) = logsumexp };
         }
         // SAFETY: as above.
         unsafe { out.store(simd, &self.out, tile, kv_head, &factors) };

@@ -139,7 +139,7 @@ impl Matrix {
                         match rows - row {
                             1 => product.strip::<S, 1>(simd, row),
                             2 | 3 => product.strip::<S, 2>(simd, row),
-                            // 8 rows need 19 registers.
+                            // 8 rows need 19 registers, which only AVX-512 has.
                             8.. if S::WIDTH == MAX_WIDTH => product.strip::<S, 8>(simd, row),
                             // Fewer than 4 rows cannot hide the latency of an FMA, so 8 rows are not split into 6 and 2.
                             4 | 5 | 8 | 9 => product.strip::<S, 4>(simd, row),
