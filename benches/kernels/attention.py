@@ -17,18 +17,22 @@ from ..measure import check, make_parser, print_rows, write
 
 #: (heads, key/value heads, head_dim) of SmolLM2-135M, Llama-3.2-1B and Qwen2.5-1.5B.
 HEADS = [(9, 3, 64), (32, 8, 64), (12, 2, 128)]
-#: (rows, tokens per row)
-BATCHES = [(8, 64), (2, 256), (2, 512), (1, 1024), (1, 2048)]
+#: Shorter rows are batched up to this many tokens.
+BATCH = 512
 TOLERANCE = {"float32": 1e-5, "bfloat16": 1e-2, "float16": 2e-3}
 MATMUL = 1024
 
 
 def fastest(candidates: dict[str, Callable[[], object]], seconds: float) -> dict[str, float]:
-    """Run the candidates round-robin, at least 3 times. Return the shortest CPU time of each, which a busy host inflates least."""
+    """Run the candidates round-robin, at least 3 times. Return the shortest CPU time of each, which a busy host inflates least.
+
+    An untimed call precedes each timed one, since in a model the inputs have just been computed and are in the cache.
+    """
     times: dict[str, list[float]] = {name: [] for name in candidates}
     deadline, rounds = time.thread_time() + seconds, 0
     while rounds < 3 or time.thread_time() < deadline:
         for name, call in candidates.items():
+            call()
             start = time.thread_time()
             call()
             times[name].append(time.thread_time() - start)
@@ -81,8 +85,9 @@ def measure(dtype: str, shape: tuple[int, int, int], rows: int, length: int, sec
 
 
 def main(arguments: list[str]) -> None:
-    parser = make_parser("attention", __doc__, seconds=1.0)
+    parser = make_parser("attention", __doc__, seconds=2.0)
     parser.add_argument("--dtypes", nargs="+", choices=list(TOLERANCE), default=["float32", "bfloat16"])
+    parser.add_argument("--tokens", nargs="+", type=int, default=[64, 256, 512, 1024, 2048], help="tokens per row")
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -90,7 +95,7 @@ def main(arguments: list[str]) -> None:
     def rows() -> Iterator[dict[str, Any]]:
         for dtype in options.dtypes:
             for shape in HEADS:
-                for batch in BATCHES:
-                    yield measure(dtype, shape, *batch, options.seconds)
+                for length in options.tokens:
+                    yield measure(dtype, shape, max(1, BATCH // length), length, options.seconds)
 
-    write(options.json, {"rows": print_rows(rows())})
+    write(options.json, {"attention": print_rows(rows())})

@@ -53,7 +53,7 @@ impl SoftmaxGradient {
         })
     }
 
-    /// `losses` is float32 [rows].
+    /// `losses` is float32, with one element per row.
     pub fn run(
         &self,
         isa: Isa,

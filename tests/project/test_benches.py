@@ -19,6 +19,7 @@ from tsugi_kpool.cli import bench
 
 #: Small sizes for the benchmarks that need neither a GPU nor several processes.
 SMALL = {
+    "attention": ["--tokens", "16", "--dtypes", "float32", "--seconds", "0.01"],
     "buffer": ["--numel", "1000", "--window", "3", "--seconds", "0.01"],
     "sparse": ["--numel", "100000", "--seconds", "0.01"],
     "pool": ["--few", "2", "--many", "3", "--active", "1", "--seconds", "0.01"],

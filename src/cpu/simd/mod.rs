@@ -1,7 +1,7 @@
 //! Float32 vectors of the CPU's full width, for kernels that compute more than dot products.
 //!
-//! [`Simd`] extends the loads, stores and multiplications of `Lanes` with the remaining arithmetic, and with AVX-512. A kernel
-//! is an `#[inline(always)]` function that is generic over `Simd`, computes on [`Vector`]s, and is called through `with_simd!`.
+//! `Simd` extends the loads, stores and multiplications of `Lanes` with the remaining arithmetic, and with AVX-512. A kernel
+//! is an `#[inline(always)]` function that is generic over `Simd`, computes on `Vector`s, and is called through `with_simd!`.
 
 #[cfg(target_arch = "aarch64")]
 mod arm;
