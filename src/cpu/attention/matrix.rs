@@ -253,21 +253,19 @@ impl<const T: bool> Product<'_, T> {
         row: usize,
         column: usize,
     ) {
-        let zero = simd.broadcast(0.0);
-        let mut sums = [[zero; VECTORS]; ROWS];
+        const UNROLL: usize = 4;
+        let mut sums = [[simd.broadcast(0.0); VECTORS]; ROWS];
         // SAFETY: every access is within the rows and columns that the caller guarantees.
         unsafe {
-            for k in 0..self.b.rows {
-                let mut right = [zero; VECTORS];
-                for (j, right) in right.iter_mut().enumerate() {
-                    *right = simd.read(self.b.at(k, column + j * S::WIDTH));
+            // Unrolling shares the address arithmetic, which otherwise makes up a third of the instructions.
+            let unrolled = self.b.rows - self.b.rows % UNROLL;
+            for group in 0..unrolled / UNROLL {
+                for k in 0..UNROLL {
+                    self.add_outer_product(simd, &mut sums, row, column, group * UNROLL + k);
                 }
-                for (i, sums) in sums.iter_mut().enumerate() {
-                    let left = simd.broadcast(*self.a.at(row + i, k));
-                    for (sum, right) in sums.iter_mut().zip(right) {
-                        *sum = simd.fma(left, right, *sum);
-                    }
-                }
+            }
+            for k in unrolled..self.b.rows {
+                self.add_outer_product(simd, &mut sums, row, column, k);
             }
             let c = self.c.add(row * self.c_stride + column);
             if self.accumulate {
@@ -281,6 +279,33 @@ impl<const T: bool> Product<'_, T> {
                 for (j, sum) in sums.iter().enumerate() {
                     simd.write(c.add(i * self.c_stride + j * S::WIDTH), *sum);
                 }
+            }
+        }
+    }
+
+    /// Adds the product of column `k` of `a` and row `k` of `b`.
+    ///
+    /// # Safety
+    /// As for `microkernel`, and `b` has row `k`.
+    #[inline(always)]
+    unsafe fn add_outer_product<S: Simd, const ROWS: usize, const VECTORS: usize>(
+        &self,
+        simd: S,
+        sums: &mut [[S::Register; VECTORS]; ROWS],
+        row: usize,
+        column: usize,
+        k: usize,
+    ) {
+        let mut right = [simd.broadcast(0.0); VECTORS];
+        for (j, right) in right.iter_mut().enumerate() {
+            // SAFETY: guaranteed by the caller.
+            *right = unsafe { simd.read(self.b.at(k, column + j * S::WIDTH)) };
+        }
+        for (i, sums) in sums.iter_mut().enumerate() {
+            // SAFETY: guaranteed by the caller.
+            let left = simd.broadcast(unsafe { *self.a.at(row + i, k) });
+            for (sum, right) in sums.iter_mut().zip(right) {
+                *sum = simd.fma(left, right, *sum);
             }
         }
     }
