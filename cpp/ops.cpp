@@ -73,7 +73,7 @@ std::tuple<Torch, List, List, List> gradients(const std::vector<Tensor>& out, si
 
 std::tuple<Torch, Torch> _lora_apply(
     Maybe base, Torch x, Maybe weight, Maybe bias, List a, List b, std::vector<double> scaling,
-    double dropout_p, Maybe rng, Maybe row_weights, bool every_row) {
+    double dropout_p, Maybe rng, Maybe row_weights, bool every_row, bool allow_int8) {
   const Borrow borrow_of(weight ? "lora_linear" : "lora_delta");
   const auto out = bridge::lora_apply({
       .base = borrow_of("base", base),
@@ -87,6 +87,7 @@ std::tuple<Torch, Torch> _lora_apply(
       .rng = borrow_of("rng", rng),
       .row_weights = borrow_of("row_weights", row_weights),
       .every_row = every_row,
+      .allow_int8 = allow_int8,
   });
   return {out->at(0).torch(), out->at(1).torch()};
 }
@@ -96,7 +97,7 @@ Torch lora_linear(
     double dropout_p, Maybe rng, Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::nullopt, std::move(x), std::move(weight), std::move(bias), std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false));
 }
 
 Torch lora_delta(
@@ -104,7 +105,7 @@ Torch lora_delta(
     Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::move(base), std::move(x), std::nullopt, std::nullopt, std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false));
 }
 
 Torch lora_shrink(Torch x, List a, double dropout_p, Maybe rng) {
@@ -144,7 +145,7 @@ List _lora_shrink_backward_(Torch dx, bool onto, Torch dh, Maybe x, List a) {
 std::unique_ptr<std::vector<Tensor>> backward(
     Maybe onto, Torch grad, Maybe x, Maybe h, Maybe weight, const List& a, const List& b,
     const std::vector<double>& scaling, double dropout_p, Maybe rng, bool need_x, bool need_a, bool need_b,
-    Maybe row_weights, bool need_weights) {
+    Maybe row_weights, bool need_weights, bool allow_int8) {
   const Borrow borrow_of("lora_backward");
   return bridge::lora_backward({
       .onto = borrow_of("dx", onto),
@@ -162,25 +163,26 @@ std::unique_ptr<std::vector<Tensor>> backward(
       .need_a = need_a,
       .need_b = need_b,
       .need_weights = need_weights,
+      .allow_int8 = allow_int8,
   });
 }
 
 std::tuple<Torch, List, List, List> _lora_backward(
     Torch grad, Maybe x, Maybe h, Maybe weight, List a, List b, std::vector<double> scaling,
     double dropout_p, Maybe rng, bool need_x, bool need_a, bool need_b, Maybe row_weights,
-    bool need_weights) {
+    bool need_weights, bool allow_int8) {
   const auto out = backward(
       std::nullopt, std::move(grad), std::move(x), std::move(h), std::move(weight), a, b, scaling, dropout_p,
-      std::move(rng), need_x, need_a, need_b, std::move(row_weights), need_weights);
+      std::move(rng), need_x, need_a, need_b, std::move(row_weights), need_weights, allow_int8);
   return gradients(*out, need_a ? a.size() : 0, need_b ? b.size() : 0);
 }
 
 std::tuple<List, List, List> _lora_backward_onto_(
     Torch dx, Torch grad, Maybe x, Maybe h, Maybe weight, List a, List b, std::vector<double> scaling,
-    double dropout_p, Maybe rng, bool need_a, bool need_b, Maybe row_weights, bool need_weights) {
+    double dropout_p, Maybe rng, bool need_a, bool need_b, Maybe row_weights, bool need_weights, bool allow_int8) {
   const auto out = backward(
       std::move(dx), std::move(grad), std::move(x), std::move(h), std::move(weight), a, b, scaling, dropout_p,
-      std::move(rng), true, need_a, need_b, std::move(row_weights), need_weights);
+      std::move(rng), true, need_a, need_b, std::move(row_weights), need_weights, allow_int8);
   const size_t for_a = need_a ? a.size() : 0, for_b = need_b ? b.size() : 0;
   return {release(*out, 0, for_a), release(*out, for_a, for_b), release(*out, for_a + for_b, out->size() - for_a - for_b)};
 }
@@ -190,7 +192,7 @@ std::tuple<Torch, List, List> lora_backward(
     double dropout_p, Maybe rng) {
   auto [dx, da, db, none] = _lora_backward(
       std::move(grad), std::move(x), std::move(h), std::move(weight), std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), true, true, true, std::nullopt, false);
+      std::move(scaling), dropout_p, std::move(rng), true, true, true, std::nullopt, false, false);
   return {std::move(dx), std::move(da), std::move(db)};
 }
 
@@ -266,7 +268,7 @@ std::tuple<Torch, List, List, List> _lora_experts_backward(
 // With adapters, followed by lora_delta: for one token a second call from Python costs as much as the matmul.
 Torch _quantized_linear(
     Torch x, List weight, Maybe bias, int64_t out_features, int64_t in_features, int64_t block_size, bool backward,
-    bool allow_int16, List a, List b, std::vector<double> scaling) {
+    bool allow_int16, List a, List b, std::vector<double> scaling, bool allow_int8) {
   const Borrow borrow_of("quantized_linear");
   const auto out = bridge::quantized_linear({
       .x = borrow_of("x", x),
@@ -277,6 +279,7 @@ Torch _quantized_linear(
       .block_size = block_size,
       .backward = backward,
       .allow_int16 = allow_int16,
+      .allow_int8 = allow_int8,
   });
   if (a.empty()) {
     return out->at(0).torch();
@@ -333,20 +336,20 @@ void sparse_add_(Torch sum, Torch message, double factor) {
 STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("lora_linear(Tensor x, Tensor weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
   m.def("lora_delta(Tensor base, Tensor x, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
-  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False) -> (Tensor, Tensor)");
+  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False) -> (Tensor, Tensor)");
   m.def("lora_shrink(Tensor x, Tensor[] A, float dropout_p=0.0, Tensor? rng=None) -> Tensor");
   m.def("lora_expand_(Tensor(a!) y, Tensor h, Tensor[] B, float[] scaling) -> ()");
   m.def("_lora_expand_over_(Tensor(a!) y, Tensor? src, Tensor h, Tensor[] B, float[] scaling) -> ()");
   m.def("_lora_expand_backward(Tensor grad, Tensor? h, Tensor[] B, float[] scaling, bool need_h) -> (Tensor, Tensor[])");
   m.def("_lora_shrink_backward_(Tensor(a!) dx, bool onto, Tensor dh, Tensor? x, Tensor[] A) -> Tensor[]");
   m.def("lora_backward(Tensor grad, Tensor x, Tensor h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor[], Tensor[])");
-  m.def("_lora_backward(Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
-  m.def("_lora_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False) -> (Tensor[], Tensor[], Tensor[])");
+  m.def("_lora_backward(Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
+  m.def("_lora_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor[], Tensor[], Tensor[])");
   m.def("lora_experts(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
   m.def("_lora_experts_apply(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False) -> (Tensor, Tensor)");
   m.def("_lora_experts_add_(Tensor(a!) y, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling) -> Tensor");
   m.def("_lora_experts_backward(Tensor grad, Tensor? x, Tensor? h, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
-  m.def("_quantized_linear(Tensor x, Tensor[] weight, Tensor? bias, int out_features, int in_features, int block_size, bool backward, bool allow_int16, Tensor[] A, Tensor[] B, float[] scaling) -> Tensor");
+  m.def("_quantized_linear(Tensor x, Tensor[] weight, Tensor? bias, int out_features, int in_features, int block_size, bool backward, bool allow_int16, Tensor[] A, Tensor[] B, float[] scaling, bool allow_int8=False) -> Tensor");
   m.def("sideband_accumulate_(Tensor(a!)[] sum, Tensor(b!) stats, Tensor(c!)[] grad, float weight=1.0, bool zero_grad=False) -> ()");
   m.def("sideband_stats(Tensor[] sum, Tensor stats) -> Tensor");
   m.def("sideband_drain_(Tensor(a!)[] sum, Tensor(b!) stats, Tensor(c!)[] grad, float scale) -> ()");

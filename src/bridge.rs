@@ -52,6 +52,7 @@ mod ffi {
         rng: &'a CxxVector<Tensor>,
         row_weights: &'a CxxVector<Tensor>,
         every_row: bool,
+        allow_int8: bool,
     }
 
     /// Arguments of `lora_backward`.
@@ -72,6 +73,7 @@ mod ffi {
         need_a: bool,
         need_b: bool,
         need_weights: bool,
+        allow_int8: bool,
     }
 
     /// Arguments of `lora_experts`.
@@ -118,6 +120,7 @@ mod ffi {
         block_size: i64,
         backward: bool,
         allow_int16: bool,
+        allow_int8: bool,
     }
 
     unsafe extern "C++" {
@@ -508,6 +511,7 @@ fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
             rng: rng.map(|rng| rng.view(op)).transpose()?,
             row_weights: optional_view(op, &row_weights)?,
             every_row: args.every_row,
+            allow_int8: args.allow_int8,
         })?;
         let sizes = x.get().sizes();
         let y = torch::empty(
@@ -746,6 +750,7 @@ fn lora_backward(args: &ffi::Backward<'_>) -> Result<Tensors> {
             need_a: args.need_a,
             need_b: args.need_b,
             need_weights: args.need_weights,
+            allow_int8: args.allow_int8,
         })?;
         let sizes = if args.need_x {
             with_last(grad.get().sizes(), call.in_features)
@@ -816,6 +821,7 @@ fn quantized_linear(args: &ffi::QuantizedLinear<'_>) -> Result<Tensors> {
             block_size: args.block_size,
             backward: args.backward,
             allow_int16: args.allow_int16,
+            allow_int8: args.allow_int8,
         })?;
         let sizes = with_last(x.get().sizes(), call.columns);
         let y = torch::empty(op, &sizes, x.get().dtype(), x.get())?;

@@ -50,12 +50,12 @@ pub fn threads() -> usize {
 }
 
 #[cfg(feature = "extension")]
-pub use crate::torch::allows_tf32;
+pub use crate::torch::float32_precision;
 
-/// Whether float32 matmuls may run with TF32-class precision.
+/// The reduced precision that float32 matmuls may run with, if any.
 #[cfg(not(feature = "extension"))]
-pub fn allows_tf32() -> bool {
-    false
+pub fn float32_precision() -> Option<crate::tensor::Precision> {
+    None
 }
 
 type Body<'a> = &'a (dyn Fn(Range<usize>) + Sync);

@@ -8,11 +8,12 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`ops`] | the operators, one per file: argument checks, CPU implementation, tests |
-//! | `ops::frozen` | dispatch of frozen matmuls to the int16 GEMM, the float32 GEMM or torch |
+//! | `ops::frozen` | dispatch of frozen matmuls to an integer GEMM, the float32 GEMM or torch |
 //! | `ops::zero_rows` | skipping all-zero gradient rows in the backward pass |
 //! | [`cuda`] | CUDA launch plans; with feature `cuda`, the kernels and driver bindings |
 //! | [`cpu`] | CPU matmul kernels and dtype conversions |
-//! | `cpu::int16` | block-scaled int16 GEMM for frozen weights |
+//! | [`cpu::choice`] | the table of which kernel runs on which CPU |
+//! | [`cpu::integer`] | block-scaled int16 and int8 GEMMs for frozen weights |
 //! | `cpu::quantized` | decoding of NF4, FP4 and int8 weights inside the matmul |
 //! | [`cpu::attention`] | causal attention over packed rows with shared prefixes |
 //! | [`philox`] | counter-based dropout masks |

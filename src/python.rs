@@ -12,12 +12,30 @@ mod simulation;
 mod trigger;
 
 use pyo3::prelude::*;
+use pyo3::types::IntoPyDict;
 
-/// Build and CPU information for `tsugi_kpool.doctor`.
+/// The passes in which the backend allows the int8 GEMM, from `TSUGI_KPOOL_INT8`.
+fn int8_mode() -> PyResult<&'static str> {
+    match std::env::var_os("TSUGI_KPOOL_INT8")
+        .unwrap_or_default()
+        .to_string_lossy()
+        .as_ref()
+    {
+        "off" => Ok("off"),
+        "" | "backward" => Ok("backward"),
+        "all" => Ok("all"),
+        other => Err(pyo3::exceptions::PyValueError::new_err(format!(
+            "TSUGI_KPOOL_INT8 is '{other}', expected one of 'off', 'backward', 'all'"
+        ))),
+    }
+}
+
+/// Build and CPU information. `kernels` and `int8_kernels` are this CPU's row of the table in `cpu::choice`, by dtype.
 #[pyfunction]
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
-    use crate::cpu::{instruction_set, int16_kernel, torch_product_is_fast};
-    use crate::tensor::DType;
+    use crate::cpu::choice::{DTYPES, cpu_class, fastest};
+    use crate::cpu::{instruction_set, torch_product_is_fast};
+    use crate::tensor::{DType, Precision};
     let info = pyo3::types::PyDict::new(py);
     info.set_item("version", env!("CARGO_PKG_VERSION"))?;
     info.set_item("instruction_set", instruction_set())?;
@@ -29,10 +47,38 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
         "torch_float16_product_is_fast",
         torch_product_is_fast(DType::F16),
     )?;
-    info.set_item("int16_kernel", int16_kernel().ok())?;
-    info.set_item("int16_unused_because", int16_kernel().err())?;
+    info.set_item("cpu_class", cpu_class())?;
+    let kernels = DTYPES.map(|dtype| {
+        (
+            dtype.to_string(),
+            fastest(dtype, Precision::High).to_string(),
+        )
+    });
+    info.set_item("kernels", kernels.into_py_dict(py)?)?;
+    let int8_kernel = |dtype: DType| {
+        let gemm = Some(fastest(dtype, Precision::Low)).filter(|gemm| gemm.is_int8())?;
+        Some((dtype.to_string(), gemm.to_string()))
+    };
+    let int8_kernels = DTYPES
+        .into_iter()
+        .filter_map(int8_kernel)
+        .into_py_dict(py)?;
+    let mode = int8_mode()?;
+    info.set_item("int8", if int8_kernels.is_empty() { "off" } else { mode })?;
+    info.set_item("int8_kernels", int8_kernels)?;
     info.set_item("cuda_kernels", cfg!(feature = "cuda"))?;
     Ok(info)
+}
+
+/// Times the CPU kernels for frozen matmuls, and returns each dtype's name with a verdict for `doctor`.
+#[pyfunction]
+fn check_matmuls() -> PyResult<Vec<(String, String)>> {
+    let check = |dtype: crate::tensor::DType| {
+        Ok((dtype.to_string(), crate::ops::kernel_check::report(dtype)?))
+    };
+    let reports: crate::error::Result<_> =
+        crate::cpu::choice::DTYPES.into_iter().map(check).collect();
+    reports.map_err(|error| pyo3::exceptions::PyRuntimeError::new_err(error.to_string()))
 }
 
 /// Resources of each kernel: (name, architecture, registers, spilled bytes, static shared memory bytes).
@@ -104,5 +150,6 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(kernel_resources, module)?)?;
     #[cfg(feature = "cuda")]
     module.add_function(wrap_pyfunction!(plan_for, module)?)?;
+    module.add_function(wrap_pyfunction!(check_matmuls, module)?)?;
     module.add_function(wrap_pyfunction!(build_info, module)?)
 }

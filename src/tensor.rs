@@ -573,6 +573,15 @@ pub fn require_float(op: &'static str, name: &str, tensor: &TensorRef<'_>) -> Re
     );
 }
 
+/// The lowest precision that the caller of a matmul accepts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Precision {
+    /// TF32-class, which is finer than a 16-bit dtype.
+    High,
+    /// About 1%, which is enough for input gradients.
+    Low,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

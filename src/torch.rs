@@ -12,7 +12,7 @@
 
 use crate::error::{Error, Result};
 use crate::memory::{self, Facts};
-use crate::tensor::{DType, DenseProduct, Device, Mat, TensorMut, TensorRef};
+use crate::tensor::{DType, DenseProduct, Device, Mat, Precision, TensorMut, TensorRef};
 use cxx::{CxxVector, UniquePtr};
 use std::ops::Range;
 
@@ -361,19 +361,23 @@ pub fn threads() -> usize {
     ffi::num_threads() as usize
 }
 
-/// Whether `torch.set_float32_matmul_precision` allows TF32-class precision on the CPU.
+/// The reduced precision that `torch.set_float32_matmul_precision` allows on the CPU, if any.
 ///
 /// The stable ABI has no getter, so this asks Python, which takes about 1 us. Reading the setting when the kernel runs keeps it
 /// right in compiled graphs and in inference mode, where no Python kernel is called.
-pub fn allows_tf32() -> bool {
+pub fn float32_precision() -> Option<Precision> {
     use pyo3::prelude::*;
     static GETTER: pyo3::sync::PyOnceLock<Py<PyAny>> = pyo3::sync::PyOnceLock::new();
-    let ask = |py: Python<'_>| -> PyResult<bool> {
+    let ask = |py: Python<'_>| -> PyResult<Option<Precision>> {
         let getter = GETTER.import(py, "torch._C", "_get_fp32_precision_getter")?;
         let precision: String = getter.call1(("mkldnn", "matmul"))?.extract()?;
-        Ok(matches!(precision.as_str(), "tf32" | "bf16"))
+        Ok(match precision.as_str() {
+            "tf32" => Some(Precision::High),
+            "bf16" => Some(Precision::Low),
+            _ => None,
+        })
     };
-    Python::try_attach(|py| ask(py).unwrap_or(false)).unwrap_or(false)
+    Python::try_attach(ask)?.ok()?
 }
 
 /// Whether this process is a forked child, in which torch's threads do not exist.

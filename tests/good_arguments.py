@@ -110,6 +110,7 @@ class _Family:
             "need_B": dice.random() < 0.6,
             "row_weights": self.row_weights(lead, len(ranks)),
             "every_row": dice.random() < 0.5,
+            "allow_int8": False,
             "dx": normal(*lead, inputs, dtype=dtype),
         }
         values["need_weights"] = values["row_weights"] is not None and dice.random() < 0.5

@@ -37,8 +37,8 @@ WORKLOADS = ("full", "padded", "1b", "nf4")
 TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
 
 
-def text_tokens() -> Tensor:
-    tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
+def text_tokens(model: str = MODEL) -> Tensor:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model)
     return torch.tensor(tokenizer(read(packaged_text("hamlet_gut.txt")))["input_ids"])
 
 

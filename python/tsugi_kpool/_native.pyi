@@ -7,6 +7,7 @@ import numpy.typing as npt
 
 __version__: str
 
+def check_matmuls() -> list[tuple[str, str]]: ...
 def build_info() -> dict[str, object]:
     """Return the version, the instruction set, which 16-bit matmuls are fast in torch, and CUDA support."""
 

@@ -48,6 +48,18 @@ pub(super) trait Lanes: Copy {
     /// # Safety
     /// `to` points to eight elements that this thread may write.
     unsafe fn store<E: Stored>(self, to: *mut E, value: Self::Vector);
+    /// The columns of a matrix of eight rows and four columns.
+    ///
+    /// # Safety
+    /// `from` points to such a matrix, whose rows are `stride` elements apart.
+    #[inline(always)]
+    unsafe fn load_columns(self, from: *const f32, stride: usize) -> [Self::Vector; 4] {
+        // SAFETY: guaranteed by the caller.
+        std::array::from_fn(|j| unsafe {
+            let column: [f32; LANES] = std::array::from_fn(|i| *from.add(i * stride + j));
+            self.load(column.as_ptr())
+        })
+    }
     /// a b
     fn mul(self, a: Self::Vector, b: Self::Vector) -> Self::Vector;
     /// The values of `NIBBLES` consecutive codes.
@@ -234,6 +246,30 @@ mod x86 {
                         _mm256_loadu_ps(wide.as_ptr())
                     }
                 }
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn load_columns(self, from: *const f32, stride: usize) -> [__m256; 4] {
+            unsafe {
+                let mut r = [_mm256_setzero_ps(); 4];
+                for (i, r) in r.iter_mut().enumerate() {
+                    *r = _mm256_loadu2_m128(from.add((i + 4) * stride), from.add(i * stride));
+                }
+                let (a, b) = (
+                    _mm256_unpacklo_ps(r[0], r[1]),
+                    _mm256_unpacklo_ps(r[2], r[3]),
+                );
+                let (c, d) = (
+                    _mm256_unpackhi_ps(r[0], r[1]),
+                    _mm256_unpackhi_ps(r[2], r[3]),
+                );
+                [
+                    _mm256_shuffle_ps::<0x44>(a, b),
+                    _mm256_shuffle_ps::<0xee>(a, b),
+                    _mm256_shuffle_ps::<0x44>(c, d),
+                    _mm256_shuffle_ps::<0xee>(c, d),
+                ]
             }
         }
 

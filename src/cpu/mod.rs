@@ -1,13 +1,13 @@
-//! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the int16 GEMM for frozen weights.
+//! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the integer GEMMs for frozen weights.
 
 pub mod attention;
+pub mod choice;
 pub mod dense;
 mod features;
 pub(crate) mod few_rows;
 pub mod gemm;
 pub(crate) mod grouped;
-#[cfg(target_arch = "x86_64")]
-pub mod int16;
+pub mod integer;
 mod lanes;
 pub mod num;
 pub mod quantized;
@@ -15,8 +15,8 @@ pub mod rows;
 pub mod simd;
 pub mod weight;
 
-pub use features::torch_product_is_fast;
-pub(crate) use features::torch_thin_product_is_faster;
+pub use choice::torch_product_is_fast;
+pub(crate) use choice::torch_thin_product_is_faster;
 
 use crate::error::{Error, Result};
 use pulp::Arch;
@@ -33,14 +33,6 @@ pub fn instruction_set() -> &'static str {
         Arch::Neon(_) => "NEON",
         _ => "scalar",
     }
-}
-
-/// The instruction set of the int16 GEMM, or the reason why it is not used on this CPU.
-pub fn int16_kernel() -> std::result::Result<&'static str, &'static str> {
-    #[cfg(target_arch = "x86_64")]
-    return int16::Kernel::selected().map(int16::Kernel::name);
-    #[cfg(not(target_arch = "x86_64"))]
-    Err("it is implemented for x86-64 only")
 }
 
 /// Allocates `count` zeros. Returns an error instead of aborting if memory runs out.

@@ -66,13 +66,7 @@ impl Quantized<'_> {
 
     /// Decodes `out.len()` elements in row-major order, starting at (`row`, `column`).
     #[inline(always)]
-    pub(super) fn decode<L: Lanes>(
-        &self,
-        lanes: L,
-        row: usize,
-        column: usize,
-        mut out: &mut [f32],
-    ) {
+    fn decode<L: Lanes>(&self, lanes: L, row: usize, column: usize, mut out: &mut [f32]) {
         let mut at = row * self.cols + column;
         let mut block = if self.block_size.is_power_of_two() {
             at >> self.block_size.trailing_zeros()
@@ -95,6 +89,49 @@ impl Quantized<'_> {
                 }
             }
             (at, block, out) = (at + count, block + 1, rest);
+        }
+    }
+
+    /// Whether every `NIBBLES` elements from the start of a row on share a scale, which a shift finds.
+    #[inline(always)]
+    fn is_aligned(&self) -> bool {
+        self.cols.is_multiple_of(NIBBLES)
+            && self.block_size.is_power_of_two()
+            && self.block_size >= NIBBLES
+    }
+
+    /// Decodes `columns` of the rows from `first` on into the start of each row of `out`.
+    #[inline(always)]
+    pub(super) fn decode_tile<L: Lanes, const WIDTH: usize>(
+        &self,
+        lanes: L,
+        first: usize,
+        columns: Range<usize>,
+        out: &mut [[f32; WIDTH]],
+    ) {
+        let is_whole = columns.len() == WIDTH && (WIDTH | columns.start).is_multiple_of(NIBBLES);
+        match self.codes {
+            // The rows of a tile are so short that `decode` would spend most of its time finding their blocks.
+            Codes::Nibbles(bytes, table) if is_whole && self.is_aligned() => {
+                let (groups, shift) = (bytes.as_chunks().0, self.block_size.trailing_zeros());
+                for (row, out) in (first..).zip(out) {
+                    for (i, out) in out.as_chunks_mut().0.iter_mut().enumerate() {
+                        let at = row * self.cols + columns.start + i * NIBBLES;
+                        decode_group(
+                            lanes,
+                            &groups[at / NIBBLES],
+                            &table,
+                            self.scale(at >> shift),
+                            out,
+                        );
+                    }
+                }
+            }
+            _ => {
+                for (row, out) in (first..).zip(out) {
+                    self.decode(lanes, row, columns.start, &mut out[..columns.len()]);
+                }
+            }
         }
     }
 
@@ -140,11 +177,8 @@ impl Quantized<'_> {
         parallel_for(op, self.rows.div_ceil(GROUP), grain, &|groups| {
             let rows = groups.start * GROUP..self.rows.min(groups.end * GROUP);
             let mut sums = Lines::piece(x.rows, rows.len());
-            let is_aligned = k.is_multiple_of(NIBBLES)
-                && self.block_size.is_power_of_two()
-                && self.block_size >= NIBBLES;
             match &self.codes {
-                Codes::Nibbles(bytes, table) if x.rows == 1 && is_aligned => {
+                Codes::Nibbles(bytes, table) if x.rows == 1 && self.is_aligned() => {
                     sums.iter_mut().for_each(|out| {
                         self.nibble_dots((bytes, table), tokens.line(0), rows.start, out)
                     });
@@ -225,7 +259,6 @@ impl Quantized<'_> {
     }
 
     /// See [`Weight::memory`](super::weight::Weight::memory).
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn memory(&self, row: usize, columns: Range<usize>) -> (*const u8, isize, usize) {
         let (bytes, per_byte) = match self.codes {
             Codes::Nibbles(bytes, _) => (bytes, 2),
@@ -256,20 +289,32 @@ fn decode_nibbles<L: Lanes>(
     if at.is_multiple_of(2) {
         let groups = bytes[at / 2..(at + out.len()) / 2].as_chunks().0;
         for (group, out) in groups.iter().zip(out.as_chunks_mut::<NIBBLES>().0) {
-            let values = lanes.decode_nibbles(group, table);
-            for i in 0..4 {
-                // SAFETY: four vectors are `NIBBLES` values.
-                unsafe {
-                    lanes.store(
-                        out.as_mut_ptr().add(i * LANES),
-                        lanes.mul(values[i], lanes.splat(scale)),
-                    )
-                };
-            }
+            decode_group(lanes, group, table, scale, out);
             done += NIBBLES;
         }
     }
     for (i, value) in out.iter_mut().enumerate().skip(done) {
         *value = scale * table.get(bytes, at + i);
+    }
+}
+
+/// [`decode_nibbles`] for one group of whole bytes.
+#[inline(always)]
+fn decode_group<L: Lanes>(
+    lanes: L,
+    group: &[u8; NIBBLES / 2],
+    table: &NibbleTable,
+    scale: f32,
+    out: &mut [f32; NIBBLES],
+) {
+    let values = lanes.decode_nibbles(group, table);
+    for i in 0..4 {
+        // SAFETY: four vectors are `NIBBLES` values.
+        unsafe {
+            lanes.store(
+                out.as_mut_ptr().add(i * LANES),
+                lanes.mul(values[i], lanes.splat(scale)),
+            )
+        };
     }
 }

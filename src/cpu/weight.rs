@@ -20,6 +20,8 @@ pub struct Matmul<'a> {
     pub accumulate: bool,
     /// Whether the caller accepts TF32-class precision for float32, whatever torch's setting.
     pub allow_int16: bool,
+    /// Whether the caller accepts an error of about 1%. A dense float32 weight also needs torch's setting `"medium"`.
+    pub allow_int8: bool,
 }
 
 impl<'a> Matmul<'a> {
@@ -34,6 +36,7 @@ impl<'a> Matmul<'a> {
             out,
             accumulate: false,
             allow_int16: false,
+            allow_int8: false,
         }
     }
 
@@ -96,7 +99,6 @@ impl Weight<'_> {
 
     /// Converts `rows` by `columns` of a row-major matrix to float32 and pads the rest of `out` with zeros.
     #[inline(always)]
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn load_tile<L: Lanes, const WIDTH: usize>(
         &self,
         lanes: L,
@@ -125,17 +127,12 @@ impl Weight<'_> {
                     load_line(mat, row, columns.start, 1.0, &mut out[..columns.len()]);
                 }
             }
-            Weight::Quantized(matrix) => {
-                for (row, out) in rows.zip(out) {
-                    matrix.decode(lanes, row, columns.start, &mut out[..columns.len()]);
-                }
-            }
+            Weight::Quantized(matrix) => matrix.decode_tile(lanes, rows.start, columns, out),
             Weight::Transposed(_) => unreachable!("tiles are loaded from row-major matrices"),
         }
     }
 
     /// For prefetching a row-major matrix: the address of `columns` in `row`, the row stride and the length, both in bytes.
-    #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code))] // used by the int16 GEMM
     pub(super) fn memory(&self, row: usize, columns: Range<usize>) -> (*const u8, isize, usize) {
         match self {
             Weight::Dense(mat) if mat.cs == 1 => {

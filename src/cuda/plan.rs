@@ -166,6 +166,7 @@ fn of_linear(machine: &Recorder, layer: &Layer<'_>, rng: Option<TensorRef<'_>>) 
         rng,
         row_weights: None,
         every_row: false,
+        allow_int8: false,
     })?;
     let mask = mask(layer, rng.as_ref());
     let (y_rows, h_rows) = (y.rows(X)?, h.rows(call.h_dtype)?);
@@ -184,6 +185,7 @@ fn of_linear(machine: &Recorder, layer: &Layer<'_>, rng: Option<TensorRef<'_>>) 
         need_b: true,
         row_weights: None,
         need_weights: false,
+        allow_int8: false,
     })?;
     let gradients = |shapes: &[Shape]| -> Result<Vec<_>> {
         shapes.iter().map(|s| s.rows(layer.adapters)).collect()

@@ -3,13 +3,17 @@
 use super::arguments::Adapters;
 use super::few_rows;
 use super::scratch::{Scratch, copy_rows};
+use crate::cpu::choice::fastest;
 use crate::cpu::dense::dense_product;
 use crate::cpu::gemm::{Out, Parts, Plain, gemm};
+use crate::cpu::integer::{self, Kernel};
 use crate::cpu::quantized::Quantized;
 use crate::cpu::weight::{Matmul, Weight};
-use crate::cpu::{int16_kernel, torch_product_is_fast, torch_thin_product_is_faster};
+use crate::cpu::{torch_product_is_fast, torch_thin_product_is_faster};
 use crate::error::Result;
-use crate::tensor::{DType, DenseProduct, Mat, MatMut};
+use crate::host::float32_precision;
+use crate::tensor::{DType, DenseProduct, Mat, MatMut, Precision};
+use std::cell::LazyCell;
 use std::ops::Range;
 
 /// Rows from which this crate's float32 GEMM beats torch's scalar fallback for bfloat16 and float16.
@@ -19,47 +23,58 @@ const MAX_SHORT_ROWS: usize = 64;
 /// Rows, and input and output features, from which the int16 GEMM beats floating point.
 const MIN_INT16_ROWS: usize = 17;
 const MIN_INT16_WIDTH: usize = 64;
+/// The same for the int8 GEMM against the int16 GEMM and bfloat16 instructions.
+const MIN_INT8_ROWS: usize = 64;
+const MIN_INT8_WIDTH: usize = 128;
 /// Most rows for which a quantized weight is multiplied straight from its codes.
 const MAX_DECODE_ROWS: usize = 8;
 /// Elements of a quantized weight that are decoded at once for a floating-point GEMM.
 const PANEL_ELEMENTS: usize = 1 << 19;
 
 impl Matmul<'_> {
-    /// Runs on the fastest kernel that the dtype and torch's precision setting allow.
+    /// Runs on the fastest kernel that the caller, the dtype and torch's precision setting allow.
     pub(crate) fn run(&self) -> Result<()> {
-        self.run_on(self.uses_int16())
+        self.run_on(self.integer_kernel())
     }
 
-    /// [`Matmul::run`] for a caller that has called [`Matmul::uses_int16`], which may have to take the GIL.
-    pub(crate) fn run_on(&self, int16: bool) -> Result<()> {
+    /// [`Matmul::run`] for a caller that has called [`Matmul::integer_kernel`], which may have to take the GIL.
+    pub(crate) fn run_on(&self, kernel: Option<Kernel>) -> Result<()> {
         if self.x.rows == 0 {
             return Ok(());
         }
-        #[cfg(target_arch = "x86_64")]
-        if int16 && let Ok(kernel) = crate::cpu::int16::Kernel::selected() {
-            let mut skipped = crate::cpu::int16::gemm(kernel, self)?.into_iter();
-            return skipped
-                .try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns));
-        }
-        #[cfg(not(target_arch = "x86_64"))]
-        debug_assert!(!int16);
-        self.in_floating_point(0..self.out.mat().cols)
+        let Some(kernel) = kernel else {
+            return self.in_floating_point(0..self.out.mat().cols);
+        };
+        let mut skipped = integer::gemm(kernel, self)?.into_iter();
+        skipped.try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
     }
 
-    /// Whether the int16 GEMM is allowed, and the matrices are large enough to pay for quantizing them.
-    pub(crate) fn uses_int16(&self) -> bool {
-        let min_rows = match self.weight {
-            Weight::Dense(_) => MIN_INT16_ROWS,
-            _ => MAX_DECODE_ROWS + 1,
+    /// The integer kernel to use, if one is allowed and the matrices are large enough to pay for quantizing them.
+    pub(crate) fn integer_kernel(&self) -> Option<Kernel> {
+        let (dtype, is_dense) = (self.x.dtype, matches!(self.weight, Weight::Dense(_)));
+        let (rows, width) = (self.x.rows, self.x.cols.min(self.out.mat().cols));
+        let min_rows = if is_dense {
+            MIN_INT16_ROWS
+        } else {
+            MAX_DECODE_ROWS + 1
         };
-        let pays =
-            self.x.rows >= min_rows && self.x.cols.min(self.out.mat().cols) >= MIN_INT16_WIDTH;
-        let allowed = || match self.x.dtype {
-            DType::BF16 | DType::F16 => true,
-            DType::F32 => self.allow_int16 || crate::host::allows_tf32(),
-            _ => false,
-        };
-        pays && int16_kernel().is_ok() && allowed()
+        if rows < min_rows || width < MIN_INT16_WIDTH {
+            return None;
+        }
+        let setting = LazyCell::new(|| match dtype {
+            DType::F32 => float32_precision(),
+            _ => Some(Precision::Low),
+        });
+        let int8_pays = rows >= MIN_INT8_ROWS && width >= MIN_INT8_WIDTH;
+        if self.allow_int8
+            && int8_pays
+            && let Some(kernel) = fastest(dtype, Precision::Low).integer()
+            && (!is_dense || *setting == Some(Precision::Low))
+        {
+            return Some(kernel);
+        }
+        let kernel = fastest(dtype, Precision::High).integer();
+        kernel.filter(|_| self.allow_int16 || setting.is_some())
     }
 
     /// Computes these output columns in floating point.

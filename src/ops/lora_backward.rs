@@ -16,6 +16,7 @@ use super::row_weights::{self, RowWeights, Weighing, fill_zero};
 use super::scratch::Scratch;
 use super::torch_products;
 use super::zero_rows::Tokens;
+use crate::cpu::integer::Kernel;
 use crate::cpu::num::Real;
 use crate::cpu::weight::{LowRank, Matmul, Weight};
 use crate::cpu::zeros;
@@ -43,6 +44,8 @@ pub struct Args<'a> {
     pub need_a: bool,
     pub need_b: bool,
     pub need_weights: bool,
+    /// Whether dY W may run in int8 on the CPU.
+    pub allow_int8: bool,
 }
 
 /// A validated call.
@@ -57,6 +60,7 @@ pub struct Call {
     pub adapters: Adapters,
     pub dropout: Vec<Option<Dropout>>,
     pub row_weights: Option<RowWeights>,
+    allow_int8: bool,
 }
 
 pub fn check(args: &Args<'_>) -> Result<Call> {
@@ -150,6 +154,7 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
         weight,
         adapters,
         dropout,
+        allow_int8: args.allow_int8,
     })
 }
 
@@ -236,11 +241,11 @@ impl Call {
                     ..out.clone()
                 };
                 if let Some(matmul) = self.base_matmul(tokens) {
-                    let int16 = matmul.uses_int16();
-                    if int16 && T::DTYPE == DType::F32 && self.adapters.total_r() > 0 {
-                        return call.fused(matmul, &out);
+                    let kernel = matmul.integer_kernel();
+                    if kernel.is_some() && T::DTYPE == DType::F32 && self.adapters.total_r() > 0 {
+                        return call.fused(matmul, kernel, &out);
                     }
-                    matmul.run_on(int16)?;
+                    matmul.run_on(kernel)?;
                 }
                 call.adapters_part::<T>(None, &out, onto_x)
             });
@@ -266,12 +271,13 @@ impl Call {
     fn base_matmul(&self, tokens: &Tokens) -> Option<Matmul<'static>> {
         Some(Matmul {
             accumulate: tokens.accumulate,
+            allow_int8: self.allow_int8,
             ..Matmul::new(OP, tokens.grad, Weight::Dense(self.weight?), tokens.dx?)
         })
     }
 
     /// All gradients, with the adapters' part of dX added inside the base matmul. That saves a pass over dX and a rounding.
-    fn fused(&self, base: Matmul<'_>, out: &Gradients) -> Result<()> {
+    fn fused(&self, base: Matmul<'_>, kernel: Option<Kernel>, out: &Gradients) -> Result<()> {
         let adapters = &self.adapters;
         let mut memory = Scratch::new(OP, DType::F32, self.grad.rows, adapters.total_r())?;
         let dh = memory.mat();
@@ -291,7 +297,7 @@ impl Call {
             left,
             factors: &factors,
         });
-        Matmul { low_rank, ..base }.run_on(true)
+        Matmul { low_rank, ..base }.run_on(kernel)
     }
 
     /// The adapters' gradients when each applies to its own rows.
@@ -316,6 +322,7 @@ impl Call {
                     x: part.x,
                     h: part.h,
                     in_features: self.in_features,
+                    allow_int8: false,
                     weight: None,
                     dropout: vec![None; range.len()],
                     adapters: part.adapters,

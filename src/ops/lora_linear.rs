@@ -41,6 +41,7 @@ pub struct Call {
     pub row_weights: Option<RowWeights>,
     pub h_dtype: DType,
     pub out_features: usize,
+    allow_int8: bool,
 }
 
 /// Arguments of both operators: exactly one of `base` and `weight` is given.
@@ -57,6 +58,8 @@ pub struct Args<'a> {
     pub row_weights: Option<TensorRef<'a>>,
     /// Also computes H in rows of weight 0, which the weights' gradient needs.
     pub every_row: bool,
+    /// Whether the frozen matmul may run in int8 on the CPU.
+    pub allow_int8: bool,
 }
 
 pub fn check(args: &Args<'_>) -> Result<Call> {
@@ -143,6 +146,7 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
         adapters,
         dropout,
         out_features,
+        allow_int8: args.allow_int8,
     })
 }
 
@@ -171,12 +175,16 @@ impl Call {
             Base::Weight(weight, bias) => {
                 let mut matmul = Matmul {
                     bias,
+                    allow_int8: self.allow_int8,
                     ..Matmul::new(op, x, Weight::Dense(weight.t()), y)
                 };
-                let int16 = matmul.uses_int16();
-                if int16 && self.row_weights.is_none() && h.mat().cols > 0 && T::DTYPE == DType::F32
+                let kernel = matmul.integer_kernel();
+                if kernel.is_some()
+                    && self.row_weights.is_none()
+                    && h.mat().cols > 0
+                    && T::DTYPE == DType::F32
                 {
-                    // The int16 GEMM adds the adapters to each tile, which saves a pass over Y and a rounding.
+                    // An integer GEMM adds the adapters to each tile, which saves a pass over Y and a rounding.
                     shrink::<T>(op, x, adapters, &self.dropout, h)?;
                     let b = adapters.b.iter().map(|b| b.t());
                     let factors: Vec<_> = b.zip(adapters.scaling.iter().copied()).collect();
@@ -184,9 +192,9 @@ impl Call {
                         left: *h.mat(),
                         factors: &factors,
                     });
-                    return matmul.run_on(true);
+                    return matmul.run_on(kernel);
                 }
-                matmul.run_on(int16)?;
+                matmul.run_on(kernel)?;
             }
             Base::Output(base) => copy_rows(op, y, |row| base.at_row(row))?,
         }
@@ -283,6 +291,7 @@ mod tests {
                 rng: None,
                 row_weights: None,
                 every_row: false,
+                allow_int8: false,
             })
             .unwrap();
             call.run(y.view_mut().rows().unwrap(), h.view_mut().rows().unwrap())
@@ -337,6 +346,7 @@ mod tests {
             rng: None,
             row_weights: None,
             every_row: false,
+            allow_int8: false,
         };
         let text = |args: &Args<'_>| check(args).err().unwrap().to_string();
         assert!(text(&args).starts_with("lora_linear: x is [5, 6] but A[0] is [3, 7]"));

@@ -7,7 +7,8 @@
 //! - `activations`: checks and threading for attention, RMSNorm, RoPE, the gated activation and the loss
 //! - [`row_weights`]: per-row adapter weights
 //! - [`sparse_format`]: the message of the variance trigger
-//! - `frozen`: the frozen matmul, on `cpu::int16` where possible ([`quantized_linear`] adds `cpu::quantized`)
+//! - `frozen`: the frozen matmul, on `cpu::integer` where possible ([`quantized_linear`] adds `cpu::quantized`)
+//! - [`kernel_check`]: timing its candidates for `doctor`
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
@@ -18,6 +19,7 @@ pub mod buffer_variance;
 mod few_rows;
 mod frozen;
 pub mod gated;
+pub mod kernel_check;
 pub mod lora_backward;
 pub mod lora_expand;
 pub mod lora_experts;

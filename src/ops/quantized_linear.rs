@@ -27,6 +27,8 @@ pub struct Args<'a> {
     pub backward: bool,
     /// Whether TF32-class precision is acceptable for float32, whatever torch's setting.
     pub allow_int16: bool,
+    /// Whether the matmul may run in int8.
+    pub allow_int8: bool,
 }
 
 /// A checked call.
@@ -36,6 +38,7 @@ pub struct Call<'a> {
     bias: Option<Mat>,
     backward: bool,
     allow_int16: bool,
+    allow_int8: bool,
     /// The last size of the result.
     pub columns: usize,
 }
@@ -80,6 +83,7 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
         bias: args.bias.and_then(|bias| bias.rows()),
         backward: args.backward,
         allow_int16: args.allow_int16,
+        allow_int8: args.allow_int8,
         columns,
     })
 }
@@ -146,6 +150,7 @@ impl Call<'_> {
             let matmul = Matmul {
                 bias: self.bias,
                 allow_int16: self.allow_int16,
+                allow_int8: self.allow_int8,
                 ..Matmul::new(OP, x, weight, out)
             };
             matmul.run()

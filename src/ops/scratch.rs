@@ -27,6 +27,10 @@ impl Scratch {
         })
     }
 
+    pub fn fill(&mut self, value: f32) {
+        with_float!(self.dtype, E => bytemuck::cast_slice_mut(&mut self.data).fill(E::narrow(value)));
+    }
+
     pub fn mat(&mut self) -> MatMut {
         self.reshaped(self.rows, self.cols)
     }

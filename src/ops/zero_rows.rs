@@ -5,8 +5,9 @@
 //! along with the others: if its dX is not zero, a weight is not finite and nothing is skipped.
 
 use super::scratch::{Scratch, copy_row, copy_rows};
+use crate::cpu::choice::has_matrix_units;
 use crate::cpu::gemm::load_line;
-use crate::cpu::{room, torch_product_is_fast, vectorized};
+use crate::cpu::{room, vectorized};
 use crate::error::Result;
 use crate::tensor::{Mat, MatMut};
 use crate::with_float;
@@ -39,9 +40,8 @@ impl Tokens {
         if m < MIN_ROWS {
             return backward(self);
         }
-        let has_matrix_units =
-            self.grad.dtype.size() == 2 && torch_product_is_fast(self.grad.dtype);
-        let min_skipped = m / if dense && !has_matrix_units { 8 } else { 2 };
+        let is_costly = dense && !has_matrix_units(self.grad.dtype);
+        let min_skipped = m / if is_costly { 8 } else { 2 };
         let mut keep = room(op, m)?;
         keep.extend((0..m).map(|row| !is_zero(&self.grad, row)));
         let skips_enough = |keep: &[bool]| keep.iter().filter(|keep| !**keep).count() > min_skipped;

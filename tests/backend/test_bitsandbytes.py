@@ -9,6 +9,7 @@ from torch import nn
 
 from peft_models import lora_model
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend import quantized
 
 bnb = pytest.importorskip("bitsandbytes")
 pytestmark = pytest.mark.filterwarnings("ignore")  # bitsandbytes' own
@@ -187,7 +188,7 @@ def test_training_continues_after_a_merge_in_inference_mode(format):
 
 
 def test_compute_dtype_is_followed_where_it_is_fast(monkeypatch):
-    monkeypatch.setattr("tsugi_kpool.backend.quantized._HAS_BFLOAT16", True)
+    monkeypatch.setitem(quantized.KERNELS, torch.bfloat16, "torch")
     model = lora_model(Model("nf4", 64, 64, torch.bfloat16), count=1, targets=["first"])
     use_backend(model)
     layer, x = model.base_model.model.first.base_layer, torch.randn(40, 64)

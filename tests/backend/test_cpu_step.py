@@ -13,8 +13,9 @@ from moe_models import adapted_moe
 from peft_models import lora_model, tiny_llama
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import frozen
+from tsugi_kpool.backend.quantized import KERNELS
 
-needs_int16 = pytest.mark.skipif(frozen.INT16_KERNEL is None, reason="the int16 GEMM is not used on this CPU")
+needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not used on this CPU")
 VOCABULARY = 4096
 IDS = torch.randint(0, VOCABULARY, (3, 32), generator=torch.Generator().manual_seed(1))
 MASK = torch.arange(32) < torch.tensor([32, 20, 9])[:, None]
@@ -82,7 +83,7 @@ def test_float32_is_reduced_only_on_request(config, batch, precision):
     precision("high")
     ours = step(model, batch)
     assert error(ours[0], truth[0]) < 1e-5 and 3e-6 < error(ours[1], truth[1]) < 1e-3
-    assert report.layers[0].kernel == report.frozen[0].kernel == f"int16 GEMM ({frozen.INT16_KERNEL})"
+    assert report.layers[0].kernel == report.frozen[0].kernel == KERNELS[torch.float32]
 
 
 @needs_int16

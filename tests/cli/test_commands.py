@@ -96,7 +96,7 @@ def test_invalid_peft_type_is_named(tmp_path, capsys, kind, expected):
 
 
 def test_doctor_reports_slow_dtype(folder, tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr(doctor, "is_slow", lambda dtype: dtype is torch.bfloat16)
+    monkeypatch.setattr(doctor, "SLOW_DTYPES", {torch.bfloat16})
     config = LlamaForCausalLM.from_pretrained(folder / "base").config
     for dtype, count in ((torch.bfloat16, 1), (torch.float32, 0)):
         config.dtype = dtype

@@ -280,7 +280,7 @@ def test_all_adapters_is_the_mean_over_groups():
 def test_doctor_describes_installation(capsys):
     assert main(["doctor"]) == 0
     printed = capsys.readouterr().out
-    for word in ("native", "torch", "peft", "processor", "threads", "GPU"):
+    for word in ("native", "torch", "peft", "processor", "CPU class", "bfloat16", "threads", "GPU"):
         assert f"\n{word} " in printed
     assert printed.count("accelerated; ") >= len(doctor.DTYPE_PAIRS)
 

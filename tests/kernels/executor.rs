@@ -541,6 +541,7 @@ impl<X: Float, P: Float> Call<X, P> {
             rng: (case.p > 0.0).then(|| rng().view()),
             row_weights: self.weights.as_ref().map(Tensor::view),
             every_row: true,
+            allow_int8: false,
         })
         .unwrap();
         match on {
@@ -649,6 +650,7 @@ impl<X: Float, P: Float> Call<X, P> {
             need_a: true,
             need_b: true,
             need_weights: self.weights.is_some(),
+            allow_int8: false,
         })
         .unwrap();
         let out = Gradients {

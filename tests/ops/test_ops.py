@@ -25,7 +25,7 @@ def test_every_op_has_a_function_a_reference_and_a_cpu_kernel():
     public = {name for name in names if not name.startswith("_")}
     assert public == set(ops.__all__) - {"available", "draw_rng", "unavailable_reason"}
     assert public == set(reference.__all__) - {"philox4x32", "dropout_keep", "dropout_scale", "dropout_threshold"}
-    for name in names:
+    for name in names - {"_lora_linear"}:  # which is composed of the others
         assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CPU"), name
 
 

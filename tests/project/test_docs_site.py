@@ -10,8 +10,10 @@ from pathlib import Path
 
 import notebooks
 import pytest
+import torch
 
 import tsugi_kpool
+from tsugi_kpool.backend.quantized import KERNELS
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -69,7 +71,7 @@ def test_each_page_is_in_the_navigation():
 @pytest.mark.filterwarnings("ignore")
 def test_a_notebook_runs_and_shows_what_it_showed(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("tsugi_kpool.backend.frozen.INT16_KERNEL", "AVX2")  # the report depends on the CPU
+    monkeypatch.setitem(KERNELS, torch.float32, "int16 GEMM (AVX2)")  # the report depends on the CPU
     notebook = json.loads(path.read_text())
     assert path.stat().st_size < 30_000
     kept = [cell["outputs"] for cell in notebook["cells"] if cell["cell_type"] == "code"]

@@ -20,20 +20,22 @@ class Calls:
     """A layer's number of accelerated calls, and of fallback calls by reason.
 
     ``strict`` makes a fallback an error unless the layer is idle. ``shared`` marks the one instance that counts for all
-    layers swapped by ``use_backend()`` without a model.
+    layers swapped by ``use_backend()`` without a model. ``is_head`` marks a frozen output layer, which never
+    multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
     """
 
-    __slots__ = ("strict", "shared", "fast", "fallback")
+    __slots__ = ("strict", "shared", "is_head", "fast", "fallback")
 
-    def __init__(self, strict: bool = False, shared: bool = False):
+    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False):
         self.strict = strict
         self.shared = shared
+        self.is_head = is_head
         self.fast = 0
         self.fallback: Counter[str] = Counter()
 
     def __deepcopy__(self, memo: dict) -> Calls:
         # A copied layer gets its own counters.
-        return self if self.shared else Calls(self.strict)
+        return self if self.shared else Calls(self.strict, is_head=self.is_head)
 
     def record_fallback(self, layer: Any, reason: str) -> None:
         """Count a fallback call. Raise if strict; otherwise warn once per reason."""

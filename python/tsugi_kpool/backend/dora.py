@@ -24,8 +24,9 @@ from .. import ops
 from ..ops.arrays import array_of
 from ..ops.autograd import cached_for_process, transformed
 from .adapters import Adapter, is_dora, is_hooked
-from .frozen import linear
+from .frozen import linear, lora_linear
 from .plan import ADAPTER_DTYPES, PARAMETER, Plan, class_name, is_autocast, is_dense, is_linear, is_plain, refuse_input
+from .quantized import int8_passes
 
 _HALF = (torch.bfloat16, torch.float16)
 # (package, class) of the supported quantized layers.
@@ -73,7 +74,7 @@ class DoraPlan(Plan):
                 continue
             is_whole, probe_output = not part.own_base or (u is None and not part.p), None
             if is_whole:
-                is_first, u = u is None, _plus(u, x, rows, part)
+                is_first, u = u is None, _plus(u, x, rows, part, int8_passes(base, x) != "off")
                 probe_output = u[-1] if probed and is_first else None
             scale = part.magnitude.float() if part.magnitude.dtype in _HALF else part.magnitude
             scale = scale / norm(layer if kept else None, weight, part, self.transposed, probe_output)
@@ -155,11 +156,11 @@ def _dequantised(base: Any, x: Tensor, a: Tensor) -> Tensor:
     return weight if a.dtype in ADAPTER_DTYPES.get(weight.dtype, ()) else weight.to(x.dtype)
 
 
-def _plus(u: Tensor | None, x: Tensor, rows: Tensor, part: Adapter) -> Tensor:
-    """Return u + s B A x. If u is None, use W x, with W given as ``rows`` [O, I]."""
+def _plus(u: Tensor | None, x: Tensor, rows: Tensor, part: Adapter, int8: bool = False) -> Tensor:
+    """Return u + s B A x. If u is None, use W x, with W given as ``rows`` [O, I] and its gradient in ``int8``."""
     factors = [part.a], [part.b], [part.scaling]
-    if u is None:
-        return ops.lora_linear(x, rows, None, *factors)
+    if u is None:  # the forward pass also validates the cached norms, for which int8 is too coarse
+        return lora_linear(x, rows, None, *factors, int8="backward" if int8 else "off")
     return ops.lora_delta(u, x, *factors).to(u.dtype)
 
 

@@ -3,8 +3,8 @@
 ``use_backend`` runs these layers as a ``lora_linear`` of rank 0: layers without LoRA such as ``lm_head``, and the base layers of
 LoRA layers for when no adapter is active. That covers
 
-- bfloat16 and float16, if torch only emulates them or the int16 GEMM is faster;
-- large float32 layers, which skip zero gradient rows and use the int16 GEMM if torch allows TF32-class precision;
+- bfloat16 and float16, if torch only emulates them or an integer GEMM is faster;
+- large float32 layers, which skip zero gradient rows and use an integer GEMM if torch's precision setting allows;
 - bitsandbytes layers (``quantized.py``).
 
 MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
@@ -21,18 +21,15 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from .. import ops
-from ..ops.selftest import dtype_name
 from .calls import CALLS
 from .plan import BY_TORCH, Plan, is_dense, is_linear, refuse_context, refuse_hooks, refuse_input, weight_of
-from .quantized import BUILD_INFO, HALF, is_quantized, read_layout
+from .quantized import HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
 
-#: The instruction set of the int16 GEMM, or None if it is not used on this CPU.
-INT16_KERNEL: str | None = BUILD_INFO.get("int16_kernel")
-SLOW_DTYPES = frozenset(each for each in HALF if not BUILD_INFO.get(f"torch_{dtype_name(each)}_product_is_fast", True))
+SLOW_DTYPES = frozenset(each for each in HALF if KERNELS.get(each, "torch") != "torch")
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
-#: Input and output features from which the operators choose the int16 GEMM.
-_MIN_WIDTH = 64
+#: Input and output features from which the operators choose the int16 and the int8 GEMM.
+_MIN_WIDTH, _MIN_INT8_WIDTH = 64, 128
 
 
 def is_slow_in_torch(weight: Tensor) -> bool:
@@ -41,24 +38,20 @@ def is_slow_in_torch(weight: Tensor) -> bool:
 
 def uses_int16(dtype: torch.dtype) -> bool:
     """Return whether large frozen CPU matmuls of this dtype run on the int16 GEMM now."""
-    if INT16_KERNEL is None or dtype is not torch.float32:
-        return INT16_KERNEL is not None and dtype in HALF
-    return _allows_tf32()
+    return KERNELS.get(dtype, "").startswith("int16") and (dtype in HALF or _float32_precision() in ("tf32", "bf16"))
 
 
-def _allows_tf32() -> bool:
-    return torch._C._get_fp32_precision_getter("mkldnn", "matmul") in ("tf32", "bf16")
+def _float32_precision() -> str:
+    return torch._C._get_fp32_precision_getter("mkldnn", "matmul")
 
 
-_allows_tf32._dynamo_marked_constant = True  # type: ignore[attr-defined]
+_float32_precision._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def can_gain(weight: Tensor) -> bool:
     """Return whether the operators can be faster than torch for a frozen matmul with this weight."""
-    if is_slow_in_torch(weight):
-        return True
     is_large = weight.is_cpu and weight.numel() >= _MIN_ELEMENTS
-    return is_large and (weight.dtype is torch.float32 or uses_int16(weight.dtype))
+    return is_slow_in_torch(weight) or (is_large and (weight.dtype is torch.float32 or weight.dtype in INT8_KERNELS))
 
 
 def gains_now(weight: Tensor) -> bool:
@@ -86,13 +79,15 @@ def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Mo
             yield from frozen_layers(module, f"{name}.{child}" if name else child)
 
 
-def kernel_name(dtype: torch.dtype, is_large: bool = True) -> str:
-    """Name the kernel that multiplies many tokens by a frozen CPU weight of this dtype."""
-    if is_large and INT16_KERNEL is not None and uses_int16(dtype):
-        return f"int16 GEMM ({INT16_KERNEL})"
-    if is_large and INT16_KERNEL is not None and dtype is torch.float32:
-        return 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
-    return "float32 GEMM" if dtype in SLOW_DTYPES else "torch"
+def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
+    """Name the kernels that multiply many tokens by a frozen CPU weight whose smaller size is ``width``."""
+    name = "float32 GEMM" if dtype in SLOW_DTYPES else "torch"
+    if width >= _MIN_WIDTH and KERNELS.get(dtype, "").startswith("int16"):
+        hint = 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
+        name = KERNELS[dtype] if uses_int16(dtype) else hint
+    if int8 == "off" or width < _MIN_INT8_WIDTH or dtype not in INT8_KERNELS:
+        return name
+    return INT8_KERNELS[dtype] if int8 == "all" else f"{name}; backward: {INT8_KERNELS[dtype]}"
 
 
 def kernel_of(layer: Any, dtype: torch.dtype) -> str:
@@ -101,14 +96,15 @@ def kernel_of(layer: Any, dtype: torch.dtype) -> str:
         plan = read_layout(layer)
         if isinstance(plan, str):
             return f"bitsandbytes, because {plan}" if layer.weight.is_cpu else ""
-        compute = layer.__dict__.get("compute_dtype")
-        kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]) >= _MIN_WIDTH)
+        compute, int8 = layer.__dict__.get("compute_dtype"), int8_passes(layer, layer.weight)
+        kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
         return f"{plan.format} decoded into {kernel}"
     weight = layer._parameters.get("weight") if is_linear(layer) else None
     weight = max(frozen_weights(layer), key=Tensor.numel, default=weight)
     if weight is None or not weight.is_cpu or weight.requires_grad or type(weight) not in (Tensor, nn.Parameter):
         return ""
-    return kernel_name(weight.dtype, min(weight.shape[-2:]) >= _MIN_WIDTH)
+    has_int8 = weight.ndim == 2 and (weight.dtype in HALF or _float32_precision() == "bf16")
+    return kernel_name(weight.dtype, min(weight.shape[-2:]), int8_passes(layer, weight) if has_int8 else "off")
 
 
 class FrozenPlan(Plan):
@@ -126,14 +122,15 @@ class FrozenPlan(Plan):
         weight = weight_of(layer)
         if refuse_input(layer, x, weight) is not None or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
-        if torch.is_autocast_enabled("cpu") and (INT16_KERNEL or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
+        if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
-        if _is_too_small(x.shape[:-1].numel(), weight) or not (gains_now(weight) or x.requires_grad):
+        gains = weight.dtype in HALF or gains_now(weight) or x.requires_grad or int8_passes(layer, x) == "all"
+        if _is_too_small(x.shape[:-1].numel(), weight) or not gains:
             return BY_TORCH
         return None if x.dtype is weight.dtype or torch.is_autocast_enabled("cpu") else BY_TORCH
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
-        return _product(x, weight_of(layer), layer._parameters["bias"])
+        return _product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
 
 def _is_too_small(rows: int, weight: Tensor) -> bool:
@@ -148,10 +145,16 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
     return _product(x, weight)
 
 
-def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+def lora_linear(x: Tensor, *others: Any, int8: str) -> Tensor:
+    """Like ``ops.lora_linear``, but allow the int8 GEMM in these passes."""
+    is_used = int8 == "all" or (int8 == "backward" and x.requires_grad)
+    return torch.ops.tsugi._lora_linear.default(x, *others, int8=int8) if is_used else ops.lora_linear(x, *others)
+
+
+def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: str = "off") -> Tensor:
     """Compute x W^T + b as a ``lora_linear`` of rank 0."""
     outputs, inputs = weight.shape
-    return ops.lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0])
+    return lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0], int8=int8)
 
 
 def is_experts(cls: type) -> bool:

@@ -47,13 +47,13 @@ def share() -> None:
 
 def _is_plain_forward(args: tuple) -> bool:
     base, _, weight, _, _, _, _, dropout_p, *others = args
-    return base is None and weight is not None and dropout_p == 0.0 and not any(others)
+    return base is None and weight is not None and dropout_p == 0.0 and not any(others[:3])
 
 
 def _is_plain_backward(args: tuple) -> bool:
     _, x, h, weight, _, _, _, dropout_p, rng, need_x, need_A, need_B, *others = args
     needs_all = need_x and need_A and need_B and None not in (x, h, weight)
-    return needs_all and dropout_p == 0.0 and rng is None and not any(others)
+    return needs_all and dropout_p == 0.0 and rng is None and not any(others[:2])
 
 
 def _groups(graph: Graph, target: Any, is_plain: Callable[[tuple], bool]) -> Iterator[list[Node]]:

@@ -15,7 +15,7 @@ from . import shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
 from .plan import UNCOMMON, Adapters, Plan, device_type, is_autocast, is_dense, read_adapters, refuse_input, weight_of
-from .quantized import lora_without_grad
+from .quantized import int8_passes, lora_without_grad
 from .replicated import ReplicatedPlan
 from .rows import ARROW, MIXED, Gate, Runs, is_gated, onto_runs, read_arrow, read_gate
 
@@ -103,8 +103,8 @@ class LinearPlan(Plan):
             if torch.compiler.is_compiling():
                 _share_in_graphs()
         rng = None if p == 0.0 else ops.draw_rng(x.device)
-        reader = layer if self.shares else None
-        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader)
+        reader, int8 = layer if self.shares else None, int8_passes(self.base, x)
+        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader, int8=int8)
         for group in others:
             y = _onto(y, x, False, group)
         return y

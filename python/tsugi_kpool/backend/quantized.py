@@ -1,7 +1,7 @@
 """bitsandbytes layers on the CPU: NF4, FP4 and int8 weights are decoded inside the matmul and never materialized.
 
 The layer is read on every call, so its weight may be replaced or requantized at any time. A layout that is not known here falls
-back to bitsandbytes. Activations are not quantized to int8, which ``Linear8bitLt`` does in evaluation mode only.
+back to bitsandbytes. Unlike ``Linear8bitLt`` in evaluation mode, the forward pass does not quantize activations by default.
 """
 
 from __future__ import annotations
@@ -24,7 +24,16 @@ _MODULE = "bitsandbytes.nn.modules."
 QUANTIZED = tuple(_MODULE + name for name in ("Linear4bit", "LinearNF4", "LinearFP4", "Linear8bitLt"))
 HALF = (torch.bfloat16, torch.float16)
 BUILD_INFO = ops.native.build_info() if ops.available() else {}
-_HAS_BFLOAT16 = torch.cpu._is_avx512_bf16_supported() and not BUILD_INFO.get("int16_kernel")
+#: This CPU's row of the table in ``src/cpu/choice.rs``: the kernel for a frozen matmul, without and with int8.
+KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("kernels", {}).items()}
+INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("int8_kernels", {}).items()}
+INT8: str = BUILD_INFO.get("int8", "off")
+
+
+def int8_passes(base: nn.Module, x: Tensor) -> str:
+    """Return the passes in which a base layer may multiply in int8: "off", "backward" or "all"."""
+    calls = base.__dict__.get(CALLS)  # a layer that was not swapped may be a new head
+    return INT8 if x.is_cpu and calls is not None and not calls.is_head else "off"
 
 
 def is_quantized(layer: nn.Module) -> bool:
@@ -51,17 +60,17 @@ class QuantizedPlan(Plan):
         return None if x.dtype is torch.float32 or x.dtype in HALF else BY_TORCH
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:
-        allow_int16 = _computes_in_half(layer) or is_autocast(x)
+        allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
         if is_autocast(x) and self.format == "int8" and layer.training:  # only then does bitsandbytes change the dtype
             x = x.to(torch.get_autocast_dtype("cpu"))
         bias, dtype = layer._parameters["bias"], _matmul_dtype(layer, x)
         bias = None if bias is None else bias.to(dtype)
-        return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allow_int16).to(x.dtype)
+        return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allows).to(x.dtype)
 
 
 def _matmul_dtype(layer: nn.Module, x: Tensor) -> torch.dtype:
     """Follow ``bnb_4bit_compute_dtype`` where the CPU has instructions for it. Elsewhere the int16 GEMM is faster."""
-    return torch.bfloat16 if _HAS_BFLOAT16 and layer.__dict__.get("compute_dtype") is torch.bfloat16 else x.dtype
+    return dtype if (dtype := layer.__dict__.get("compute_dtype")) in HALF and KERNELS[dtype] == "torch" else x.dtype
 
 
 def _computes_in_half(layer: nn.Module) -> bool:
@@ -80,7 +89,7 @@ def lora_without_grad(
     if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or _matmul_dtype(layer, x) is not x.dtype:
         return None
     args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
-    return native(overload("_quantized_linear"), x, *args, A, B, scaling)
+    return native(overload("_quantized_linear"), x, *args, A, B, scaling, int8_passes(layer, x) == "all")
 
 
 def read_layout(layer: Any) -> QuantizedPlan | str:

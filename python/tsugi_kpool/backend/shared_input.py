@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops import autograd
+from . import frozen
 from .plan import device_type, is_autocast, read_adapters
 from .siblings import later
 
@@ -160,6 +161,7 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
 
 def _apply(
     layer: nn.Module | None,
+    int8: str,
     base: Tensor | None,
     x: Tensor,
     weight: Tensor | None,
@@ -181,7 +183,7 @@ def _apply(
     if h is not None:
         y, shared.x = autograd.expand(base, shared.x, weight, bias, h, scaling, *cast(B))
     else:
-        settings = scaling, dropout_p, len(A), chained
+        settings = scaling, dropout_p, len(A), chained, int8
         factors = *cast(A), *cast(B)
         y, _, *x_alias = autograd.differentiable(base, shared.x, weight, bias, rng, row_weights, settings, *factors)
         shared.x = x_alias[0] if chained else shared.x
@@ -190,15 +192,15 @@ def _apply(
     return y
 
 
-def lora_linear(x: Tensor, *others: Any, layer: nn.Module | None = None) -> Tensor:
+def lora_linear(x: Tensor, *others: Any, layer: nn.Module | None = None, int8: str = "off") -> Tensor:
     """Like ``ops.lora_linear``, but share x. Sharing H too requires ``layer``, which has exactly these adapters."""
     if not _is_trained(x):
-        return ops.lora_linear(x, *others)
-    return _apply(layer, None, x, *others)
+        return frozen.lora_linear(x, *others, int8=int8)
+    return _apply(layer, int8, None, x, *others)
 
 
 def lora_delta(base: Tensor, x: Tensor, *others: Any, layer: nn.Module | None = None) -> Tensor:
     """Like ``ops.lora_delta``, but share x with the next layer."""
     if not _is_trained(x) or is_autocast(x):
         return ops.lora_delta(base, x, *others)
-    return _apply(layer, base, x, None, None, *others)
+    return _apply(layer, "off", base, x, None, None, *others)

@@ -147,7 +147,7 @@ def _restore(layer: nn.Module) -> None:
 class _Default:
     backend: str
     calls: Calls  # shared by all LoRA layers
-    frozen_calls: Calls
+    frozen_calls: tuple[Calls, Calls]  # shared by all frozen layers, and by all heads
 
 
 # The attribute that holds the backend for layers added later, set on the model, PEFT's tuner and the wrapped model. The
@@ -243,18 +243,27 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
 _with_frozen_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
-def _swap_frozen_layers(model: nn.Module, shared: Calls | None = None) -> None:
+def _swap_frozen_layers(model: nn.Module, shared: tuple[Calls, Calls] | None = None) -> None:
     """Accelerate the layers that ``frozen.py`` covers, and patch attention and the loss in transformers."""
     _with_frozen_layers.update(_marked_modules(model))
+    heads = _heads(model)
     for _, layer in frozen_layers(model):
         calls = layer.__dict__.get(CALLS)
         if calls is None or (calls.shared and shared is None):
-            _swap(layer, shared or Calls())
+            _swap(layer, shared[layer in heads] if shared else Calls(is_head=layer in heads))
     if modeling := sys.modules.get("transformers.modeling_utils"):
         with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
             attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
             loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
             _patch_resizing(modeling.PreTrainedModel)
+
+
+def _heads(model: Any) -> set[nn.Module]:
+    """Return the output embeddings and the last linear layer, which is the head of any other model, with their parts."""
+    heads: Any = [m for n, m in model.named_modules() if isinstance(m, nn.Linear) and "lora_" not in n][-1:]
+    with contextlib.suppress(AttributeError, NotImplementedError):
+        heads.extend(m.get_output_embeddings() for m in model.modules() if hasattr(type(m), "get_output_embeddings"))
+    return set(nn.ModuleList(heads).modules())
 
 
 def _patch_resizing(model_class: Any) -> None:
@@ -288,9 +297,9 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
     Checkpoints and pickles are unaffected: they contain PEFT's classes.
 
     On the CPU, frozen layers without LoRA (``lm_head``, MoE experts, bitsandbytes layers) are accelerated too, as are
-    transformers' SDPA attention and causal LM loss. Large frozen matmuls run on a block-scaled int16 GEMM (relative
-    error about 1e-4) where the CPU supports it and it is faster: by default in bfloat16 and float16, and in float32
-    only after ``torch.set_float32_matmul_precision("high")``. ``TSUGI_CPU_PRODUCT=torch`` disables it.
+    transformers' SDPA attention and causal LM loss. Where it is faster, large frozen matmuls run in int16 (relative error
+    about 1e-4) and their input gradients, except the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32
+    needs ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
     Args:
         model: A module with PEFT LoRA layers; warns if there are none. Layers and adapters added later are covered too.
@@ -424,7 +433,8 @@ def _no_lora_warning(model: nn.Module, others: list[TunerLayer]) -> str:
 
 def _set_default(backend: str) -> BackendReport:
     global _default
-    calls, frozen_calls = Calls(strict=backend == "tsugi", shared=True), Calls(shared=True)
+    calls = Calls(strict=backend == "tsugi", shared=True)
+    frozen_calls = Calls(shared=True), Calls(shared=True, is_head=True)
     if backend == "peft":
         for layer in list(_default_layers):
             if layer.__dict__.get(CALLS) is not None and layer.__dict__[CALLS].shared:
@@ -442,7 +452,7 @@ def _set_default(backend: str) -> BackendReport:
     def undo() -> None:
         global _default
         for layer in list(_default_layers):
-            if layer.__dict__.get(CALLS) in (calls, frozen_calls):
+            if layer.__dict__.get(CALLS) in (calls, *frozen_calls):
                 _restore(layer)
         _default = before
 

@@ -16,6 +16,7 @@ from peft import LoraConfig, get_peft_model
 
 from .. import ops
 from .._version import __version__
+from ..backend.frozen import SLOW_DTYPES
 from ..backend.plan import DEVICE_TYPES
 from ..backend.swap import use_backend
 from ..ops import selftest
@@ -59,19 +60,11 @@ def report_model(options: argparse.Namespace) -> int:
         print(json.dumps({"model": options.model, "lora": what, "layers": layers}, indent=1))
     else:
         print(f"{options.model}, {what}; no weights were loaded\n{report}")
-        if is_slow(dtype):
+        if dtype in SLOW_DTYPES and not torch.cuda.is_available():
             print(
                 f"its weights are {dtype}, for which torch has no fast matmul on this CPU; without use_backend, load it in float32"
             )
     return 0
-
-
-def is_slow(dtype: torch.dtype | None) -> bool:
-    """Return whether there is no GPU and torch's CPU matmul is slow in this dtype."""
-    name = str(dtype).removeprefix("torch.")
-    if not ops.available() or torch.cuda.is_available() or name not in ("bfloat16", "float16"):
-        return False
-    return not ops.native.build_info()[f"torch_{name}_product_is_fast"]
 
 
 def facts() -> Iterator[tuple[str, str]]:
@@ -97,12 +90,8 @@ def facts() -> Iterator[tuple[str, str]]:
     if flags := cpu_flags():  # known on Linux only
         yield "features", " ".join(flag for flag in FLAGS if flag in flags) or "no relevant extensions"
     if ops.available():
-        for name in ("bfloat16", "float16"):
-            fast = info[f"torch_{name}_product_is_fast"]
-            yield name, f"torch's matmul is {'fast' if fast else 'slow (emulated)'} on this CPU"
-        where = 'for bfloat16 and float16, and for float32 with matmul precision "high"'
-        used = f"{info['int16_kernel']}; runs the frozen matmuls {where}"
-        yield "int16 GEMM", used if info["int16_kernel"] else f"not used: {info['int16_unused_because']}"
+        yield "CPU class", f"{info['cpu_class']}; int8: {info['int8']}"
+        yield from ops.native.check_matmuls()
     yield "threads", threads()
     yield "GPU", gpus()
 

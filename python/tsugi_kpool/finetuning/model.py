@@ -12,7 +12,7 @@ from peft import PeftModel, load_peft_weights
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from .. import ops
-from ..backend import frozen, use_backend
+from ..backend import quantized, use_backend
 from ..data.report import counted
 from ..ops.selftest import dtype_name
 from .config import FinetuneConfig
@@ -40,8 +40,7 @@ def choose_dtype(name: str | None, device: torch.device, model_type: str) -> tor
     if device.type == "mps":
         return torch.bfloat16 if torch.backends.mps.is_macos_or_newer(14, 0) else torch.float32
     if device.type == "cpu" and ops.available():
-        is_fast = frozen.uses_int16(torch.bfloat16) or not frozen.is_slow_in_torch(torch.empty(0, dtype=torch.bfloat16))
-        return torch.bfloat16 if is_fast else torch.float32
+        return torch.float32 if quantized.KERNELS[torch.bfloat16] == "float32 GEMM" else torch.bfloat16
     return torch.float32
 
 

@@ -382,6 +382,9 @@ def _register() -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
 
     linears.define(library)
+    # lora_linear for the backend, which alone may allow int8.
+    arguments = str(torch.ops.tsugi.lora_linear.default._schema).partition("(")[2].replace(")", ', str int8="off")')
+    library.impl(library.define(f"_lora_linear({arguments}"), autograd.lora_linear, "CompositeImplicitAutograd")
     differentiated = autograd.KERNELS | {"lora_experts": experts.lora_experts}
     for name in sorted({*OPERATIONS, *fakes.SHAPES}):
         op = getattr(torch.ops.tsugi, name).default
@@ -400,7 +403,7 @@ def _register() -> torch.library.Library:
             # Under vmap, use the reference implementation, whose torch operators have batching rules.
             library.impl(name, fakes.composed(op), "FuncTorchBatched")
     for device_type, key in (("cpu", "AutocastCPU"), ("cuda", "AutocastCUDA")):
-        for name in ("lora_linear", "lora_shrink", "lora_delta", "lora_experts"):
+        for name in ("lora_linear", "_lora_linear", "lora_shrink", "lora_delta", "lora_experts"):
             library.impl(name, autograd.autocast(getattr(torch.ops.tsugi, name).default, device_type, key), key)
     return library
 

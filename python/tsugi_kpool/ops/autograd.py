@@ -141,16 +141,16 @@ class _LoraApply(torch.autograd.Function):
     dA, dB and dx also need the row weights, whose own gradient needs B and h. ``lora_experts`` shares this backward
     pass, with ``ends`` in place of ``weight`` (needed by dA, dB and dx) and no bias gradient.
 
-    ``settings`` is (scaling, dropout_p, K, chained). With ``chained``, an alias of x is a third output for the next
+    ``settings`` is (scaling, dropout_p, K, chained, int8). With ``chained``, an alias of x is a third output for the next
     layer that reads x, and backward accumulates into that output's gradient in place. The alias is saved instead of x,
-    so that a weak reference can detect when x is freed.
+    so that a weak reference can detect when x is freed. ``int8`` is a value of ``TSUGI_KPOOL_INT8``.
     """
 
     @staticmethod
     def forward(ctx, base, x, weight, bias, rng, row_weights, settings, *adapters):
-        scaling, dropout_p, count, chained = settings
+        scaling, dropout_p, count, chained, ctx.int8 = settings
         A, B, need = adapters[:count], adapters[count:], ctx.needs_input_grad
-        args = (base, x, weight, bias, A, B, scaling, dropout_p, rng, row_weights, need[5])
+        args = (base, x, weight, bias, A, B, scaling, dropout_p, rng, row_weights, need[5], ctx.int8 == "all")
         try:
             y, h = overload("_lora_apply")(*args)  # falls through the autograd keys
         except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
@@ -162,7 +162,7 @@ class _LoraApply(torch.autograd.Function):
 
     @staticmethod
     def _keep(ctx, x, h, weight, rng, row_weights, settings, adapters, is_moe=False):
-        scaling, dropout_p, count, _ = settings
+        scaling, dropout_p, count, *_ = settings
         need, none = ctx.needs_input_grad, (None,) * count
         need_x, need_A, need_B, need_weights = need[1], True in need[7 : 7 + count], True in need[7 + count :], need[5]
         need_dh = need_x or need_A or need_weights
@@ -219,7 +219,7 @@ class _LoraApply(torch.autograd.Function):
         scaling, dropout_p, count = ctx.settings
         dropout_p = 0.0 if rng is None else dropout_p
         args = (grad, x, h, weight, adapters[:count], adapters[count:], scaling, dropout_p, rng)
-        wanted = (need_A, need_B, row_weights, need_weights)
+        wanted = (need_A, need_B, row_weights, need_weights, *(() if ctx.is_moe else (ctx.int8 != "off",)))
         if onto is None:
             op = "_lora_experts_backward" if ctx.is_moe else "_lora_backward"
             dx, dA, dB, dw = native(overload(op), *args, need_x, *wanted)
@@ -373,15 +373,15 @@ def refuse_grad(op: str, weight, scaling) -> None:
     )
 
 
-def lora_linear(x, weight, bias, A, B, scaling, dropout_p=0.0, rng=None, row_weights=None):
+def lora_linear(x, weight, bias, A, B, scaling, dropout_p=0.0, rng=None, row_weights=None, int8="off"):
     if wants_grad(weight, scaling):
         refuse_grad("lora_linear", weight, scaling)
     args = (x, weight, bias, A, B, scaling, dropout_p, rng, row_weights)
     if transformed():
         return fakes.composed(torch.ops.tsugi.lora_linear.default)(*args)
-    if not (wants_grad(x, bias, A, B, row_weights) and are_lists(A, B) and isinstance(weight, Tensor)):
+    if not ((int8 == "all" or wants_grad(x, bias, A, B, row_weights)) and are_lists(A, B) and torch.is_tensor(weight)):
         return below_autograd(overload("lora_linear"), *args)
-    return differentiable(None, x, weight, bias, rng, row_weights, (scaling, dropout_p, len(A), False), *A, *B)[0]
+    return differentiable(None, x, weight, bias, rng, row_weights, (scaling, dropout_p, len(A), False, int8), *A, *B)[0]
 
 
 def lora_delta(base, x, A, B, scaling, dropout_p=0.0, rng=None, row_weights=None):
@@ -392,7 +392,7 @@ def lora_delta(base, x, A, B, scaling, dropout_p=0.0, rng=None, row_weights=None
         return fakes.composed(torch.ops.tsugi.lora_delta.default)(*args)
     if not (wants_grad(base, x, A, B, row_weights) and are_lists(A, B) and isinstance(base, Tensor)):
         return below_autograd(overload("lora_delta"), *args)
-    return differentiable(base, x, None, None, rng, row_weights, (scaling, dropout_p, len(A), False), *A, *B)[0]
+    return differentiable(base, x, None, None, rng, row_weights, (scaling, dropout_p, len(A), False, "off"), *A, *B)[0]
 
 
 def are_lists(*arguments) -> bool:

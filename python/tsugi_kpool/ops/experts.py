@@ -28,7 +28,7 @@ class _LoraExperts(autograd._LoraApply):
             except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
                 fakes.refusal(native)(*args)
         kept = x if ctx.rows is None else tokens
-        autograd._LoraApply._keep(ctx, kept, h, ends, rng, row_weights, settings[:4], adapters, is_moe=True)
+        autograd._LoraApply._keep(ctx, kept, h, ends, rng, row_weights, settings, adapters, is_moe=True)
         return y, h
 
 

@@ -155,7 +155,7 @@ def _h(x, A):
 
 
 def _gradients(
-    grad, x, h, weight, A, B, scaling, dropout_p=0.0, rng=None, need_x=True, need_A=True, need_B=True, row_weights=None, need_weights=False
+    grad, x, h, weight, A, B, scaling, dropout_p=0.0, rng=None, need_x=True, need_A=True, need_B=True, row_weights=None, need_weights=False, *_
 ):  # fmt: skip
     return (
         grad.new_empty((*grad.shape[:-1], A[0].shape[-1]) if need_x else (0,)),

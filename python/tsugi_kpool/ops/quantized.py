@@ -12,25 +12,26 @@ Sizes = tuple[int, int, int]
 
 
 def quantized_linear(
-    x: Tensor, weight: list[Tensor], bias: Tensor | None, sizes: Sizes, allow_int16: bool, backward: bool = False
+    x: Tensor, weight: list[Tensor], bias: Tensor | None, sizes: Sizes, allows: tuple[bool, str], backward: bool = False
 ) -> Tensor:
     """Compute ``x W^T + bias``, or ``x W`` if ``backward``. Differentiable any number of times in ``x`` and ``bias``.
 
-    ``src/ops/quantized_linear.rs`` lists the tensors in ``weight`` for each format.
+    ``src/ops/quantized_linear.rs`` describes ``weight``. ``allows`` is its ``allow_int16``, and the passes in int8.
     """
     if torch.is_grad_enabled() and (x.requires_grad or (bias is not None and bias.requires_grad)):
-        return _QuantizedLinear.apply(x, bias, sizes, allow_int16, backward, *weight)
-    return native(torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, allow_int16, [], [], [])
+        return _QuantizedLinear.apply(x, bias, sizes, allows, backward, *weight)
+    int16, int8 = allows[0], allows[1] == "all" or (backward and allows[1] == "backward")
+    return native(torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, int16, [], [], [], int8)
 
 
 class _QuantizedLinear(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, x: Tensor, bias: Tensor | None, sizes: Sizes, allow_int16: bool, backward: bool, *weight: Tensor
+        ctx: Any, x: Tensor, bias: Tensor | None, sizes: Sizes, allows: tuple, backward: bool, *weight: Tensor
     ) -> Tensor:
         # A merge under inference_mode leaves tensors that save_for_backward refuses.
-        ctx.weight, ctx.settings = list(weight), (sizes, allow_int16, not backward)
-        return quantized_linear(x, list(weight), bias, sizes, allow_int16, backward)
+        ctx.weight, ctx.settings = list(weight), (sizes, allows, not backward)
+        return quantized_linear(x, list(weight), bias, sizes, allows, backward)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:

@@ -1,29 +1,36 @@
-//! Block-scaled int16 GEMM for frozen weights: `out = x W` with TF32-class precision, faster than the float32 peak.
+//! Block-scaled integer GEMMs for frozen weights: `out = x W`, faster than the float32 peak.
 //!
-//! x86 CPUs execute twice as many 16-bit integer multiply-adds per instruction as float32 ones. Both operands are quantized
-//! while they are packed, on every call, so no second copy of a weight exists. A *block* is `DEPTH` consecutive values along
-//! the reduction dimension, scaled to a Euclidean norm just below `sqrt(2^31)` and rounded. By the Cauchy-Schwarz inequality the
-//! dot product of two blocks fits in int32 for any data. Block results are rescaled and accumulated in float32.
+//! An instruction executes twice as many int16 multiply-adds as float32 ones, and four times as many int8 ones. Both operands
+//! are quantized while they are packed, on every call, so no second copy of a weight exists. A *block* is 64 or 128 consecutive
+//! values along the reduction dimension that share a scale. `int16.rs` and `int8.rs` define the formats, whose integer sums
+//! cannot overflow. Block results are rescaled and accumulated in float32.
 //!
-//! Each value is off by at most 2^-15 of its block's norm. Integer sums are exact and blocks are accumulated in index order, so
-//! results are bitwise identical for every thread count and for all three microkernels.
+//! Integer sums are exact and blocks are accumulated in index order, so results are bitwise identical for every thread count.
+//! They are also identical for all kernels of a format, except that AVX2 has shorter int8 blocks.
 //!
 //! The bias and the adapters' low-rank term are added in float32 before the result is rounded, once, to the output dtype.
 //!
-//! Blocks that hold a NaN, an infinity or a value beyond 2^100 cannot be quantized. [`gemm`] leaves the affected outputs
+//! Blocks that hold a NaN, an infinity or a value near 2^100 or above cannot be quantized. [`gemm`] leaves the affected outputs
 //! untouched and returns them, so that the caller computes them in floating point.
 
-mod microkernel;
+#[cfg(target_arch = "aarch64")]
+mod arm;
+#[cfg(target_arch = "x86_64")]
+mod int16;
+mod int8;
+mod kernel;
 mod pack;
+#[cfg(target_arch = "x86_64")]
+mod x86;
 
-pub use microkernel::Kernel;
+pub use kernel::Kernel;
 
 use super::gemm::{GRAIN, Out, Plain, Shared, Tiles, load_line, panel_width};
 use super::room;
 use super::weight::{Matmul, Weight};
 use crate::error::Result;
 use crate::host::parallel_for;
-use pack::{DEPTH, LINES, Packed, Prefetcher, Source};
+use pack::{LINES, Packed, Prefetcher, Side, Source};
 use pulp::Arch;
 use std::mem::MaybeUninit;
 use std::ops::Range;
@@ -33,15 +40,39 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const MC: usize = 1024;
 /// Output columns of a task.
 const NC: usize = 64;
-/// Depth that is packed at once: `KC x NC` int16 values fill half of a 512 KiB L2 cache.
-const KC: usize = 2048;
+/// Words per line that are packed at once: `KC x NC` words fill half of a 512 KiB L2 cache.
+const KC: usize = 1024;
 /// Packed blocks across `NC` columns.
 const STRIPS: usize = NC / LINES;
+
+/// The integer type that both operands are quantized to.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Format {
+    Int16,
+    Int8,
+}
+
+/// The instruction set of a microkernel.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Instructions {
+    Avx2,
+    AvxVnni,
+    Avx512Vnni,
+    NeonDot,
+}
 
 /// Float32 accumulators of one output tile.
 #[derive(Clone, Copy)]
 #[repr(C, align(64))]
 struct Tile([[f32; NC]; LINES]);
+
+/// The part of a tile and of a pair of blocks that holds data.
+#[derive(Clone, Copy)]
+struct Shape {
+    rows: usize,
+    columns: usize,
+    words: usize,
+}
 
 /// A rectangle of the output.
 #[derive(Debug, Clone, PartialEq)]
@@ -55,12 +86,20 @@ pub struct Region {
 /// Returns the regions of the output that were left untouched because an operand could not be quantized. They depend only on
 /// the operands.
 pub fn gemm(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
+    match kernel.is_narrow() {
+        true => by_rows::<{ int8::NARROW }>(kernel, matmul),
+        false => by_rows::<{ kernel::WIDE }>(kernel, matmul),
+    }
+}
+
+/// [`gemm`] for a kernel whose blocks have `WORDS` words per line.
+fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
     let m = matmul.x.rows;
     let step = m.div_ceil(m.div_ceil(MC).max(1));
     let mut skipped = Vec::new();
     for rows in chunks(0..m, step.max(1).next_multiple_of(LINES)) {
         let matmul = matmul.rows(rows.clone());
-        let problem = Problem {
+        let problem = Problem::<WORDS> {
             kernel,
             matmul,
             out: Out::one(matmul.out, matmul.accumulate),
@@ -81,7 +120,7 @@ fn chunks(range: Range<usize>, step: usize) -> impl Iterator<Item = Range<usize>
 }
 
 /// A GEMM with at most `MC` rows.
-struct Problem<'a> {
+struct Problem<'a, const WORDS: usize> {
     kernel: Kernel,
     matmul: Matmul<'a>,
     out: Out,
@@ -89,10 +128,10 @@ struct Problem<'a> {
 }
 
 /// One pass over a range of the reduction dimension.
-struct Pass<'a> {
+struct Pass<'a, const WORDS: usize> {
     depth: Range<usize>,
     /// x, indexed by `[panel of LINES rows][block]`.
-    x: &'a [Packed],
+    x: &'a [Packed<WORDS>],
     /// Accumulators between passes, one per task. Unused if there is a single pass.
     partial: &'a Shared<Tile>,
     /// For every `NC` columns, whether the weight could not be quantized.
@@ -101,15 +140,15 @@ struct Pass<'a> {
 
 /// The right-hand operands for up to `NC` output columns, packed by the thread that uses them.
 #[derive(Default)]
-struct Columns {
+struct Columns<const WORDS: usize> {
     range: Range<usize>,
     /// Indexed by `[block][strip]`.
-    weight: Vec<Packed>,
+    weight: Vec<Packed<WORDS>>,
     /// The right factor of the low-rank term, as `[r][NC]` float32 values.
     low_rank: Vec<f32>,
 }
 
-impl Problem<'_> {
+impl<const WORDS: usize> Problem<'_, WORDS> {
     /// Computes the output and returns the columns that were left untouched.
     fn run(&self) -> Result<Vec<Range<usize>>> {
         let (op, k, panels) = (
@@ -119,9 +158,10 @@ impl Problem<'_> {
         );
         let failed: Vec<_> = chunks(0..self.n, NC).map(|_| false.into()).collect();
         let tasks = failed.len() * panels;
-        let step = k.div_ceil(k.div_ceil(KC)).next_multiple_of(DEPTH);
+        let passes = k.div_ceil(KC * self.kernel.values_per_word());
+        let step = k.div_ceil(passes).next_multiple_of(self.kernel.depth());
         let mut partial = room::<Tile>(op, if k > step { tasks } else { 0 })?;
-        let mut packed = room::<Packed>(op, panels * step / DEPTH)?;
+        let mut packed = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
         for depth in chunks(0..k, step) {
             if !self.pack_x(depth.clone(), &mut packed)? {
                 return Ok(std::iter::once(0..self.n).collect());
@@ -142,13 +182,16 @@ impl Problem<'_> {
     }
 
     /// Packs the columns `depth` of x into the capacity of `packed`. Returns whether all values could be quantized.
-    fn pack_x(&self, depth: Range<usize>, packed: &mut Vec<Packed>) -> Result<bool> {
-        let (m, blocks) = (self.matmul.x.rows, depth.len().div_ceil(DEPTH));
+    fn pack_x(&self, depth: Range<usize>, packed: &mut Vec<Packed<WORDS>>) -> Result<bool> {
+        let (m, blocks) = (
+            self.matmul.x.rows,
+            depth.len().div_ceil(self.kernel.depth()),
+        );
         let panels = m.div_ceil(LINES);
         packed.clear();
         let target = Shared(packed.spare_capacity_mut()[..panels * blocks].as_mut_ptr());
         let (source, ok) = (
-            Source::new(Weight::Dense(self.matmul.x.t())),
+            Source::new(self.kernel, Side::Input, Weight::Dense(self.matmul.x.t())),
             AtomicBool::new(true),
         );
         let grain = (GRAIN / 8).div_ceil(LINES * depth.len());
@@ -159,7 +202,7 @@ impl Problem<'_> {
                     std::slice::from_raw_parts_mut(target.get().add(panel * blocks), blocks)
                 };
                 let rows = panel * LINES..m.min((panel + 1) * LINES);
-                if !source.pack(self.kernel, depth.clone(), rows, target) {
+                if !source.pack(depth.clone(), rows, target) {
                     ok.store(false, Relaxed);
                 }
             }
@@ -170,13 +213,13 @@ impl Problem<'_> {
     }
 
     /// Computes output tiles, which are numbered by rows first so that consecutive ones share the packed weight.
-    fn multiply(&self, pass: &Pass<'_>, tasks: Range<usize>) {
+    fn multiply(&self, pass: &Pass<'_, WORDS>, tasks: Range<usize>) {
         let (panels, blocks) = (
             self.matmul.x.rows.div_ceil(LINES),
-            pass.depth.len().div_ceil(DEPTH),
+            pass.depth.len().div_ceil(self.kernel.depth()),
         );
         let columns = |group: usize| self.n.min(group * NC)..self.n.min((group + 1) * NC);
-        let source = Source::new(self.matmul.weight);
+        let source = Source::new(self.kernel, Side::Weight, self.matmul.weight);
         let mut right = Columns::default();
         for group in tasks.start / panels..tasks.end.div_ceil(panels) {
             right.range = columns(group);
@@ -194,7 +237,12 @@ impl Problem<'_> {
     }
 
     /// Packs the operands of `right.range`. Returns whether the weight could be quantized.
-    fn pack_columns(&self, source: &Source<'_>, pass: &Pass<'_>, right: &mut Columns) -> bool {
+    fn pack_columns(
+        &self,
+        source: &Source<'_>,
+        pass: &Pass<'_, WORDS>,
+        right: &mut Columns<WORDS>,
+    ) -> bool {
         if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
             let r = term.left.cols;
             right.low_rank.resize(r * NC, 0.0);
@@ -205,11 +253,11 @@ impl Problem<'_> {
                 &mut right.low_rank,
             );
         }
-        let count = pass.depth.len().div_ceil(DEPTH) * STRIPS;
+        let count = pass.depth.len().div_ceil(self.kernel.depth()) * STRIPS;
         right.weight.clear();
         right.weight.reserve_exact(count);
         let target = &mut right.weight.spare_capacity_mut()[..count];
-        let ok = source.pack(self.kernel, pass.depth.clone(), right.range.clone(), target);
+        let ok = source.pack(pass.depth.clone(), right.range.clone(), target);
         // SAFETY: `pack` initializes its whole target.
         unsafe { right.weight.set_len(count) };
         ok
@@ -217,7 +265,7 @@ impl Problem<'_> {
 
     /// Starts a tile with the bias and the low-rank term, both in float32.
     #[inline(always)]
-    fn initialize(&self, rows: Range<usize>, right: &Columns, tile: &mut Tile) {
+    fn initialize(&self, rows: Range<usize>, right: &Columns<WORDS>, tile: &mut Tile) {
         let width = right.range.len();
         if let Some(bias) = &self.matmul.bias {
             load_line(bias, 0, right.range.start, 1.0, &mut tile.0[0][..width]);
@@ -241,7 +289,13 @@ impl Problem<'_> {
     }
 
     /// Advances one output tile by one pass, and stores it after the last one.
-    fn tile(&self, pass: &Pass<'_>, task: usize, right: &Columns, next: &mut Prefetcher) {
+    fn tile(
+        &self,
+        pass: &Pass<'_, WORDS>,
+        task: usize,
+        right: &Columns<WORDS>,
+        next: &mut Prefetcher,
+    ) {
         let (columns, weight) = (right.range.clone(), &right.weight);
         let (panel, width) = (task % self.matmul.x.rows.div_ceil(LINES), columns.len());
         let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
@@ -267,10 +321,14 @@ impl Problem<'_> {
             blocks,
         );
         let operands = pass.x[panel * blocks..].iter().zip(weight.as_chunks().0);
-        for ((x, weight), depth) in operands.zip(chunks(pass.depth.clone(), DEPTH)) {
+        for ((x, weight), depth) in operands.zip(chunks(pass.depth.clone(), self.kernel.depth())) {
             next.advance();
             out.advance();
-            let shape = (rows.len(), width, depth.len());
+            let shape = Shape {
+                rows: rows.len(),
+                columns: width,
+                words: self.kernel.words(depth.len()),
+            };
             self.kernel.multiply(x, weight, shape, tile);
         }
         if !is_last {

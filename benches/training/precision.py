@@ -1,0 +1,123 @@
+"""What the int8 GEMM costs in held-out loss: paired training runs against PEFT in float32.
+
+All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs in
+bfloat16, once for each setting of TSUGI_KPOOL_INT8. Every trained adapter is evaluated by PEFT in float32. "kept" is the run's fall in
+held-out loss divided by that of float32.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import peft
+import torch
+import transformers
+from torch import Tensor
+
+from benches import measure
+from benches.training import step
+from tsugi_kpool import use_backend
+from tsugi_kpool.backend import quantized
+from tsugi_kpool.cli.workload import silence_transformers
+
+ROWS, TOKENS = 2, 128
+#: One row in this many is held out.
+HELD_OUT = 25
+
+
+def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
+    auto: Any = transformers.AutoModelForCausalLM
+    settings: dict[str, Any] = {}
+    if options.nf4:
+        nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
+        settings = dict(quantization_config=transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4), device_map="cpu")
+    base = auto.from_pretrained(options.model, dtype=dtype, **settings)
+    base.config.use_cache = False
+    for module in base.modules():
+        if isinstance(module, torch.nn.Dropout):  # GPT-2's masks would differ between dtypes
+            module.p = 0.0
+    torch.manual_seed(seed)
+    # Always in training mode: in evaluation mode bitsandbytes repacks its weights and computes in bfloat16.
+    return peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear")).train()
+
+
+def split_text(model: str) -> tuple[Tensor, Tensor]:
+    """Return the training rows and the held-out rows."""
+    tokens = step.text_tokens(model)
+    rows = tokens[: len(tokens) // TOKENS * TOKENS].view(-1, TOKENS)
+    is_held_out = torch.arange(len(rows)) % HELD_OUT == 5
+    return rows[~is_held_out], rows[is_held_out]
+
+
+def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> float:
+    """Train with a linear schedule, and return the CPU seconds per step."""
+    generator, steps = torch.Generator().manual_seed(seed), options.steps
+    epochs = [torch.randperm(len(rows), generator=generator) for _ in range(steps * ROWS // len(rows) + 1)]
+    parameters = [p for p in model.parameters() if p.requires_grad]
+    optimizer = torch.optim.AdamW(parameters, lr=options.lr, fused=True)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda i: min(20 * (i + 1) / steps, 1 - i / steps))
+    start = time.process_time()
+    for batch in rows[torch.cat(epochs)[: steps * ROWS]].split(ROWS):
+        model(input_ids=batch, labels=batch).loss.backward()
+        torch.nn.utils.clip_grad_norm_(parameters, 1.0)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    return (time.process_time() - start) / steps
+
+
+@torch.no_grad()
+def evaluate(model: Any, rows: Tensor) -> float:
+    return sum(model(input_ids=batch, labels=batch).loss.item() * len(batch) for batch in rows.split(4)) / len(rows)
+
+
+def adapters_of(model: Any) -> dict[str, Tensor]:
+    return {name: p.detach().clone() for name, p in model.named_parameters() if p.requires_grad}
+
+
+def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    rows, held_out = split_text(options.model)
+    for seed in range(options.seeds):
+        exact = load(options, torch.float32, seed)
+        initial = adapters_of(exact)
+        before, seconds = evaluate(exact, held_out), train(exact, rows, options, seed)
+        best = evaluate(exact, held_out)
+        yield {"seed": seed, "run": "peft float32", "before": before, "loss": best, "kept": 1.0, "step_s": seconds}
+        for setting in options.int8:
+            model = load(options, torch.bfloat16, seed)
+            model.load_state_dict(initial, strict=False)
+            use_backend(model, "tsugi")
+            with mock.patch.object(quantized, "INT8", setting):
+                seconds = train(model, rows, options, seed)
+            exact.load_state_dict(adapters_of(model), strict=False)
+            loss = evaluate(exact, held_out)
+            kept = (before - loss) / (before - best)
+            yield {"seed": seed, "run": f"int8 {setting}", "loss": loss, "kept": kept, "step_s": seconds}
+
+
+def main(arguments: list[str]) -> None:
+    parser = argparse.ArgumentParser(prog="python -m benches precision", description=__doc__)
+    parser.add_argument("--model", default=step.MODEL, help="a causal language model (default: %(default)s)")
+    parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
+    parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
+    parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
+    settings = ["off", "backward", "all"]
+    parser.add_argument("--int8", nargs="+", choices=settings, default=settings[1:], help="default: backward all")
+    parser.add_argument("--json", type=Path, help="output file for the results")
+    options = parser.parse_args(arguments)
+    if not quantized.INT8_KERNELS.get(torch.bfloat16):
+        parser.error("this CPU does not use the int8 GEMM for bfloat16; TSUGI_CPU_PRODUCT=own forces it")
+    silence_transformers()
+    rows = measure.print_rows(runs(options))
+    names = [f"int8 {setting}" for setting in options.int8]
+    kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
+    print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
+    described = {name: getattr(options, name) for name in ("model", "nf4", "steps", "lr")}
+    measure.write(options.json, {**described, "kept": kept, "rows": rows})

@@ -1,0 +1,294 @@
+//! Seeded property tests against float64, for every kernel that this CPU can run.
+
+use super::*;
+use crate::cpu::num::Stored;
+use crate::cpu::weight::LowRank;
+use crate::tensor::{Mat, MatMut};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+/// A float32 matrix in one of three layouts: row-major, column-major, or strided in both directions.
+struct Matrix {
+    data: Vec<f32>,
+    shape: (usize, usize),
+    strides: (usize, usize),
+}
+
+impl Matrix {
+    fn new(shape: (usize, usize), layout: u32, mut value: impl FnMut(usize, usize) -> f32) -> Self {
+        let strides = [(shape.1, 1), (1, shape.0), (2 * shape.1 + 1, 2)][layout as usize];
+        let mut data = vec![f32::NAN; shape.0 * strides.0 + shape.1 * strides.1];
+        for i in 0..shape.0 {
+            (0..shape.1).for_each(|j| data[i * strides.0 + j * strides.1] = value(i, j));
+        }
+        Matrix {
+            data,
+            shape,
+            strides,
+        }
+    }
+
+    fn get(&self, i: usize, j: usize) -> f64 {
+        self.data[i * self.strides.0 + j * self.strides.1].widen()
+    }
+
+    fn view(&self) -> Mat {
+        let ((rows, cols), (rs, cs)) = (self.shape, self.strides);
+        // SAFETY: `new` allocated every element, and the tests use a view only while its matrix lives.
+        unsafe { Mat::from_raw(self.data.as_ptr(), rows, cols, rs as isize, cs as isize) }
+    }
+
+    fn view_mut(&mut self) -> MatMut {
+        let ((rows, cols), (rs, cs)) = (self.shape, self.strides);
+        // SAFETY: as above, and the borrow is exclusive.
+        unsafe { MatMut::from_raw(self.data.as_mut_ptr(), rows, cols, rs as isize, cs as isize) }
+    }
+}
+
+/// Values of one of several kinds: ordinary, constant, one outlier, sparse, tiny, subnormal, huge.
+fn values(kind: u32, rng: &mut StdRng) -> f32 {
+    let value: f32 = rng.random_range(-1.0..1.0);
+    match kind {
+        0 => value,
+        1 => -1.0,
+        2 => value * if rng.random_ratio(1, 100) { 1e6 } else { 1.0 },
+        3 => value * f32::from(rng.random_ratio(1, 100)),
+        4 => value * 1e-25,
+        5 => value * 1e-41,
+        _ => value * 1e17,
+    }
+}
+
+/// Element (i, j) of `x w`, and a bound on its error that holds for any data.
+fn exact(kernel: Kernel, x: &Matrix, w: &Matrix, i: usize, j: usize) -> (f64, f64) {
+    let (mut sum, mut bound) = (0.0, 1e-43);
+    for block in chunks(0..x.shape.1, kernel.depth()) {
+        let pairs = || block.clone().map(|k| (x.get(i, k), w.get(k, j)));
+        let total = |of: fn(f64, f64) -> f64| pairs().map(|(a, b)| of(a, b)).sum::<f64>();
+        let norms = [total(|a, _| a * a), total(|_, b| b * b)].map(f64::sqrt);
+        let depth = kernel.depth() as f64;
+        // Half an integer step, which has a lower limit, and the sum of the magnitudes that it multiplies.
+        let ([of_x, of_w], magnitudes) = match kernel.format() {
+            Format::Int16 => (
+                norms.map(|norm| norm / 65000.0 + 3e-45),
+                [total(|a, _| a.abs()), total(|_, b| b.abs())],
+            ),
+            Format::Int8 => (
+                norms.map(|norm| norm / 179.0 + 6e-39),
+                norms.map(|norm| norm * depth.sqrt()),
+            ),
+        };
+        sum += total(|a, b| a * b);
+        bound += of_x * magnitudes[1] + of_w * magnitudes[0] + depth * of_x * of_w;
+        bound += 1e-6 * total(|a, b| (a * b).abs());
+    }
+    (sum, bound)
+}
+
+/// The depth above which there are several passes.
+fn pass_depth(kernel: Kernel) -> usize {
+    KC * kernel.values_per_word()
+}
+
+fn multiply(kernel: Kernel, x: &Matrix, w: &Matrix, out: &mut Matrix) -> Vec<Region> {
+    gemm(
+        kernel,
+        &Matmul::new("test", x.view(), Weight::Dense(w.view()), out.view_mut()),
+    )
+    .unwrap()
+}
+
+#[test]
+fn error_is_bounded_for_any_shape_layout_and_data() {
+    for &kernel in Kernel::all() {
+        for seed in 0..100 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let (m, k, n) = match seed % 25 {
+                0 => (MC + 7, 9, 3),
+                1 => (19, 2 * pass_depth(kernel) + 5, NC + 2),
+                _ => (
+                    rng.random_range(1..40),
+                    rng.random_range(1..300),
+                    rng.random_range(1..140),
+                ),
+            };
+            let [of_x, of_w] = [0; 2].map(|_| rng.random_range(0..7));
+            let layouts = [0; 3].map(|_| rng.random_range(0..3));
+            let x = Matrix::new((m, k), layouts[0], |_, _| values(of_x, rng));
+            let w = Matrix::new((k, n), layouts[1], |_, _| values(of_w, rng));
+            let mut out = Matrix::new((m, n), layouts[2], |_, _| f32::NAN);
+            assert_eq!(multiply(kernel, &x, &w, &mut out), []);
+            for (i, j) in (0..m).flat_map(|i| (0..n).map(move |j| (i, j))) {
+                let ((sum, bound), got) = (exact(kernel, &x, &w, i, j), out.get(i, j));
+                assert!(
+                    (got - sum).abs() <= bound,
+                    "{kernel}, seed {seed} at ({i}, {j}): {got} instead of {sum}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn every_kernel_passes_its_self_test() {
+    assert_eq!(Kernel::all(), Kernel::candidates().collect::<Vec<_>>());
+}
+
+#[test]
+fn int8_is_off_by_about_one_percent_even_with_outliers() {
+    for &kernel in Kernel::all() {
+        for (kind, k) in [
+            (0, 64),
+            (0, 333),
+            (0, pass_depth(kernel) + 70),
+            (2, 2048),
+            (4, 200),
+            (6, 200),
+        ] {
+            let (rng, m, n) = (&mut StdRng::seed_from_u64(0), 21, 70);
+            let x = Matrix::new((m, k), 0, |_, _| values(kind, rng));
+            let w = Matrix::new((k, n), 0, |_, _| values(0, rng));
+            let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+            multiply(kernel, &x, &w, &mut out);
+            let (mut error, mut total) = (0.0, 0.0);
+            for (i, j) in (0..m).flat_map(|i| (0..n).map(move |j| (i, j))) {
+                let sum = exact(kernel, &x, &w, i, j).0;
+                error += (out.get(i, j) - sum).powi(2);
+                total += sum * sum;
+            }
+            let limit = if kernel.is_narrow() { 0.016 } else { 0.011 };
+            let error = (error / total).sqrt();
+            assert!(error < limit, "{kernel}, kind {kind}, depth {k}: {error}");
+        }
+    }
+}
+
+#[test]
+fn parallel_blocks_do_not_overflow() {
+    // A block times itself attains the Cauchy-Schwarz bound. Row i has i + 1 equal values, either as it is stored or after the
+    // rotation, in the latter case also with alternating signs.
+    let step = |i: usize, k: usize| if k <= i { -3.3f32 } else { 0.0 };
+    let rotated = |i: usize, k: usize, sign: f32| -> f32 {
+        let term = |j: usize| {
+            step(i, j) * sign.powi(j as i32) * (-1f32).powi((j & k & 63).count_ones() as i32)
+        };
+        (k / 64 * 64..k / 64 * 64 + 64).map(term).sum()
+    };
+    let patterns: [&dyn Fn(usize, usize) -> f32; 3] =
+        [&step, &|i, k| rotated(i, k, 1.0), &|i, k| {
+            rotated(i, k, -1.0)
+        }];
+    for (&kernel, value) in Kernel::all()
+        .iter()
+        .flat_map(|kernel| patterns.map(|value| (kernel, value)))
+    {
+        let depth = kernel.depth();
+        let tolerance = if kernel.format() == Format::Int8 {
+            0.04
+        } else {
+            2e-4
+        };
+        for factor in [1f32, -1.0, 1e-20, 1e20] {
+            let x = Matrix::new((depth, depth), 0, |i, k| value(i, k) * factor.abs());
+            let w = Matrix::new((depth, depth), 0, |k, j| value(j, k) / factor);
+            let mut out = Matrix::new((depth, depth), 0, |_, _| 0.0);
+            multiply(kernel, &x, &w, &mut out);
+            for i in 0..depth {
+                let ratio = out.get(i, i) / exact(kernel, &x, &w, i, i).0;
+                assert!(
+                    (ratio - 1.0).abs() < tolerance,
+                    "{kernel}, factor {factor}, row {i}: {ratio}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn zero_rows_and_columns_give_exact_zeros() {
+    for &kernel in Kernel::all() {
+        let rng = &mut StdRng::seed_from_u64(0);
+        let x = Matrix::new(
+            (20, 200),
+            0,
+            |i, _| if i == 7 { 0.0 } else { values(0, rng) },
+        );
+        let w = Matrix::new(
+            (200, 20),
+            0,
+            |_, j| if j == 7 { 0.0 } else { values(0, rng) },
+        );
+        let mut out = Matrix::new((20, 20), 0, |_, _| f32::NAN);
+        multiply(kernel, &x, &w, &mut out);
+        assert!(
+            (0..20).all(|i| out.get(i, 7) == 0.0 && out.get(7, i) == 0.0),
+            "{kernel}"
+        );
+    }
+}
+
+#[test]
+fn bias_low_rank_term_and_accumulation() {
+    for &kernel in Kernel::all() {
+        let (rng, m, k, n) = (
+            &mut StdRng::seed_from_u64(0),
+            21,
+            pass_depth(kernel) + 1,
+            NC + 19,
+        );
+        let mut random = |shape, layout| Matrix::new(shape, layout, |_, _| values(0, rng));
+        let [x, w, bias, h] = [(m, k), (k, n), (1, n), (m, 8)].map(|shape| random(shape, 0));
+        let (first, second) = (random((3, n), 0), random((5, n), 1));
+        let factors = [(first.view(), 2.0), (second.view(), -1.0)];
+        for accumulate in [false, true] {
+            let mut out = Matrix::new((m, n), 0, |_, _| 7.0);
+            let matmul = Matmul {
+                bias: (!accumulate).then(|| bias.view()),
+                low_rank: Some(LowRank {
+                    left: h.view(),
+                    factors: &factors,
+                }),
+                accumulate,
+                ..Matmul::new("test", x.view(), Weight::Dense(w.view()), out.view_mut())
+            };
+            assert_eq!(gemm(kernel, &matmul).unwrap(), []);
+            for (i, j) in (0..m).flat_map(|i| (0..n).map(move |j| (i, j))) {
+                let right = |r| {
+                    if r < 3 {
+                        2.0 * first.get(r, j)
+                    } else {
+                        -second.get(r - 3, j)
+                    }
+                };
+                let rest = (0..8).map(|r| h.get(i, r) * right(r)).sum::<f64>()
+                    + if accumulate { 7.0 } else { bias.get(0, j) };
+                let (sum, bound) = exact(kernel, &x, &w, i, j);
+                assert!((out.get(i, j) - sum - rest).abs() <= bound, "({i}, {j})");
+            }
+        }
+    }
+}
+
+#[test]
+fn outputs_of_unquantizable_operands_are_left_untouched() {
+    for &kernel in Kernel::all() {
+        let (m, k, n) = (20, pass_depth(kernel) + 9, 2 * NC + 1);
+        for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX] {
+            for (in_x, depth) in [(true, 0), (true, k - 1), (false, 0), (false, k - 1)] {
+                let value = |is_bad: bool| if is_bad { bad } else { 1.0 };
+                let x = Matrix::new((m, k), 0, |i, j| value(in_x && (i, j) == (18, depth)));
+                let w = Matrix::new((k, n), 1, |i, j| value(!in_x && (i, j) == (depth, NC + 3)));
+                let mut out = Matrix::new((m, n), 0, |_, _| -1.0);
+                let columns = if in_x { 0..n } else { NC..2 * NC };
+                assert_eq!(
+                    multiply(kernel, &x, &w, &mut out),
+                    [Region {
+                        rows: 0..m,
+                        columns: columns.clone()
+                    }]
+                );
+                assert!((0..n).all(|j| (out.get(m - 1, j) == -1.0) == columns.contains(&j)));
+            }
+        }
+    }
+}

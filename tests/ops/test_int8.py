@@ -1,0 +1,107 @@
+"""The int8 GEMM behind the internal operators: when it applies, its error against float64, and unusual values."""
+
+import math
+import random
+
+import pytest
+import torch
+
+from test_int16 import exact, operands, restrided, row_error
+from tsugi_kpool import ops
+from tsugi_kpool.backend.quantized import INT8_KERNELS
+
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+pytestmark = pytest.mark.skipif(len(INT8_KERNELS) < len(DTYPES), reason="the int8 GEMM is not used on this CPU")
+#: Bounds on the largest relative error of a row. No other kernel reaches the lower one.
+COARSE, TOLERANCE = 6e-3, 2.5e-2
+
+
+@pytest.fixture(autouse=True)
+def medium(precision):
+    precision("medium")
+
+
+def ours(x, weight, bias, grad, a, b, int8="all"):
+    x, a, b = (t.detach().requires_grad_() for t in (x, a, b))
+    y = torch.ops.tsugi._lora_linear(x, weight, bias, [a], [b], [2.0], int8=int8)
+    return y.detach(), *torch.autograd.grad(y, (x, a, b), grad)
+
+
+def in_int8(tensors, **settings):
+    """Returns whether the output and the input gradient were computed in int8."""
+    return [row_error(got, want) > COARSE for got, want in zip(ours(**tensors, **settings)[:2], exact(**tensors))]
+
+
+@pytest.mark.parametrize("seed", range(18))
+def test_random_shapes_and_strides(seed):
+    draw = random.Random(seed)
+    sizes = draw.randint(64, 100), draw.choice([128, 129, 191, 333, 4200]), draw.choice([128, 135, 200, 4170])
+    tensors = operands(*sizes, DTYPES[seed % 3], seed)
+    for name in ("x", "weight", "grad"):
+        tensors[name] = restrided(tensors[name], draw.choice(["plain", "transposed", "strided"]))
+    for got, want in zip(ours(**tensors)[:2], exact(**tensors)):
+        assert COARSE < row_error(got, want) < TOLERANCE
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_only_the_requested_passes_change(dtype):
+    tensors = operands(70, dtype=dtype)
+    assert in_int8(tensors, int8="off") == [False, False] and in_int8(tensors, int8="backward") == [False, True]
+    y = ops.lora_linear(tensors["x"], tensors["weight"], tensors["bias"], [tensors["a"]], [tensors["b"]], [2.0])
+    assert torch.equal(y, ours(**tensors, int8="backward")[0])
+
+
+@pytest.mark.parametrize("setting", ["highest", "high"])
+def test_float32_needs_medium_precision(setting, precision):
+    precision(setting)
+    assert in_int8(operands(70)) == [False, False]
+
+
+@pytest.mark.parametrize("sizes", [(63, 200, 136), (70, 127, 136), (70, 200, 127)])
+def test_small_matmuls_stay_precise(sizes):
+    assert in_int8(operands(*sizes)) == [False, False]
+
+
+def test_no_rows():
+    assert [tuple(t.shape) for t in ours(**operands(0))[:2]] == [(0, 136), (0, 200)]
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_same_bits_for_every_thread_count(dtype):
+    tensors, before, results = operands(100, 4200, 330, dtype), torch.get_num_threads(), []
+    try:
+        for threads in (1, 2, 5):
+            torch.set_num_threads(threads)
+            results.append(ours(**tensors)[:2])
+    finally:
+        torch.set_num_threads(before)
+    assert all(torch.equal(a, b) for other in results[1:] for a, b in zip(results[0], other))
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
+@pytest.mark.parametrize("where", ["x", "weight", "grad", "bias", "a", "b"])
+def test_nan_and_infinity_propagate_as_in_torch(where, value, dtype):
+    tensors = operands(70, dtype=dtype)
+    tensors[where].view(-1)[-3] = value
+    for got, want in zip(ours(**tensors), exact(**tensors)):
+        torch.testing.assert_close(got.double(), want, rtol=0.01, atol=1.2, equal_nan=True)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("where", ["x", "weight", "grad"])
+@pytest.mark.parametrize("kind", ["zero blocks", "zero rows", "outlier", "largest", "tiny", "huge", "constant"])
+def test_unusual_values(kind, where, dtype):
+    tensors = operands(140, dtype=dtype)
+    tensors["bias"].zero_(), tensors["b"].zero_()
+    changed = tensors[where]
+    if kind in ("zero blocks", "zero rows"):
+        changed[::2, : 128 if kind == "zero blocks" else None] = 0
+    elif kind in ("outlier", "largest"):
+        changed[3, 7] = 1e8 if kind == "outlier" else 1e37
+    elif kind == "constant":
+        changed.fill_(-7.0)
+    else:
+        changed.mul_({"tiny": 1e-28, "huge": 1e25}[kind])
+    for got, want in zip(ours(**tensors)[:2], exact(**tensors)):
+        assert (got - want).norm() < TOLERANCE * want.norm() and not got[want == 0].any()
