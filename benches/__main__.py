@@ -13,6 +13,7 @@ PYTHON = {
     "step": "training.step",
     "precision": "training.precision",
     "sft": "training.sft",
+    "memory": "training.memory",
     "layer": "kernels.layer",
     "grid": "kernels.grid",
     "attention": "kernels.attention",

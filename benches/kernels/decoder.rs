@@ -17,7 +17,10 @@ use tsugi_kpool::error::Result;
 use tsugi_kpool::host::{parallel_for, threads};
 use tsugi_kpool::ops::attention::{self, Options};
 use tsugi_kpool::ops::{
-    gated::Gated, rms_norm::RmsNorm, rope::Rope, softmax_gradient::SoftmaxGradient,
+    gated::Gated,
+    rms_norm::RmsNorm,
+    rope::Rope,
+    softmax_gradient::{STATISTICS, SoftmaxGradient},
 };
 use tsugi_kpool::tensor::{Device, Element, TensorMut, TensorRef};
 
@@ -264,13 +267,13 @@ fn measure_rowwise<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng) {
         Tensor::new(&[128], |row| row as i64),
     );
     let softmax = SoftmaxGradient::check(&logits.view(), &targets.view()).unwrap();
-    let mut losses = random::<f32>(rng, &[128]);
+    let mut statistics = random::<f32>(rng, &[128, STATISTICS]);
     measure(
         criterion,
         "softmax_gradient",
         passes(2, &logits),
         [logits],
-        |isa, [logits]| softmax.run(isa, 1.0, logits.rows_mut(), losses.rows_mut()),
+        |isa, [logits]| softmax.run(isa, 1.0, logits.rows_mut(), statistics.rows_mut()),
     );
 }
 

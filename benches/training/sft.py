@@ -1,9 +1,9 @@
-"""``tsugi-kpool train`` against ``trl sft`` with LoRA: tokens per second and held-out loss.
+"""``trl sft`` and ``trl dpo`` with LoRA, with and without ``use_backend``, and ``tsugi-kpool train``: speed and held-out loss.
 
-Both commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
-settings, schedule and loss mask. They run in their own processes, on one thread, and take turns after every step. Speed is the
-tokens of the examples, without padding, per second of CPU time, after the first step. Plain PEFT in float32 then evaluates
-every saved adapter.
+All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
+settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
+one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
+the first step. Plain PEFT in float32 then evaluates every saved adapter.
 """
 
 from __future__ import annotations
@@ -26,28 +26,37 @@ from typing import Any
 import peft
 import torch
 import transformers
+from torch import Tensor
 
 from benches import measure
+from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 HELD_OUT = 50
 SHARED = "--learning_rate 2e-4 --warmup_steps 1 --lora_r 16 --lora_alpha 32 --lora_dropout 0 --lora_target_modules all-linear"
-TUNED = "--dtype float32 --bf16 false --gradient_checkpointing false"
-#: Packed rows hold about as many tokens per step as 8 examples do.
-PACKED = f"{TUNED} --packing --max_length 224 --per_device_train_batch_size 3"
-#: The options of each contender. TRL needs --use_cpu to start without a GPU.
-CONTENDERS = {
-    "tsugi": "",
-    "tsugi float32": "--dtype float32",
-    "trl defaults": "",
-    "trl float32": TUNED,
-    "trl grouped": f"{TUNED} --train_sampling_strategy group_by_length",
-    "trl packed": PACKED,
+TUNED = "--bf16 false --gradient_checkpointing false"
+#: Options that spare TRL some padding. Packed rows hold about as many tokens per step as 8 examples do.
+BATCHING = {
+    "": "",
+    " grouped": "--train_sampling_strategy group_by_length",
+    " packed": "--packing --max_length 224 --per_device_train_batch_size 3",
+    " padding-free": "--padding_free --max_length None",
+    " compiled": "--train_sampling_strategy group_by_length --torch_compile",
 }
+#: The options of each contender. TRL needs --use_cpu to start without a GPU.
+CONTENDERS = {"train": "", "train float32": "--dtype float32", "trl defaults": ""}
+CONTENDERS |= {
+    f"trl {dtype}{name}": f"--dtype {dtype} {TUNED} {options}".strip()
+    for dtype in ("float32", "bfloat16")
+    for name, options in BATCHING.items()
+}
+#: The end of the name of a contender whose trainer gets ``use_backend(trainer.model)``.
+ACCELERATED = " + tsugi"
+CONTENDERS |= {name + ACCELERATED: CONTENDERS[name] for name in ("trl defaults", "trl bfloat16")}
 
 
-def write_rows(folder: Path, count: int, own_system_prompts: bool) -> list[dict[str, Any]]:
+def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str = "sft") -> list[dict[str, Any]]:
     """Write the training and the held-out rows, and return the latter."""
     rows = []
     for title, file in PLAYS.items():
@@ -58,26 +67,22 @@ def write_rows(folder: Path, count: int, own_system_prompts: bool) -> list[dict[
                 user, assistant = {"role": "user", "content": prompt}, {"role": "assistant", "content": reply}
                 rows.append({"prompt": [*system, user], "completion": [assistant]})
     random.Random(0).shuffle(rows)
+    if method == "dpo":
+        pairs = zip(rows, rows[1:])
+        rows = [{"prompt": a["prompt"], "chosen": a["completion"], "rejected": b["completion"]} for a, b in pairs]
     (folder / "data").mkdir()
     for name, part in {"data/train.jsonl": rows[HELD_OUT:][:count], "held-out.jsonl": rows[:HELD_OUT]}.items():
         (folder / name).write_text("".join(json.dumps(row) + "\n" for row in part))
     return rows[:HELD_OUT]
 
 
-def command(name: str, folder: Path, steps: int | None) -> list[str]:
+def command(name: str, method: str, folder: Path, steps: int | None) -> list[str]:
     options = [*SHARED.split(), *CONTENDERS[name].split(), "--use_cpu", "--num_train_epochs", "1"]
     options += ["--output_dir", str(folder / name), *(["--max_steps", str(steps)] if steps else [])]
-    if name.startswith("tsugi"):
+    if name.startswith("train"):
         return ["tsugi_kpool", "train", MODEL, str(folder / "data"), "--eval-fraction", "0", *options]
-    return [
-        "trl.scripts.sft",
-        "--model_name_or_path",
-        MODEL,
-        "--dataset_name",
-        str(folder / "data"),
-        "--use_peft",
-        *options,
-    ]
+    inputs = ["--model_name_or_path", MODEL, "--dataset_name", str(folder / "data"), "--use_peft"]
+    return [f"trl.scripts.{method}", *inputs, *options]
 
 
 def run_stepwise() -> None:
@@ -92,6 +97,8 @@ def run_stepwise() -> None:
                 sys.stdin.readline()
 
         trainer.add_callback(Pause())
+        if trainer.args.output_dir.endswith(ACCELERATED):
+            use_backend(trainer.model)
         return train(trainer, *args, **kwargs)
 
     transformers.Trainer.train = stepwise_train
@@ -125,32 +132,45 @@ def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[t
 
 
 @torch.no_grad()
-def held_out_loss(rows: list[dict[str, Any]], adapter: Path | None) -> float:
+def token_losses(rows: list[dict[str, Any]], adapter: Path | None) -> list[list[Tensor]]:
+    """Return the loss of each token of each reply in the rows."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(MODEL)
     model: Any = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     model = model if adapter is None else peft.PeftModel.from_pretrained(model, adapter).merge_and_unload()
-    losses = []
-    for row in rows:
-        ids = torch.tensor(tokenizer.apply_chat_template(row["prompt"] + row["completion"])["input_ids"])
-        start = len(tokenizer.apply_chat_template(row["prompt"], add_generation_prompt=True)["input_ids"])
+
+    def losses(prompt: Any, reply: Any) -> Tensor:
+        ids = torch.tensor(tokenizer.apply_chat_template(prompt + reply)["input_ids"])
+        start = len(tokenizer.apply_chat_template(prompt, add_generation_prompt=True)["input_ids"])
         logits = model(ids[None, :-1], logits_to_keep=len(ids) - start).logits[0]
-        losses.append(torch.nn.functional.cross_entropy(logits, ids[start:], reduction="none"))
-    return torch.cat(losses).mean().item()
+        return torch.nn.functional.cross_entropy(logits, ids[start:], reduction="none")
+
+    return [[losses(row["prompt"], reply) for name, reply in row.items() if name != "prompt"] for row in rows]
 
 
-def compare(names: list[str], count: int, max_steps: int | None, own_system_prompts: bool) -> Iterator[dict[str, Any]]:
+def mean_loss(trained: list[list[Tensor]], untrained: list[list[Tensor]]) -> float:
+    """Return the loss per token, or for pairs of replies that of DPO with TRL's beta of 0.1."""
+    if len(trained[0]) == 1:
+        return torch.cat([only for (only,) in trained]).mean().item()
+    after, before = (torch.tensor([[each.sum() for each in row] for row in rows]) for rows in (trained, untrained))
+    chosen, rejected = (before - after).unbind(1)
+    return -torch.nn.functional.logsigmoid(0.1 * (chosen - rejected)).mean().item()
+
+
+def compare(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        held_out = write_rows(folder, count, own_system_prompts)
-        steps = take_turns({name: command(name, folder, max_steps) for name in names}, folder)
-        losses = {} if max_steps else {name: held_out_loss(held_out, folder / name) for name in names}
+        held_out = write_rows(folder, o.rows, o.own_system_prompts, o.method)
+        steps = take_turns({name: command(name, o.method, folder, o.steps) for name in o.contenders}, folder)
+        untrained = [] if o.steps else token_losses(held_out, None)
+        losses = {name: mean_loss(token_losses(held_out, folder / name), untrained) for name in steps if untrained}
     if losses:
-        before = held_out_loss(held_out, None)
+        before = mean_loss(untrained, untrained)
         assert all(loss < before for loss in losses.values()), f"the held-out loss {before} did not fall: {losses}"
         yield {"contender": "untrained", "held_out": before}
     spans = {name: [end - start for start, end in zip(own[0], own[-1])] for name, own in steps.items()}
     speeds = {name: tokens / seconds for name, (tokens, seconds) in spans.items()}
-    fastest = max((speed for name, speed in speeds.items() if name.startswith("trl")), default=None)
+    peers = (name for name in speeds if name.startswith("trl") and not name.endswith(ACCELERATED))
+    fastest = max(map(speeds.__getitem__, peers), default=None)
     for name, speed in speeds.items():
         row = {"contender": name, "steps": len(steps[name]), "tokens": int(steps[name][-1][0]), "tokens_per_s": speed}
         row |= {"over_fastest_trl": fastest and speed / fastest}
@@ -159,9 +179,9 @@ def compare(names: list[str], count: int, max_steps: int | None, own_system_prom
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches sft", description=__doc__)
-    parser.add_argument(
-        "--contenders", nargs="+", default=["tsugi", "trl grouped", "trl packed"], choices=CONTENDERS, metavar="NAME"
-    )
+    usual = ["trl float32 grouped", "trl bfloat16 grouped", "trl bfloat16 + tsugi", "trl defaults + tsugi"]
+    parser.add_argument("--contenders", nargs="+", default=usual, choices=CONTENDERS, metavar="NAME")
+    parser.add_argument("--method", choices=["sft", "dpo"], default="sft")
     parser.add_argument("--rows", type=int, default=1000, help="training rows")
     parser.add_argument("--steps", type=int, help="only time this many steps, at least 2 (default: one epoch)")
     parser.add_argument("--own-system-prompts", action="store_true", help="leave the rows no common prefix")
@@ -170,5 +190,5 @@ def main(arguments: list[str] | None = None) -> None:
     if o.steps is not None and o.steps < 2:
         parser.error(f"--steps is {o.steps}, but the first step is not timed")
     silence_transformers()
-    rows = measure.print_rows(compare(o.contenders, o.rows, o.steps, o.own_system_prompts))
+    rows = measure.print_rows(compare(o))
     measure.write(o.json, {"options": {name: CONTENDERS[name] for name in o.contenders}, "rows": rows})

@@ -1,8 +1,9 @@
 """One plain LoRA adapter against the fastest PEFT configuration: training step, peak memory, NF4 decode, and the GEMM alone.
 
 r=16 on all linear layers. PEFT runs in float32, and in bfloat16 too if this CPU has instructions for it (or with --emulated). This
-package runs in bfloat16, as ``from_pretrained`` loads most models, and in float32 with matmul precision "high". With --compile,
-every decoder layer and the loss are also timed under ``torch.compile``. Loss and gradients are checked before anything is timed.
+package runs in bfloat16, as ``from_pretrained`` loads most models, also with TSUGI_KPOOL_INT8=all, and in float32 with matmul
+precision "high". On padded rows it gets ``packing=True, logits=False``. With --compile, every decoder layer and the loss are
+also timed under ``torch.compile``. Loss and gradients are checked before anything is timed.
 Peak memory is the weights plus the growth of the resident set during a step, so it includes native scratch memory.
 """
 
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import peft
 import torch
@@ -24,6 +26,7 @@ from torch import Tensor
 
 from benches import measure
 from tsugi_kpool import _native, ops, use_backend
+from tsugi_kpool.backend import quantized
 from tsugi_kpool.cli.workload import Data, packaged_text, read, silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
@@ -32,7 +35,7 @@ LLAMA_1B = dict(hidden_size=2048, intermediate_size=8192, num_attention_heads=32
 LLAMA_1B |= dict(num_hidden_layers=2, vocab_size=128256 // 8, tie_word_embeddings=True)
 #: Tokens in each padded row. The first third of a row is the prompt and has no labels.
 LENGTHS = (192, 128, 96, 48)
-WORKLOADS = ("full", "padded", "1b", "nf4")
+WORKLOADS = ("full", "long", "padded", "1b", "nf4")
 #: Largest relative error of the LoRA gradients against PEFT in float32. PEFT's own bfloat16 gradients are off by 0.1 to 0.3.
 TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
 
@@ -44,7 +47,8 @@ def text_tokens(model: str = MODEL) -> Tensor:
 
 def batch_for(workload: str, tokens: Tensor) -> dict[str, Tensor]:
     if workload != "padded":
-        ids = tokens[2000:2512].view(2, 256) % (LLAMA_1B["vocab_size"] if workload == "1b" else 2**31)
+        ids = tokens[None, 2000:3024] if workload == "long" else tokens[2000:2512].view(2, 256)
+        ids = ids % (LLAMA_1B["vocab_size"] if workload == "1b" else 2**31)
         return {"input_ids": ids, "labels": ids}
     ids = tokens[2000 : 2000 + len(LENGTHS) * LENGTHS[0]].view(len(LENGTHS), -1)
     positions, lengths = torch.arange(LENGTHS[0]), torch.tensor(LENGTHS)[:, None]
@@ -72,26 +76,28 @@ def load(workload: str, dtype: torch.dtype, seed: int = 0) -> Any:
 class Contender:
     model: Any
     precision: str
+    int8: str = quantized.INT8
 
     @classmethod
     def named(cls, name: str, workload: str, seed: int = 0) -> Contender:
-        """Build a contender from a name such as "tsugi bfloat16 compiled"."""
-        backend, dtype, *compiled = name.split()
+        """Build a contender from a name such as "peft float32 compiled" or "tsugi bfloat16 int8"."""
+        backend, dtype, *options = name.split()
         model = load(workload, getattr(torch, dtype), seed)
         if backend == "tsugi":
-            use_backend(model, "tsugi")
-        if compiled:
+            use_backend(model, "tsugi", **({"packing": True, "logits": False} if workload == "padded" else {}))
+        if "compiled" in options:
             base = model.get_base_model()
             base.loss_function = torch.compile(transformers.loss.loss_utils.ForCausalLMLoss)
             for layer in base.model.layers:
                 layer.compile()
-        return cls(model, "high" if backend == "tsugi" else "highest")
+        return cls(model, "high" if backend == "tsugi" else "highest", "all" if "int8" in options else cls.int8)
 
     def step(self, batch: dict[str, Tensor]) -> Tensor:
         torch.set_float32_matmul_precision(self.precision)
         self.model.zero_grad()
-        loss = self.model(**batch).loss
-        loss.backward()
+        with mock.patch.object(quantized, "INT8", self.int8):
+            loss = self.model(**batch).loss
+            loss.backward()
         return loss.detach()
 
     @torch.no_grad()
@@ -147,7 +153,7 @@ def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> It
         extra = {"peak_mb": contenders[name].peak_mb(batch), "gradient_error": errors[name]}
         yield {"workload": workload, "contender": name, **row, **extra}
     if workload == "nf4":
-        eager = [name for name in names if "compiled" not in name]
+        eager = [name for name in names if len(name.split()) == 2]
         for name in eager:
             found, wanted = ({"logits": contenders[each].decode(batch)} for each in (name, names[0]))
             measure.check(name, found, wanted, TOLERANCE[found["logits"].dtype])
@@ -193,8 +199,9 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
         else:
             native = o.emulated or _native.build_info()["torch_bfloat16_product_is_fast"]
             eager = names + ["peft bfloat16"] * bool(native)
+            compiled = [f"{name} compiled" for name in eager if o.compile and name != "tsugi float32"]
             torch.compiler.reset()
-            yield from steps(workload, eager + [f"{name} compiled" for name in eager if o.compile], tokens, o.seconds)
+            yield from steps(workload, [*eager, "tsugi bfloat16 int8", *compiled], tokens, o.seconds)
 
 
 def main(arguments: list[str] | None = None) -> None:

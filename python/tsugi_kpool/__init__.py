@@ -12,49 +12,8 @@ import importlib as _importlib
 
 from .autoload import autoload as _autoload
 
-TYPE_CHECKING = False  # type checkers recognize the name; importing typing would double this module's import time
-
-if TYPE_CHECKING:
-    from . import ops as ops
-    from ._version import __version__ as __version__
-    from .adapters.exported import Exported as Exported
-    from .adapters.merge import merge as merge
-    from .backend import BackendReport as BackendReport
-    from .backend import LayerReport as LayerReport
-    from .backend import adapter_rows as adapter_rows
-    from .backend import use_backend as use_backend
-    from .comm.errors import NonFiniteError as NonFiniteError
-    from .comm.errors import SyncError as SyncError
-    from .comm.handle import AggregationDecision as AggregationDecision
-    from .comm.handle import Pool as Pool
-    from .data.report import DataError as DataError
-    from .finetuning.api import finetune as finetune
-    from .finetuning.config import FinetuneConfig as FinetuneConfig
-    from .finetuning.errors import FinetuneError as FinetuneError
-    from .finetuning.result import FinetuneResult as FinetuneResult
-    from .legacy import apply_kpool_step as apply_kpool_step
-    from .legacy import get_runtime as get_runtime
-    from .legacy import plesio_init as plesio_init
-    from .legacy import plesio_shutdown as plesio_shutdown
-    from .legacy import post_backward_step as post_backward_step
-    from .legacy import pre_forward_step as pre_forward_step
-    from .ops import reference as reference
-    from .pool.config import recommend_buffer_convergence_eps as recommend_buffer_convergence_eps
-    from .pool.export import export as export
-    from .pool.tuner import KPoolLoraConfig as KPoolLoraConfig
-    from .pool.whole import whole_pool as whole_pool
-    from .runlog.reader import Run as Run
-    from .runlog.reader import open_run as open_run
-    from .sideband import Sideband as Sideband
-    from .sync.config import SyncConfig as SyncConfig
-    from .sync.sampler import BalancedBatchSampler as BalancedBatchSampler
-    from .trainer import KPoolCallback as KPoolCallback
-    from .trainer import SyncCallback as SyncCallback
-    from .training import attach as attach
-    from .training import keep_ddp_local as keep_ddp_local
-
-# Torch and PEFT take seconds to import, so a name is imported on first use. The imports above
-# repeat this table for type checkers; a test compares the two.
+# Torch and PEFT take seconds to import, so a name is imported on first use. __init__.pyi repeats this table for
+# type checkers; a test compares the two.
 _HOMES = {
     "._version": "__version__",  # reads the package metadata
     ".adapters.exported": "Exported",
@@ -82,34 +41,34 @@ _HOMES = {
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names.split()}
 _MODULES = {"ops": ".ops", "reference": ".ops.reference"}
-
-if not TYPE_CHECKING:  # otherwise type checkers would accept any attribute
-    __all__ = sorted({*_HOME, *_MODULES} - {"_native"})
-
-    def __getattr__(name: str) -> object:
-        if name in _MODULES:
-            found = _importlib.import_module(_MODULES[name], __name__)
-        elif name in _HOME:
-            found = getattr(_importlib.import_module(_HOME[name], __name__), name)
-        else:
-            return _submodule(name)
-        globals()[name] = found
-        return found
-
-    def _submodule(name: str) -> object:
-        """Import a submodule on attribute access, because released versions imported theirs eagerly."""
-        module = f"{__name__}.{name}"
-        try:
-            if not name.startswith("_"):
-                return _importlib.import_module(module)
-        except ModuleNotFoundError as error:
-            if error.name != module:
-                raise
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
+__all__ = sorted({*_HOME, *_MODULES} - {"_native"})
 
 
-del TYPE_CHECKING
+def __getattr__(name: str) -> object:
+    if name in _MODULES:
+        found = _importlib.import_module(_MODULES[name], __name__)
+    elif name in _HOME:
+        found = getattr(_importlib.import_module(_HOME[name], __name__), name)
+    else:
+        return _submodule(name)
+    globals()[name] = found
+    return found
+
+
+def _submodule(name: str) -> object:
+    """Import a submodule on attribute access, because released versions imported theirs eagerly."""
+    module = f"{__name__}.{name}"
+    try:
+        if not name.startswith("_"):
+            return _importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name != module:
+            raise
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
 _autoload()

@@ -3,81 +3,21 @@
 This module is imported only when a module has no file, or when the packages ``pool`` and ``sync`` lack a name.
 """
 
+import configparser
 import functools
 import importlib.util
 import sys
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 PACKAGE = "tsugi_kpool."
-_RUN_LOG = """address aggregator aws bucket client clock codec connection description export joining ledger log objects
-obstore_loader server service status store"""
-#: Old module -> the modules that have its names now, in order of precedence.
-HOMES: dict[str, tuple[str, ...]] = {
-    "cli.figures": ("figures",),
-    "cli.meet": ("cli.coordinator",),
-    "cli.pictures": ("cli.plots",),
-    "cli.pool_run": ("cli.demo_training",),
-    "cli.race": ("cli.comparison",),
-    "cli.served": ("cli.client",),
-    **{
-        f"cli.train.{name}": (f"finetuning.{name}",)
-        for name in "batches callbacks dataset elastic folder model plot".split()
-    },
-    "cli.train.run": ("finetuning.run", "finetuning.trainer"),
-    "config": ("pool.tuner", "pool.config"),
-    "demo": ("cli.demo", "cli.comparison", "cli.workload"),
-    "demo_pool": ("cli.demo_training", "cli.plots"),
-    "diagnostics": ("comm.diagnostics", "comm.journal", "pool.records"),
-    "distributed": (),
-    "distributed.aggregator": ("pool.aggregator",),
-    "distributed.averager": ("sync.collective",),
-    "distributed.buffers": ("pool.buffers",),
-    "distributed.checkpoint": ("pool.checkpoint", "comm.checkpoint"),
-    "distributed.comparison": ("comm.consistency", "comm.fingerprint"),
-    "distributed.departures": ("comm.errors", "comm.liveness"),
-    "distributed.diagnostics": ("comm.diagnostics", "comm.journal", "pool.records"),
-    "distributed.holding": ("pool.holding",),
-    "distributed.learning": ("sync.engine",),
-    "distributed.meeting": ("comm.rendezvous",),
-    "distributed.overflow": ("comm.errors", "pool.nonfinite"),
-    "distributed.ranks": ("comm.ranks",),
-    "distributed.rate": ("sync.lr_scale",),
-    "distributed.released": ("pool.stepwise",),
-    "distributed.state": ("comm.state",),
-    "distributed.stepping": ("pool.stepping",),
-    "distributed.windows": ("pool.windows",),
-    "distributed.wire": ("comm.wire", "comm.records", "pool.records"),
-    "doctor": ("cli.doctor", "cli.machine"),
-    "export": ("pool.export",),
-    "machines": (),
-    "machines.line": ("runlog.connection", "runlog.address"),
-    "machines.link": ("runlog.client",),
-    "machines.place": ("runlog.aggregator",),
-    "machines.server": ("runlog.server",),
-    "machines.trader": ("sync.coordinator.worker",),
-    "ops.trial": ("ops.selftest_cases",),
-    "pool": ("pool.whole", "pool.tuner", "pool.members", "pool.attach", "training", "comm.wrappers", "comm.ddp"),
-    "pool.export_config": ("adapters.export_config", "adapters.config"),
-    "pool.factors": ("adapters.factors",),
-    "pool.former": ("pool.rebuild",),
-    "pool.legacy": ("legacy",),
-    "pool.merge": ("adapters.merge",),
-    "pool.parts": ("sync.fragments",),
-    "pool.readers": ("adapters.engines",),
-    "pool.registry": ("comm.registry",),
-    "pool.saved": ("adapters.config",),
-    "pool.scaled": ("pool.grad_scaler",),
-    "pool.trainer": ("trainer",),
-    "pool.wrapping": ("training", "pool.attach", "comm.wrappers", "comm.ddp"),
-    "reference": ("ops.reference",),
-    "runtime": ("comm.handle", "training", "legacy"),
-    "selftest": ("ops.selftest",),
-    **{f"sync.coordinator.{name}": (f"runlog.{name}",) for name in _RUN_LOG.split()},
-    "sync": ("comm.errors", "comm.handle", "training", "pool.attach", "pool.stepwise"),
-}
+_table = configparser.ConfigParser()
+_table.read_string(Path(__file__).with_suffix(".ini").read_text(encoding="utf-8"))
+#: Old module -> the modules that have its names now.
+HOMES = {old: homes.split() for old, homes in _table["modules"].items()}
 AGGREGATOR_NAMES = {("sync", "Aggregator"), ("distributed.released", "ReleasedAggregator")}
 #: The ``__all__`` of old modules, where it differs from that of their homes.
 EXPORTS = {

@@ -36,23 +36,9 @@ __all__ = ["PHI_SUSPECT", "STATES", "Sideband"]
 STATES = ("unknown", "alive", "suspect", "dead")
 #: A live node becomes suspect when its ``snapshot()["phi"]`` exceeds this threshold.
 PHI_SUSPECT: float = float(sideband_constants()["phi_suspect"]) if ops.available() else float("nan")
-_COLUMNS = {
-    "node": np.uint16,
-    "state": np.uint8,
-    "boot": np.uint64,
-    "silence_ms": np.float64,
-    "phi": np.float64,
-    "step": np.int64,
-    "lag": np.int64,
-    "drift_ms": np.float64,
-    "bound_ms": np.float64,
-    "offset_ms": np.float64,
-    "skew_ppm": np.float64,
-    "step_ms": np.float64,
-    "fill": np.float32,
-    "fires": np.uint32,
-    "holds": np.uint32,
-}
+_COLUMNS = dict(node=np.uint16, state=np.uint8, boot=np.uint64, step=np.int64, lag=np.int64, fill=np.float32)
+_COLUMNS |= dict.fromkeys("silence_ms phi drift_ms bound_ms offset_ms skew_ppm step_ms".split(), np.float64)
+_COLUMNS |= dict(fires=np.uint32, holds=np.uint32)
 #: ``host:port`` or ``[ip]:port``, with an optional ``tcp://`` prefix.
 _ADDRESS = re.compile(r"(tcp://)?(\[(?P<ip>[^\[\]/\s]+)\]|(?P<name>[^\[\]/\s]+)):(?P<port>[0-9]{1,5})")
 

@@ -228,9 +228,10 @@ fn softmax_gradient_(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Un
     guard(op, || {
         check_written(op, &[logits], &[targets])?;
         let softmax = SoftmaxGradient::check(&logits.view(op)?, &targets.view(op)?)?;
-        let losses = torch::empty(op, targets.sizes(), DType::F32, logits)?;
-        let (to_logits, to_losses) = (output(op, logits)?, output(op, &losses)?);
-        softmax.run(Isa::fastest(), scale, to_logits, to_losses)?;
-        Ok(losses)
+        let sizes = [targets.view(op)?.numel(), softmax_gradient::STATISTICS];
+        let statistics = torch::empty(op, &sizes.map(|n| n as i64), DType::F32, logits)?;
+        let (to_logits, to_statistics) = (output(op, logits)?, output(op, &statistics)?);
+        softmax.run(Isa::fastest(), scale, to_logits, to_statistics)?;
+        Ok(statistics)
     })
 }

@@ -1,4 +1,5 @@
-//! `_softmax_gradient_`: the cross-entropy of each row, with the logits overwritten by `scale (softmax - one_hot)`.
+//! `_softmax_gradient_`: the cross-entropy of each row and the statistics that TRL logs. It overwrites the logits with
+//! `scale (softmax - one_hot)`.
 
 use super::activations::{parallel_rows, rows};
 use crate::cpu::num::Stored;
@@ -10,6 +11,9 @@ use crate::refuse;
 use crate::tensor::{DType, Device, TensorRef, shape};
 
 pub const OP: &str = "_softmax_gradient_";
+
+/// Results per row: the loss, the entropy, `log sum p^2`, the mean logit, and 1 if the target is the first largest logit.
+pub const STATISTICS: usize = 5;
 
 /// Elements that are summed in float32 before their sum is added in float64.
 const CHUNK: usize = 2048;
@@ -53,54 +57,83 @@ impl SoftmaxGradient {
         })
     }
 
-    /// `losses` is float32, with one element per row.
+    /// `statistics` is float32, with [`STATISTICS`] elements per row.
     pub fn run(
         &self,
         isa: Isa,
         scale: f64,
         logits: RowsMut<'_, 1>,
-        losses: RowsMut<'_, 1>,
+        statistics: RowsMut<'_, 1>,
     ) -> Result<()> {
         parallel_rows(OP, self.targets.len(), self.classes, |range| {
             with_element!(logits.dtype(), E => with_simd!(isa, simd => for row in range {
                 // SAFETY: each row belongs to one range.
-                let (logits, loss) = unsafe { (logits.get::<E>([row]), losses.element([0], row)) };
-                *loss = gradient(simd, logits, self.targets[row], scale);
+                let (logits, found) = unsafe { (logits.get::<E>([row]), statistics.get::<f32>([row])) };
+                found.copy_from_slice(&gradient(simd, logits, self.targets[row], scale));
             }))
         })
     }
 }
 
-/// Overwrites one row of logits, and returns its loss.
+/// Overwrites one row of logits, and returns its statistics.
 #[inline(always)]
-fn gradient<S: Simd, E: Stored>(simd: S, logits: &mut [E], target: usize, scale: f64) -> f32 {
+fn gradient<S: Simd, E: Stored>(
+    simd: S,
+    logits: &mut [E],
+    target: usize,
+    scale: f64,
+) -> [f32; STATISTICS] {
     const MASKED: f32 = f32::NEG_INFINITY;
     let (mut older, mut newer) = (simd.splat(MASKED), simd.splat(MASKED));
-    for_vectors!(simd, at in logits.len() => {
-        (older, newer) = (newer, older.max(simd.load_or(&logits[at], MASKED)));
-    });
+    let mut total = 0.0;
+    for chunk in logits.chunks(CHUNK) {
+        let mut sum = simd.splat(0.0);
+        for_vectors!(simd, at in chunk.len() => {
+            (older, newer) = (newer, older.max(simd.load_or(&chunk[at], MASKED)));
+            sum = sum + simd.load(&chunk[at]);
+        });
+        total += f64::from(sum.sum_of_lanes());
+    }
     let max = older.max(newer).max_of_lanes();
+    let is_max = |logit: &E| logit.widen::<f32>() == max;
+    let is_first_max = is_max(&logits[target]) && !logits[..target].iter().any(is_max);
 
-    // The target is left out of the sum. If its probability is near 1, the loss would otherwise be lost to rounding.
+    // The target is left out of the sums. If its probability is near 1, the loss would otherwise be lost to rounding.
     let shifted_target = logits[target].widen::<f64>() - f64::from(max);
     logits[target] = E::narrow(MASKED);
-    let mut others = 0.0;
+    // With x = logit - max, these are the sums of e^x, x e^x and e^2x.
+    let mut others = [0.0; 3];
     for chunk in logits.chunks(CHUNK) {
-        others += f64::from(simd.sum(
-            chunk.len(),
-            #[inline(always)]
-            |at| (simd.load_or(&chunk[at], MASKED) - max).exp(),
-        ));
+        let mut sums = [simd.splat(0.0); 3];
+        for_vectors!(simd, at in chunk.len() => {
+            // e^x is 0 below this bound, which keeps -inf out of the product.
+            let x = simd
+                .splat(-100.0)
+                .max(simd.load_or(&chunk[at], MASKED) - max);
+            let e = x.exp();
+            sums = [sums[0] + e, x.mul_add(e, sums[1]), e.mul_add(e, sums[2])];
+        });
+        for (other, sum) in others.iter_mut().zip(sums) {
+            *other += f64::from(sum.sum_of_lanes());
+        }
     }
-    let sum_minus_one = others + shifted_target.exp_m1();
-    let loss = sum_minus_one.ln_1p() - shifted_target;
+    let (own, sum_minus_one) = (shifted_target.exp(), others[0] + shifted_target.exp_m1());
+    let (sum, log_sum) = (1.0 + sum_minus_one, sum_minus_one.ln_1p());
+    let loss = log_sum - shifted_target;
 
-    let factor = (scale / (1.0 + sum_minus_one)) as f32;
+    let factor = (scale / sum) as f32;
     for_vectors!(simd, at in logits.len() => {
         ((simd.load_or(&logits[at], MASKED) - max).exp() * factor).store(&mut logits[at]);
     });
     logits[target] = E::narrow(scale * (-loss).exp_m1());
-    loss as f32
+    [
+        loss,
+        log_sum - (others[1] + own * shifted_target.max(f64::MIN)) / sum,
+        (others[2] + own * own).ln() - 2.0 * log_sum,
+        total / logits.len() as f64,
+        f64::from(is_first_max),
+    ]
+    .map(|value| value as f32)
 }
 
 #[cfg(test)]
@@ -116,16 +149,25 @@ mod tests {
             let sum: f64 = weights.iter().sum();
             let mut exact: Vec<f64> = weights.iter().map(|weight| 0.5 * weight / sum).collect();
             exact[target] -= 0.5;
+            let p = || weights.iter().map(|weight| weight / sum);
+            let statistics = [
+                (sum / weights[target]).ln(),
+                -p().map(|p| p * p.ln()).sum::<f64>(),
+                p().map(|p| p * p).sum::<f64>().ln(),
+                new().widened().iter().sum::<f64>() / classes as f64,
+                f64::from(weights.iter().all(|&weight| weight <= weights[target])),
+            ];
             let softmax = SoftmaxGradient {
                 targets: vec![target],
                 classes,
             };
             for isa in Isa::supported() {
-                let (mut logits, mut loss) = (new(), Owned::<f32>::new(&[1], noise(2)));
+                let (mut logits, mut found) =
+                    (new(), Owned::<f32>::new(&[1, STATISTICS], noise(2)));
                 softmax
-                    .run(isa, 0.5, logits.rows_mut(), loss.rows_mut())
+                    .run(isa, 0.5, logits.rows_mut(), found.rows_mut())
                     .unwrap();
-                loss.assert_close(&[(sum / weights[target]).ln()], 1e-6);
+                found.assert_close(&statistics, 1e-5);
                 logits.assert_close(&exact, 1e-7);
             }
         }

@@ -446,11 +446,6 @@ def test_different_input_ignores_precomputed_h(once):
     assert by_both(model, once) == [3, 2]  # q for all, then k for v
 
 
-def test_no_shared_h_without_hook_introspection(once, monkeypatch):
-    monkeypatch.setattr(autograd, "_top_hooks", None)
-    assert by_both(adapted(), once) == [3, 2]
-
-
 def test_modified_adapter_recomputes_h(once):
     """The adapter changes after q has precomputed its H."""
     model = adapted(target_modules=["q", "v"])

@@ -180,13 +180,13 @@ def test_ctrl_c_saves_and_raises(train):
 
 def fail_from(monkeypatch, step, failure):
     """From this step on, pass each training loss through ``failure``."""
-    losses, calls = batches.Batch.losses, iter(range(1, 1000))
+    losses, calls = batches.Collator.losses, iter(range(1, 1000))
 
-    def failing(self, model):
-        fails = model.training and next(calls) >= step
-        return (failure(loss) if fails else loss for loss in losses(self, model))
+    def failing(self, examples):
+        fails = next(calls) >= step
+        return (failure(loss) if fails else loss for loss in losses(self, examples))
 
-    monkeypatch.setattr(batches.Batch, "losses", failing)
+    monkeypatch.setattr(batches.Collator, "losses", failing)
 
 
 @pytest.mark.parametrize(

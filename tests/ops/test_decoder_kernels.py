@@ -263,7 +263,7 @@ def test_gated_rounds_the_activation_as_torch_does(kind):
 
 def softmax_gradient(logits, targets, scale):
     logits = logits.clone(memory_format=torch.contiguous_format)
-    return native._softmax_gradient_(logits, targets, scale), logits
+    return native._softmax_gradient_(logits, targets, scale)[:, 0], logits
 
 
 def exact_softmax_gradient(logits, targets, scale):
@@ -280,9 +280,23 @@ def test_softmax_gradient_matches_float64_and_writes_only_the_logits(dtype):
         logits, before = padded[:, 1:-2], padded.clone()
         targets, scale = torch.randint(classes, (rows, 2))[:, 0], rng.choice([1, 0.25, -3])
         losses, gradient = exact_softmax_gradient(before[:, 1:-2], targets, scale)
-        assert_close(native._softmax_gradient_(logits, targets, scale), losses, torch.float32)
+        assert_close(native._softmax_gradient_(logits, targets, scale)[:, 0], losses, torch.float32)
         assert_close(logits, gradient, dtype)
         assert torch.equal(padded[:, [0, -2, -1]], before[:, [0, -2, -1]])
+
+
+@dtypes
+def test_softmax_statistics_match_float64(dtype):
+    for rng in cases(20):
+        logits = (torch.randn(6, rng.choice([2, 17, 5000])) * rng.choice([1, 10])).round().to(dtype)  # with ties
+        logits[0, 0], exact_logits = -math.inf, logits.double()
+        exact_logits[0, 0] = -math.inf
+        targets = logits.shape[1] - 1 - exact_logits.flip(1).argmax(1)
+        targets[1:3], p = torch.tensor([0, int(exact_logits[2].argmax())]), exact_logits.softmax(1)
+        expected = torch.special.entr(p).sum(1), p.square().sum(1).log(), exact_logits.mean(1)
+        *found, is_top1 = native._softmax_gradient_(logits, targets, 1.0)[:, 1:].double().unbind(1)
+        torch.testing.assert_close(found, list(expected), rtol=1e-5, atol=1e-5)
+        assert torch.equal(is_top1.bool(), exact_logits.argmax(1) == targets)
 
 
 def test_a_confident_prediction_keeps_its_small_loss_and_gradient():

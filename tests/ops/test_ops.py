@@ -292,7 +292,6 @@ def test_opcheck(dtype):
     x, grad, weight, A, B, s = plain.x, plain.grad, plain.weight, plain.A, plain.B, plain.scaling
     h = ops.lora_shrink(x, A, *drop)
     backward = (grad, x, h, weight, A, B, s, *drop)
-    both = [weight, weight], [*A, *A], [*B, *B], [*s, *s], [len(A), len(A)]
     calls = [
         ("lora_linear", (args.x, args.weight, args.bias, args.A, args.B, args.scaling, *drop)),
         ("lora_delta", (args.base, args.x, args.A, args.B, args.scaling, *drop)),
@@ -305,8 +304,6 @@ def test_opcheck(dtype):
             for need_h, of_b in ((True, h), (False, h), (True, None))
         ),
         ("_lora_shrink_backward_", (x.clone(), True, h, x, A)),
-        ("_lora_linears", (x, both[0], [plain.bias, None], *both[1:])),
-        ("_lora_linears_backward", ([grad, grad], x, [h, h], *both)),
         ("_lora_apply", (None, x, weight, None, A, B, s, *drop)),
     ]
     for name, arguments_ in calls:

@@ -273,6 +273,14 @@ def test_train_table_matches_results():
         assert f"| {row['tokens_per_s']:.0f} | {row['over_fastest_trl']:.2f}× | {row['held_out']:.3f} |" in text
 
 
+def test_memory_table_matches_results():
+    theirs, ours, *peaks = json.loads((RESULTS / "layers" / "memory.json").read_text())["rows"]
+    text = (ROOT / "docs" / "benchmark.md").read_text()
+    assert f"{ours['bytes']:.1f} bytes per token, layer and hidden unit, against {theirs['bytes']:.1f}" in text
+    for row, (case, (_, peak)) in zip(peaks, table_after("| Model and device |").items(), strict=True):
+        assert case == row["case"] and peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
+
+
 def test_trigger_table_matches_results():
     runs = [json.loads(line) for line in (RESULTS / "sync" / "trigger-epyc.jsonl").read_text().splitlines()]
     methods = [f"round_robin/{n}" for n in (50, 100, 200, 400)] + [f"variance/{n}" for n in (100, 400, 1600)]

@@ -60,14 +60,13 @@ assert "KPOOL" in str(pool.peft_type)
     assert done.returncode == 0, done.stderr
 
 
-def test_lazy_exports_match_type_checking_imports():
+def test_lazy_exports_match_the_stub():
     assert set(tsugi_kpool.__all__) <= set(dir(tsugi_kpool))
     names = {}
     exec("from tsugi_kpool import *", names)
     assert set(tsugi_kpool.__all__) <= set(names)
 
-    body = ast.parse(Path(tsugi_kpool.__file__).read_text()).body
-    block = next(node for node in body if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING")
+    block = ast.parse(Path(tsugi_kpool.__file__).with_suffix(".pyi").read_text())
     declared = {f"{line.module}.{alias.name}" for line in block.body for alias in line.names if line.module}
     homes = {f"{module}.{name}".lstrip(".") for name, module in tsugi_kpool._HOME.items()}
     assert declared - homes == {"ops.reference"} and homes - declared == {"ops._native"}

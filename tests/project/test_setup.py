@@ -46,15 +46,15 @@ def one_sentence(missing: list[str], *words: str) -> None:
 
 def test_all_missing_prerequisites_are_reported(bare, tmp_path):
     missing = setup.missing_prerequisites(tmp_path / "venv")
-    one_sentence(missing, "cargo was not found", "1.88")
+    one_sentence(missing, "cargo was not found", "1.89")
     one_sentence(missing, "C++ compiler", "apt-get install g++")
 
 
 def test_old_rust_reports_required_version(bare):
     program(bare, "cargo", "cargo 1.70.0 (aaaa 2023-01-01)")
     program(bare, "rustc", "rustc 1.70.0 (aaaa 2023-01-01)")
-    one_sentence(setup.missing_rust(), "rustc 1.70.0 is too old", "1.88")
-    program(bare, "rustc", "rustc 1.88.0 (aaaa 2025-01-01)")
+    one_sentence(setup.missing_rust(), "rustc 1.70.0 is too old", "1.89")
+    program(bare, "rustc", "rustc 1.89.0 (aaaa 2025-01-01)")
     assert setup.missing_rust() == []
 
 

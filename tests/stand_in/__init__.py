@@ -21,14 +21,17 @@ def headers() -> Path | None:
     return next(found, None)
 
 
-def environment(folder: Path, driver: str = "") -> dict[str, str]:
-    """Build the mocks into ``folder`` and return a subprocess environment. ``driver`` has flags such as ``-DOLD_DRIVER``."""
+def environment(folder: Path, driver: str = "", runtime: str = "") -> dict[str, str]:
+    """Build the mocks into ``folder`` and return a subprocess environment.
+
+    ``driver`` has compiler flags such as ``-DOLD_DRIVER``, and ``runtime`` such as ``-DCAPABILITY=75 -DSIZES_ONLY``.
+    """
 
     def build(source: str, library: str, *options: str) -> None:
         command = ["cc", "-O2", "-shared", "-fPIC", f"-I{headers()}", f"-Wl,-soname,{library}", *options]
         subprocess.run([*command, "-o", folder / library, HERE / source], check=True)
 
-    build("runtime.c", "libruntime.so")
+    build("runtime.c", "libruntime.so", *runtime.split())
     build("driver.c", "libcuda.so.1", *driver.split())
     (folder / "libcuda.so").symlink_to("libcuda.so.1")
     paths = {

@@ -12,7 +12,16 @@
 #include <sys/mman.h>
 
 #define DEVICES 2
+#ifndef CAPABILITY
+#define CAPABILITY 90
+#endif
+// With SIZES_ONLY, device memory is never touched, so that a model need not fit into the host's. Freed addresses are not
+// reused, so the address space is large, and torch.cuda.set_per_process_memory_fraction gives the device its size.
+#ifdef SIZES_ONLY
+#define MEMORY (1ul << 42)
+#else
 #define MEMORY (1ul << 36) // address space per device; pages are committed on first touch
+#endif
 
 static __thread int current;
 static char* base;
@@ -32,8 +41,12 @@ int stand_in_fault;
 static cudaStream_t captured;
 static int has_waited;
 
+// The number of host-device synchronizations.
+long stand_in_waits;
+
 // Records a host-device synchronization, explicit or through a copy to the host.
 static cudaError_t waits(void) {
+  ++stand_in_waits;
   if (stand_in_fault) return (cudaError_t)stand_in_fault;
   has_waited = captured != NULL;
   return has_waited ? cudaErrorStreamCaptureUnsupported : cudaSuccess;
@@ -64,7 +77,8 @@ cudaError_t cudaSetDevice(int device) {
 cudaError_t cudaGetDeviceProperties(struct cudaDeviceProp* found, int device) {
   memset(found, 0, sizeof *found);
   strcpy(found->name, "stand-in");
-  found->major = 9;
+  found->major = CAPABILITY / 10;
+  found->minor = CAPABILITY % 10;
   found->multiProcessorCount = 132;
   found->warpSize = 32;
   found->maxThreadsPerBlock = 1024;
@@ -81,7 +95,10 @@ cudaError_t cudaGetDeviceProperties(struct cudaDeviceProp* found, int device) {
 }
 
 cudaError_t cudaDeviceGetAttribute(int* value, enum cudaDeviceAttr which, int device) {
-  *value = which == cudaDevAttrComputeCapabilityMajor ? 9 : which == cudaDevAttrMultiProcessorCount ? 132 : 0;
+  *value = which == cudaDevAttrComputeCapabilityMajor   ? CAPABILITY / 10
+           : which == cudaDevAttrComputeCapabilityMinor ? CAPABILITY % 10
+           : which == cudaDevAttrMultiProcessorCount    ? 132
+                                                        : 0;
   return cudaSuccess;
 }
 
@@ -144,14 +161,29 @@ cudaError_t cudaPointerGetAttributes(struct cudaPointerAttributes* found, const 
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, enum cudaMemcpyKind kind, cudaStream_t stream) {
   if (kind == cudaMemcpyDeviceToHost && captured) return waits();
+#ifdef SIZES_ONLY
+  // A single bool reads as true, and all else as zero.
+  if (kind == cudaMemcpyDeviceToHost) memset(to, bytes == 1, bytes);
+#else
   memcpy(to, from, bytes);
+#endif
   return cudaSuccess;
 }
 
 cudaError_t cudaMemsetAsync(void* to, int value, size_t bytes, cudaStream_t stream) {
+#ifndef SIZES_ONLY
   memset(to, value, bytes);
+#endif
   return cudaSuccess;
 }
+
+cudaError_t cudaHostAlloc(void** address, size_t bytes, unsigned int flags) {
+  *address = malloc(bytes);
+  return cudaSuccess;
+}
+
+DOES_NOTHING(cudaFreeHost, void* address)
+DOES_NOTHING(cudaFuncSetAttribute, const void* function, enum cudaFuncAttribute which, int value)
 
 // ---- streams, events and launches ----
 

@@ -1,7 +1,5 @@
 """``Exported``: the result of ``export`` and ``merge``, in PEFT's checkpoint format."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -67,7 +65,7 @@ class Exported:
             save_file(tensors, target / "adapter_model.safetensors", metadata={"format": "pt"})
             config.save_pretrained(target)
 
-    def written(self, folder: str | Path, call: str) -> Exported:
+    def written(self, folder: str | Path, call: str) -> "Exported":
         """Save to ``folder``, warn about each entry of :meth:`not_taken` in the name of ``call``, and return self."""
         self.save_pretrained(folder)
         for message in self.not_taken():

@@ -1,7 +1,5 @@
 """Call counters of accelerated layers, and the warning or error on fallback."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
@@ -33,7 +31,7 @@ class Calls:
         self.fast = 0
         self.fallback: Counter[str] = Counter()
 
-    def __deepcopy__(self, memo: dict) -> Calls:
+    def __deepcopy__(self, memo: dict) -> "Calls":
         # A copied layer gets its own counters.
         return self if self.shared else Calls(self.strict, is_head=self.is_head)
 
@@ -51,6 +49,28 @@ class Calls:
         if reason not in warned:
             warned.add(reason)
             warn_user(f"tsugi_kpool leaves calls of LoRA layers to PEFT: {reason}")
+
+
+class DecoderCalls(Calls):
+    """A decoder's options of ``use_backend``, and its passes. ``fast`` counts the packed ones, and ``fallback`` the others."""
+
+    def __init__(self, packing: bool | None = None, logits: bool | None = None, shared: bool = False):
+        super().__init__(shared=shared)
+        self.packing, self.logits = packing, logits
+        self.positions = self.computed = 0
+        self.with_logits: Counter[str] = Counter()  # the passes that ignored logits=False, by reason
+
+    def __deepcopy__(self, memo: dict) -> Calls:
+        return self if self.shared else DecoderCalls(self.packing, self.logits)
+
+    def count(self, outcome: int | str, positions: int) -> None:
+        """Count a pass that has packed its positions into ``outcome`` tokens, or has not for this reason."""
+        self.positions += positions
+        self.computed += positions if isinstance(outcome, str) else outcome
+        if isinstance(outcome, str):
+            self.fallback[outcome] += 1
+        else:
+            self.fast += 1
 
 
 def has_swapped_child(module: Any) -> bool:

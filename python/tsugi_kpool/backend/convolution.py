@@ -1,7 +1,5 @@
 """LoRA on 1x1 convolutions, computed as a linear layer over the pixels of a ``torch.channels_last`` input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch
@@ -17,7 +15,7 @@ class PointwisePlan(LinearPlan):
     op = "lora_delta"
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> PointwisePlan | str:
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "PointwisePlan | str":
         adapters = refuse_state(layer, bool(args or kwargs)) or read_each(layer)
         return adapters if isinstance(adapters, str) else cls.of(layer._modules["base_layer"], False, adapters)
 

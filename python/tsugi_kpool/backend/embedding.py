@@ -1,7 +1,5 @@
 """LoRA on embeddings: gather columns of A, multiply by B and add the result to the base embedding."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch
@@ -26,7 +24,7 @@ class EmbeddingPlan(Plan):
         self.base, self.adapters, self.factor = base, adapters, factor
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> EmbeddingPlan | str:
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "EmbeddingPlan | str":
         if refused := refuse_state(layer, bool(args or kwargs)):
             return refused
         base = layer.get_base_layer()

@@ -5,8 +5,6 @@ Its matmuls (transformers' ``grouped_mm``, ``batched_mm`` and eager experts, Lla
 ``lora_experts`` adds the adapters to each result. Any other use materializes the sum and counts as a fallback.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,12 +17,12 @@ from torch.autograd.graph import get_gradient_edge
 from torch.nn.parameter import Parameter
 from torch.utils._pytree import tree_map
 
-from ..ops.autograd import hook_on_saved_tensors
 from ..ops.experts import lora_experts_onto
 from ..ops.selftest import dtype_name
 from .calls import CALLS
 from .frozen import FastMatmulMode, fast, gains_now, is_grouped_fallback
 from .plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
+from .recompute import other_hooks
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
 _KNOWN_FORWARDS = ("transformers.models.", "torch.nn.modules.")
@@ -45,7 +43,7 @@ class ParameterPlan(Plan):
         self.scaling: list[float] = []
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "ParameterPlan | str":
         return refuse_state(layer, "adapter_names" in kwargs) or _read(layer, args, kwargs)
 
     @classmethod
@@ -221,7 +219,7 @@ class FactoredWeight:
     def float(self) -> Any:
         return self.to(torch.float32)
 
-    def _like(self, base: Tensor, left: list[Tensor], right: list[Tensor]) -> FactoredWeight:
+    def _like(self, base: Tensor, left: list[Tensor], right: list[Tensor]) -> "FactoredWeight":
         return FactoredWeight(base, left, right, self.scaling, self.use, self.ids)
 
     def __getitem__(self, index: Any) -> Any:
@@ -340,7 +338,7 @@ def _rows_of(x: Tensor, tokens: Tensor) -> Tensor | None:
     if type(derived).__name__ != "IndexBackward0" or not tokens.requires_grad:
         return None
     # Reading saved tensors would run unpack hooks (checkpointing, offloading), which manage memory themselves.
-    if hook_on_saved_tensors() is not None:
+    if other_hooks() is not None:
         return None
     edge = get_gradient_edge(tokens)
     if derived.next_functions[0] != (edge.node, edge.output_nr):

@@ -10,8 +10,6 @@ LoRA layers for when no adapter is active. That covers
 MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

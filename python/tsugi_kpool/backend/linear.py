@@ -1,6 +1,5 @@
 """LoRA on linear layers: fused with the base matmul if that is dense, otherwise added to the base layer's output."""
 
-import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -97,11 +96,8 @@ class LinearPlan(Plan):
         weight, bias = weight_of(self.base), self.base._parameters["bias"]
         if self.offset is not None:
             bias = (self.offset if bias is None else bias + self.offset).to(weight.dtype)
-        if self.shares:
-            if len(A) == 1 and p == 0.0 and weights is None and _is_launch_bound(x, weight, A[0]):
-                return by_torch(x, weight, bias, A[0], B[0], scaling[0])
-            if torch.compiler.is_compiling():
-                _share_in_graphs()
+        if self.shares and len(A) == 1 and p == 0.0 and weights is None and _is_launch_bound(x, weight, A[0]):
+            return by_torch(x, weight, bias, A[0], B[0], scaling[0])
         rng = None if p == 0.0 else ops.draw_rng(x.device)
         reader, int8 = layer if self.shares else None, int8_passes(self.base, x)
         y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader, int8=int8)
@@ -116,17 +112,6 @@ class LinearPlan(Plan):
         for group in self.groups:
             y = _onto(y, x, self.widen, group, weights, layer if self.shares else None)
         return y
-
-
-def _share_in_graphs() -> None:
-    """Install the Inductor counterpart of ``shared_input``. Dynamo runs this function once instead of tracing it."""
-    with contextlib.suppress(ImportError, AttributeError):  # Inductor's pass API is private and may change
-        from .graph import share
-
-        share()
-
-
-_share_in_graphs._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 #: Device types on which small layers are bound by kernel launch overhead.

@@ -1,8 +1,7 @@
 """The causal language modeling loss of transformers on the CPU, without float32 copies of the logits.
 
-transformers allocates up to four float32 tensors of the logits' size per step. Here the loss and its gradient come from one pass
-over cache-sized chunks, in float32, and tokens without a label are skipped. This wraps ``ForCausalLMLoss``, and acts only on
-logits that an accelerated layer has just computed. Float32 logits are left alone unless torch allows TF32-class precision.
+transformers allocates up to four float32 tensors of the logits' size per step. Here one kernel computes the loss and its
+gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models only.
 """
 
 import functools
@@ -16,13 +15,13 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops import autograd
-from . import frozen
 from .calls import has_swapped_child
+from .plan import has_cpu_kernels
 
 #: The parameters of the function that this module reimplements. If they differ, it is left alone.
 _PARAMETERS = ["logits", "labels", "vocab_size", "num_items_in_batch", "ignore_index", "shift_labels", "kwargs"]
-#: Logits per chunk and thread, and the fewest for which chunks pay off.
-_CHUNK = 2**18
+#: The fewest logits for which the kernel pays off.
+_MIN_LOGITS = 2**18
 #: The gradient is kept multiplied by this, so that small probabilities do not underflow in float16.
 _SCALE = 2**15
 
@@ -31,7 +30,7 @@ class _Loss(functools.partial[Tensor]):
     """Wraps ``ForCausalLMLoss``. A model that has stored it is pickled with that function instead."""
 
     def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        result = _causal_lm_loss(logits, *args, **kwargs) if _applies(logits, self.func.__globals__) else None
+        result = _causal_lm_loss(logits, *args, **kwargs) if _applies(logits) and is_usual(self) else None
         return self.func(logits, *args, **kwargs) if result is None else result
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -57,17 +56,15 @@ def install(model_class: Any, original: Callable) -> None:
     model_class.loss_function = model_class.loss_function.getter(loss_function)
 
 
-def _applies(logits: Tensor, helpers: dict[str, Any]) -> bool:
-    return (
-        isinstance(logits.grad_fn, autograd.LoraBackward)
-        and torch.is_grad_enabled()
-        and logits.is_cpu
-        and logits.numel() >= _CHUNK
-        and (logits.dtype in (torch.bfloat16, torch.float16) or frozen.uses_int16(logits.dtype))
-        # Liger and others replace these functions, and may copy their names.
-        and getattr(F.cross_entropy, "__globals__", None) is vars(F)
-        and getattr(helpers.get("fixed_cross_entropy"), "__globals__", None) is helpers
-    )
+def is_usual(function: Any) -> bool:
+    """Return whether this is ``ForCausalLMLoss`` with the usual helpers. Liger and others replace them under their names."""
+    helpers = function.func.__globals__ if isinstance(function, _Loss) else {}
+    is_own = getattr(helpers.get("fixed_cross_entropy"), "__globals__", None) is helpers
+    return is_own and getattr(F.cross_entropy, "__globals__", None) is vars(F)
+
+
+def _applies(logits: Tensor) -> bool:
+    return has_cpu_kernels(logits) and logits.numel() >= _MIN_LOGITS
 
 
 def _causal_lm_loss(
@@ -83,43 +80,38 @@ def _causal_lm_loss(
     if shift_labels is None:
         shift_labels = F.pad(labels, (0, 1), value=ignore_index)[..., 1:]
     targets, logits = shift_labels.reshape(-1).cpu(), logits.view(-1, vocab_size)
-    rows = (targets != ignore_index).nonzero().flatten()
-    if targets.dtype is not torch.int64 or len(targets) != len(logits) or not len(rows):
+    is_ignored = targets == ignore_index
+    count, targets = len(targets) - int(is_ignored.sum()), targets.masked_fill(is_ignored, 0)
+    if targets.dtype is not torch.int64 or len(targets) != len(logits) or not count:
         return None
-    targets = targets[rows]
     if targets.min() < 0 or targets.max() >= vocab_size:
         return None
-    total = _CrossEntropySum.apply(logits, rows, targets)
-    return total / (len(rows) if num_items_in_batch is None else torch.as_tensor(num_items_in_batch, device="cpu"))
+    total, _ = CrossEntropySum.apply(logits, targets, is_ignored.nonzero().flatten())
+    return total / (count if num_items_in_batch is None else torch.as_tensor(num_items_in_batch, device="cpu"))
 
 
-class _CrossEntropySum(torch.autograd.Function):
-    """The summed cross entropy of ``logits[rows]``."""
+class CrossEntropySum(torch.autograd.Function):
+    """The summed cross entropy without the ``ignored`` rows, and the statistics of ``_softmax_gradient_``."""
 
     @staticmethod
-    def forward(ctx: Any, logits: Tensor, rows: Tensor, targets: Tensor) -> Tensor:
-        gradient, step = torch.empty_like(logits), max(_CHUNK // logits.shape[1], 1) * torch.get_num_threads()
-        unlabeled = rows.new_ones(len(logits), dtype=torch.bool).index_fill_(0, rows, False)
-        gradient.index_fill_(0, unlabeled.nonzero().flatten(), 0)
-        losses = []
-        for part, target in zip(rows.split(step), targets[:, None].split(step)):
-            log_probs = logits.index_select(0, part).log_softmax(1, dtype=torch.float32)
-            losses.append(log_probs.gather(1, target))
-            softmax_minus_label = log_probs.exp_().scatter_(1, target, losses[-1].expm1())
-            gradient.index_copy_(0, part, softmax_minus_label.mul_(_SCALE).to(logits.dtype))
+    def forward(ctx: Any, logits: Tensor, targets: Tensor, ignored: Tensor) -> tuple[Tensor, Tensor]:
+        gradient = logits.clone(memory_format=torch.contiguous_format)
+        statistics = autograd.native(autograd.overload("_softmax_gradient_"), gradient, targets, _SCALE)
+        gradient, statistics = gradient.index_fill_(0, ignored, 0), statistics.index_fill_(0, ignored, 0)
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
-        ctx.kept = gradient, logits, logits._version, rows, targets
-        return -torch.cat(losses).sum()
+        ctx.kept = gradient, logits, logits._version, targets.index_fill(0, ignored, -100)
+        ctx.mark_non_differentiable(statistics)
+        return statistics[:, 0].sum(), statistics
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
+    def backward(ctx: Any, grad: Tensor, _: Any) -> tuple[Tensor, None, None]:
         if ctx.kept is None:
             raise RuntimeError("Trying to backward through the graph a second time; specify retain_graph=True")
-        gradient, logits, version, rows, targets = ctx.kept
+        gradient, logits, version, targets = ctx.kept
         if torch.is_grad_enabled():  # create_graph=True
             if logits._version != version:
                 raise RuntimeError("the logits were modified in place, but backward with create_graph=True needs them")
-            total = F.cross_entropy(logits[rows].float(), targets, reduction="sum")
+            total = F.cross_entropy(logits.float(), targets, reduction="sum")
             return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None
         if torch._C._autograd._get_current_graph_task_keep_graph() or autograd.must_be_composed(grad, None):
             return (gradient.float() * (grad / _SCALE)).to(gradient.dtype), None, None

@@ -50,6 +50,7 @@ BY_TORCH = "a layer without LoRA, whose product is torch's"
 IDLE = frozenset({DISABLED, MERGED, INACTIVE, BY_TORCH})
 
 PARAMETER = "an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)"
+FLOATS = (torch.float32, torch.bfloat16, torch.float16)
 DTYPES = "the active adapters differ in dtype"
 UNCOMMON = "an adapter that needs a closer look"  # not a fallback: backend/adapters.py reads the layer instead
 _TRACE = "inside torch.jit tracing or torch.export"
@@ -235,6 +236,11 @@ def refuse_hooks() -> str | None:
     return "global module hooks are registered" if forward or backward else None
 
 
+def is_ordinary_call() -> bool:
+    """Return whether this call is not compiled, traced, transformed or watched by global hooks. It may be on any device."""
+    return ops.is_eager() and not (forward_ad._current_level >= 0 or _tracing_state() or refuse_hooks())
+
+
 def refuse_context(x: Any) -> str | None:
     """Return why the operators cannot take this input in the current execution context, or None."""
     if (type(x) is not Tensor and type(x) is not Parameter) or x.layout is not _strided or x.is_nested:
@@ -255,6 +261,12 @@ def refuse_context(x: Any) -> str | None:
     return selftest.fault("cpu" if device == "cpu" else x.device)
 
 
+def has_cpu_kernels(*tensors: Tensor) -> bool:
+    """Return whether the kernels of a decoder layer take these tensors, which must have one dtype."""
+    dtype = tensors[0].dtype
+    return dtype in FLOATS and all(x.is_cpu and x.dtype is dtype and not refuse_context(x) for x in tensors)
+
+
 def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
     """Return why the operators cannot take this input with adapters of ``a``'s dtype and device, or None."""
     if refused := refuse_hooks() or refuse_context(x):
@@ -265,8 +277,7 @@ def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
     if is_autocast(x):
         # The operators cast like F.linear. PEFT first casts the input to the adapters' dtype, which rounds once more if
         # that is the other 16-bit type.
-        is_cast = x_dtype in (torch.float32, torch.bfloat16, torch.float16)
-        if is_cast and (dtype is torch.float32 or dtype is torch.get_autocast_dtype(device_type(x))):
+        if x_dtype in FLOATS and (dtype is torch.float32 or dtype is torch.get_autocast_dtype(device_type(x))):
             return None
     elif dtype in ADAPTER_DTYPES.get(x_dtype, ()):
         if x_dtype is dtype or getattr(layer, "cast_input_dtype_enabled", True):

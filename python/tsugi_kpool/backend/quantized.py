@@ -4,8 +4,6 @@ The layer is read on every call, so its weight may be replaced or requantized at
 back to bitsandbytes. Unlike ``Linear8bitLt`` in evaluation mode, the forward pass does not quantize activations by default.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,7 +48,7 @@ class QuantizedPlan(Plan):
     op = "quantized_linear"
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> QuantizedPlan | str:
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "QuantizedPlan | str":
         plan = BY_TORCH if args or kwargs else read_layout(layer)
         return BY_TORCH if isinstance(plan, str) else plan
 

@@ -1,7 +1,5 @@
 """Adapters that are replicated DTensors, on a base layer that may be sharded by output features."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor
@@ -21,7 +19,7 @@ class ReplicatedPlan(Plan):
         self.base, self.adapters = base, adapters
 
     @classmethod
-    def of(cls, base: Any, adapters: list[Adapter]) -> ReplicatedPlan | str:
+    def of(cls, base: Any, adapters: list[Adapter]) -> "ReplicatedPlan | str":
         for adapter in adapters:
             if not (is_replicated(adapter.a) and is_replicated(adapter.b)):
                 return PARAMETER

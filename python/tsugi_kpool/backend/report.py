@@ -1,7 +1,5 @@
 """The report that ``use_backend`` returns, and its text and HTML formats."""
 
-from __future__ import annotations
-
 import html
 import os
 import textwrap
@@ -12,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from torch import nn
 
-from .calls import Calls
+from .calls import CALLS, Calls, DecoderCalls
 
 
 @dataclass(frozen=True)
@@ -74,12 +72,13 @@ class BackendReport:
         inspect: Callable[[nn.Module], list[LayerSnapshot]],
         undo: Callable[[], None],
         calls: Calls | None = None,
+        decoder: DecoderCalls | None = None,
     ):
         self.backend = backend
         self._model = None if model is None else weakref.ref(model)
         self._inspect = inspect
         self._undo = undo
-        self._calls = calls  # set only by use_backend() without a model
+        self._calls, self._decoder = calls, decoder  # given only by use_backend() without a model
         self._snapshots: list[LayerSnapshot] = []
         self._refresh()
 
@@ -87,6 +86,8 @@ class BackendReport:
         model = None if self._model is None else self._model()
         if model is not None:
             self._snapshots = self._inspect(model)
+            found = (module.__dict__.get(CALLS) for module in model.modules())
+            self._decoder = next((calls for calls in found if isinstance(calls, DecoderCalls)), None)
         return self._snapshots
 
     @property
@@ -127,7 +128,13 @@ class BackendReport:
             total.update(layer.fallback_calls)
         return dict(total.most_common())
 
-    def __enter__(self) -> BackendReport:
+    @property
+    def packed_share(self) -> float:
+        """The share of the positions that the decoder has computed. It is 1 without packing."""
+        self._refresh()
+        return self._decoder.computed / self._decoder.positions if self._decoder and self._decoder.positions else 1.0
+
+    def __enter__(self) -> "BackendReport":
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -175,6 +182,10 @@ class BackendReport:
             counted = (seen for seen in self._snapshots if seen.calls and not (seen.calls.fast or seen.calls.fallback))
             if idle := [seen.layer.name.removeprefix("base_model.model.") for seen in counted]:
                 lines.append(f"never called, so not faster: {idle[0]}" + f" and {len(idle) - 1} more" * (len(idle) > 1))
+        if (decoder := self._decoder) is not None and decoder.positions:
+            lines.append(f"packing: {decoder.computed:,} of {decoder.positions:,} positions computed")
+            lines += [f"  {count:,} not packed: {reason}" for reason, count in decoder.fallback.most_common()]
+            lines += [f"  {count:,} with all logits: {reason}" for reason, count in decoder.with_logits.most_common()]
         return lines
 
 

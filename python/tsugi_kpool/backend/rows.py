@@ -1,7 +1,5 @@
 """Per-row adapter selection: ``adapter_names``, aLoRA offsets, and the X-LoRA and Arrow routers."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -10,8 +10,6 @@ x and its gradient once for all of them.
 The chain is part of the autograd graph and has no other state, so partial and repeated backward passes stay correct.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Container
@@ -89,7 +87,7 @@ def _take(x: Tensor, dtype: torch.dtype, adapter: int) -> _SharedInput:
     last, _last.shared = _last.shared, []
     # Each checkpointed region has its own saved-tensor hook. Recomputation must save the same tensors, so a layer may
     # use only an H from its own region.
-    region = autograd.hook_on_saved_tensors()
+    region = (autograd.saved_tensors_hooks() or [None])[0]
     if _last.x is not None and _last.x() is x:
         for shared in last[:]:  # copied because another thread may clear it
             # Assigning x.data does not bump the version counter.
@@ -106,16 +104,6 @@ def _chain_input(x: Tensor, shared: _SharedInput) -> None:
     shared.version, shared.memory = x._version, shared.x if shared.x.dtype is x.dtype else x.detach()
     last = [shared]
     _last.shared, _last.x = last, weakref.ref(x, lambda _: last.clear())
-
-
-def is_read_once(device_type: str, numel: int) -> bool:
-    """Return whether layers with the same input of this size should compute H in one matmul."""
-    return numel >= _LARGE and device_type in _READS_ONCE
-
-
-def fit_together(A: list[Tensor]) -> bool:
-    """Return whether a single pass over x can multiply by all of these matrices."""
-    return len(A) <= _MOST_ADAPTERS and sum(a.shape[0] for a in A) <= _MOST_COLUMNS
 
 
 def _compute_h(layer: nn.Module, A: list[Tensor], shared: _SharedInput, cast: Any) -> Tensor | None:
@@ -153,7 +141,7 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
         if is_trained(adapters[0]) != is_trained(A):
             continue
         every = every + adapters[0]
-        if not fit_together(every):
+        if len(every) > _MOST_ADAPTERS or sum(a.shape[0] for a in every) > _MOST_COLUMNS:  # for one pass over x
             break
         readers[other] = adapters[0]
     return readers
@@ -177,7 +165,7 @@ def _apply(
     cast = autograd.caster(device_type(x)) if is_autocast(x) else lambda value: value
     weight, bias = cast(weight), cast(bias)
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))
-    chained, is_large, h = x.numel() >= _WORTH_IT, is_read_once(device_type(x), x.numel()), None
+    chained, is_large, h = x.numel() >= _WORTH_IT, x.numel() >= _LARGE and device_type(x) in _READS_ONCE, None
     if is_large and layer is not None and dropout_p == 0.0 and row_weights is None and not autograd.in_dispatch_mode():
         h = _compute_h(layer, A, shared, cast)
     if h is not None:

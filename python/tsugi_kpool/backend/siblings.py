@@ -1,7 +1,5 @@
 """Groups of LoRA layers with the same parent module, such as q, k and v, which may get the same input."""
 
-from __future__ import annotations
-
 import copy
 import weakref
 from collections.abc import Iterable
@@ -15,7 +13,7 @@ class _Group:
     def __init__(self, layers: Iterable[nn.Module] = ()):
         self.layers = [weakref.ref(layer) for layer in layers]
 
-    def __deepcopy__(self, memo: dict) -> _Group:
+    def __deepcopy__(self, memo: dict) -> "_Group":
         # Copied layers add themselves one at a time.
         return _Group()
 

@@ -21,12 +21,14 @@ from torch import Tensor, nn
 from .. import ops
 from ..ops.selftest import dtype_name
 from ..warn import warn_user
-from . import attention, inspection, loss
-from .calls import CALLS, Calls, warned
+from . import attention, callers, inspection, loss
+from .blocks import block_forward
+from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import experts_forward, frozen_layers, frozen_weights, is_experts, is_slow_in_torch
 from .inspection import TunerLayer, inspect_model, original_class, replaced_reason, unsupported_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
+from .packing import decoder_forward, find_decoders, is_decoder
 from .plan import IDLE, LINEAR, class_name
 from .report import BackendReport
 from .rows import XLORA, xlora_of
@@ -86,6 +88,8 @@ def _accelerated_class(peft_class: Any) -> Any:
 
     if is_experts(peft_class):
         forward = experts_forward(peft_class)
+    elif class_name(peft_class) not in KINDS:
+        forward = decoder_forward(peft_class) if is_decoder(peft_class) else cast(Any, block_forward(peft_class))
     else:
         forward = _accelerated_forward(peft_class, KINDS[class_name(peft_class)])
         if class_name(peft_class) == LINEAR:
@@ -148,6 +152,7 @@ class _Default:
     backend: str
     calls: Calls  # shared by all LoRA layers
     frozen_calls: tuple[Calls, Calls]  # shared by all frozen layers, and by all heads
+    decoder_calls: DecoderCalls
 
 
 # The attribute that holds the backend for layers added later, set on the model, PEFT's tuner and the wrapped model. The
@@ -228,10 +233,10 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
     if backend not in ("auto", "tsugi") or not isinstance(layer, LoraLayer):
         return
     reason = unsupported_reason(layer, inside_attention=False)
+    if tuner.model not in _with_frozen_layers:  # scan the model once, not once per layer
+        _swap_other_layers(tuner.model, default)
     if reason is None:
         _swap(layer, Calls(strict=backend == "tsugi") if default is None else default.calls)
-        if tuner.model not in _with_frozen_layers:  # scan the model once, not once per layer
-            _swap_frozen_layers(tuner.model, None if default is None else default.frozen_calls)
     elif backend == "tsugi":
         raise RuntimeError(f'use_backend(model, "tsugi"): the new layer {name!r} cannot be accelerated: {reason}')
     elif reason not in warned and not ops.is_pure_python():
@@ -243,19 +248,28 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
 _with_frozen_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
-def _swap_frozen_layers(model: nn.Module, shared: tuple[Calls, Calls] | None = None) -> None:
-    """Accelerate the layers that ``frozen.py`` covers, and patch attention and the loss in transformers."""
+def _swap_other_layers(model: nn.Module, default: _Default | None = None) -> None:
+    """Accelerate the frozen layers, and the decoders of transformers with their norms, MLPs, attention and loss."""
+    from peft.tuners.tuners_utils import BaseTuner
+
+    def swap(layer: nn.Module, calls: Calls) -> None:
+        if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
+            _swap(layer, calls)
+
     _with_frozen_layers.update(_marked_modules(model))
     heads = _heads(model)
-    for _, layer in frozen_layers(model):
-        calls = layer.__dict__.get(CALLS)
-        if calls is None or (calls.shared and shared is None):
-            _swap(layer, shared[layer in heads] if shared else Calls(is_head=layer in heads))
-    if modeling := sys.modules.get("transformers.modeling_utils"):
-        with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
-            attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
-            loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
-            _patch_resizing(modeling.PreTrainedModel)
+    for _, layer in frozen_layers(model) if ops.available() else ():
+        swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
+    with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
+        modeling: Any = sys.modules["transformers.modeling_utils"]
+        attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
+        loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
+        _patch_resizing(modeling.PreTrainedModel)
+        callers.install(BaseTuner)
+        for decoder in find_decoders(model):
+            swap(decoder, default.decoder_calls if default else DecoderCalls())
+            for block in (module for module in decoder.modules() if block_forward(original_class(module))):
+                swap(block, default.frozen_calls[0] if default else Calls())
 
 
 def _heads(model: Any) -> set[nn.Module]:
@@ -290,29 +304,41 @@ def _restore_frozen_layers(model: nn.Module) -> None:
             _restore(module)
 
 
-def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi", "peft"] = "auto") -> BackendReport:
+def use_backend(
+    model: nn.Module | None = None,
+    backend: Literal["auto", "tsugi", "peft"] = "auto",
+    *,
+    packing: bool | None = None,
+    logits: bool | None = None,
+) -> BackendReport:
     """Run the LoRA layers of a PEFT model on ``torch.ops.tsugi``, or switch them back to PEFT.
 
     Outputs match PEFT's up to rounding. Dropout uses a different mask of the same rate, seeded by torch's generator.
     Checkpoints and pickles are unaffected: they contain PEFT's classes.
 
-    On the CPU, frozen layers without LoRA (``lm_head``, MoE experts, bitsandbytes layers) are accelerated too, as are
-    transformers' SDPA attention and causal LM loss. Where it is faster, large frozen matmuls run in int16 (relative error
-    about 1e-4) and their input gradients, except the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32
-    needs ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
+    On every device, a transformers decoder saves less for the backward pass, and can pack its batches. On the CPU, its
+    attention, norms and loss are accelerated too, as are frozen layers (``lm_head``, MoE experts, bitsandbytes layers).
+    Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4) and their input gradients, except
+    the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32 needs
+    ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
     Args:
         model: A module with PEFT LoRA layers; warns if there are none. Layers and adapters added later are covered too.
             If None, sets the default for every LoRA layer that PEFT creates from now on in this process.
         backend: ``"auto"`` falls back to PEFT where necessary and warns once per reason. ``"tsugi"`` raises instead.
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.
+        packing: If True, the decoder skips padding and computes common prefixes once. The hidden states of padding are
+            then zero, and training passes return no cache unless they ask for one. By default it packs only where the
+            caller cannot tell, as under TRL. False turns it off.
+        logits: If False, a training pass with ``labels`` returns ``logits=None``, and computes the loss in chunks. Like
+            ``packing``, it stays in effect until it is given again.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.
 
     Raises:
         ValueError: If ``backend`` is unknown.
-        TypeError: If ``model`` is not a ``torch.nn.Module``.
+        TypeError: If ``model`` is not a ``torch.nn.Module``, or an option is not a bool.
         RuntimeError: With ``"tsugi"``, if a LoRA layer cannot be accelerated. The model is left unchanged. A later
             forward call that would fall back raises too.
 
@@ -322,8 +348,12 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
     """
     if backend not in BACKENDS:
         raise ValueError(f"use_backend: backend is {backend!r}, expected one of {', '.join(map(repr, BACKENDS))}")
+    options = {name: value for name, value in dict(packing=packing, logits=logits).items() if value is not None}
+    for name, value in options.items():
+        if not isinstance(value, bool):
+            raise TypeError(f"use_backend: {name} is {value!r}, expected True, False or None")
     if model is None:
-        return _set_default(backend)
+        return _set_default(backend, DecoderCalls(**options, shared=True))
     if not isinstance(model, nn.Module):
         hint = f"; write use_backend(model, {model!r})" if model in BACKENDS else ""
         raise TypeError(f"use_backend: model is a {type(model).__name__}, expected a torch.nn.Module{hint}")
@@ -369,11 +399,14 @@ def use_backend(model: nn.Module | None = None, backend: Literal["auto", "tsugi"
         warn_user(_no_lora_warning(model, tuner_layers))
     for message in () if ops.is_pure_python() else messages:
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
-    if accelerated:
-        _swap_frozen_layers(model)
-        if (slow := _slow_training_warning(model)) is not None and slow not in warned:
-            warned.add(slow)
-            warn_user(slow)
+    if layers or options:
+        _swap_other_layers(model)
+    for decoder in filter(lambda decoder: CALLS in decoder.__dict__, find_decoders(model)) if options else ():
+        before = decoder.__dict__[CALLS]
+        _swap(decoder, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
+    if accelerated and (slow := _slow_training_warning(model)) is not None and slow not in warned:
+        warned.add(slow)
+        warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
 
@@ -431,7 +464,7 @@ def _no_lora_warning(model: nn.Module, others: list[TunerLayer]) -> str:
     return message
 
 
-def _set_default(backend: str) -> BackendReport:
+def _set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
     global _default
     calls = Calls(strict=backend == "tsugi", shared=True)
     frozen_calls = Calls(shared=True), Calls(shared=True, is_head=True)
@@ -447,13 +480,13 @@ def _set_default(backend: str) -> BackendReport:
             if not ops.is_pure_python():
                 warn_user(f"tsugi_kpool leaves all LoRA layers to PEFT: {ops.unavailable_reason}")
         _patch_replace_module()
-        _default, before = _Default(backend, calls, frozen_calls), _default
+        _default, before = _Default(backend, calls, frozen_calls, decoder_calls), _default
 
     def undo() -> None:
         global _default
         for layer in list(_default_layers):
-            if layer.__dict__.get(CALLS) in (calls, *frozen_calls):
+            if layer.__dict__.get(CALLS) in (calls, *frozen_calls, decoder_calls):
                 _restore(layer)
         _default = before
 
-    return BackendReport(None, backend, inspect_model, undo, calls)
+    return BackendReport(None, backend, inspect_model, undo, calls, decoder_calls)

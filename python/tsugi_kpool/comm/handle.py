@@ -1,7 +1,5 @@
 """``Pool``: the interface of what ``attach`` returns, with the parts that do not depend on the training mode."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import numbers
@@ -112,9 +110,7 @@ class Pool(ABC):
             self._hooks.append(registry.watched_module(model).register_forward_pre_hook(_before_forward))
             self._hooks.append(registry.watched_module(model).register_forward_hook(_after_forward))
 
-    # ---- A step --------------------------------------------------------------------------------------------------------
-
-    def step(self, loss: Loss | None = None, weight: float = 1.0, *, samples: float | None = None) -> Step:
+    def step(self, loss: Loss | None = None, weight: float = 1.0, *, samples: float | None = None) -> "Step":
         """Return a context manager for the forward and backward passes of one optimizer step.
 
         Put all micro-batches inside the block and call ``opt.step()`` after it. The block yields the indices of the
@@ -212,14 +208,12 @@ class Pool(ABC):
                 hook.remove()
             registry.unregister(self)
 
-    def __enter__(self) -> Pool:
+    def __enter__(self) -> "Pool":
         return self
 
     def __exit__(self, kind: type | None, error: BaseException | None, _: object) -> None:
         if not self.is_closed:
             self._close(kind is None, error)
-
-    # ---- Properties and metrics ----------------------------------------------------------------------------------------
 
     @property
     def active(self) -> tuple[int, ...]:
@@ -324,8 +318,6 @@ class Pool(ABC):
             traffic = f"{sent / 1e6:,.1f} MB sent by each process, {saved / 1e6:,.1f} MB saved"
             rows.append(("network", f"{traffic}, {waited / 1e3:,.1f} s waited"))
         return rows
-
-    # ---- Checkpoints ---------------------------------------------------------------------------------------------------
 
     def state_dict(self, *, finish: bool = True, all_ranks: bool = False) -> dict[str, Any]:
         """Return what this rank needs to resume, besides the model and the optimizer. Works after a failed sync, too.
@@ -475,8 +467,6 @@ class Pool(ABC):
     def gather(self, value: Any) -> list[Any]:
         """Return every rank's value. With a coordinator, that is only this worker's."""
         return self._engine.gather_objects("compare the states to load", value)
-
-    # ---- For subclasses ------------------------------------------------------------------------------------------------
 
     def _check_can_begin(self, step: int) -> None:
         self._check_not_closed("step")

@@ -94,8 +94,6 @@ class Ranks:
         """This process's global rank, as used in error messages."""
         return self.names[self.rank]
 
-    # ---- Initialization ----------------------------------------------------------------------------------------------
-
     def _token(self) -> int:
         """Return a random token from the lowest rank, to keep store keys unique when torchrun restarts the job.
 
@@ -199,8 +197,6 @@ class Ranks:
     def progress(self) -> tuple[int, float]:
         """Sequence numbers of the last started collective and the last completed one (started by all ranks)."""
         return (0, math.inf) if self._lines is None else (self._lines.launched, self._lines.finished)
-
-    # ---- Collectives -------------------------------------------------------------------------------------------------
 
     def gather_objects(self, what: str, value: Any) -> list[Any]:
         """All-gather a picklable ``value`` of any size, in rank order. Raises like :meth:`wait`."""
@@ -342,8 +338,6 @@ class Ranks:
         wait_until(is_done, self._timeout_s, lambda: self._blocking_failure(exchange.number) is not None)
         work.wait()
 
-    # ---- Failure attribution -----------------------------------------------------------------------------------------
-
     def check_usable(self) -> None:
         if (error := self.broken) is not None:
             message = f"cannot communicate after an earlier failure: {error}"
@@ -433,8 +427,6 @@ class Ranks:
         who = f"{first}" if first.rank != self.me else f"the other ranks stopped waiting because {first}"
         others = ", ".join(map(str, sorted(missing - {first.rank, self.me})))
         return f"{who}; rank {others} is also unresponsive" if others else who
-
-    # ---- Shutdown ----------------------------------------------------------------------------------------------------
 
     def closing(self) -> None:
         """Announce that the next collectives belong to ``close()``, so that peers do not match them with a step."""

@@ -1,7 +1,5 @@
 """Keep tokenized examples in a temporary file, and split off the held-out ones."""
 
-from __future__ import annotations
-
 import array
 import copy
 import hashlib
@@ -54,7 +52,7 @@ class TokenStore:
     def fingerprint(self) -> str:
         return hashlib.blake2b(self._index[:, 2].astype("<i8").tobytes(), digest_size=8).hexdigest()
 
-    def split(self, fraction: float, most: int) -> tuple[TokenStore, TokenStore]:
+    def split(self, fraction: float, most: int) -> "tuple[TokenStore, TokenStore]":
         """Return the training and the held-out examples.
 
         The examples with the smallest hashes are held out. So the split is the same on every worker and for every seed and
@@ -68,7 +66,7 @@ class TokenStore:
         ]
         return self._select(hashes >= distinct[count]), self._select(np.array(held_out, np.int64))
 
-    def _select(self, rows: np.ndarray) -> TokenStore:
+    def _select(self, rows: np.ndarray) -> "TokenStore":
         subset = copy.copy(self)
         subset._selected = self._index[rows]
         return subset

@@ -17,8 +17,9 @@ from .score import Failure, Score, question_of, text_of
 class Examiner:
     """Asks a model about rows of data. It checks all of an answer's tokens in one pass, without generating it."""
 
-    def __init__(self, model: Any, encoder: Encoder, stop_ids: list[int], micro_batch_tokens: int):
-        self.model, self._encoder, self._stop_ids, self._max_tokens = model, encoder, stop_ids, micro_batch_tokens
+    def __init__(self, model: Any, encoder: Encoder, stop_ids: list[int], micro_batch_tokens: int | None):
+        self.model, self._encoder, self._stop_ids = model, encoder, stop_ids
+        self._collator = Collator(model, micro_batch_tokens or 1024)
 
     def score(self, rows: Iterable[tuple[str, Example]], generated: int = 0) -> Score:
         """Score the rows, and generate the whole answer for the first ``generated`` failures."""
@@ -26,8 +27,7 @@ class Examiner:
         while batch := [(*row, self._encoder.encode(*row)) for row in itertools.islice(remaining, 64)]:
             if not (examples := [tokens for *_, encoded in batch for tokens in encoded]):
                 continue
-            collator = Collator(self.model, max(len(tokens.ids) for tokens in examples), self._max_tokens)
-            loss, predictions = collator.predict(examples)
+            loss, predictions = self._collator.predict(examples)
             total, count, predicted = total + loss, count + sum(map(len, predictions)), iter(predictions)
             for where, example, encoded in batch:
                 turns = [turn for tokens in encoded for turn in _turns(tokens, next(predicted))]

@@ -116,7 +116,7 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     """Switch to the fused kernels, and describe the result."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
-        report = use_backend(model)
+        report = use_backend(model, packing=True, logits=False)
     kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
     reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"

@@ -200,7 +200,6 @@ def _fail(error: Exception, trainer: AdapterTrainer, source: ModelSource, data: 
         retry = ". Run the same command to continue" if saved and not isinstance(error, Conflict) else ""
         raise FinetuneError(f"{str(error).removeprefix('attach: ').rstrip('.')}{saved}{retry}") from error
     if is_out_of_memory(error):
-        fixes = "Lower --micro-batch-tokens and --max-length, or pass --gradient-checkpointing or --load-in-4bit"
-        raise FinetuneError(f"{trainer.args.device} is out of memory. {fixes}{saved}") from error
+        raise FinetuneError(f"{trainer.args.device} is out of memory. {trainer.memory.remedy()}{saved}") from error
     if saved:
         trainer.console.say("saved", f"the adapter of step {step} in {trainer.out}")

@@ -18,15 +18,17 @@ from transformers import PrinterCallback, Trainer, TrainerState, TrainingArgumen
 from ..comm.errors import SyncError
 from ..data.report import counted
 from ..data.store import TokenStore
+from ..data.tokens import Tokens
 from ..sync.trainer_run import has_shared_progress, run_step_of
 from ..texts import first_line
-from .batches import Batch, Collator
+from .batches import Collator, count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
 from .elastic import Complete, Synchronized, is_elastic
-from .errors import FinetuneError
+from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, noted_run
+from .memory import MemoryPlan
 from .model import choose_dtype, find_device
 from .splits import Splits
 
@@ -66,8 +68,6 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         use_cpu=device.type == "cpu",
         bf16=dtype is torch.bfloat16,  # autocast is for CUDA only
         fp16=dtype is torch.float16,
-        gradient_checkpointing=config.gradient_checkpointing,
-        gradient_checkpointing_kwargs={"use_reentrant": False},
         logging_steps=logging_steps,
         logging_nan_inf_filter=False,
         eval_strategy="steps" if data.held_out else "no",
@@ -102,7 +102,7 @@ def trackers(names: Sequence[str]) -> list[Any]:
 
 
 class AdapterTrainer(Trainer):
-    """Trains on a ``Batch`` per step. ``SyncCallback`` synchronizes the ranks, so the DDP wrapper is bypassed."""
+    """Trains on all micro-batches in one step. ``SyncCallback`` synchronizes the ranks, so the DDP wrapper is bypassed."""
 
     def __init__(
         self,
@@ -114,8 +114,10 @@ class AdapterTrainer(Trainer):
         sync: Synchronized,
         console: Console,
     ):
-        collator = Collator(model, data.longest, config.micro_batch_tokens)
-        super().__init__(model, args, collator, data.train, data.held_out or None, callbacks=callbacks)
+        super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
+        self.collator = Collator(model, 0)
+        with self.accelerator.autocast():
+            self.memory = MemoryPlan(self.collator, config, data.longest)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
         self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
@@ -151,15 +153,28 @@ class AdapterTrainer(Trainer):
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
-        batch: Batch = self.data_collator([self.train_dataset[index] for index in inputs["indexes"]])
-        total = torch.zeros((), device=self.args.device)
+        examples = [self.train_dataset[index] for index in inputs["indexes"]]
         self.model.train()
-        with self.data_collator.attention():
-            for loss in batch.losses(self.model):
+        while (total := self._accumulate(examples)) is None:
+            self.model.zero_grad()
+            if self.sync and self.sync.shared_run:
+                self.sync.shared_run.forget_passes()
+            self.console.say("memory", f"out of memory; trying again with {self.memory}")
+        self.progress.tokens += sum(len(example.ids) for example in examples)
+        self.guard.see(total, self.state.global_step)
+        return total
+
+    def _accumulate(self, examples: list[Tokens]) -> Tensor | None:
+        """Compute the gradient and return the loss, or return None if a smaller plan should be tried."""
+        total = torch.zeros((), device=self.args.device)
+        try:
+            for loss in self.collator.losses(examples):
                 self.accelerator.backward(loss)
                 total += loss.detach()
-        self.progress.tokens += batch.tokens
-        self.guard.see(total, self.state.global_step)
+        except (RuntimeError, MemoryError) as error:
+            if is_out_of_memory(error) and self.memory.reduce([len(example.ids) for example in examples]):
+                return None
+            raise
         return total
 
     def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
@@ -168,16 +183,13 @@ class AdapterTrainer(Trainer):
         self.control: Any = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
         return metrics
 
-    @torch.no_grad()
     def mean_loss(self, examples: TokenStore) -> float:
         """Return the loss per trained token. Every rank computes it on all examples."""
         total, count = 0.0, 0
-        self.model.eval()
         for start in range(0, len(examples), 64):
-            batch = self.data_collator([examples[i] for i in range(start, min(start + 64, len(examples)))])
-            with self.data_collator.attention():
-                total += sum(loss.item() for loss in batch.losses(self.model)) * batch.trained_tokens
-            count += batch.trained_tokens
+            batch = [examples[i] for i in range(start, min(start + 64, len(examples)))]
+            with self.accelerator.autocast():
+                total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
         return total / count
 
     def load_weights(self, checkpoint: Path) -> None:
@@ -206,6 +218,7 @@ class AdapterTrainer(Trainer):
         epochs = self.total_steps / self.epoch_steps
         plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
         say("plan", plan + f", resuming after step {step}" * (step > 0))
+        say("memory", f"{self.memory.free / 2**30:.1f} GiB free; {self.memory}")
         args.eval_on_start = checkpoint is None and self.eval_dataset is not None
         if not self._train(checkpoint):
             say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")

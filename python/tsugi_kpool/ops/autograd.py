@@ -53,18 +53,9 @@ def cached_for_process(function: Callable[..., T]) -> Callable[..., T]:
     return cached
 
 
-_top_hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", None)
-
-
-def hook_on_saved_tensors() -> Any:
-    """Return the active pack hook for saved tensors, as set by checkpointing and offloading, or None.
-
-    If this torch version cannot tell, return a new object each time, as if the hook had changed.
-    """
-    if _top_hooks is None:
-        return object()
-    hooks = _top_hooks(True)
-    return None if hooks is None else hooks[0]
+def saved_tensors_hooks() -> Any:
+    """Return the active (pack, unpack) hooks for saved tensors, as set by checkpointing and offloading, or None."""
+    return torch._C._autograd._top_saved_tensors_default_hooks(True)
 
 
 @functools.cache

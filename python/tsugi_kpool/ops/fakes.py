@@ -185,10 +185,6 @@ def _expand_backward(grad, h, B, scaling, need_h):
     return grad.new_empty(sizes, dtype=B[0].dtype), [] if h is None else [_gradient_of(b) for b in B]
 
 
-def _linears_backward(grad, x, h, weight, A, B, *_):
-    return x.new_empty(x.shape), [a.new_empty(a.shape) for a in A], [b.new_empty(b.shape) for b in B]
-
-
 def _unpacked(codes, numel, bits):
     needed = message_bytes(numel, bits)
     if numel < 0 or codes.shape[1] < needed:
@@ -215,8 +211,6 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_lora_apply": lambda base, x, weight, bias, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_apply": lambda base, x, ends, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_add_": lambda y, x, ends, A, *_: _h(x, A),
-    "_lora_linears": lambda x, weight, bias, A, *_: ([_y(x, [w]) for w in weight], _h(x, A)),
-    "_lora_linears_backward": _linears_backward,
     "lora_shrink": lambda x, A, *_: _h(x, A),
     "lora_expand_": _written,
     "_lora_expand_over_": _written,

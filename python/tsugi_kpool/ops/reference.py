@@ -17,29 +17,13 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from .messages import BLOCK, GROUP, message_bytes
-from .sparse import sparse_add_, sparse_pack
+from .sparse import sparse_add_ as sparse_add_
+from .sparse import sparse_pack as sparse_pack
 from .statistics import BufferStatistics, BufferSums
 
-__all__ = [
-    "buffer_variance",
-    "dropout_keep",
-    "dropout_scale",
-    "dropout_threshold",
-    "lora_backward",
-    "lora_delta",
-    "lora_expand_",
-    "lora_experts",
-    "lora_linear",
-    "lora_shrink",
-    "philox4x32",
-    "sideband_accumulate_",
-    "sideband_drain_",
-    "sideband_stats",
-    "sparse_add_",
-    "sparse_pack",
-    "wire_pack",
-    "wire_unpack",
-]
+__all__ = """buffer_variance dropout_keep dropout_scale dropout_threshold lora_backward lora_delta lora_expand_
+lora_experts lora_linear lora_shrink philox4x32 sideband_accumulate_ sideband_drain_ sideband_stats sparse_add_
+sparse_pack wire_pack wire_unpack""".split()
 
 _U32 = 0xFFFFFFFF
 

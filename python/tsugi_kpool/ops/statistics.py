@@ -1,7 +1,5 @@
 """Named fields of the float64 tensors that the gradient-buffer operators take and return."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor
@@ -19,7 +17,7 @@ class BufferSums(NamedTuple):
     nonfinite: Tensor  # skipped snapshots
 
     @classmethod
-    def of(cls, stats: Tensor) -> BufferSums:
+    def of(cls, stats: Tensor) -> "BufferSums":
         return cls(*stats[: len(cls._fields)])
 
 
@@ -36,5 +34,5 @@ class BufferStatistics(NamedTuple):
     nonfinite: Tensor
 
     @classmethod
-    def of(cls, seen: Tensor) -> BufferStatistics:
+    def of(cls, seen: Tensor) -> "BufferStatistics":
         return cls(*seen)

@@ -182,8 +182,6 @@ class Aggregator(CollectiveEngine):
         """Number of steps in each adapter's buffer, including those in flight."""
         return [a.held for a in self._adapters]
 
-    # ---- Training step -----------------------------------------------------------------------------------------------
-
     @outside_autograd
     def before_step(self, step: int, active: Sequence[int]) -> None:
         """Complete the in-flight FIREs of the adapters that are about to be active.
@@ -317,8 +315,6 @@ class Aggregator(CollectiveEngine):
             self._withheld.end()
             self._withheld = None
 
-    # ---- Accumulate, decide and send ---------------------------------------------------------------------------------
-
     def _accumulate(
         self, chosen: list[AdapterBuffer], moment: StepInfo, given: Contribution, finite: list[int]
     ) -> None:
@@ -363,8 +359,6 @@ class Aggregator(CollectiveEngine):
         payload.attach_record(pack_fire(header, a.loss, part, fingerprint, added, self._windows.lr(a), timing))
         return PendingFire(moment, decision, payload, [] if self._stepped is None else learning_rates(self._stepped))
 
-    # ---- Receive and apply -------------------------------------------------------------------------------------------
-
     def _receive(self, a: AdapterBuffer, flight: PendingFire) -> FireResult:
         """Wait for a FIRE and check that the ranks' records are consistent."""
         if self.world_size > 1 and not flight.payload.exchanges:
@@ -408,8 +402,6 @@ class Aggregator(CollectiveEngine):
         if a.flat is not before.flat:
             self._spare[a.device, a.shapes] = before
         return decision
-
-    # ---- End of step -------------------------------------------------------------------------------------------------
 
     def _end_step(self, decisions: dict[AdapterBuffer, Decision]) -> list[AggregationDecision]:
         results = [AggregationDecision(a.index, d.fires, a.variance, d.reason) for a, d in decisions.items()]
@@ -483,8 +475,6 @@ class Aggregator(CollectiveEngine):
         self._drop_withheld()
         self._write_rows()
         super().close(error)
-
-    # ---- Checkpointing -----------------------------------------------------------------------------------------------
 
     @outside_autograd
     def state_dict(self, *, finish: bool = True) -> dict[str, Any]:

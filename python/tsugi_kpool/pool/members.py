@@ -4,8 +4,6 @@ Each is an ordinary LoRA adapter with its own parameters, so inactive ones get n
 ``_active_adapter`` list, so writing K names to it activates those adapters everywhere.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -37,10 +35,10 @@ class Members:
     parameters: list[list[nn.Parameter]]  # per adapter, in layer order, A before B
     active: list[str]  # shared by all layers
     pool: str = "default"
-    tuner_reference: weakref.ref[PoolTuner] | None = None  # weak, so the pool registry does not keep the model alive
+    tuner_reference: "weakref.ref[PoolTuner] | None" = None  # weak, so the pool registry does not keep the model alive
 
     @property
-    def tuner(self) -> PoolTuner | None:
+    def tuner(self) -> "PoolTuner | None":
         """The pool's tuner, or None for a manually built pool."""
         return None if self.tuner_reference is None else self.tuner_reference()
 
@@ -180,7 +178,7 @@ class Before:
 _BEFORE = "_kpool_before_whole"
 
 
-def find_tuner(model: nn.Module) -> PoolTuner | None:
+def find_tuner(model: nn.Module) -> "PoolTuner | None":
     return next((module for module in model.modules() if isinstance(module, PoolTuner)), None)
 
 

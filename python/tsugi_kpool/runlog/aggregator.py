@@ -14,8 +14,6 @@ The aggregator also divides the data. A message names the rows in its steps and 
 the worker is leased the first rows that are neither trained nor leased. The lease of a worker that has gone is free again.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re
@@ -122,7 +120,7 @@ class Aggregator:
             self._objects.delete([name])
             return None
 
-    def _add(self, message: Contents, worker: str, ledger: Ledger, factor: float, total: _Total) -> WorkerRecord:
+    def _add(self, message: Contents, worker: str, ledger: Ledger, factor: float, total: "_Total") -> WorkerRecord:
         """Add a message's deltas to ``total``, or reject its worker. Return the worker's new record."""
         record, sizes = ledger.workers[worker], self.log.description["sizes"]
         dense = [part for part in message.parts if part.encoding != SPARSE]

@@ -1,7 +1,5 @@
 """The experiment that a run trains: its data, the options that change its result, and its planned length."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -23,7 +21,7 @@ class Experiment(NamedTuple):
     is_restart: bool = False  # whether the user has asked not to continue earlier runs
 
     @staticmethod
-    def stored_in(head: Head, if_binding: bool = False) -> Experiment | None:
+    def stored_in(head: Head, if_binding: bool = False) -> "Experiment | None":
         """Return the experiment in a run's header or description. Fields of later releases are ignored."""
         found = Experiment(*fields[: len(Experiment._fields)]) if (fields := head.get("experiment")) else None
         return found if found and (found.is_binding or not if_binding) else None
@@ -58,5 +56,5 @@ class Experiment(NamedTuple):
     def is_met(self, ledger: Ledger) -> bool:
         return self.progress(ledger)[0] >= self.steps
 
-    def is_shorter(self, other: Experiment) -> bool:
+    def is_shorter(self, other: "Experiment") -> bool:
         return self.end < other.end if self.counts_rows and other.counts_rows else self.steps < other.steps

@@ -1,7 +1,5 @@
 """The ledger: everything about a run except its weights. Log entries, snapshots and checkpoints contain it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -87,7 +85,7 @@ class Ledger(NamedTuple):
         changing = {name: value for name, value in self._asdict().items() if name not in fixed}
         return changing | {"workers": {each: self.workers[each] for each in workers}}
 
-    def updated(self, fields: Mapping[str, Any]) -> Ledger:
+    def updated(self, fields: Mapping[str, Any]) -> "Ledger":
         """Apply the result of :meth:`to_json`. Fields of later releases are ignored."""
         known = {name: value for name, value in fields.items() if name in self._fields}
         records = {each: WorkerRecord(*row[: len(WorkerRecord._fields)]) for each, row in fields["workers"].items()}
@@ -95,10 +93,10 @@ class Ledger(NamedTuple):
         return self._replace(**known | {"workers": {**self.workers, **records}, "ancestors": ancestors})
 
     @staticmethod
-    def from_json(fields: Mapping[str, Any]) -> Ledger:
+    def from_json(fields: Mapping[str, Any]) -> "Ledger":
         return Ledger(fields["id"]).updated(fields)
 
-    def is_related(self, other: Ledger) -> bool:
+    def is_related(self, other: "Ledger") -> bool:
         """Return whether both are the same run, or one continues the other."""
         return self.id in (other.id, *other.ancestors) or other.id in self.ancestors
 

@@ -15,8 +15,6 @@ An invalid or missing entry is skipped. The reader's weights may then differ fro
 which replaces the weights of all.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import secrets
@@ -60,7 +58,7 @@ class Index(NamedTuple):
     snapshots: dict[str, list[int]]  # run id -> ascending versions
 
     @staticmethod
-    def read(objects: Objects) -> Index:
+    def read(objects: Objects) -> "Index":
         names = sorted(objects.list("index"))
         snapshots: dict[str, list[int]] = {}
         for match in filter(None, (re.fullmatch(r"([0-9a-f]{12})\.([0-9]{12})", name) for name in names)):
@@ -90,7 +88,7 @@ class RunLog:
         self._newest_snapshot, self._is_saving = 0, False
 
     @staticmethod
-    def open(objects: Objects, index: Index, number: int | None = None, version: int | None = None) -> RunLog | None:
+    def open(objects: Objects, index: Index, number: int | None = None, version: int | None = None) -> "RunLog | None":
         """Load a run, by default the newest, or return None if it has no snapshot. Never writes.
 
         Args:
@@ -113,7 +111,7 @@ class RunLog:
         return log
 
     @staticmethod
-    def create(objects: Objects, number: int, description: Head, origin: RunState) -> RunLog | None:
+    def create(objects: Objects, number: int, description: Head, origin: RunState) -> "RunLog | None":
         """Start a run that continues ``origin``, or return None if another process has taken this number."""
         old = origin.ledger
         ledger = old._replace(

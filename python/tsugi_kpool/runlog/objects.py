@@ -6,8 +6,6 @@ plaintext is the length of the head (uint32, little-endian), the head as zlib-co
 the head lists as ``[fragment, encoding, bytes, start, stop, factor]``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -112,7 +110,7 @@ class Objects:
         #: The error of the current outage, once it has lasted ``UNREACHABLE_S``.
         self.outage: str | None = None
 
-    def without_retries(self) -> Objects:
+    def without_retries(self) -> "Objects":
         return Objects(self.store, self._key, self.clock, self.warn, retries=False)
 
     def write(self, name: str, contents: Contents, exclusive: bool = False) -> bool:

@@ -4,8 +4,6 @@ obstore's native library starts one I/O runtime, which does not survive a fork: 
 its parent. A copy of the library that is loaded from another path has a runtime of its own.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """``open_run``: read an elastic run without joining it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -95,7 +93,7 @@ class Run:
         """Release the connection to the store."""
         self._objects.close()
 
-    def __enter__(self) -> Run:
+    def __enter__(self) -> "Run":
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -123,6 +123,10 @@ class SharedRun:
                     self._scheduler.step()
         self._scheduled = max(self._scheduled, step) + 1  # Trainer steps the scheduler too
 
+    def forget_passes(self) -> None:
+        """Do not count the forward passes of this step so far, because their gradients were dropped."""
+        self._tokens, self._inputs = 0, 0
+
     def end_micro_batch(self) -> None:
         self._micro_batches += 1
 

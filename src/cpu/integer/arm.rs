@@ -46,7 +46,7 @@ pub(super) fn multiply<const WORDS: usize>(
     }
 }
 
-/// Adds the dot products of word `i` of `x` with each word of `weight` to `sums[i]`. The intrinsic is not stable in Rust 1.88.
+/// Adds the dot products of word `i` of `x` with each word of `weight` to `sums[i]`. The intrinsic is not stable in Rust 1.89.
 #[target_feature(enable = "dotprod")]
 #[inline]
 fn dot(sums: &mut [int32x4_t; 4], weight: int32x4_t, x: int32x4_t) {

@@ -1,0 +1,110 @@
+"""Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
+
+import contextlib
+import os
+import weakref
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from torch import Tensor
+
+from ..backend import head
+from .batches import Collator
+from .config import FinetuneConfig
+
+#: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
+_MAX_TOKENS = {"cpu": 1024, "other": 8192}
+#: Bytes per trained parameter for its gradient, Adam's moments, the last good weights and the buffers of a sync.
+_PER_PARAMETER = 24
+#: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
+_PLANNED = 0.85
+
+
+class MemoryPlan:
+    """Sets the size of a collator's passes and the model's checkpointing, and reduces them if they do not fit after all."""
+
+    def __init__(self, collator: Collator, config: FinetuneConfig, longest: int):
+        model, self._collator, self._config, self._longest = collator.model, collator, config, longest
+        text, device = model.config.get_text_config(), model.device
+        self.free = free_memory(model)
+        fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
+        fixed += 14 * text.vocab_size * min(head.chunk_rows(text.vocab_size, device), longest * 8)  # for the loss
+        room, saved = max(_PLANNED * self.free - fixed, 0), saved_per_token(model)
+        # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
+        inputs = text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
+        layer = 2 * saved / text.num_hidden_layers
+        self._most = int(room / (inputs + layer))
+        self.is_checkpointed = False
+        fitting = int(room / (saved + layer))
+        if config.gradient_checkpointing or fitting < max(longest, config.micro_batch_tokens or 0):
+            fitting = self._most if self._checkpoint() else fitting
+        # A power of two does not follow every change of the free memory, which would change the rounding.
+        tokens = min(2 ** (max(fitting, 1).bit_length() - 1), _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"]))
+        collator.max_tokens = config.micro_batch_tokens or tokens
+
+    def __str__(self) -> str:
+        checkpointing = ", with --gradient-checkpointing" * self.is_checkpointed
+        return f"{self._collator.max_tokens:,} tokens per pass{checkpointing}"
+
+    def _checkpoint(self) -> bool:
+        """Turn checkpointing on, and return whether that has changed anything."""
+        model, before = self._collator.model, self.is_checkpointed
+        if model.supports_gradient_checkpointing and not before:
+            model.gradient_checkpointing_enable({"use_reentrant": False})
+            self.is_checkpointed = True
+        return self.is_checkpointed != before
+
+    def reduce(self, lengths: list[int]) -> bool:
+        """After examples of these lengths have run out of memory, plan smaller passes. Return False if there are none."""
+        tokens = min(self._collator.max_tokens, sum(lengths))
+        if tokens > max(lengths):
+            self._collator.max_tokens = max(tokens // 2, max(lengths))
+            return True
+        self._longest = max(lengths)
+        return self._checkpoint()
+
+    def remedy(self) -> str:
+        """Say what would fit."""
+        length = min(self._most, self._longest * 3 // 4) // 64 * 64
+        fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not self._config.load_in_4bit)
+        even = ", even with --gradient-checkpointing" * self.is_checkpointed
+        return (
+            f"An example of {self._longest:,} tokens does not fit{even}. Try {' or '.join([*fixes, 'a smaller model'])}"
+        )
+
+
+def free_memory(model: Any) -> int:
+    """Return the bytes that this process can still allocate on the model's device."""
+    device = model.device
+    if device.type == "mps":
+        return torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory()
+    if device.type != "cpu":
+        backend = torch.get_device_module(device)
+        (free, total), used = backend.mem_get_info(device), backend.memory_allocated(device)
+        share = torch.cuda.get_per_process_memory_fraction(device) if device.type == "cuda" else 1.0
+        return int(min(free + backend.memory_reserved(device), share * total)) - used
+    memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    total = memory.total
+    with contextlib.suppress(OSError, ValueError):  # the limit of a container
+        total = min(total, int(Path("/sys/fs/cgroup/memory.max").read_text()))
+    # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.
+    return min(memory.available // processes, total // processes - sum(p.nbytes for p in model.parameters()) - 2**30)
+
+
+def saved_per_token(model: Any) -> float:
+    """Measure the bytes per token that the decoder saves for the backward pass. The probe keeps none of them."""
+    tokens, sizes = 64 if model.device.type == "cpu" else 1024, []
+    tokens = min(tokens, getattr(model.config.get_text_config(), "max_position_embeddings", None) or tokens)
+    seen = weakref.WeakSet(each.untyped_storage() for each in (*model.parameters(), *model.buffers()))
+
+    def count(tensor: Tensor) -> None:
+        if (storage := tensor.untyped_storage()) not in seen:
+            seen.add(storage)
+            sizes.append(storage.nbytes())
+
+    with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):
+        ids = torch.arange(tokens, device=model.device)[None] % 64
+        model.eval().get_base_model().base_model(input_ids=ids, use_cache=False)
+    return max(sum(sizes), 1) / tokens

@@ -1,0 +1,69 @@
+"""Models, batches and comparisons for the tests of what ``use_backend`` does to a whole decoder."""
+
+import re
+
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+
+from causal_models import tiny_model
+from tsugi_kpool.backend import attention, blocks, callers, loss, rope
+
+
+@pytest.fixture(params=["kernels", "torch"])
+def device_kind(request, monkeypatch):
+    """Runs a test on the CPU's kernels, and on the code that every other device uses. Tiny tensors take the same paths."""
+    monkeypatch.setitem(blocks._MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
+    if request.param == "torch":
+        for module in (attention, blocks, callers, loss, rope):
+            monkeypatch.setattr(module, "has_cpu_kernels", lambda *_: False)
+        monkeypatch.setattr(attention, "has_kernel", lambda _: False)
+    return request.param
+
+
+def adapted(model_type="llama", dtype=torch.float32, lora=None, **fields):
+    return with_lora(tiny_model(model_type, **fields).to(dtype), lora)
+
+
+def with_lora(base, lora=None):
+    layers = (name for name, layer in base.named_modules() if type(layer).__name__ in ("Linear", "Conv1D"))
+    targets = [
+        name
+        for name in layers
+        if re.search(r"\.\d+\..*(proj|c_attn|value|fc1)$", name)
+        and not re.search("expert|(mamba|mixer).out_proj", name)
+    ]
+    targets = "|".join(map(re.escape, targets))
+    settings = dict(r=4, target_modules=targets, init_lora_weights=False, task_type="CAUSAL_LM") | (lora or {})
+    return get_peft_model(base, LoraConfig(**settings)).train()
+
+
+def chats(side="right", length=24):
+    """Five rows with 6 common tokens. Rows 0 and 3 share 5 more, and row 4 is a prefix of row 0."""
+    ids = torch.randint(6, 200, (5, length), generator=torch.Generator().manual_seed(1))
+    ids[:, :6], ids[3:, :11] = ids[0, :6].clone(), ids[0, :11].clone()
+    ids[:, 6] = torch.tensor([7, 8, 9, 7, 7])
+    ids[3, 11] = ids[0, 11] + 1
+    lengths = torch.tensor([length, 15, 8, 19, 9])
+    mask = torch.arange(length) < lengths[:, None]
+    labels = ids.masked_fill(~mask | (torch.arange(length) < 4), -100)
+    batch = dict(input_ids=ids * mask, attention_mask=mask.long(), labels=labels)
+    if side == "left":
+        batch = {k: torch.stack([row.roll(length - int(n)) for row, n in zip(v, lengths)]) for k, v in batch.items()}
+    return batch | {"use_cache": False}
+
+
+def gradient(model):
+    return torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None])
+
+
+def step(model, batch):
+    model.zero_grad()
+    output = model(**batch)
+    output.loss.backward()
+    return output, gradient(model)
+
+
+def error(got, want):
+    return float((got.detach().double() - want.detach().double()).norm() / want.detach().double().norm())

@@ -1,0 +1,124 @@
+"""The head and the loss in chunks, for ``logits=False`` and for TRL."""
+
+import functools
+
+import pytest
+import torch
+from transformers.loss import loss_utils
+
+from causal_models import MULTIMODAL, TEXT
+from decoders import adapted, chats, device_kind, error, gradient, step  # noqa: F401
+from tsugi_kpool import use_backend
+from tsugi_kpool.backend import head
+
+TRAINED = int((chats()["labels"] != -100).sum())
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch, device_kind):  # noqa: F811
+    monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
+
+
+def compare(model, batch, tolerance=2e-5):
+    want, want_gradient = step(model, batch)
+    report = use_backend(model, logits=False)
+    got, got_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < tolerance and error(got_gradient, want_gradient) < 10 * tolerance
+    return got, report
+
+
+@pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
+def test_architecture_has_its_own_loss_without_logits(model_type):
+    """Gemma 2 caps its logits, and Granite scales them."""
+    fields = {"granite": {"logits_scaling": 3.0}, "gemma2": {"final_logit_softcapping": 1.0}}.get(model_type, {})
+    output, report = compare(adapted(model_type, **fields), chats())
+    assert output.logits is None, report
+
+
+@pytest.mark.parametrize(
+    "inputs",
+    [{"num_items_in_batch": torch.tensor(300)}, {"num_items_in_batch": 7}, {"shift_labels": chats()["labels"]}],
+    ids=["count", "int", "shifted"],
+)
+def test_arguments_of_the_loss(inputs):
+    assert compare(adapted(), chats() | inputs)[0].logits is None
+
+
+@pytest.mark.parametrize("lora", [{"target_modules": ["q_proj", "lm_head"]}, {"modules_to_save": ["lm_head"]}], ids=str)
+def test_trained_head_gets_its_gradient(lora):
+    assert compare(adapted(lora=lora), chats())[0].logits is None
+
+
+def test_head_sees_each_trained_token_once_in_small_chunks(monkeypatch):
+    use_backend(model := adapted(), logits=False)
+    rows, plain = [], type(model.lm_head).forward
+    monkeypatch.setattr(
+        type(model.lm_head),
+        "forward",
+        lambda self, x: (self is model.lm_head and rows.append(x.shape[1])) or plain(self, x),
+    )
+    step(model, chats())
+    assert sum(rows) == TRAINED and max(rows) <= 16
+
+
+def test_packs_only_if_no_trained_token_follows_padding():
+    model, batch = adapted(), chats()
+    assert compare(model, batch)[1].packed_share < 0.5
+    use_backend(model, "peft")
+    assert compare(model, batch | {"labels": batch["input_ids"]})[1].packed_share == 1
+
+
+def test_float16_gradient_does_not_underflow():
+    model, batch = adapted(dtype=torch.float16), chats() | {"num_items_in_batch": 10**4}
+    want = step(adapted(), batch)[1]
+    use_backend(model, logits=False)
+    (model(**batch).loss * 2**12).backward()
+    assert error(gradient(model) / 2**12, want) < 0.03
+
+
+def test_evaluation_and_passes_without_labels_keep_their_logits():
+    use_backend(model := adapted(), logits=False)
+    assert model(input_ids=chats()["input_ids"]).logits.shape[:2] == model.eval()(**chats()).logits.shape[:2] == (5, 24)
+
+
+def test_second_derivative():
+    model, results = adapted(), []
+    model.set_attn_implementation("eager")
+    parameter = next(p for p in model.parameters() if p.requires_grad)
+    for backend in ("peft", "auto"):
+        use_backend(model, backend, logits=False)
+        (first,) = torch.autograd.grad(model(**chats()).loss, parameter, create_graph=True)
+        results += torch.autograd.grad(first.square().sum(), parameter)
+    assert error(*results) < 5e-4
+
+
+def test_other_losses_get_all_logits(monkeypatch):
+    output, report = compare(adapted("mixtral", output_router_logits=True), chats())
+    assert output.logits is not None and "1 with all logits: the loss includes that of the MoE routers" in str(report)
+    plain = loss_utils.fixed_cross_entropy
+    monkeypatch.setattr(loss_utils, "fixed_cross_entropy", functools.wraps(plain)(lambda *a, **k: plain(*a, **k) ** 2))
+    assert "with all logits: the loss is not the usual" in str(compare(adapted(), chats())[1])
+
+
+OUTPUTS = ("log_probs", "entropy", "log_sum_sq_probs", "mean_logits", "is_top1")
+
+
+@pytest.mark.parametrize("order", ["TRL first", "TRL last"])
+@pytest.mark.parametrize("objective", ["log_probs", "entropy"])
+@pytest.mark.parametrize("model_type, temperature", [("llama", 1.0), ("gemma2", 0.7)])
+def test_fused_head_of_trl(model_type, temperature, objective, order):
+    from trl.trainer.utils import add_fused_lm_head
+
+    def run(model):
+        output = model(**chats(), fused_lm_head=True)
+        (output[objective] * torch.linspace(-1, 2, 23)).sum().backward()
+        return [*(output[name].float() for name in ("loss", *OUTPUTS)), gradient(model)]
+
+    theirs, ours = adapted(model_type, vocab_size=200), adapted(model_type, vocab_size=200)
+    report = use_backend(ours) if order == "TRL last" else None
+    for model in (theirs, ours):
+        add_fused_lm_head(model.get_base_model(), temperature, outputs=OUTPUTS)
+    report = report or use_backend(ours)
+    for got, want in zip(run(ours), run(theirs), strict=True):
+        torch.testing.assert_close(got, want, rtol=1e-3, atol=2e-4 * float(want.abs().max()))
+    assert report.packed_share < 0.5 or model_type == "gemma2"

@@ -1,0 +1,185 @@
+"""A packed pass has the outputs and gradients of the padded one, or falls back and says why."""
+
+import copy
+import pickle
+import re
+
+import numpy as np
+import pytest
+import torch
+
+from causal_models import MULTIMODAL, TEXT
+from decoders import adapted, chats, device_kind, error, step  # noqa: F401
+from tsugi_kpool import adapter_rows, use_backend
+from tsugi_kpool.backend.layout import Layout
+
+pytestmark = pytest.mark.usefixtures("device_kind")
+#: The tokens of ``chats()``: 24 + 15 + 8 + 19 + 9 real ones, of which 6 + 6 + 11 + 9 repeat those of the first row.
+POSITIONS, REAL, DISTINCT = 120, 75, 43
+UNPACKED = {
+    **dict.fromkeys("qwen3_next qwen3_5 qwen3_5_moe".split(), "linear_attention layers"),
+    **dict.fromkeys("lfm2 granitemoehybrid falcon_h1 falcon_mamba nemotron_h".split(), "the model has .* layers"),
+    **dict.fromkeys(("gpt_oss", "gemma2"), "attn_implementation is 'eager'"),
+}
+
+
+def compare(model, batch, tolerance=2e-5, **options):
+    """Check a step against PEFT's at all real positions, and return the report."""
+    want, want_gradient = step(model, batch)
+    report = use_backend(model, **options)
+    got, got_gradient = step(model, batch)
+    real = batch["attention_mask"].bool() if batch.get("attention_mask", torch.ones(0)).ndim == 2 else ...
+    assert error(got.logits[real], want.logits[real]) < tolerance and error(got.loss, want.loss) < tolerance
+    assert error(got_gradient, want_gradient) < 10 * tolerance
+    return report
+
+
+@pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
+def test_architecture_matches_the_padded_pass(model_type):
+    report = compare(adapted(model_type), chats(), packing=True)
+    if model_type in UNPACKED:
+        assert report.packed_share == 1
+        assert re.search(f"1 not packed: .*{UNPACKED[model_type]}", str(report))
+    else:
+        assert report.packed_share == DISTINCT / POSITIONS, report
+
+
+@pytest.mark.parametrize("model_type", ["llama", "gpt2", "gemma3_text"])
+@pytest.mark.parametrize("reentrant", [None, False, True])
+def test_left_padding_and_checkpointing(model_type, reentrant):
+    model, batch = adapted(model_type), chats("left")
+    if reentrant is not None:
+        model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    assert compare(model, batch, packing=True).packed_share == REAL / POSITIONS  # the prefixes are at other positions
+    use_backend(model, "peft")
+    batch["position_ids"] = (batch["attention_mask"].cumsum(1) - 1).clamp(min=0)
+    assert compare(model, batch, packing=True).packed_share == DISTINCT / POSITIONS
+
+
+def test_sequences_that_the_caller_has_joined_share_their_prefix():
+    batch = chats()
+    real = batch.pop("attention_mask").bool()
+    joined = {name: batch[name][real][None] for name in ("input_ids", "labels")}
+    report = compare(adapted(), batch | joined | {"position_ids": real.nonzero()[None, :, 1]})
+    assert report.packed_share == DISTINCT / REAL
+
+
+def test_padded_positions_hold_zeros_in_every_hidden_state():
+    model, batch = adapted(), chats() | {"output_hidden_states": True}
+    want, real = model(**batch).hidden_states, batch["attention_mask"].bool()
+    use_backend(model, packing=True)
+    for got, expected in zip(model(**batch).hidden_states, want, strict=True):
+        assert error(got[real], expected[real]) < 1e-5 and not got[~real].any()
+    decoder = model.get_base_model().model
+    embedded = decoder.embed_tokens(batch["input_ids"])
+    (last,) = decoder(inputs_embeds=embedded, attention_mask=real, return_dict=False)
+    assert error(last[real], want[-1][real]) < 1e-5 and not last[~real].any()
+
+
+def test_default_changes_nothing_that_a_caller_can_read():
+    model, batch = adapted(), chats()
+    want = model(**batch).logits
+    report = use_backend(model)
+    assert error(model(**batch).logits, want) < 1e-5 and "pass packing=True" in str(report)
+    assert model(input_ids=batch["input_ids"]).past_key_values.get_seq_length() == 24
+    assert report.packed_share == 1
+
+
+def test_options_outlive_copies_and_blocks():
+    model = adapted()
+    use_backend(model, packing=True)
+    with use_backend(model, packing=False) as inside:
+        model(**chats())
+    assert inside.packed_share == 1 and "1 not packed: packing is False" in str(inside)
+    for each in (copy.deepcopy(model), model):
+        report = use_backend(each)
+        each(**chats())
+        assert report.packed_share == DISTINCT / POSITIONS
+    assert b"tsugi_kpool" not in pickle.dumps(model)
+    assert not any(hasattr(module, "_tsugi_peft_class") for module in model.merge_and_unload().modules())
+    with pytest.raises(TypeError, match="packing is 'yes', expected True, False or None"):
+        use_backend(model, packing="yes")
+
+
+def test_process_wide_default():
+    with use_backend(packing=True) as report:
+        adapted()(**chats())
+    assert report.packed_share == DISTINCT / POSITIONS
+
+
+def test_generation_keeps_its_cache():
+    model, batch = adapted(), chats("left")
+    prompt = dict(
+        input_ids=batch["input_ids"], attention_mask=batch["attention_mask"], max_new_tokens=4, do_sample=False
+    )
+    want = model.generate(**prompt)
+    use_backend(model, packing=True, logits=False)
+    assert torch.equal(model.generate(**prompt), want) and torch.equal(model.generate(**prompt, use_cache=False), want)
+
+
+def test_grad_mode_does_not_change_a_result():
+    model = adapted(dtype=torch.bfloat16)
+    use_backend(model, packing=True)
+    with torch.no_grad():
+        without = model(**chats())
+    assert torch.equal(model(**chats()).logits, without.logits) and torch.equal(model(**chats()).loss, without.loss)
+
+
+@pytest.mark.parametrize("settings", [dict(lora={"lora_dropout": 0.1}), dict(attention_dropout=0.1)], ids=str)
+def test_dropout_gives_each_row_its_own_prefix(settings):
+    report = use_backend(model := adapted(**settings), packing=True)
+    logits = model(**chats()).logits
+    assert report.packed_share == REAL / POSITIONS and not torch.equal(logits[0, :6], logits[1, :6])
+
+
+LONGROPE = dict(
+    rope_type="longrope", short_factor=[1.0] * 4, long_factor=[9.0] * 4, original_max_position_embeddings=22
+)
+HOLE = chats()["attention_mask"].index_fill(1, torch.tensor([2]), 0)
+FALLBACKS = {
+    "returns a cache": ("llama", {}, dict(use_cache=True)),
+    "does not just mark the padding": ("llama", {}, dict(attention_mask=HOLE)),
+    "not just mark the padding": ("llama", {}, dict(attention_mask=torch.ones(5, 1, 24, 24, dtype=torch.bool))),
+    "has output_router_logits": ("mixtral", dict(output_router_logits=True), {}),
+    "has token_type_ids": ("gpt2", {}, dict(token_type_ids=torch.ones(5, 24, dtype=torch.long))),
+    "not causal": ("llama", {}, dict(is_causal=False)),
+    "RoPE depends on the padded length": (
+        "phi3",
+        dict(rope_parameters=LONGROPE, original_max_position_embeddings=22, max_position_embeddings=88),
+        {name: value[1:] for name, value in chats().items() if name != "use_cache"},
+    ),
+}
+
+
+@pytest.mark.parametrize("reason", FALLBACKS)
+def test_fallback_gives_its_reason(reason):
+    model_type, fields, inputs = FALLBACKS[reason]
+    report = compare(adapted(model_type, **fields), chats() | inputs, packing=True)
+    assert report.packed_share == 1 and reason in str(report)
+
+
+def test_hooks_see_the_padded_batch():
+    model, shapes = adapted(), []
+    model.get_base_model().model.layers[1].mlp.register_forward_hook(lambda _, x, y: shapes.append(y.shape[:2]))
+    assert "a hook (" in str(compare(model, chats(), packing=True)) and set(shapes) == {(5, 24)}
+
+
+def test_adapters_per_sample_stay_with_their_rows():
+    model, names = adapted(), ["default", "__base__", "default", "__base__", "default"]
+    with adapter_rows(model, names):
+        assert compare(model, chats(), packing=True).packed_share == 1
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_layout_is_the_tree_of_distinct_prefixes(seed):
+    random = np.random.default_rng(seed)
+    ids, lengths = random.integers(0, 2, (9, 7)), random.integers(seed % 2, 8, 9)
+    real = np.arange(7) < lengths[:, None]
+    layout = Layout(real, real & (np.arange(7) == 0), ids, torch.device("cpu"))
+    prefixes = {tuple(row[:end]) for row, length in zip(ids, lengths) for end in range(1, length + 1)}
+    packed, paths = ids.ravel()[layout.kept], []
+    for start, end, parent in zip((0, *layout.ends), layout.ends, layout.parents):
+        before = paths[layout.ends[parent] - 1] if parent >= 0 else ()
+        paths += [(*before, *packed[start : stop + 1]) for stop in range(start, end)]
+    assert len(paths) == len(prefixes) == len(layout.kept)
+    assert all(paths[layout.source[row, column]] == tuple(ids[row, : column + 1]) for row, column in np.argwhere(real))

@@ -1,0 +1,24 @@
+"""``finetune`` on a stand-in GPU (tests/stand_in), which runs torch's allocator and its choice of kernels."""
+
+import pytest
+import torch
+from benches.training.memory import peak
+
+import stand_in
+
+pytestmark = [
+    pytest.mark.skipif(not torch.version.cuda or stand_in.headers() is None, reason="needs a torch with CUDA"),
+    pytest.mark.long("builds the stand-in, and starts a process for each case"),
+]
+
+
+@pytest.mark.parametrize("capability", [75, 86])
+def test_long_example_needs_no_quadratic_memory(capability):
+    """The scores of one layer would take 32 x 8192 x 8192 x 2 bytes, or 4 GiB."""
+    found = peak("tiny", False, 8192, capability, 14.7)
+    assert found["reserved_gib"] < 1.5 and not found["checkpointing"]
+
+
+def test_host_does_not_wait_for_each_pass():
+    one, eight = (peak("tiny", False, 512, 86, 14.7, global_batch_size=n, micro_batch_tokens=512) for n in (1, 8))
+    assert eight["waits"] == one["waits"]
