@@ -26,7 +26,7 @@ OPS = [name.split("::")[1].split(".")[0] for name in torch._C._dispatch_get_all_
 def test_a_build_with_kernels_registers_every_op_for_the_device():
     with_kernels = _native.build_info()["cuda_kernels"]
     for name in OPS:
-        expected = bool(with_kernels) and name not in CPU_ONLY
+        expected = bool(with_kernels) and name not in (*CPU_ONLY, "_lora_linear")  # which is composed of others
         assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA") == expected, name
 
 
