@@ -426,8 +426,6 @@ def _checkpoint_folder(args: TrainingArguments, state: TrainerState) -> Path:
     return Path(str(args.output_dir)) / f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
 
 
-# ---- Patches for what the callback interface does not offer ------------------------------------------------------------
-
 _call_event = CallbackHandler.call_event
 
 

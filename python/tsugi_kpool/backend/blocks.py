@@ -5,6 +5,7 @@ The modules' own code computes them. On the CPU, fused kernels replace code that
 
 import functools
 import importlib
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -49,10 +50,11 @@ def block_forward(plain: Any) -> Callable[..., Any] | None:
 
 @functools.cache
 def _has_code_of(plain: Any, family: str, kind: str) -> bool:
-    """Return whether the class's forward is a copy of that of a model family, as most in transformers are."""
+    """Return whether the class's methods are copies of those of a model family, as most in transformers are."""
     module = importlib.import_module(f"transformers.models.{family.lower()}.modeling_{family.lower()}")
-    ours, theirs = plain.forward.__code__, getattr(module, family + kind).forward.__code__
-    return all(getattr(ours, part) == getattr(theirs, part) for part in ("co_code", "co_names", "co_consts"))
+    known, code = getattr(module, family + kind), operator.attrgetter("co_code", "co_names", "co_consts")
+    names = [name for name in ("forward", "_norm") if hasattr(known, name)]
+    return all(code(getattr(plain, name).__code__) == code(getattr(known, name).__code__) for name in names)
 
 
 def _call(name: str, *args: Any) -> Any:

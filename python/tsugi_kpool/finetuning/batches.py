@@ -61,10 +61,8 @@ class Collator:
         def padded(rows: Iterator[np.ndarray]) -> Tensor:
             return nn.utils.rnn.pad_sequence([torch.from_numpy(row) for row in rows], batch_first=True)
 
-        ids, trained = (
-            padded(example.ids for example in examples).long(),
-            padded(example.trained for example in examples),
-        )
+        ids = padded(example.ids for example in examples).long()
+        trained = padded(example.trained for example in examples)
         real = padded(np.ones_like(example.trained) for example in examples).long()
         inputs = {"input_ids": ids, "attention_mask": real, "labels": ids.masked_fill(~trained, -100)}
         if not self.packs or head.refuse(self._base, inputs):  # otherwise the batch is read on the host first
