@@ -35,6 +35,7 @@ fn int8_mode() -> PyResult<&'static str> {
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     use crate::cpu::choice::{DTYPES, cpu_class, fastest};
     use crate::cpu::{instruction_set, torch_product_is_fast};
+    use crate::ops::frozen::{MIN_INT8_WIDTH, MIN_INT16_WIDTH};
     use crate::tensor::{DType, Precision};
     let info = pyo3::types::PyDict::new(py);
     info.set_item("version", env!("CARGO_PKG_VERSION"))?;
@@ -66,6 +67,8 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     let mode = int8_mode()?;
     info.set_item("int8", if int8_kernels.is_empty() { "off" } else { mode })?;
     info.set_item("int8_kernels", int8_kernels)?;
+    info.set_item("int16_min_width", MIN_INT16_WIDTH)?;
+    info.set_item("int8_min_width", MIN_INT8_WIDTH)?;
     info.set_item("cuda_kernels", cfg!(feature = "cuda"))?;
     Ok(info)
 }

@@ -7,13 +7,13 @@
 //! A sum over k runs in one fixed order for every thread count, so results are reproducible bitwise.
 
 use crate::cpu::num::{Real, Stored};
-use crate::cpu::{vectorized, zeros};
+use crate::cpu::{arch, vectorized, zeros};
 use crate::error::Result;
 use crate::host::parallel_for;
 use crate::philox::{DRAWS, Dropout};
 use crate::tensor::{Loose, Mat, MatMut};
 use crate::with_float;
-use pulp::{Arch, Simd, WithSimd};
+use pulp::{Simd, WithSimd};
 use std::ops::Range;
 
 /// Rows up to which packing R would cost more than multiplying with it.
@@ -898,7 +898,7 @@ pub(crate) fn panel_width<T: Real>() -> usize {
             VECTORS * size_of::<T::Vector<S>>() / size_of::<T>()
         }
     }
-    Arch::new().dispatch(Width::<T>(std::marker::PhantomData))
+    arch().dispatch(Width::<T>(std::marker::PhantomData))
 }
 
 /// Computes C[m, n] = L[m, k] R[k, n] into `out`. m and k come from L, and n from `out`.
@@ -1134,7 +1134,7 @@ impl Product<'_> {
                 ldc,
                 accumulate,
             };
-            Arch::new().dispatch(tiles);
+            arch().dispatch(tiles);
             accumulate = true;
         }
         if direct.is_none() {

@@ -10,11 +10,11 @@
 
 use super::gemm::{Block, KC, Tiles, load_line, mask_line, panel_width};
 use super::num::{Real, Stored};
-use super::vectorized;
+use super::{arch, vectorized};
 use crate::philox::Dropout;
 use crate::tensor::{Mat, MatMut, Stack, StackMut};
 use crate::with_float;
-use pulp::{Arch, Simd, WithSimd};
+use pulp::{Simd, WithSimd};
 use std::ops::Range;
 
 /// Experts gathered, or columns scattered, at a time, so that their cache lines stay in L1.
@@ -245,7 +245,7 @@ impl<T: Real> Dots<T> {
     /// # Safety
     /// `x` and `f` have `rows` and `columns` rows of `n` features, zero-padded to whole tiles; access to `c` is exclusive.
     pub unsafe fn run(self) {
-        Arch::new().dispatch(self);
+        arch().dispatch(self);
     }
 }
 
@@ -335,7 +335,7 @@ impl<T: Real> Spread<T> {
     /// # Safety
     /// The operands have these sizes, and access to `c` (row stride `ldc`) is exclusive.
     pub unsafe fn run(self) {
-        Arch::new().dispatch(self);
+        arch().dispatch(self);
     }
 }
 
@@ -442,7 +442,7 @@ pub(crate) unsafe fn outer<T: Real>(
     width: usize,
 ) {
     for first in (0..rows).step_by(KC) {
-        Arch::new().dispatch(Tiles {
+        arch().dispatch(Tiles {
             left: Block {
                 data: h.wrapping_offset(first as isize * ldh),
                 rs: 1,

@@ -22,9 +22,18 @@ use crate::error::{Error, Result};
 use pulp::Arch;
 use std::sync::atomic::AtomicU64;
 
+/// The widest instruction set that this CPU has and that `ONEDNN_MAX_CPU_ISA` allows.
+pub(crate) fn arch() -> Arch {
+    match Arch::new() {
+        #[cfg(target_arch = "x86_64")]
+        Arch::V4(wide) if !features::features().avx512 => Arch::V3(*wide),
+        widest => widest,
+    }
+}
+
 /// The instruction set chosen at run time, for `doctor` and for benchmarks' headers.
 pub fn instruction_set() -> &'static str {
-    match Arch::new() {
+    match arch() {
         #[cfg(target_arch = "x86_64")]
         Arch::V4(_) => "AVX-512",
         #[cfg(target_arch = "x86_64")]
@@ -71,5 +80,5 @@ pub(crate) fn vectorized<R>(body: impl FnMut() -> R) -> R {
             (self.0)()
         }
     }
-    Arch::new().dispatch(Body(body))
+    arch().dispatch(Body(body))
 }

@@ -22,10 +22,10 @@ const MIN_OWN_ROWS: usize = 8;
 const MAX_SHORT_ROWS: usize = 64;
 /// Rows, and input and output features, from which the int16 GEMM beats floating point.
 const MIN_INT16_ROWS: usize = 17;
-const MIN_INT16_WIDTH: usize = 64;
+pub(crate) const MIN_INT16_WIDTH: usize = 64;
 /// The same for the int8 GEMM against the int16 GEMM and bfloat16 instructions.
 const MIN_INT8_ROWS: usize = 64;
-const MIN_INT8_WIDTH: usize = 128;
+pub(crate) const MIN_INT8_WIDTH: usize = 128;
 /// Most rows for which a quantized weight is multiplied straight from its codes.
 const MAX_DECODE_ROWS: usize = 8;
 /// Elements of a quantized weight that are decoded at once for a floating-point GEMM.

@@ -17,7 +17,7 @@ pub mod arguments;
 pub mod attention;
 pub mod buffer_variance;
 mod few_rows;
-mod frozen;
+pub(crate) mod frozen;
 pub mod gated;
 pub mod kernel_check;
 pub mod lora_backward;

@@ -37,6 +37,10 @@ def outcome():
         results += [dx, *dA, *dB, ops.buffer_variance(weight, 400)]
         ops.sideband_accumulate_(S, stats, [grad], 2.0)
         results += [S[0][:20].clone(), ops.sideband_stats(S, stats)]
+        if dtype is not torch.float64:
+            heads, own = x.view(300, 8, 64), torch.ops.tsugi
+            results += [own._attention(heads, heads, heads, [100, 300], [-1, 0], 0.01, 0)[0][:20, 0]]
+            results += [own._rms_norm(x, x[0], 1e-6, False)[0], own._gated(x, x, 0)]
         # Layouts that are copied on the way, and back.
         ops.sideband_drain_(S, stats, [transposed.t()], 0.5)
         results += [transposed[:20].clone()]

@@ -33,6 +33,17 @@ def exact(**tensors):
     return y.detach(), *torch.autograd.grad(y, (x, a, b), grad)
 
 
+def assert_same_bits_for_every_thread_count(function, tensors):
+    before, results = torch.get_num_threads(), []
+    try:
+        for threads in (1, 2, 5):
+            torch.set_num_threads(threads)
+            results.append(function(**tensors)[:2])
+    finally:
+        torch.set_num_threads(before)
+    assert all(torch.equal(a, b) for other in results[1:] for a, b in zip(results[0], other))
+
+
 def row_error(got, want):
     return float(((got.double() - want).norm(dim=-1) / want.norm(dim=-1).clamp_min(1e-300)).max())
 
@@ -82,14 +93,7 @@ def test_float64_is_never_reduced(precision):
 @pytest.mark.parametrize("dtype", TOLERANCE)
 def test_same_bits_for_every_thread_count(dtype, precision):
     precision("high")
-    tensors, before, results = operands(100, 2200, 330, dtype), torch.get_num_threads(), []
-    try:
-        for threads in (1, 2, 5):
-            torch.set_num_threads(threads)
-            results.append(ours(**tensors)[:2])
-    finally:
-        torch.set_num_threads(before)
-    assert all(torch.equal(a, b) for other in results[1:] for a, b in zip(results[0], other))
+    assert_same_bits_for_every_thread_count(ours, operands(100, 2200, 330, dtype))
 
 
 @pytest.mark.parametrize("dtype", TOLERANCE)

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from test_int16 import exact, operands, restrided, row_error
+from test_int16 import assert_same_bits_for_every_thread_count, exact, operands, restrided, row_error
 from tsugi_kpool import ops
 from tsugi_kpool.backend.quantized import INT8_KERNELS
 
@@ -68,14 +68,7 @@ def test_no_rows():
 
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_same_bits_for_every_thread_count(dtype):
-    tensors, before, results = operands(100, 4200, 330, dtype), torch.get_num_threads(), []
-    try:
-        for threads in (1, 2, 5):
-            torch.set_num_threads(threads)
-            results.append(ours(**tensors)[:2])
-    finally:
-        torch.set_num_threads(before)
-    assert all(torch.equal(a, b) for other in results[1:] for a, b in zip(results[0], other))
+    assert_same_bits_for_every_thread_count(ours, operands(100, 4200, 330, dtype))
 
 
 @pytest.mark.parametrize("dtype", DTYPES)

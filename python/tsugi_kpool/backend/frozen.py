@@ -21,13 +21,11 @@ from torch.overrides import TorchFunctionMode
 from .. import ops
 from .calls import CALLS
 from .plan import BY_TORCH, Plan, is_dense, is_linear, refuse_context, refuse_hooks, refuse_input, weight_of
-from .quantized import HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
+from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
 
 SLOW_DTYPES = frozenset(each for each in HALF if KERNELS.get(each, "torch") != "torch")
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
-#: Input and output features from which the operators choose the int16 and the int8 GEMM.
-_MIN_WIDTH, _MIN_INT8_WIDTH = 64, 128
 
 
 def is_slow_in_torch(weight: Tensor) -> bool:
@@ -80,10 +78,10 @@ def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Mo
 def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
     """Name the kernels that multiply many tokens by a frozen CPU weight whose smaller size is ``width``."""
     name = "float32 GEMM" if dtype in SLOW_DTYPES else "torch"
-    if width >= _MIN_WIDTH and KERNELS.get(dtype, "").startswith("int16"):
+    if KERNELS.get(dtype, "").startswith("int16") and width >= BUILD_INFO["int16_min_width"]:
         hint = 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
         name = KERNELS[dtype] if uses_int16(dtype) else hint
-    if int8 == "off" or width < _MIN_INT8_WIDTH or dtype not in INT8_KERNELS:
+    if int8 == "off" or dtype not in INT8_KERNELS or width < BUILD_INFO["int8_min_width"]:
         return name
     return INT8_KERNELS[dtype] if int8 == "all" else f"{name}; backward: {INT8_KERNELS[dtype]}"
 

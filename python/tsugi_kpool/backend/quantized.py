@@ -21,7 +21,7 @@ _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
 QUANTIZED = tuple(_MODULE + name for name in ("Linear4bit", "LinearNF4", "LinearFP4", "Linear8bitLt"))
 HALF = (torch.bfloat16, torch.float16)
-BUILD_INFO = ops.native.build_info() if ops.available() else {}
+BUILD_INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
 #: This CPU's row of the table in ``src/cpu/choice.rs``: the kernel for a frozen matmul, without and with int8.
 KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("kernels", {}).items()}
 INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("int8_kernels", {}).items()}

@@ -26,12 +26,11 @@ mod x86;
 pub use kernel::Kernel;
 
 use super::gemm::{GRAIN, Out, Plain, Shared, Tiles, load_line, panel_width};
-use super::room;
 use super::weight::{Matmul, Weight};
+use super::{arch, room};
 use crate::error::Result;
 use crate::host::parallel_for;
 use pack::{LINES, Packed, Prefetcher, Side, Source};
-use pulp::Arch;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -273,7 +272,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         }
         if let Some(term) = self.matmul.low_rank {
             let (r, mut converted) = (term.left.cols, Vec::new());
-            Arch::new().dispatch(Tiles {
+            arch().dispatch(Tiles {
                 rows: rows.len(),
                 left: Plain::new(term.left).block(rows, 0..r, &mut converted),
                 panels: right.low_rank.as_ptr(),
