@@ -6,6 +6,7 @@ import logging
 import os
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ from peft_models import tiny_llama
 from pool_models import pool_model, two_linears
 from sines import adamw, batch, loss_of, train, trained
 from sync_worker import together
-from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, attach, keep_ddp_local
+from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
 from tsugi_kpool.runlog.server import Server
 
 EXACT = SyncConfig(overlap=False)
@@ -260,3 +261,12 @@ def test_two_ranks_resume_a_ddp_checkpoint(runs):
     (weights, ddp), (other_weights, _) = runs["resumed"]
     assert torch.equal(weights, other_weights)
     assert (weights - ddp).norm() < 0.2 * ddp.norm()
+
+
+def test_handle_closes_if_the_ranks_cannot_compare_their_pruning(monkeypatch):
+    sync = attach(model := lora_model())
+    monkeypatch.setattr(sync, "_around_flush", mock.Mock(side_effect=SyncError("rank 1 has left")))
+    with pytest.raises(SyncError, match="rank 1 has left"):
+        sync.close()
+    assert sync.is_closed
+    attach(model).close()

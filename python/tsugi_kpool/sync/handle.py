@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import functools
 import math
+import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -195,6 +196,7 @@ class Sync(Pool):
             with self._around_flush() if flush else contextlib.nullcontext():
                 super()._close(flush, error)
         finally:
+            self.abort(sys.exc_info()[1])  # if the ranks could not even prepare the flush
             if self.sideband is not None:
                 self.sideband.stop()
 
