@@ -122,3 +122,12 @@ def test_fused_head_of_trl(model_type, temperature, objective, order):
     for got, want in zip(run(ours), run(theirs), strict=True):
         torch.testing.assert_close(got, want, rtol=1e-3, atol=2e-4 * float(want.abs().max()))
     assert report.packed_share < 0.5 or model_type == "gemma2"
+
+
+def test_default_device_does_not_matter():
+    model, batch = adapted(), chats()
+    want = step(model, batch)[1]
+    report = use_backend(model, packing=True, logits=False)
+    with torch.device("meta"):
+        got = step(model, batch)[1]
+    assert error(got, want) < 2e-4 and report.packed_share < 0.5

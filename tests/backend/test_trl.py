@@ -1,0 +1,52 @@
+"""TRL's unmodified trainers learn the same adapter with ``use_backend``, from fewer positions."""
+
+import pytest
+import torch
+from datasets import Dataset
+
+from chat_models import byte_tokenizer
+from decoders import adapted, device_kind, error  # noqa: F401
+from tsugi_kpool import use_backend
+
+trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+
+
+def row(index):
+    prompt = [{"role": "system", "content": "Answer in few words."}, {"role": "user", "content": f"{index} " * index}]
+    chosen, rejected = ([{"role": "assistant", "content": text}] for text in ("yes " * (9 - index), "no " * index))
+    return {"prompt": prompt, "completion": chosen, "chosen": chosen, "rejected": rejected}
+
+
+def mean_token(completion_ids, **_):
+    return [sum(ids) / len(ids) for ids in completion_ids]
+
+
+#: The columns of each method, and the arguments of its config and of its trainer.
+METHODS = {
+    "SFT": (["prompt", "completion"], {}, {}),
+    "DPO": (["prompt", "chosen", "rejected"], {}, {}),
+    "GRPO": (["prompt"], dict(num_generations=2, max_completion_length=6, beta=0.1), dict(reward_funcs=mean_token)),
+}
+
+
+def train(method, backend, folder, checkpointing):
+    columns, settings, arguments = METHODS[method]
+    common = dict(use_cpu=True, bf16=False, optim="sgd", learning_rate=0.05, max_steps=3, per_device_train_batch_size=4)
+    common |= dict(gradient_checkpointing=checkpointing, save_strategy="no", report_to="none", disable_tqdm=True)
+    config, model = getattr(trl, f"{method}Config")(folder, **common, **settings), adapted()
+    data = Dataset.from_list([row(index) for index in range(1, 9)]).select_columns(columns)
+    trainer = getattr(trl, f"{method}Trainer")(
+        model, args=config, train_dataset=data, processing_class=byte_tokenizer(), **arguments
+    )
+    weights = lambda: torch.cat([p.detach().flatten() for p in model.parameters() if p.requires_grad])  # noqa: E731
+    before, report = weights(), use_backend(trainer.model, backend)
+    trainer.train()
+    return weights() - before, report
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+@pytest.mark.parametrize("method", METHODS)
+def test_trainer_learns_the_same_adapter(method, checkpointing, tmp_path, device_kind):  # noqa: F811
+    want, _ = train(method, "peft", tmp_path, checkpointing)
+    got, report = train(method, "auto", tmp_path, checkpointing)
+    assert error(got, want) < 1e-3 and report.packed_share < 0.8 and not report.fallback_calls, report
