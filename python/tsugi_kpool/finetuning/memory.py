@@ -1,7 +1,9 @@
 """Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
 
 import contextlib
+import ctypes
 import os
+import platform
 import weakref
 from pathlib import Path
 from typing import Any
@@ -43,6 +45,9 @@ class MemoryPlan:
         # A power of two does not follow every change of the free memory, which would change the rounding.
         tokens = min(2 ** (max(fitting, 1).bit_length() - 1), _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"]))
         collator.max_tokens = config.micro_batch_tokens or tokens
+        if device.type == "cpu" and platform.libc_ver()[0] == "glibc" and saved * longest > 2**30:
+            # glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
+            ctypes.CDLL(None).mallopt(-3, 2**22)  # M_MMAP_THRESHOLD: map large tensors instead
 
     def __str__(self) -> str:
         checkpointing = ", with --gradient-checkpointing" * self.is_checkpointed
