@@ -26,7 +26,7 @@ from tsugi_kpool import use_backend
 from tsugi_kpool.backend import quantized
 from tsugi_kpool.cli.workload import silence_transformers
 
-ROWS, TOKENS = 2, 128
+ROWS, TOKENS = 1, 128
 #: One row in this many is held out.
 HELD_OUT = 25
 
