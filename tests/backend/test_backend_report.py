@@ -29,7 +29,7 @@ from torch.utils.checkpoint import checkpoint
 
 from peft_models import TwoLinears, assert_same, lora_model, run, tiny_llama
 from tsugi_kpool import ops, use_backend
-from tsugi_kpool.backend import calls, swap
+from tsugi_kpool.backend import calls, injection, swap
 from tsugi_kpool.warn import warn_user
 
 X = torch.randn(4, 12, generator=torch.Generator().manual_seed(3))
@@ -322,16 +322,16 @@ def test_copies_under_default_are_restored():
 def test_peft_mark_only_overrides_default():
     model = lora_model(TwoLinears())
     use_backend(model, "peft")
-    assert swap._get_mark(model) is None
+    assert injection.get_mark(model) is None
     with use_backend():
         use_backend(model, "peft")
-        assert swap._get_mark(model) == "peft"
+        assert injection.get_mark(model) == "peft"
 
 
 def test_marked_modules():
     outer = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     outer[1].peft_config = {}  # as transformers' own add_adapter leaves it
-    assert list(swap._marked_modules(outer)) == [outer, outer[1]]
+    assert list(injection._marked_modules(outer)) == [outer, outer[1]]
 
 
 def test_report_ranks_of_active_adapters():

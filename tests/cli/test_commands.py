@@ -102,9 +102,7 @@ def test_doctor_reports_slow_dtype(folder, tmp_path, capsys, monkeypatch):
         config.dtype = dtype
         config.save_pretrained(tmp_path)
         assert main(["doctor", "--model", str(tmp_path)]) == 0
-        assert (
-            capsys.readouterr().out.count("its weights are torch.bfloat16, for which torch has no fast matmul") == count
-        )
+        assert capsys.readouterr().out.count("torch has no fast matmul for its torch.bfloat16") == count
 
 
 def test_doctor_lists_quantized_layers(folder, tmp_path, capsys):

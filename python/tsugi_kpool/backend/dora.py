@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from peft.utils import integrations
 from torch import Tensor, nn
 
 from .. import ops
@@ -145,8 +146,6 @@ def _magnitude(layer: Any, name: str) -> Tensor | None:
 
 def _dequantised(base: Any, x: Tensor, a: Tensor) -> Tensor:
     """Dequantize a base layer's weight to a dtype that the operators accept together with ``a``."""
-    from peft.utils import integrations
-
     with torch.no_grad():
         if type(base).__name__ == "Linear8bitLt":
             # dequantize_module_weight has side effects that break this layer on the CPU.

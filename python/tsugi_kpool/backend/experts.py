@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from peft.tuners.lora import layer as peft_layer
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.nn.parameter import Parameter
@@ -134,8 +135,6 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
 
 def _refuse_now(module: Any) -> str | None:
     """Check what can change between calls: patches of PEFT's proxies and transformers' experts implementation."""
-    from peft.tuners.lora import layer as peft_layer
-
     for name in ("_LoraParameterProxy", "_LoraFactorsProxy"):
         proxy = getattr(peft_layer, name, None)  # PEFT 0.20 has only the first
         if proxy is not None and not proxy.forward.__module__.startswith("peft."):

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as F
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
@@ -63,8 +64,6 @@ def frozen_weights(layer: nn.Module) -> list[Tensor]:
 
 def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield the layers that this module covers, by name. Inside PEFT's layers only the base layer counts."""
-    from peft.tuners.tuners_utils import BaseTunerLayer
-
     if frozen_weights(model) or (is_quantized(model) and any(p.is_cpu for p in model.parameters())):
         yield name, model
         return

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from peft.tuners.lora.layer import LoraLayer, MultiheadAttention
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 
 from .. import ops
@@ -64,9 +66,6 @@ class TunerLayer:
 
 
 def find_tuner_layers(model: nn.Module) -> list[TunerLayer]:
-    from peft.tuners.lora.layer import LoraLayer, MultiheadAttention
-    from peft.tuners.tuners_utils import BaseTunerLayer
-
     inside = set()
     found = []
     for name, module in model.named_modules():

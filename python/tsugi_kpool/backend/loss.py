@@ -30,7 +30,8 @@ class _Loss(functools.partial[Tensor]):
     """Wraps ``ForCausalLMLoss``. A model that has stored it is pickled with that function instead."""
 
     def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        result = _causal_lm_loss(logits, *args, **kwargs) if _applies(logits) and is_usual(self) else None
+        applies = has_cpu_kernels(logits) and logits.numel() >= _MIN_LOGITS and is_usual(self)
+        result = _causal_lm_loss(logits, *args, **kwargs) if applies else None
         return self.func(logits, *args, **kwargs) if result is None else result
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -61,10 +62,6 @@ def is_usual(function: Any) -> bool:
     helpers = function.func.__globals__ if isinstance(function, _Loss) else {}
     is_own = getattr(helpers.get("fixed_cross_entropy"), "__globals__", None) is helpers
     return is_own and getattr(F.cross_entropy, "__globals__", None) is vars(F)
-
-
-def _applies(logits: Tensor) -> bool:
-    return has_cpu_kernels(logits) and logits.numel() >= _MIN_LOGITS
 
 
 def _causal_lm_loss(

@@ -52,10 +52,20 @@ def find_decoders(model: Any) -> list[nn.Module]:
     return [decoder for child in model.children() for decoder in find_decoders(child)]
 
 
+def _modules_of(root: nn.Module) -> list[Any]:
+    """Return ``root.modules()`` in a tenth of its time, which every pass would pay on the host."""
+    found, seen = [root], {None, root}
+    for module in found:
+        if module._modules:
+            found += [child for child in module._modules.values() if child not in seen]  # type: ignore[misc]
+            seen.update(module._modules.values())
+    return found
+
+
 def refuse_model(decoder: Any) -> str | None:
     """Return why this decoder cannot run on a packed batch in its present state, or None."""
     text = decoder.get_decoder()
-    config, modules = text.config, [*text.modules()]
+    config, modules = text.config, _modules_of(text)
     attending = [module for module in modules if "is_causal" in module.__dict__]
     others = set(getattr(config, "layer_types", None) or ()) - {"full_attention", "sliding_attention"}
     if others or any(isinstance(module, (nn.Conv1d, nn.RNNBase)) for module in modules):
@@ -87,7 +97,7 @@ def _uses_only_sdpa(module: nn.Module) -> bool:
 def _is_random(decoder: Any) -> bool:
     """Return whether rows with the same prefix get different results, because of dropout."""
     rates = (rate for name, rate in vars(decoder.get_decoder().config).items() if _RATE.match(name))
-    layers = (module for module in decoder.modules() if isinstance(module, nn.modules.dropout._DropoutNd))
+    layers = (module for module in _modules_of(decoder) if isinstance(module, nn.modules.dropout._DropoutNd))
     return decoder.training and (any(rates) or any(layer.p and layer.training for layer in layers))
 
 
@@ -188,5 +198,5 @@ def _plan(
 
 def _passes_window(decoder: Any) -> bool:
     """Return whether the attention layers tell the attention function their window, as FlashAttention needs it."""
-    attending = (module for module in decoder.get_decoder().modules() if "is_causal" in module.__dict__)
+    attending = (module for module in _modules_of(decoder.get_decoder()) if "is_causal" in module.__dict__)
     return all("sliding_window" in str(_code_of(module).co_consts) for module in attending)

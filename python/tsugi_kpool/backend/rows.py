@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 import torch
+from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -249,8 +250,6 @@ def adapter_rows(model: nn.Module, names: Sequence[str]) -> Iterator[None]:
         >>> with tsugi_kpool.adapter_rows(model, ["fr", "de", "de", "__base__"]):
         ...     model(**batch).loss.backward()
     """
-    from peft.tuners.lora import LoraLayer, LoraModel
-
     tuner: Any = getattr(model, "base_model", model)
     if not isinstance(tuner, LoraModel):
         raise TypeError(f"adapter_rows: model is a {type(model).__name__}, expected a PeftModel with LoRA adapters")

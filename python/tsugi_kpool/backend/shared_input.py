@@ -147,21 +147,9 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
     return readers
 
 
-def _apply(
-    layer: nn.Module | None,
-    int8: str,
-    base: Tensor | None,
-    x: Tensor,
-    weight: Tensor | None,
-    bias: Tensor | None,
-    A: list[Tensor],
-    B: list[Tensor],
-    scaling: list[float],
-    dropout_p: float,
-    rng: Tensor | None,
-    row_weights: Tensor | None,
-) -> Tensor:
+def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
     """Apply the layer to x, continuing the previous layer's chain if it had the same input."""
+    weight, bias, A, B, scaling, dropout_p, rng, row_weights = others
     cast = autograd.caster(device_type(x)) if is_autocast(x) else lambda value: value
     weight, bias = cast(weight), cast(bias)
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))

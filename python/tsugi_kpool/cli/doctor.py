@@ -23,7 +23,7 @@ from ..ops import selftest
 from ..ops.selftest import dtype_name
 from .bench import checkout
 from .common import CommandError, colored
-from .machine import cpu_flags, gpus, libc, processor, threads, version
+from .machine import cpu_flags, gpus, processor, threads, version
 from .outline import outline
 
 PACKAGES = (("peft", "0.20"), ("transformers", None), ("accelerate", None), ("numpy", None))
@@ -61,9 +61,7 @@ def report_model(options: argparse.Namespace) -> int:
     else:
         print(f"{options.model}, {what}; no weights were loaded\n{report}")
         if dtype in SLOW_DTYPES and not torch.cuda.is_available():
-            print(
-                f"its weights are {dtype}, for which torch has no fast matmul on this CPU; without use_backend, load it in float32"
-            )
+            print(f"torch has no fast matmul for its {dtype} on this CPU; without use_backend, load it in float32")
     return 0
 
 
@@ -82,7 +80,7 @@ def facts() -> Iterator[tuple[str, str]]:
         yield "unavailable", "accelerated layers, K-of-N pools and the sideband"
     else:
         yield "native", f"NOT LOADED, so all layers fall back to PEFT: {ops.unavailable_reason}"
-    yield "python", f"{platform.python_version()} on {platform.system()} {platform.machine()}, {libc()}"
+    yield "python", f"{platform.python_version()} on {platform.platform()}"
     yield "torch", torch.__version__
     for package, minimum in PACKAGES:
         yield package, version(package) + (f" ({minimum} or later required)" if minimum else "")

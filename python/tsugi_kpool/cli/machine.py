@@ -8,14 +8,6 @@ from pathlib import Path
 import torch
 
 
-def libc() -> str:
-    """Return the version of glibc, or else that of the operating system."""
-    try:
-        return os.confstr("CS_GNU_LIBC_VERSION") or platform.release()
-    except (AttributeError, OSError, ValueError):  # not glibc
-        return platform.release()
-
-
 def version(package: str) -> str:
     try:
         return importlib.metadata.version(package)

@@ -256,8 +256,7 @@ def connect_all(
             with contextlib.suppress(OSError):
                 line = outgoing[other] = socket.create_connection(addresses[other], timeout=left)
                 line.sendall(f"{tokens[other]} {rank}\n".encode())
-        for other, line in _accept_peers(server, tokens[rank], deadline, {r for r in addresses if r > rank}):
-            found[other] = line
+        found.update(_accept_peers(server, tokens[rank], deadline, {r for r in addresses if r > rank}))
         for other, line in outgoing.items():
             # Wait longer than the server, so that it never acknowledges an abandoned connection.
             line.settimeout(max(deadline - time.monotonic(), 0.0) + _ACK_GRACE_S)

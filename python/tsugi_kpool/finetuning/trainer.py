@@ -154,7 +154,8 @@ class AdapterTrainer(Trainer):
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
         examples = [self.train_dataset[index] for index in inputs["indexes"]]
-        self.model.train()
+        if not self.model.training:  # train() visits every module
+            self.model.train()
         while (total := self._accumulate(examples)) is None:
             self.model.zero_grad()
             if self.sync and self.sync.shared_run:

@@ -199,12 +199,10 @@ def _sparse_packed(values, nbytes):
     return values.new_empty((nbytes,), dtype=torch.uint8), values.new_empty((3,))
 
 
-def _written(*args):
-    """Fake kernel of an in-place operator."""
-
-
+_IN_PLACE = ("lora_expand_", "_lora_expand_over_", "sideband_accumulate_", "sideband_drain_", "sparse_add_")
 #: Operators not listed here run the reference implementation on fake tensors.
 SHAPES: dict[str, Callable[..., Any]] = {
+    **dict.fromkeys(_IN_PLACE, lambda *_: None),
     "lora_linear": lambda x, weight, bias, A, B, *_: _y(x, B),
     "lora_delta": lambda base, x, A, B, *_: _y(x, B),
     "lora_experts": lambda base, x, ends, A, B, *_: _y(x, B),
@@ -212,8 +210,6 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_lora_experts_apply": lambda base, x, ends, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_add_": lambda y, x, ends, A, *_: _h(x, A),
     "lora_shrink": lambda x, A, *_: _h(x, A),
-    "lora_expand_": _written,
-    "_lora_expand_over_": _written,
     "_lora_expand_backward": _expand_backward,
     "_lora_shrink_backward_": lambda dx, onto, dh, x, A: [] if x is None else [_gradient_of(a) for a in A],
     "lora_backward": lambda *args: _gradients(*args)[:3],
@@ -223,13 +219,10 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_quantized_linear": lambda x, weight, bias, outputs, inputs, block_size, backward, *_: x.new_empty(
         (*x.shape[:-1], inputs if backward else outputs)
     ),
-    "sideband_accumulate_": _written,
-    "sideband_drain_": _written,
     "wire_pack": lambda sum, rest, bits: (
         sum.new_empty((message_bytes(sum.numel(), bits),), dtype=torch.uint8),
         sum.new_empty(sum.shape),
     ),
     "wire_unpack": _unpacked,
     "sparse_pack": _sparse_packed,
-    "sparse_add_": _written,
 }

@@ -17,7 +17,8 @@ from peft.utils.other import AuxiliaryTrainingWrapper
 from peft.utils.other import _set_adapter as _set_auxiliary_adapter
 from torch import nn
 
-from ..backend.swap import backend_of, use_backend
+from ..backend.injection import backend_of
+from ..backend.swap import use_backend
 from ..warn import warn_user
 from .config import KPOOL, KPoolLoraConfig
 from .freezing import preserve_requires_grad, set_requires_grad_flags

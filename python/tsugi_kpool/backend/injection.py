@@ -1,0 +1,197 @@
+"""Remembers the backend of a model or of the process, and applies it to the layers that are created later."""
+
+import contextlib
+import functools
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, cast
+
+from peft.tuners.lora import LoraLayer, LoraModel
+from peft.tuners.mixed import MixedModel
+from peft.tuners.tuners_utils import BaseTuner, BaseTunerLayer
+from torch import nn
+
+from .. import ops
+from ..warn import warn_user
+from . import attention, callers, loss
+from .blocks import block_forward
+from .calls import CALLS, Calls, DecoderCalls, warned
+from .frozen import frozen_layers
+from .inspection import inspect_model, original_class, unsupported_reason
+from .packing import find_decoders
+from .report import BackendReport
+from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
+
+
+@dataclass(frozen=True)
+class _Default:
+    backend: str
+    calls: Calls  # shared by all LoRA layers
+    frozen_calls: tuple[Calls, Calls]  # shared by all frozen layers, and by all heads
+    decoder_calls: DecoderCalls
+
+
+# The attribute that holds the backend for layers added later, set on the model, PEFT's tuner and the wrapped model. The
+# value is a plain string, so that copies keep it and pickles do not depend on this package.
+_MARK = "_tsugi_backend"
+
+
+def backend_of(model: nn.Module) -> Any:
+    """Return the backend that ``use_backend`` set on this module, or None."""
+    return model.__dict__.get(_MARK)
+
+
+# The process-wide default, set by use_backend() without a model.
+_default: _Default | None = None
+
+
+def _marked_modules(model: nn.Module) -> Iterator[nn.Module]:
+    yield model
+    for module in model.modules():
+        if isinstance(module, BaseTuner):
+            yield module
+            yield module.model
+        elif "peft_config" in module.__dict__:
+            yield module
+
+
+def get_mark(model: nn.Module) -> str | None:
+    return next((m.__dict__[_MARK] for m in _marked_modules(model) if _MARK in m.__dict__), None)
+
+
+def set_mark(model: nn.Module, backend: str | None) -> None:
+    for module in list(_marked_modules(model)):
+        if backend is None or (backend == "peft" and _default is None):  # "peft" only overrides a default
+            module.__dict__.pop(_MARK, None)
+        else:
+            module.__dict__[_MARK] = backend
+
+
+def patch_replace_module() -> None:
+    """Patch the method through which PEFT inserts a LoRA layer into a model. Idempotent."""
+    for tuner_class in (LoraModel, MixedModel):
+        original = tuner_class.__dict__["_replace_module"]
+        if not hasattr(original, "_tsugi_original"):
+            tuner_class._replace_module = _wrap_replace_module(original)
+
+
+def _wrap_replace_module(original: Callable) -> Callable:
+    def _replace_module(self: Any, parent: Any, child_name: str, new_module: Any, child: Any) -> None:
+        original(self, parent, child_name, new_module, child)
+        layer = getattr(parent, child_name)
+        if isinstance(layer, BaseTunerLayer):
+            _swap_new_layer(self, layer, child_name)
+            link_children(parent)
+        elif self.model in _with_frozen_layers or CALLS in layer.__dict__:  # PEFT is unloading the model, or a copy
+            _restore_frozen_layers(self.model)
+
+    _replace_module.__dict__["_tsugi_original"] = original
+    return _replace_module
+
+
+def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
+    """Apply the model's backend, or the process-wide default, to a layer that PEFT just created."""
+    if hasattr(layer, "parameter_name"):
+        restore_layer(cast(LoraLayer, layer).get_base_layer())  # ParamWrapper needs the original forward
+    backend, default = tuner.__dict__.get(_MARK) or tuner.model.__dict__.get(_MARK), None
+    if backend is None and _default is not None:
+        backend, default = _default.backend, _default
+    if backend not in ("auto", "tsugi") or not isinstance(layer, LoraLayer):
+        return
+    reason = unsupported_reason(layer, inside_attention=False)
+    if tuner.model not in _with_frozen_layers:  # scan the model once, not once per layer
+        swap_other_layers(tuner.model, default)
+    if reason is None:
+        swap_layer(layer, Calls(strict=backend == "tsugi") if default is None else default.calls)
+    elif backend == "tsugi":
+        raise RuntimeError(f'use_backend(model, "tsugi"): the new layer {name!r} cannot be accelerated: {reason}')
+    elif reason not in warned and not ops.is_pure_python():
+        warned.add(reason)
+        warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {reason} (first: {name!r})")
+
+
+#: Models, including the inner ones that PEFT's tuners hold, whose frozen layers are accelerated.
+_with_frozen_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+
+
+def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None:
+    """Accelerate the frozen layers, and the decoders of transformers with their norms, MLPs, attention and loss."""
+
+    def swap(layer: nn.Module, calls: Calls) -> None:
+        if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
+            swap_layer(layer, calls)
+
+    _with_frozen_layers.update(_marked_modules(model))
+    heads = _heads(model)
+    for _, layer in frozen_layers(model) if ops.available() else ():
+        swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
+    with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
+        modeling: Any = sys.modules["transformers.modeling_utils"]
+        attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
+        loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
+        _patch_resizing(modeling.PreTrainedModel)
+        callers.install(BaseTuner)
+        for decoder in find_decoders(model):
+            swap(decoder, default.decoder_calls if default else DecoderCalls())
+            for block in (module for module in decoder.modules() if block_forward(original_class(module))):
+                swap(block, default.frozen_calls[0] if default else Calls())
+
+
+def _heads(model: Any) -> set[nn.Module]:
+    """Return the output embeddings and the last linear layer, which is the head of any other model, with their parts."""
+    heads: Any = [m for n, m in model.named_modules() if isinstance(m, nn.Linear) and "lora_" not in n][-1:]
+    with contextlib.suppress(AttributeError, NotImplementedError):
+        heads.extend(m.get_output_embeddings() for m in model.modules() if hasattr(type(m), "get_output_embeddings"))
+    return set(nn.ModuleList(heads).modules())
+
+
+def _patch_resizing(model_class: Any) -> None:
+    """Accelerate the layer that ``resize_token_embeddings`` builds in place of an accelerated head. Idempotent."""
+    original = model_class._get_resized_lm_head
+
+    @functools.wraps(original)
+    def resized(self: Any, old_lm_head: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
+        new = original(self, old_lm_head, *args, **kwargs)
+        if CALLS in old_lm_head.__dict__ and type(new) is nn.Linear:
+            swap_layer(new, old_lm_head.__dict__[CALLS])
+        return new
+
+    if original.__globals__ is not globals():
+        model_class._get_resized_lm_head = resized
+
+
+def _restore_frozen_layers(model: nn.Module) -> None:
+    _with_frozen_layers.discard(model)
+    for module in swapped_layers(model):
+        if not isinstance(module, BaseTunerLayer):
+            restore_layer(module)
+
+
+def set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
+    global _default
+    calls = Calls(strict=backend == "tsugi", shared=True)
+    frozen_calls = Calls(shared=True), Calls(shared=True, is_head=True)
+    if backend == "peft":
+        for layer in list(default_layers):
+            if layer.__dict__.get(CALLS) is not None and layer.__dict__[CALLS].shared:
+                restore_layer(layer)
+        _default, before = None, None
+    else:
+        if not ops.available():
+            if backend == "tsugi":
+                raise RuntimeError(f'use_backend(None, "tsugi"): {ops.unavailable_reason}')
+            if not ops.is_pure_python():
+                warn_user(f"tsugi_kpool leaves all LoRA layers to PEFT: {ops.unavailable_reason}")
+        patch_replace_module()
+        _default, before = _Default(backend, calls, frozen_calls, decoder_calls), _default
+
+    def undo() -> None:
+        global _default
+        for layer in list(default_layers):
+            if layer.__dict__.get(CALLS) in (calls, *frozen_calls, decoder_calls):
+                restore_layer(layer)
+        _default = before
+
+    return BackendReport(None, backend, inspect_model, undo, calls, decoder_calls)
