@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import statistics
+import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -82,9 +83,19 @@ def median_ms(times: list[float]) -> float:
     return statistics.median(times) * 1e3
 
 
+def commit() -> str:
+    """Return the checkout's commit, with "-dirty" if a tracked file has changed."""
+    command = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty", "--exclude=*"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
+
+
 def machine() -> dict[str, Any]:
-    """Describe the CPU, thread count and library versions."""
+    """Describe the commit, CPU, thread count and library versions."""
     return {
+        "commit": commit(),
         "processor": processor(),
         "threads": torch.get_num_threads(),
         "torch": torch.__version__,

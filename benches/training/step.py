@@ -3,7 +3,8 @@
 r=16 on all linear layers. PEFT runs in float32, and in bfloat16 too if this CPU has instructions for it (or with --emulated). This
 package runs in bfloat16, as ``from_pretrained`` loads most models, also with TSUGI_KPOOL_INT8=all, and in float32 with matmul
 precision "high". On padded rows it gets ``packing=True, logits=False``. With --compile, every decoder layer and the loss are
-also timed under ``torch.compile``. Loss and gradients are checked before anything is timed.
+also timed under ``torch.compile``, in each backend's fastest dtype. Loss and gradients are checked before anything is timed.
+``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 Peak memory is the weights plus the growth of the resident set during a step, so it includes native scratch memory.
 """
 
@@ -199,7 +200,8 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
         else:
             native = o.emulated or _native.build_info()["torch_bfloat16_product_is_fast"]
             eager = names + ["peft bfloat16"] * bool(native)
-            compiled = [f"{name} compiled" for name in eager if o.compile and name != "tsugi float32"]
+            fastest = "peft bfloat16" if native and not o.emulated else "peft float32"
+            compiled = [f"{name} compiled" for name in (fastest, "tsugi bfloat16") if o.compile]
             torch.compiler.reset()
             yield from steps(workload, [*eager, "tsugi bfloat16 int8", *compiled], tokens, o.seconds)
 

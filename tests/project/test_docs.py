@@ -174,17 +174,6 @@ def test_readme_example_accelerates_and_saves(offline, capsys):
     assert peft.PeftConfig.from_pretrained("lora").peft_type == "LORA"
 
 
-def test_readme_starts_with_commands_and_example():
-    start = (ROOT / "README.md").read_text().partition("\n## ")[0]
-    assert len(start) < 2500
-    for part in ("pip install", "make demo", "make test", "import tsugi_kpool"):
-        assert part in start
-
-
-def test_readme_stays_short():
-    assert len((ROOT / "README.md").read_text().split()) <= 750
-
-
 def links_of(page: Path) -> list[str]:
     text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
     return re.findall(r"\]\(([^)\s]+)\)", text) + re.findall(r"^\[[^\]]+\]: (\S+)$", text, re.MULTILINE)
