@@ -29,7 +29,7 @@ from benches.measure import run_missing
 from benches.training import small_gpt
 from benches.training.threads import ThreadRanks, run_ranks
 from tsugi_kpool.comm.ranks import ring_bytes
-from tsugi_kpool.comm.tensors import flatten, unflatten
+from tsugi_kpool.util.tensors import flatten, unflatten
 
 METHODS = ("DDP", "round_robin/100", "variance/100", "round_robin/400", "variance/400")
 TOKENS, EXPERTS, EXPERT_RANK = 4096, 64, 4

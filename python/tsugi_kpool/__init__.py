@@ -20,7 +20,7 @@ _HOMES = {
     ".adapters.merge": "merge",
     ".backend": "BackendReport LayerReport adapter_rows use_backend",
     ".comm.errors": "NonFiniteError SyncError",
-    ".comm.handle": "AggregationDecision Pool",
+    ".handle.base": "AggregationDecision Pool",
     ".data.report": "DataError",
     ".finetuning.api": "finetune",
     ".finetuning.result": "FinetuneResult",

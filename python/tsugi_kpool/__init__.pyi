@@ -8,13 +8,13 @@ from .backend import adapter_rows as adapter_rows
 from .backend import use_backend as use_backend
 from .comm.errors import NonFiniteError as NonFiniteError
 from .comm.errors import SyncError as SyncError
-from .comm.handle import AggregationDecision as AggregationDecision
-from .comm.handle import Pool as Pool
 from .data.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
 from .finetuning.errors import FinetuneError as FinetuneError
 from .finetuning.result import FinetuneResult as FinetuneResult
+from .handle.base import AggregationDecision as AggregationDecision
+from .handle.base import Pool as Pool
 from .legacy import apply_kpool_step as apply_kpool_step
 from .legacy import get_runtime as get_runtime
 from .legacy import plesio_init as plesio_init

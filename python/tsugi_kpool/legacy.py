@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from peft import LoraConfig
 from torch import nn
 
-from .comm.handle import AggregationDecision, Pool
-from .comm.registry import find_pool
+from .handle.base import AggregationDecision, Pool
+from .handle.registry import find_pool
 from .training import attach
 
 __all__ = [

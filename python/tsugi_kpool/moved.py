@@ -1,6 +1,6 @@
 """Forwarding of modules and names that released versions had elsewhere, for old imports and pickles.
 
-This module is imported only when a module has no file, or when the packages ``pool`` and ``sync`` lack a name.
+This module is imported only when a module has no file, or when a package that was once a module lacks a name.
 """
 
 import configparser

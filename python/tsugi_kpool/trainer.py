@@ -17,13 +17,13 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from .comm.handle import Pool, loss_in
-from .comm.registry import find_pool
-from .comm.state import State, file_of, read_all, read_candidates
-from .comm.wrappers import unwrap
+from .checkpoints.state import State, file_of, read_all, read_candidates
+from .handle.base import Pool, loss_in
+from .handle.registry import find_pool
 from .sync.handle import Sync
 from .training import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
-from .warn import warn_user
+from .util.warn import warn_user
+from .util.wrappers import unwrap
 
 if TYPE_CHECKING:
     from .pool.callback import Rotation

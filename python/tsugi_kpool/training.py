@@ -14,13 +14,13 @@ from torch import nn
 
 from . import ops
 from .comm.ddp import keep_local
-from .comm.handle import Pool, is_number
-from .comm.registry import find_pool
-from .comm.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
+from .handle.base import Pool, is_number
+from .handle.registry import find_pool
 from .runlog import COORDINATOR_VARIABLES
 from .sync.config import SyncConfig
 from .sync.handle import Sync
-from .warn import warn_user
+from .util.warn import warn_user
+from .util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
 
 if TYPE_CHECKING:
     from .runlog.joining import Intent

@@ -30,7 +30,7 @@ from torch.utils.checkpoint import checkpoint
 from peft_models import TwoLinears, assert_same, lora_model, run, tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend import calls, injection, swap
-from tsugi_kpool.warn import warn_user
+from tsugi_kpool.util.warn import warn_user
 
 X = torch.randn(4, 12, generator=torch.Generator().manual_seed(3))
 IDS = torch.tensor([[3, 1, 7, 60]])

@@ -24,9 +24,9 @@ from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES
 from tsugi_kpool.finetuning import callbacks, folder
-from tsugi_kpool.readers import FIELDS
 from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.server import Server
+from tsugi_kpool.util.readers import FIELDS
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
 

@@ -11,9 +11,9 @@ import torch
 from pool_models import pool_model
 from sync_worker import Toy, advance, buffered, config, make_optimizer
 from tsugi_kpool import attach
-from tsugi_kpool.comm import journal
-from tsugi_kpool.comm.diagnostics import Diagnostics
-from tsugi_kpool.comm.journal import Journal
+from tsugi_kpool.diagnostics import journal
+from tsugi_kpool.diagnostics.journal import Journal
+from tsugi_kpool.diagnostics.metrics import Diagnostics
 from tsugi_kpool.pool.buffers import Decision
 from tsugi_kpool.pool.records import row_of
 from tsugi_kpool.sync import Aggregator

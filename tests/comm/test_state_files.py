@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tsugi_kpool.comm import state as state_
+from tsugi_kpool.checkpoints import state as state_
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import torch
 
 from tsugi_kpool import _native, ops
 from tsugi_kpool.comm.fingerprint import fingerprint
-from tsugi_kpool.comm.router import RoundRobin, make_router
+from tsugi_kpool.handle.router import RoundRobin, make_router
 
 
 @pytest.fixture

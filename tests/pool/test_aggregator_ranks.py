@@ -13,7 +13,7 @@ from torch import nn
 
 import sync_worker
 from sync_worker import Toy, advance, batch, config, fingerprint, launch, make_optimizer, round_robin, together, train
-from tsugi_kpool.comm.diagnostics import Diagnostics
+from tsugi_kpool.diagnostics.metrics import Diagnostics
 from tsugi_kpool.ops.statistics import BufferSums
 from tsugi_kpool.pool.config import TRIGGERS
 from tsugi_kpool.sync import Aggregator

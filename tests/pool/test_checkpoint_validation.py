@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from sync_worker import Toy, advance, config
-from tsugi_kpool.comm import checkpoint as shared_checkpoint
-from tsugi_kpool.comm.checkpoint import validate_across_ranks
+from tsugi_kpool.checkpoints import checks as shared_checkpoint
+from tsugi_kpool.checkpoints.checks import validate_across_ranks
 from tsugi_kpool.pool import checkpoint
 from tsugi_kpool.sync import Aggregator
 

@@ -18,9 +18,9 @@ from torch import nn
 
 import tsugi_kpool
 from sync_worker import config
-from tsugi_kpool.comm.rollback import atomic, backup_optimizer
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer
 from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.util.rollback import atomic, backup_optimizer
 
 NUMEL, COUNT, STEPS = 3, 3, 6
 TRACED = 3  # the first steps only fill the buffers
@@ -28,7 +28,8 @@ TRACED = 3  # the first steps only fill the buffers
 EVERY = 1 if os.environ.get("TSUGI_LONG") == "1" else 41
 NAMES = {
     "pool": "aggregator buffers holding nonfinite records stepping windows",
-    "comm": "bandwidth ranks records rollback tensors wire",
+    "comm": "bandwidth ranks records wire",
+    "util": "rollback tensors",
 }
 FILES = {str(Path(tsugi_kpool.__file__).parent / part / f"{name}.py") for part in NAMES for name in NAMES[part].split()}
 

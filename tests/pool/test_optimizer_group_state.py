@@ -12,8 +12,8 @@ from torch import nn
 from pool_models import pool_model
 from test_trainer import make, same, trainer_of
 from tsugi_kpool import attach
-from tsugi_kpool.comm.rollback import backup_optimizer
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer
+from tsugi_kpool.util.rollback import backup_optimizer
 
 STEPS = 12
 

@@ -17,7 +17,7 @@ import tsugi_kpool
 from peft_models import TwoLinears
 from pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach
-from tsugi_kpool.comm import handle
+from tsugi_kpool.handle import base as handle
 
 OPTIMIZERS = {
     "adamw": lambda p: torch.optim.AdamW(p, lr=1e-2, weight_decay=0.1),

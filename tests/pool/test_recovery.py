@@ -16,7 +16,7 @@ from sync_worker import launch
 from test_state import HELD, Run
 from test_state_ranks import LIMIT, flat, train
 from test_trainer import train_ranks
-from tsugi_kpool.comm import state as state_
+from tsugi_kpool.checkpoints import state as state_
 from tsugi_kpool.comm.errors import SyncError
 
 pytestmark = pytest.mark.long("runs of several processes, killed and resumed")

@@ -18,7 +18,7 @@ import torch
 
 from pool_models import adapters, loss_of, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach
-from tsugi_kpool.comm import state as state_
+from tsugi_kpool.checkpoints import state as state_
 from tsugi_kpool.comm.errors import NonFiniteError
 from tsugi_kpool.pool import checkpoint
 

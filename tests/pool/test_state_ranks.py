@@ -14,7 +14,7 @@ from pool_models import adapters
 from sync_worker import launch
 from test_state import HELD, Run, content, signed
 from tsugi_kpool import attach
-from tsugi_kpool.comm import state as state_
+from tsugi_kpool.checkpoints import state as state_
 from tsugi_kpool.comm.errors import SyncError
 
 pytestmark = pytest.mark.long("multi-process runs resumed at different world sizes")

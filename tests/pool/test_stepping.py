@@ -11,12 +11,12 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from sync_worker import buffered
 from test_windows import fire
-from tsugi_kpool.comm import rollback
-from tsugi_kpool.comm.rollback import backup_optimizer, backup_tensors
-from tsugi_kpool.comm.tensors import flatten, unflatten
 from tsugi_kpool.pool.holding import Local
 from tsugi_kpool.pool.records import FireResult
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer
+from tsugi_kpool.util import rollback
+from tsugi_kpool.util.rollback import backup_optimizer, backup_tensors
+from tsugi_kpool.util.tensors import flatten, unflatten
 
 
 def test_flatten_round_trip():

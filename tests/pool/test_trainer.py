@@ -21,7 +21,7 @@ from peft_models import tiny_llama
 from pool_models import adapters, pool_model
 from sync_worker import launch
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, get_runtime
-from tsugi_kpool.comm.registry import find_pool
+from tsugi_kpool.handle.registry import find_pool
 
 HELD = dict(aggregation_mode="buffer_convergence", trigger="noise_scale", fire_cost=1.0, buffer_capacity=4)
 FULL = dict(aggregation_mode="buffer_convergence", buffer_convergence_eps=1e-12, buffer_capacity=3, stagger=False)

@@ -14,36 +14,28 @@ spec = importlib.util.spec_from_file_location("imports_tool", ROOT / "tools" / "
 imports = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(imports)
 
+DISTRIBUTED = {"handle", "checkpoints", "diagnostics", "comm"}
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
-    "finetuning": {"data", "trainer", "training", "sync", "runlog", "comm", "backend", "ops"},
-    "cli": {
-        "finetuning",
-        "data",
-        "trainer",
-        "training",
-        "pool",
-        "sync",
-        "runlog",
-        "comm",
-        "adapters",
-        "backend",
-        "ops",
-    },
-    "trainer": {"training", "pool", "sync", "runlog", "comm"},
-    "legacy": {"training", "comm"},
-    "training": {"pool", "sync", "runlog", "comm", "ops"},
-    "pool": {"sideband", "sync", "comm", "adapters", "backend", "ops"},
+    "cli": {"finetuning", "data", "training", "pool", "runlog", "comm", "adapters", "backend", "ops"},
+    "finetuning": {"data", "trainer", "training", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
+    "trainer": {"training", "pool", "sync", "runlog", *DISTRIBUTED},
+    "legacy": {"training", "handle"},
+    "training": {"pool", "sync", "runlog", *DISTRIBUTED, "ops"},
+    "pool": {"sideband", "sync", *DISTRIBUTED, "adapters", "backend", "ops"},
     "sideband": {"comm", "ops"},
-    "sync": {"sideband", "runlog", "comm", "ops"},
+    "sync": {"sideband", "runlog", *DISTRIBUTED, "ops"},
     "runlog": {"comm", "ops"},
-    "comm": {"backend", "ops"},
+    "handle": {*DISTRIBUTED, "backend", "ops"},
+    "checkpoints": {"comm", "ops"},
+    "diagnostics": set(),
+    "comm": {"ops"},
     "adapters": {"backend"},
     "backend": {"ops"},
     "ops": set(),
     "data": set(),
 }
-UTILITIES = {"warn", "texts", "readers", "figures", "_version", "moved"}
+UTILITIES = {"util", "_version", "moved"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples and of torch, whose names begin with an underscore too.
@@ -56,7 +48,7 @@ def violations(graph: dict[str, set[str]]) -> list[str]:
         package_name = name.partition(".")[0]
         if name in ENTRY_POINTS:
             continue
-        allowed = {package_name, *UTILITIES, *BELOW.get(package_name, ())} if package_name in BELOW else set()
+        allowed = {package_name, *UTILITIES, *BELOW.get(package_name, ())} if package_name in BELOW else {"util"}
         found += [f"{name} imports {other}" for other in others if other.partition(".")[0] not in allowed]
     return found
 

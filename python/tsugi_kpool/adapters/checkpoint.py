@@ -20,7 +20,7 @@ from peft.utils.other import get_pattern_key
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .config import read_config
 from .export_config import check_fields, check_initialization
 from .exported import base_name

@@ -11,7 +11,7 @@ from typing import Any
 from peft import LoraConfig, PeftConfig, TaskType
 from peft.mapping import PEFT_TYPE_TO_CONFIG_MAPPING
 
-from ..texts import read_text
+from ..util.texts import read_text
 
 #: Training settings that ms-swift adds to the file.
 _FOREIGN_FIELDS = ("lora_dtype", "lorap_lr_ratio", "lorap_emb_lr")

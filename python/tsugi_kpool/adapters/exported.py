@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..backend.report import aligned, html_table
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .engines import limitations
 from .factors import Factors
 

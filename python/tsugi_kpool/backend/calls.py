@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .plan import IDLE
 
 #: The layer attribute that holds its Calls.

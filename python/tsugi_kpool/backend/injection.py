@@ -14,7 +14,7 @@ from peft.tuners.tuners_utils import BaseTuner, BaseTunerLayer
 from torch import nn
 
 from .. import ops
-from ..warn import warn_user
+from ..util.warn import warn_user
 from . import attention, callers, loss
 from .blocks import block_forward
 from .calls import CALLS, Calls, DecoderCalls, warned

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 
 from .. import ops
 from ..ops.autograd import in_dispatch_mode
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .adapters import kind_of
 from .plan import DISABLED, device_type
 

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops.selftest import dtype_name
-from ..warn import warn_user
+from ..util.warn import warn_user
 from . import injection, inspection
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers, frozen_weights, is_slow_in_torch

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import PureWindowsPath
 
-from ..texts import first_line, is_run_address, without_key
+from ..util.texts import first_line, is_run_address, without_key
 
 __all__ = ["CommandError", "colored", "first_line", "handling", "is_run_address", "shell_assignment", "without_key"]
 

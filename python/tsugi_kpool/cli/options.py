@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ..finetuning.config import FinetuneConfig, flag_of
-from ..readers import DTYPES, amount, factor, fraction, from_zero, port, positive, share, weight, whole
+from ..util.readers import DTYPES, amount, factor, fraction, from_zero, port, positive, share, weight, whole
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"  # the demo's default
 # Repeated here because the modules that define them import torch.

@@ -4,7 +4,7 @@ import argparse
 from typing import Any
 
 from .._version import __version__
-from ..figures import styled_figure
+from ..util.figures import styled_figure
 from .comparison import PEFT, TSUGI, WARMUP_STEPS, Comparison
 from .demo_training import PoolRun
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..texts import encoding_of
+from ..util.texts import encoding_of
 from .common import CommandError, without_key
 
 _FILE = re.compile(r"(decisions|steps)-rank(\d+)\.jsonl")

@@ -17,7 +17,7 @@ import torch
 from peft import LoraConfig
 from torch import Tensor, nn
 
-from ..texts import read_text
+from ..util.texts import read_text
 from .common import CommandError, first_line
 from .options import MODEL
 

@@ -1,1 +1,1 @@
-"""What local SGD and K-of-N pools share: process groups, liveness, quantized collectives, checkpoints and metrics."""
+"""Communication between ranks: process groups, liveness, consistency checks and quantized collectives."""

@@ -18,12 +18,12 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedTensorMixin  # type: ignore[attr-defined]
 
 from .._version import __version__
-from ..warn import warn_user
+from ..util.tensors import flatten, unflatten
+from ..util.warn import warn_user
+from ..util.wrappers import FSDP1, group_indices
 from .errors import format_ranks
 from .fingerprint import adapter_fingerprint, fingerprint
 from .ranks import Ranks
-from .tensors import flatten, unflatten
-from .wrappers import FSDP1, group_indices
 
 #: Fields of the configuration that may differ between ranks: this host's paths, addresses and bandwidth; the origin of the
 #: model, whose parameters are compared instead; and PEFT's settings for loading.

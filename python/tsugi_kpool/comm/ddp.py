@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 
 
 @dataclass(repr=False)

@@ -14,7 +14,7 @@ from torch import Tensor
 from .. import ops
 from ..ops.arrays import array_of
 from ..ops.autograd import cached_for_process
-from .tensors import flatten
+from ..util.tensors import flatten
 
 _ROW = 4096  # words that share a factor
 # Words per pass; their products take 128 MB on a device. The fingerprint does not depend on it.

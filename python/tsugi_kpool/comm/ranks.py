@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .errors import SyncError
 from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ..util.tensors import all_finite
 from .consistency import describe_values
 from .errors import format_ranks
 from .ranks import Ranks
-from .tensors import all_finite
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .columns import Columns, UnknownLayout
 from .decoding import find_encoding, lines_of, open_binary, open_text
 from .json_files import looks_like_json, read_json

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .layouts import Example, trained_turns
 from .report import DataError, Report
 from .templates import ChatTemplate

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .columns import Columns
 from .report import MAX_ROW, TOO_LONG, DataError, Report, require
 from .tables import HEADER_LINES, choose_header

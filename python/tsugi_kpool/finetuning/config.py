@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .. import readers
-from ..readers import amount, fraction, positive
-from ..texts import read_text
+from ..util import readers
+from ..util.readers import amount, fraction, positive
+from ..util.texts import read_text
 
 _SCHEDULES = ("linear", "cosine", "constant", "constant_with_warmup")
 

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from ..texts import first_line
+from ..util.texts import first_line
 
 
 class FinetuneError(RuntimeError):

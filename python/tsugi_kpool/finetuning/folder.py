@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ..data.examples import is_named
-from ..texts import other_setting
+from ..util.texts import other_setting
 from .config import FinetuneConfig
 from .dataset import Examples
 from .errors import FinetuneError

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from huggingface_hub import HfApi, ModelCardData
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .errors import FinetuneError
 from .model import model_class
 from .result import FinetuneResult

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from ..figures import styled_figure
+from ..util.figures import styled_figure
 
 _TRAINING, _HELD_OUT = "#1d6fa5", "#b84700"
 

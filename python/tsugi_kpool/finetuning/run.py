@@ -15,7 +15,7 @@ import torch
 from ..comm.errors import NonFiniteError, SyncError
 from ..runlog.joining import Conflict
 from ..sync.config import SyncConfig
-from ..texts import first_line
+from ..util.texts import first_line
 from . import defaults, hub
 from .callbacks import Diverged
 from .config import FinetuneConfig, flag_of

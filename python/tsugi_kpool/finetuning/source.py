@@ -12,7 +12,7 @@ from transformers import AutoConfig, AutoTokenizer, GenerationConfig
 from transformers.utils import cached_file
 
 from ..data.templates import PLAIN_TEMPLATE
-from ..texts import read_text
+from ..util.texts import read_text
 from .config import FinetuneConfig
 from .errors import FinetuneError, is_unreachable, loading
 

@@ -8,7 +8,7 @@ from peft.utils.transformers_weight_conversion import convert_peft_config_for_tr
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from ..texts import first_line
+from ..util.texts import first_line
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError

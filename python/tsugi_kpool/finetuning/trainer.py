@@ -20,7 +20,7 @@ from ..data.report import counted
 from ..data.store import TokenStore
 from ..data.tokens import Tokens
 from ..sync.trainer_run import has_shared_progress, run_step_of
-from ..texts import first_line
+from ..util.texts import first_line
 from .batches import Collator, count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
 from .config import FinetuneConfig

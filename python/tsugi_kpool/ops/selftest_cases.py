@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from .. import ops
-from ..texts import first_line
+from ..util.texts import first_line
 from . import reference
 
 

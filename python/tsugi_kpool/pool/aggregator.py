@@ -22,19 +22,19 @@ import torch
 from torch import Tensor, nn
 
 from .. import ops
-from ..comm import state as state_
+from ..checkpoints import state as state_
+from ..checkpoints.checks import validate_across_ranks
 from ..comm.bandwidth import BandwidthLimit
-from ..comm.checkpoint import validate_across_ranks
 from ..comm.consistency import check_ranks_match
 from ..comm.errors import SyncError
 from ..comm.fingerprint import adapter_fingerprint, as_record_field
-from ..comm.handle import AggregationDecision
 from ..comm.ranks import CollectiveEngine, Ranks
 from ..comm.records import StepInfo, check_sync, header_at
-from ..comm.rollback import Undo, atomic
-from ..comm.tensors import outside_autograd
 from ..comm.wire import Payload, Wire, make_wire
-from ..warn import warn_user
+from ..handle.base import AggregationDecision
+from ..util.rollback import Undo, atomic
+from ..util.tensors import outside_autograd
+from ..util.warn import warn_user
 from . import checkpoint
 from .buffers import (
     AdapterBuffer,
@@ -71,7 +71,7 @@ class Aggregator(CollectiveEngine):
         max_grad_norm: Clipping norm for each adapter's aggregated gradient.
         router_digest: Maps a step to an integer that must match on all ranks.
         drift_ms: Returns this rank's estimate of the drift between ranks, or None if unknown.
-        diagnostics: An object with ``write(dict)``; see :mod:`tsugi_kpool.comm.diagnostics`.
+        diagnostics: An object with ``write(dict)``; see :mod:`tsugi_kpool.diagnostics.metrics`.
 
     Attributes:
         agreed_losses: Each adapter's latest loss averaged over ranks, or None.

@@ -7,12 +7,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from ..comm.handle import Pool
-from ..comm.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
+from ..handle.base import Pool
 from ..sync.config import SyncConfig
 from ..sync.handle import Sync
 from ..sync.optimizers import parameter_ids
-from ..warn import warn_user
+from ..util.warn import warn_user
+from ..util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
 from .config import KPoolLoraConfig, log_default_wire, suggest_trigger
 from .freezing import ProtectedFlags, trainable_flags, unfreeze
 from .local import LocalPool

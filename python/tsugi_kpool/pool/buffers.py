@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..comm.records import StepInfo
-from ..comm.rollback import Undo
-from ..comm.tensors import flatten, unflatten
 from ..ops.statistics import LENGTH, BufferSums
+from ..util.rollback import Undo
+from ..util.tensors import flatten, unflatten
 
 
 class Decision(NamedTuple):

@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..comm.handle import Pool
-from ..comm.wrappers import unwrap
+from ..handle.base import Pool
+from ..util.wrappers import unwrap
 from .config import KPoolLoraConfig
 from .freezing import unfreeze
 from .members import find_members, find_tuner

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..comm import state as state_
-from ..comm.checkpoint import REPLICATED_FIELDS, replicated_checksum
-from ..comm.state import State
+from ..checkpoints import state as state_
+from ..checkpoints.checks import REPLICATED_FIELDS, replicated_checksum
+from ..checkpoints.state import State
 from .buffers import AdapterBuffer, LandedLoss, PendingFire, Residual, Trend, WindowStats
 
 _TUPLES = {"trend": Trend, "agreed": WindowStats, "landed": LandedLoss}

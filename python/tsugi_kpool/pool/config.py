@@ -12,9 +12,9 @@ from typing import Any, Literal, cast, get_args
 
 from peft import LoraConfig
 
-from ..comm.validation import check_fields, is_finite, is_positive, is_whole
 from ..sync.config import WireDtype
-from ..warn import warn_user
+from ..util.validation import check_fields, is_finite, is_positive, is_whole
+from ..util.warn import warn_user
 from .model_card import add_loading_note
 from .peft_type import KPOOL
 

@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from ..adapters.export_config import check_fields, check_initialization, plain_config
 from ..adapters.exported import PREFIX, Exported, base_name, lora_tensors
 from ..adapters.factors import Factors, compress, to_common_rank
-from ..comm.wrappers import unwrap
-from ..warn import warn_user
+from ..util.warn import warn_user
+from ..util.wrappers import unwrap
 from . import watch
 from .config import KPoolLoraConfig
 from .members import Members, find_members, find_tuner

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
-from ..comm.registry import AttachedPool
+from ..handle.registry import AttachedPool
 from .watch import holds, rotating_pools
 
 

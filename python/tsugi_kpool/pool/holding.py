@@ -9,9 +9,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .. import ops
-from ..comm.rollback import Undo, backup_optimizer, backup_tensors
 from ..ops.statistics import BufferSums
-from ..warn import warn_user
+from ..util.rollback import Undo, backup_optimizer, backup_tensors
+from ..util.warn import warn_user
 from .buffers import AdapterBuffer, drop_gradients
 from .records import FireResult
 from .stepping import SCALINGS, clip, learning_rates, step_optimizer

@@ -14,7 +14,7 @@ from peft.tuners.lora import LoraLayer, LoraModel
 from torch import nn
 
 from ..sync.fragments import adapter_parameters
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .config import KPoolLoraConfig
 
 __all__ = ["Members", "PoolTuner", "collect_parameters", "find_members", "find_tuner", "member_names"]

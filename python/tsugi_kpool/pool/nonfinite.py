@@ -12,7 +12,7 @@ from .. import ops
 from ..comm.errors import NonFiniteError, format_ranks
 from ..comm.ranks import Ranks
 from ..comm.records import StepInfo
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .buffers import AdapterBuffer, Contribution, Decision, drop_gradients
 from .records import AdapterStats
 

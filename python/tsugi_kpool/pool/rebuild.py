@@ -13,7 +13,7 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils.other import AuxiliaryTrainingWrapper
 from torch import nn
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .members import PoolTuner
 from .watch import LookForUnattached
 

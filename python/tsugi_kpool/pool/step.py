@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .members import Members
 from .watch import gradient_versions, holds
 

@@ -13,13 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..checkpoints.state import CORRUPTED
 from ..comm.errors import SyncError
-from ..comm.handle import AggregationDecision
 from ..comm.ranks import Collective
 from ..comm.records import HEADER_LENGTH, Header, StepInfo, check_headers, header_at, largest
-from ..comm.rollback import Undo, atomic
-from ..comm.state import CORRUPTED
-from ..comm.tensors import outside_autograd
+from ..handle.base import AggregationDecision
+from ..util.rollback import Undo, atomic
+from ..util.tensors import outside_autograd
 from .aggregator import Aggregator
 from .buffers import AdapterBuffer, Contribution, Decision, GradientSum, PendingFire
 from .holding import Deferred

@@ -10,7 +10,7 @@ from peft.tuners.tuners_utils import check_target_module_exists
 from peft.utils.other import ModulesToSaveWrapper
 from torch import nn
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 
 #: Heads that PEFT adds to modules_to_save for classification and QA tasks. A model has only one or two of them.
 _HEADS = {"classifier", "pre_classifier", "qa_outputs", "score"}

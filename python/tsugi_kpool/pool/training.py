@@ -8,10 +8,10 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
-from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
-from ..comm.state import State
+from ..checkpoints.state import State
+from ..handle.base import AggregationDecision, Pool, ReadCandidates, ReadStates
 from ..sync.handle import start_sideband
-from ..warn import warn_user
+from ..util.warn import warn_user
 from . import own_steps as own_steps  # registers its optimizer hooks
 from .config import KPoolLoraConfig
 from .grad_scaler import leave_unscaled, patch_grad_scaler, unscaled, unscaled_without_data

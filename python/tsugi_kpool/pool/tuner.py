@@ -19,7 +19,7 @@ from torch import nn
 
 from ..backend.injection import backend_of
 from ..backend.swap import use_backend
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .config import KPOOL, KPoolLoraConfig
 from .freezing import preserve_requires_grad, set_requires_grad_flags
 from .members import PoolTuner, collect_parameters, member_names

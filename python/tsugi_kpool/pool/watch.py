@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ..comm.registry import AttachedPool, attached_pools, attached_to, watched_module
-from ..warn import warn_user
+from ..handle.registry import AttachedPool, attached_pools, attached_to, watched_module
+from ..util.warn import warn_user
 from .members import Members, PoolTuner, find_members
 
 UNATTACHED = (

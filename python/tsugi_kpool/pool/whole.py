@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import nn
 
-from ..comm.registry import find_pool
-from ..comm.wrappers import unwrap
+from ..handle.registry import find_pool
+from ..util.wrappers import unwrap
 from .config import KPoolLoraConfig
 from .members import Members, find_members, find_tuner
 

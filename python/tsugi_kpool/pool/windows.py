@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..comm.records import largest
-from ..comm.wrappers import group_indices
 from ..ops.statistics import BufferStatistics, BufferSums
-from ..warn import warn_user
+from ..util.warn import warn_user
+from ..util.wrappers import group_indices
 from .buffers import AdapterBuffer, Decision, Trend, WindowStats
 from .records import AdapterStats, FireRecord
 

@@ -17,7 +17,7 @@ stored run's. If a finished run has met its plan, the worker only reads the resu
 from typing import NamedTuple
 
 from ..comm.errors import SyncError
-from ..texts import other_setting
+from ..util.texts import other_setting
 from .catalog import Catalog
 from .description import difference
 from .experiment import Experiment

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ..comm.errors import SyncError
-from ..texts import is_run_address, without_key
-from ..warn import warn_user
+from ..util.texts import is_run_address, without_key
+from ..util.warn import warn_user
 from . import COORDINATOR_VARIABLES
 from .address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, load_key, parse_address
 from .catalog import Catalog

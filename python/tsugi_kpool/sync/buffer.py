@@ -16,8 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..comm.tensors import unflatten
 from ..ops.messages import SPARSE_BLOCK, sparse_numel
+from ..util.tensors import unflatten
 from .fragments import Fragment
 from .lr_scale import SKETCH
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ..comm.rollback import uninterrupted
-from ..comm.tensors import outside_autograd
+from ..util.rollback import uninterrupted
+from ..util.tensors import outside_autograd
 from .budget import Budget
 from .engine import LocalSGD, PendingSync
 from .lr_scale import MixingWeights, estimate_factor

@@ -28,18 +28,18 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from ..checkpoints.checks import validate_across_ranks
 from ..comm import records
-from ..comm.checkpoint import validate_across_ranks
 from ..comm.consistency import broadcast_from_first, check_ranks_match
 from ..comm.errors import NonFiniteError, format_ranks
 from ..comm.fingerprint import adapter_fingerprint, as_record_field, fingerprint
 from ..comm.ranks import CollectiveEngine, Ranks, ring_bytes
 from ..comm.records import HEADER_LENGTH, Header, StepInfo
-from ..comm.rollback import atomic, backup_tensors
-from ..comm.router import make_router
-from ..comm.tensors import all_finite, outside_autograd
 from ..comm.wire import Payload, make_delta_wire
-from ..warn import warn_user
+from ..handle.router import make_router
+from ..util.rollback import atomic, backup_tensors
+from ..util.tensors import all_finite, outside_autograd
+from ..util.warn import warn_user
 from .budget import Budget
 from .config import SyncConfig
 from .engine import Groups, LocalSGD, PendingSync, with_extra

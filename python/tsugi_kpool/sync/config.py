@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
-from ..comm.validation import check_fields, is_finite, is_positive, is_whole
+from ..util.validation import check_fields, is_finite, is_positive, is_whole
 
 WireDtype = Literal["float32", "bfloat16", "int8", "int4"]
 Trigger = Literal["auto", "variance", "round_robin"]

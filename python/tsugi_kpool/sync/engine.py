@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..comm import state as state_
+from ..checkpoints import state as state_
 from ..comm.bandwidth import BandwidthLimit
-from ..comm.rollback import atomic, backup_tensors
-from ..comm.tensors import flatten
-from ..warn import warn_user
+from ..util.rollback import atomic, backup_tensors
+from ..util.tensors import flatten
+from ..util.warn import warn_user
 from .config import SyncConfig
 from .fragments import Fragment
 from .lr_scale import LRScaler, MixingWeights, estimate_factor

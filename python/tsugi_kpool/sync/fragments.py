@@ -7,7 +7,7 @@ import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
-from ..comm.tensors import flatten, unflatten
+from ..util.tensors import flatten, unflatten
 
 
 @dataclass

@@ -16,12 +16,12 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from ..comm.engine import Engine
+from ..checkpoints.state import State
 from ..comm.errors import SyncError
-from ..comm.handle import AggregationDecision, Pool, ReadCandidates, ReadStates
-from ..comm.registry import attached_pools
-from ..comm.state import State
-from ..warn import warn_user
+from ..handle.base import AggregationDecision, Pool, ReadCandidates, ReadStates
+from ..handle.engine import Engine
+from ..handle.registry import attached_pools
+from ..util.warn import warn_user
 from .config import SyncConfig
 from .fragments import adapter_parameters, split_parameters
 from .optimizers import check_optimizer, is_adam_like, parameter_ids

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from ..comm.ranks import Ranks
-from ..comm.tensors import flatten, unflatten
-from ..warn import warn_user
+from ..util.tensors import flatten, unflatten
+from ..util.warn import warn_user
 
 Group = dict[str, Any]
 #: bitsandbytes stores the hyperparameters of all its optimizers as ``betas``, and tells them apart by ``optimizer_name``.

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
-from ..comm.handle import Loss, Pool, is_number
+from ..handle.base import Loss, Pool, is_number
 from ..runlog.experiment import Experiment
 from ..runlog.rows import RowSet
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .collective import CollectiveSync
 from .coordinator.leases import LeaseDivision
 from .division import Division, RankDivision

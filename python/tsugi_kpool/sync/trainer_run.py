@@ -21,7 +21,7 @@ from transformers import TrainerControl, TrainerState, TrainingArguments, set_se
 from ..runlog.experiment import Experiment
 from ..runlog.ledger import UNKNOWN_RUN, Ledger
 from ..runlog.rows import RowSet
-from ..warn import warn_user
+from ..util.warn import warn_user
 from .collective import CollectiveSync
 from .coordinator.leases import LeaseDivision
 from .data_share import DataShare

@@ -23,9 +23,9 @@ import torch
 from torch import Tensor
 
 from ..comm.records import RECORD_LENGTH
-from ..comm.rollback import uninterrupted
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
+from ..util.rollback import uninterrupted
 from .buffered import BufferedSync
 from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
 from .lr_scale import SKETCH, MixingWeights

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ...comm.handle import loss_in
-from ...comm.registry import watched_module
+from ...handle.base import loss_in
+from ...handle.registry import watched_module
 from ...runlog.clock import Clock
 from ...runlog.objects import Head
 from ..batch_sizer import Pace

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Sequence
 
 from ...runlog.ledger import Ledger, WorkerRecord
-from ...warn import warn_user
+from ...util.warn import warn_user
 
 _log = logging.getLogger(__name__)
 #: A worker is slow if its steps take this many times as long as the fastest one's.

@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from ... import ops
-from ...comm.rollback import uninterrupted
-from ...comm.tensors import outside_autograd
 from ...ops.messages import SPARSE_HEADER, sparse_bytes
 from ...runlog.client import View
 from ...runlog.codec import SPARSE, Part, encoded_bytes
 from ...runlog.ledger import WorkerRecord, mix
+from ...util.rollback import uninterrupted
+from ...util.tensors import outside_autograd
 from ..budget import Budget
 from ..buffered import BufferedSync
 from ..engine import PendingSync

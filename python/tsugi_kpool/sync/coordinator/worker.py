@@ -21,8 +21,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ...comm.errors import SyncError
-from ...comm.rollback import atomic, backup_tensors
-from ...comm.tensors import all_finite, outside_autograd, unflatten
 from ...runlog.address import Address, BucketAddress, state_home
 from ...runlog.client import Client, View
 from ...runlog.clock import Clock
@@ -33,7 +31,9 @@ from ...runlog.joining import Conflict, Intent
 from ...runlog.ledger import UNKNOWN_RUN, Ledger, WorkerRecord, mix
 from ...runlog.log import RunState
 from ...runlog.objects import Head
-from ...warn import warn_user
+from ...util.rollback import atomic, backup_tensors
+from ...util.tensors import all_finite, outside_autograd, unflatten
+from ...util.warn import warn_user
 from ..collective import lookahead_steps
 from ..config import SyncConfig
 from ..engine import Groups, LocalSGD, PendingSync

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
+from ..comm.ranks import Ranks
 from . import state as state_
-from .ranks import Ranks
 from .state import State
 
 #: Adapter fields that are rank-local or need special handling on load.

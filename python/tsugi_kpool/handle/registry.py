@@ -6,9 +6,9 @@ from typing import Any
 from peft.tuners.tuners_utils import BaseTuner
 from torch import nn
 
-from .wrappers import unwrap
+from ..util.wrappers import unwrap
 
-#: A :class:`.handle.Pool`, which cannot be imported here because its module imports this one.
+#: A :class:`.base.Pool`, which cannot be imported here because its module imports this one.
 AttachedPool = Any
 
 _by_model: weakref.WeakKeyDictionary[nn.Module, AttachedPool] = weakref.WeakKeyDictionary()

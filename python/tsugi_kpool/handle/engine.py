@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from .state import State
+from ..checkpoints.state import State
 
 
 class Engine(Protocol):

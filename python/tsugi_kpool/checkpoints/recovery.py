@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ..warn import warn_user
-from .errors import format_ranks
+from ..comm.errors import format_ranks
+from ..util.warn import warn_user
 from .state import State, checksum
 
 Gather = Callable[[Any], list[Any]]  # all-gather in rank order

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ..warn import warn_user
+from ..util.warn import warn_user
 
 #: Maximum size that one run adds to a file.
 MOST_BYTES = 32 * 2**20

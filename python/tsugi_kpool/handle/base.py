@@ -19,16 +19,16 @@ from torch import Tensor, nn
 from .. import ops
 from .._version import __version__
 from ..backend.calls import CALLS, count_calls
-from ..warn import warn_user
+from ..checkpoints import state as state_
+from ..checkpoints.checks import check_same_pool
+from ..checkpoints.state import State
+from ..comm.ddp import DDPWatcher
+from ..comm.errors import SyncError
+from ..diagnostics.metrics import Diagnostics
+from ..util.warn import warn_user
 from . import registry
-from . import state as state_
-from .checkpoint import check_same_pool
-from .ddp import DDPWatcher
-from .diagnostics import Diagnostics
 from .engine import Engine
-from .errors import SyncError
 from .router import make_router
-from .state import State
 
 Loss = float | Tensor | Callable[[], float | Tensor]
 ReadStates = Callable[[], list[State]]
@@ -453,7 +453,7 @@ class Pool(ABC):
 
     def _recover(self, call: str, read: ReadCandidates, weights: int) -> tuple[list[State], State] | None:
         """Return the newest states that were saved with these weights, or None on all ranks."""
-        from . import recovery
+        from ..checkpoints import recovery
 
         found = recovery.recover(call, read, weights, self.rank, self.gather)
         if found is None:

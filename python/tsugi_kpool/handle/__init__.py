@@ -1,0 +1,1 @@
+"""What ``attach`` returns, as far as local SGD and K-of-N pools share it."""
