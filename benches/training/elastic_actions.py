@@ -24,11 +24,11 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from benches.training.elastic_schedules import FAULTS, check_seeds, inject
 from benches.training.simulated import Process, World
-from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, training
+from tsugi_kpool import FinetuneConfig, FinetuneError, attachment, finetune
 from tsugi_kpool.cli.workload import silence_transformers
 from tsugi_kpool.finetuning import console, folder, run
+from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker
-from tsugi_kpool.sync.trainer_run import run_step_of
 
 ROWS, STEPS, RATE = 400, 30, 1e-3
 ACTIONS = (
@@ -181,7 +181,7 @@ def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
         world, happened, experiment = schedule.world, Counter[str](), 0
         for owner, name, value in [
             (worker, "Clock", lambda: world.current.process),
-            (training, "_coordinator_address", lambda *_: world.current.process.address),
+            (attachment, "_coordinator_address", lambda *_: world.current.process.address),
             (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
             (run, "Reporter", mock.Mock()),
             # These change the state of the process, which the simulated ones share.

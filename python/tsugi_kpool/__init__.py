@@ -36,8 +36,8 @@ _HOMES = {
     ".sideband": "Sideband",
     ".sync.config": "SyncConfig",
     ".sync.sampler": "BalancedBatchSampler",
-    ".trainer": "KPoolCallback SyncCallback",
-    ".training": "attach keep_ddp_local",
+    ".hf_trainer.callback": "KPoolCallback SyncCallback",
+    ".attachment": "attach keep_ddp_local",
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names.split()}
 _MODULES = {"ops": ".ops", "reference": ".ops.reference"}

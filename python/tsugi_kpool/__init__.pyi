@@ -2,6 +2,8 @@ from . import ops as ops
 from ._version import __version__ as __version__
 from .adapters.exported import Exported as Exported
 from .adapters.merge import merge as merge
+from .attachment import attach as attach
+from .attachment import keep_ddp_local as keep_ddp_local
 from .backend import BackendReport as BackendReport
 from .backend import LayerReport as LayerReport
 from .backend import adapter_rows as adapter_rows
@@ -15,6 +17,8 @@ from .finetuning.errors import FinetuneError as FinetuneError
 from .finetuning.result import FinetuneResult as FinetuneResult
 from .handle.base import AggregationDecision as AggregationDecision
 from .handle.base import Pool as Pool
+from .hf_trainer.callback import KPoolCallback as KPoolCallback
+from .hf_trainer.callback import SyncCallback as SyncCallback
 from .legacy import apply_kpool_step as apply_kpool_step
 from .legacy import get_runtime as get_runtime
 from .legacy import plesio_init as plesio_init
@@ -31,7 +35,3 @@ from .runlog.reader import open_run as open_run
 from .sideband import Sideband as Sideband
 from .sync.config import SyncConfig as SyncConfig
 from .sync.sampler import BalancedBatchSampler as BalancedBatchSampler
-from .trainer import KPoolCallback as KPoolCallback
-from .trainer import SyncCallback as SyncCallback
-from .training import attach as attach
-from .training import keep_ddp_local as keep_ddp_local

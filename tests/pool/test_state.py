@@ -549,7 +549,7 @@ def test_model_card_explains_loading(tmp_path):
 class InterruptAt:
     """A trace function that raises KeyboardInterrupt before the n-th line executed in ``FILES``."""
 
-    FILES = ("handle.py", "training.py", "aggregator.py")
+    FILES = ("base.py", "rotating.py", "aggregator.py")
     # An interrupted optimizer step leaves the parameters partly updated, which cannot be resumed.
     OPTIMIZER = ("_step_optimizer", "_counted_as")
 

@@ -582,14 +582,13 @@ def test_model_without_adapter_raises(tmp_path):
 
 def test_trainer_is_imported_lazily():
     """Importing it takes seconds."""
-    users = {"trainer", "trainer_data", "trainer_run"}
     for path in Path(tsugi_kpool.__file__).parent.rglob("*.py"):
         for node in ast.parse(path.read_text()).body:
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             parts = {part for name in names for part in name.split(".")}
-            is_user = path.stem in users or path.parent.name == "finetuning"  # whose entry points import no torch
-            assert is_user or not {*users, "transformers", "accelerate"} & parts, path
+            is_user = path.parent.name in ("hf_trainer", "finetuning")  # whose entry points import no torch
+            assert is_user or not {"hf_trainer", "transformers", "accelerate"} & parts, path
     assert tsugi_kpool.KPoolCallback is KPoolCallback
     with pytest.raises(AttributeError, match="no attribute 'KPoolCallBack'"):
         tsugi_kpool.KPoolCallBack  # noqa: B018

@@ -17,11 +17,11 @@ spec.loader.exec_module(imports)
 DISTRIBUTED = {"handle", "checkpoints", "diagnostics", "comm"}
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
-    "cli": {"finetuning", "data", "training", "pool", "runlog", "comm", "adapters", "backend", "ops"},
-    "finetuning": {"data", "trainer", "training", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
-    "trainer": {"training", "pool", "sync", "runlog", *DISTRIBUTED},
-    "legacy": {"training", "handle"},
-    "training": {"pool", "sync", "runlog", *DISTRIBUTED, "ops"},
+    "cli": {"finetuning", "data", "attachment", "pool", "runlog", "comm", "adapters", "backend", "ops"},
+    "finetuning": {"data", "hf_trainer", "attachment", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
+    "hf_trainer": {"attachment", "pool", "sync", "runlog", *DISTRIBUTED},
+    "legacy": {"attachment", "handle"},
+    "attachment": {"pool", "sync", "runlog", *DISTRIBUTED, "ops"},
     "pool": {"sideband", "sync", *DISTRIBUTED, "adapters", "backend", "ops"},
     "sideband": {"comm", "ops"},
     "sync": {"sideband", "runlog", *DISTRIBUTED, "ops"},

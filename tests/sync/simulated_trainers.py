@@ -13,7 +13,7 @@ from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from peft_models import tiny_llama
-from tsugi_kpool import SyncCallback, SyncError, training
+from tsugi_kpool import SyncCallback, SyncError, attachment
 from tsugi_kpool.sync.coordinator import worker as worker_
 
 RATE = 1e-2
@@ -71,7 +71,7 @@ def trainer_world():
     with (
         World(0, embedded=True).running() as made,
         mock.patch.object(worker_, "Clock", lambda: made.current.process),
-        mock.patch.object(training, "_coordinator_address", lambda *_: made.current.process.address),
+        mock.patch.object(attachment, "_coordinator_address", lambda *_: made.current.process.address),
         mock.patch.dict(os.environ, TSUGI_KPOOL_COORDINATOR="memory"),
         mock.patch("gc.collect"),
     ):

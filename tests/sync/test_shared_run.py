@@ -17,8 +17,8 @@ from simulated_trainers import RATE, Stream, Worker, rows, run
 from sines import trained
 from sync_worker import launch
 from tsugi_kpool import SyncCallback, SyncConfig
+from tsugi_kpool.hf_trainer.shared_run import SharedRun
 from tsugi_kpool.runlog.server import Server
-from tsugi_kpool.sync.trainer_run import SharedRun
 
 
 @pytest.fixture

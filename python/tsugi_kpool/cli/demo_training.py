@@ -14,11 +14,11 @@ from peft import PeftModel, get_peft_model
 from torch import Tensor, nn
 from torch.multiprocessing.spawn import ProcessException, spawn
 
+from ..attachment import attach
 from ..backend.swap import use_backend
 from ..pool.config import KPoolLoraConfig
 from ..pool.export import export
 from ..pool.whole import whole_pool
-from ..training import attach
 from .common import CommandError, first_line
 from .workload import Data, finite, lora_config, progress, share_weights
 

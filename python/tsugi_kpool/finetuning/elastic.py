@@ -6,13 +6,13 @@ from typing import Any
 
 from transformers import TrainerState, TrainingArguments
 
+from ..attachment import find_coordinator
+from ..hf_trainer.callback import SyncCallback
 from ..runlog.address import parse_address
 from ..sync.config import SyncConfig
 from ..sync.coordinator.leases import LeaseDivision
 from ..sync.coordinator.worker import CoordinatorSync
 from ..sync.handle import Sync
-from ..trainer import SyncCallback
-from ..training import find_coordinator
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError

@@ -19,7 +19,7 @@ from ..comm.errors import SyncError
 from ..data.report import counted
 from ..data.store import TokenStore
 from ..data.tokens import Tokens
-from ..sync.trainer_run import has_shared_progress, run_step_of
+from ..hf_trainer.shared_run import has_shared_progress, run_step_of
 from ..util.texts import first_line
 from .batches import Collator, count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite

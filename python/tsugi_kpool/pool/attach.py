@@ -17,7 +17,7 @@ from .config import KPoolLoraConfig, log_default_wire, suggest_trigger
 from .freezing import ProtectedFlags, trainable_flags, unfreeze
 from .local import LocalPool
 from .members import Members, find_members, find_tuner
-from .training import RotatingPool
+from .rotating import RotatingPool
 from .watch import watch
 from .whole import config_of, end_evaluation
 

@@ -17,19 +17,19 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer_callback import CallbackHandler
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
-from .checkpoints.state import State, file_of, read_all, read_candidates
-from .handle.base import Pool, loss_in
-from .handle.registry import find_pool
-from .sync.handle import Sync
-from .training import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
-from .util.warn import warn_user
-from .util.wrappers import unwrap
+from ..attachment import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
+from ..checkpoints.state import State, file_of, read_all, read_candidates
+from ..handle.base import Pool, loss_in
+from ..handle.registry import find_pool
+from ..sync.handle import Sync
+from ..util.warn import warn_user
+from ..util.wrappers import unwrap
 
 if TYPE_CHECKING:
-    from .pool.callback import Rotation
-    from .runlog.experiment import Experiment
-    from .runlog.joining import Intent
-    from .sync.trainer_run import SharedRun
+    from ..pool.callback import Rotation
+    from ..runlog.experiment import Experiment
+    from ..runlog.joining import Intent
+    from .shared_run import SharedRun
 
 __all__ = ["KPoolCallback", "SyncCallback"]
 
@@ -135,7 +135,7 @@ class SyncCallback(TrainerCallback):
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
         try:
             if rotates:
-                from .pool.callback import Rotation
+                from ..pool.callback import Rotation
 
                 self._rotation = Rotation(pool, model, optimizer, args)
                 self._hooks += (self._rotation,)
@@ -145,7 +145,7 @@ class SyncCallback(TrainerCallback):
                 with pool.resuming() if isinstance(pool, Sync) else contextlib.nullcontext():
                     self._load(pool, args, state)
             if plan and isinstance(pool, Sync) and not _is_past(pool, plan, state):
-                from .sync.trainer_run import SharedRun
+                from .shared_run import SharedRun
 
                 sizing = "global" if self.global_batch else "balanced" if self.balance_batches else "fixed"
                 self.shared_run = SharedRun(pool, plan, args, state, kwargs, sizing)
@@ -164,9 +164,9 @@ class SyncCallback(TrainerCallback):
         is_elastic = at is not None and (self.is_binding or self.balance_batches or not at.has_old_name)
         if not (is_elastic or self.global_batch or (state.global_step and at is None)):
             return None
-        from .runlog.joining import Intent
-        from .sync.trainer_data import plan_of
-        from .sync.trainer_run import has_shared_progress, progress_of
+        from ..runlog.joining import Intent
+        from .data_loader import plan_of
+        from .shared_run import has_shared_progress, progress_of
 
         if not (is_elastic or self.global_batch or has_shared_progress(state)):
             return None
@@ -262,7 +262,7 @@ class SyncCallback(TrainerCallback):
 
     def _prepare_pool(self, model: nn.Module, for_optimizer: bool) -> None:
         if not is_ordinary(unwrap(model), self.config):
-            from .pool.callback import prepare_model
+            from ..pool.callback import prepare_model
 
             prepare_model(model, self.config, self.evaluate_whole_pool, for_optimizer)
 
@@ -314,7 +314,7 @@ class SyncCallback(TrainerCallback):
         if isinstance(args.resume_from_checkpoint, str):
             folders.insert(0, Path(args.resume_from_checkpoint))
         if pool.run_samples is not None:  # the checkpoint may be another worker's
-            from .sync.trainer_run import resumed_folder
+            from .shared_run import resumed_folder
 
             folders = folders if (resumed := resumed_folder()) is None else [resumed]
 

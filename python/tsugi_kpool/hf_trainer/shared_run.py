@@ -21,13 +21,13 @@ from transformers import TrainerControl, TrainerState, TrainingArguments, set_se
 from ..runlog.experiment import Experiment
 from ..runlog.ledger import UNKNOWN_RUN, Ledger
 from ..runlog.rows import RowSet
+from ..sync.collective import CollectiveSync
+from ..sync.coordinator.leases import LeaseDivision
+from ..sync.data_share import DataShare
+from ..sync.division import Division, RankDivision
+from ..sync.handle import Sync
 from ..util.warn import warn_user
-from .collective import CollectiveSync
-from .coordinator.leases import LeaseDivision
-from .data_share import DataShare
-from .division import Division, RankDivision
-from .handle import Sync
-from .trainer_data import SharedBatches, SharedStream, batch_source
+from .data_loader import SharedBatches, SharedStream, batch_source
 
 #: The key of the run's progress in ``TrainerState.stateful_callbacks``, which every checkpoint contains.
 _PROGRESS = "tsugi_kpool"

@@ -17,8 +17,8 @@ from transformers import TrainingArguments
 from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from ..runlog.experiment import Experiment
-from .data_share import DataShare
-from .division import Division
+from ..sync.data_share import DataShare
+from ..sync.division import Division
 
 
 def plan_of(args: TrainingArguments, steps: int, loader: Any, is_global: bool, settings: Any) -> Experiment:

@@ -1,0 +1,1 @@
+"""Local SGD and pools under transformers' ``Trainer``. Start reading at ``callback.py``."""
