@@ -12,8 +12,9 @@ import torch
 from peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.cli import comparison, demo, demo_training, doctor, workload
-from tsugi_kpool.cli.comparison import PEFT, TSUGI
+from tsugi_kpool.cli import demo, doctor, workload
+from tsugi_kpool.cli.demo import attached, comparison
+from tsugi_kpool.cli.demo.comparison import PEFT, TSUGI
 from tsugi_kpool.ops import selftest
 
 
@@ -28,7 +29,7 @@ def small_load(model_name, texts, device, dtype):
 def run(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(demo, "load", small_load)
     # Spawning processes is slow; test_local_sgd_beats_one_process runs the real function.
-    monkeypatch.setattr(demo, "train_local_sgd", lambda *_: demo_training.LocalSGDRun(4.0, 3.0, 2.0, 1.0, 30.0))
+    monkeypatch.setattr(demo, "train_local_sgd", lambda *_: attached.LocalSGDRun(4.0, 3.0, 2.0, 1.0, 30.0))
 
     def run(*arguments):
         sizes = ["--steps", "6", "--short-steps", "3", "--length", "16", "--lr", "1e-2", "--out", str(tmp_path / "out")]
@@ -95,7 +96,7 @@ def test_baseline_is_the_fastest_peft_dtype(run, monkeypatch, loaded, short, ful
 
 @pytest.mark.long("two processes import torch and PEFT")
 def test_local_sgd_beats_one_process(run, monkeypatch):
-    monkeypatch.setattr(demo, "train_local_sgd", demo_training.train_local_sgd)
+    monkeypatch.setattr(demo, "train_local_sgd", attached.train_local_sgd)
     status, printed, out = run("--steps", "40")
     assert status == 0, printed.err
     both = json.loads((out / "results.json").read_text())["together"]
@@ -155,7 +156,7 @@ def test_changed_reloaded_adapter_fails(run, monkeypatch):
 
 @pytest.mark.long("runs the whole demo")
 def test_wrong_pool_export_fails(run, monkeypatch):
-    original = demo_training.export
+    original = attached.export
 
     def wrong(model, folder=None, **kwargs):
         with torch.no_grad():
@@ -169,7 +170,7 @@ def test_wrong_pool_export_fails(run, monkeypatch):
                     parameter.sub_(0.1)
         return result
 
-    monkeypatch.setattr(demo_training, "export", wrong)
+    monkeypatch.setattr(attached, "export", wrong)
     status, printed, _ = run()
     assert status == 1
     assert "check failed: the exported pool's logits in PEFT differ by" in printed.err

@@ -17,8 +17,8 @@ from pool_models import pool_model, tiny_gpt2
 from tsugi_kpool import attach
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import report as reports
-from tsugi_kpool.cli import runs
-from tsugi_kpool.cli.charts import Axis, Line, plot
+from tsugi_kpool.cli.report import runs
+from tsugi_kpool.cli.report.charts import Axis, Line, plot
 
 ROOT = Path(__file__).parents[2]
 LINK = ROOT / "benches" / "results" / "pool" / "link-epyc" / "link-50-20.jsonl"

@@ -454,7 +454,7 @@ def test_llama_server_stops_with_the_command(tmp_path, number, stubborn):
     for name in ("convert_lora_to_gguf.py", "model.gguf"):
         (tmp_path / name).touch()
     env = {**os.environ, "PATH": str(tmp_path), "LLAMA_CPP": ".", "STUBBORN": stubborn, "TMPDIR": "temporary"}
-    env["PYTHONPATH"] = str(Path(verify.__file__).parents[2])
+    env["PYTHONPATH"] = str(Path(verify.__file__).parents[3])
     command = [sys.executable, "-c", USES_LLAMA_SERVER]
     with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "ready\n"

@@ -9,7 +9,8 @@ from benches.training.simulated import KEY, MemoryStore, Process, World
 
 from test_run_log import join, train
 from tsugi_kpool import SyncError
-from tsugi_kpool.cli import coordinator, report, runs
+from tsugi_kpool.cli import coordinator, report
+from tsugi_kpool.cli.report import runs
 from tsugi_kpool.cli.status import _lines
 from tsugi_kpool.runlog import status as status_
 from tsugi_kpool.runlog.objects import Objects

@@ -14,7 +14,7 @@ from typing import Any
 
 from .. import ops
 from .common import CommandError
-from .runs import Run, read
+from .report.runs import Run, read
 
 #: Histogram of window lengths (steps per FIRE), from "noise scale 2" in `benches ablation --lrs 8e-3 --seeds 0 --beta1 0.9
 #: --wires float32`.

@@ -7,8 +7,8 @@ import textwrap
 from collections.abc import Iterator
 
 from ..runlog.summary import RunStatus
-from .charts import SECONDS, Axis, number, unit_of
 from .elastic import opened
+from .report.charts import SECONDS, Axis, number, unit_of
 
 WIDTH = 80
 MAX_RUNS = 8  # in the text; --json lists all

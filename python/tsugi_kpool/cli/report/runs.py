@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..util.texts import encoding_of
-from .common import CommandError, without_key
+from ...util.texts import encoding_of
+from ..common import CommandError, without_key
 
 _FILE = re.compile(r"(decisions|steps)-rank(\d+)\.jsonl")
 

@@ -13,8 +13,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from .client import open_url
-from .common import CommandError, handling
+from ..client import open_url
+from ..common import CommandError, handling
 
 START_TIMEOUT_S = 300
 STOP_TIMEOUT_S = 10

@@ -18,17 +18,17 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import ops
-from .._version import __version__
-from ..ops.selftest import dtype_name
-from ..pool.members import member_names
-from .common import CommandError, first_line
+from ... import ops
+from ..._version import __version__
+from ...ops.selftest import dtype_name
+from ...pool.members import member_names
+from ..common import CommandError, first_line
+from ..doctor import fallback_reason
+from ..machine import machine
+from ..workload import DTYPES, Data, load, share_weights, small_moe
+from .attached import WORLD_SIZE, train_local_sgd, train_pool
 from .comparison import PEFT, TOLERANCE, TSUGI, WARMUP_STEPS, Comparison, Runner, choose_baseline, compare
-from .demo_training import WORLD_SIZE, train_local_sgd, train_pool
-from .doctor import fallback_reason
-from .machine import machine
 from .plots import plot_comparisons, plot_pool
-from .workload import DTYPES, Data, load, share_weights, small_moe
 
 SINGLE, MOE = "LoRA", "MoE"  # keys of "runs" in results.json
 TOKENS_PER_STEP = 512  # default for the single adapter

@@ -13,12 +13,12 @@ import torch
 from peft import PeftModel, get_peft_model
 from torch import Tensor, nn
 
-from ..backend.swap import use_backend
-from ..ops.selftest import dtype_name
-from ..pool.config import KPoolLoraConfig
-from ..pool.whole import whole_pool
-from .common import CommandError, first_line
-from .workload import DTYPES, Data, finite, lora_config, progress, share_weights
+from ...backend.swap import use_backend
+from ...ops.selftest import dtype_name
+from ...pool.config import KPoolLoraConfig
+from ...pool.whole import whole_pool
+from ..common import CommandError, first_line
+from ..workload import DTYPES, Data, finite, lora_config, progress, share_weights
 
 PEFT, TSUGI = "PEFT", "tsugi-kpool"
 #: Largest allowed difference between the losses of two float32 runs, which differ only in summation order.

@@ -3,10 +3,10 @@
 import argparse
 from typing import Any
 
-from .._version import __version__
-from ..util.figures import styled_figure
+from ..._version import __version__
+from ...util.figures import styled_figure
+from .attached import PoolRun
 from .comparison import PEFT, TSUGI, WARMUP_STEPS, Comparison
-from .demo_training import PoolRun
 
 INK, SOFT = "#22262e", "#6b7280"
 TEXT_COLORS = "#0067a5", "#b84700", "#00755a", "#99366f", "#806000", "#555b63"

@@ -15,16 +15,16 @@ from peft import LoraConfig, PeftModel
 from safetensors import SafetensorError
 from torch import Tensor
 
-from ..adapters.export_config import check_fields
-from ..pool.tuner import KPoolLoraConfig
-from .client import BadRequestError, Client, NotFoundError
-from .common import CommandError, colored, first_line
-from .export import base_of
+from ...adapters.export_config import check_fields
+from ...pool.tuner import KPoolLoraConfig
+from ..client import BadRequestError, Client, NotFoundError
+from ..common import CommandError, colored, first_line
+from ..export import base_of
+from ..outline import kind_of, read_adapter
+from ..workload import DTYPES, silence_transformers
 from .llama import llama_server
 from .logprobs import TOLERANCE, Observed, TokenMatcher, rms
-from .outline import kind_of, read_adapter
 from .probes import TRANSPOSITIONS, Probe, Reference
-from .workload import DTYPES, silence_transformers
 
 _PROMPTS = json.loads(Path(__file__).with_name("prompts.json").read_bytes())
 TEXTS, CHATS = _PROMPTS["texts"], _PROMPTS["chats"]

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
 
-from .._version import __version__
+from ..._version import __version__
+from ..common import CommandError, is_run_address
 from .charts import BYTES, SECONDS, Axis, Line, Unit, figure, legend, number, plot, table, timeline, unit_of
-from .common import CommandError, is_run_address
 from .runs import Benchmark, CoordinatorLog, Decision, Run, Simulation, Source, Step, history, read
 
 MAX_ADAPTERS = 32  # in the timeline; the table lists all
@@ -37,7 +37,7 @@ def _read(path: str, key_file: Path | None) -> Sequence[Source]:
     is_store = any(any(folder.glob(f"{each}index/000001")) for each in ("", "runs/*/"))
     if not (is_store or (is_run_address(path) and not exists)):
         return read(Path(path))
-    from .elastic import opened
+    from ..elastic import opened
 
     with opened(path, key_file) as run:
         return [history(f"run {run.id}", run.history())]

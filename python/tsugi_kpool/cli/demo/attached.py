@@ -14,13 +14,13 @@ from peft import PeftModel, get_peft_model
 from torch import Tensor, nn
 from torch.multiprocessing.spawn import ProcessException, spawn
 
-from ..attachment import attach
-from ..backend.swap import use_backend
-from ..pool.config import KPoolLoraConfig
-from ..pool.export import export
-from ..pool.whole import whole_pool
-from .common import CommandError, first_line
-from .workload import Data, finite, lora_config, progress, share_weights
+from ...attachment import attach
+from ...backend.swap import use_backend
+from ...pool.config import KPoolLoraConfig
+from ...pool.export import export
+from ...pool.whole import whole_pool
+from ..common import CommandError, first_line
+from ..workload import Data, finite, lora_config, progress, share_weights
 
 WORLD_SIZE = 2
 # Not a divisor of the routing period, so that each set of adapters sees several texts.

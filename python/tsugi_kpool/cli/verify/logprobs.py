@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .client import TopLogprobs
+from ..client import TopLogprobs
 
 #: Allowed error in any direction, relative to the adapter's effect.
 TOLERANCE = 0.25
