@@ -1,8 +1,8 @@
 """What the int8 GEMM costs in held-out loss: paired training runs against PEFT in float32.
 
-All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs in
-bfloat16, once for each setting of TSUGI_KPOOL_INT8. Every trained adapter is evaluated by PEFT in float32. "kept" is the run's fall in
-held-out loss divided by that of float32.
+All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs once for
+each setting of TSUGI_KPOOL_INT8, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
+float32. "kept" is the run's fall in held-out loss divided by that of float32.
 """
 
 from __future__ import annotations
@@ -90,11 +90,13 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         best = evaluate(exact, held_out)
         yield {"seed": seed, "run": "peft float32", "before": before, "loss": best, "kept": 1.0, "step_s": seconds}
         for setting in options.int8:
-            model = load(options, torch.bfloat16, seed)
+            model = load(options, getattr(torch, options.dtype), seed)
             model.load_state_dict(initial, strict=False)
             use_backend(model, "tsugi")
+            torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
             with mock.patch.object(quantized, "INT8", setting):
                 seconds = train(model, rows, options, seed)
+            torch.set_float32_matmul_precision("highest")
             exact.load_state_dict(adapters_of(model), strict=False)
             loss = evaluate(exact, held_out)
             kept = (before - loss) / (before - best)
@@ -105,6 +107,7 @@ def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches precision", description=__doc__)
     parser.add_argument("--model", default=step.MODEL, help="a causal language model (default: %(default)s)")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
+    parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
     parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
@@ -112,12 +115,12 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--int8", nargs="+", choices=settings, default=settings[1:], help="default: backward all")
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
-    if not quantized.INT8_KERNELS.get(torch.bfloat16):
-        parser.error("this CPU does not use the int8 GEMM for bfloat16; TSUGI_CPU_PRODUCT=own forces it")
+    if not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
+        parser.error(f"this CPU does not use the int8 GEMM for {options.dtype}; TSUGI_CPU_PRODUCT=own forces it")
     silence_transformers()
     rows = measure.print_rows(runs(options))
     names = [f"int8 {setting}" for setting in options.int8]
     kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
     print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
-    described = {name: getattr(options, name) for name in ("model", "nf4", "steps", "lr")}
+    described = {name: getattr(options, name) for name in ("model", "nf4", "dtype", "steps", "lr")}
     measure.write(options.json, {**described, "kept": kept, "rows": rows})
