@@ -19,13 +19,6 @@ _table.read_string(Path(__file__).with_suffix(".ini").read_text(encoding="utf-8"
 #: Old module -> the modules that have its names now.
 HOMES = {old: homes.split() for old, homes in _table["modules"].items()}
 AGGREGATOR_NAMES = {("sync", "Aggregator"), ("distributed.released", "ReleasedAggregator")}
-#: The ``__all__`` of old modules, where it differs from that of their homes.
-EXPORTS = {
-    "diagnostics": "Diagnostics Journal row_of",
-    "distributed.diagnostics": "Diagnostics Journal row_of",
-    "runtime": "Pool apply_kpool_step attach get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
-    "sync": "AggregationDecision Aggregator NonFiniteError SyncConfig SyncError check_wrapping keep_ddp_local",
-}
 
 
 def find_spec(name: str) -> ModuleSpec | None:
@@ -39,7 +32,8 @@ def look_up(module: str, name: str) -> Any:
     old = module.removeprefix(PACKAGE)
     homes = (vars(importlib.import_module(PACKAGE + home)) for home in HOMES[old])  # lazy: some are pool modules
     if name == "__all__":
-        return EXPORTS.get(old, "").split() or sorted({each for home in homes for each in home.get("__all__", ())})
+        public = (each for home in homes for each in home.get("__all__", home) if not each.startswith("_"))
+        return _table["exports"].get(old, "").split() or sorted(set(public))
     if not name.startswith("__"):  # the import system probes every module for such names
         if hasattr(sys.modules[module], "__path__") and importlib.util.find_spec(f"{module}.{name}"):
             return importlib.import_module(f"{module}.{name}")

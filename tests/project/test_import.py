@@ -162,10 +162,13 @@ def test_works_with_sibling_packages(capsys):
     assert any(not torch.equal(a, b) for a, b in zip(before, model.parameters()))
 
 
-@pytest.mark.parametrize("old", moved.HOMES)
-def test_moved_module_imports(old):
-    module = importlib.import_module(f"tsugi_kpool.{old}")
-    assert all(getattr(module, name) is not None for name in module.__all__)
+@pytest.mark.parametrize("old", [old for old, homes in moved.HOMES.items() if homes])
+def test_moved_module_has_the_classes_and_functions_of_its_home(old):
+    module, home = (importlib.import_module(f"tsugi_kpool.{name}") for name in (old, moved.HOMES[old][0]))
+    defined = {name: value for name, value in vars(home).items() if getattr(value, "__module__", "") == home.__name__}
+    assert defined and all(getattr(module, name) is value for name, value in defined.items())
+    exec(f"from tsugi_kpool.{old} import *", imported := {})
+    assert imported.keys() - {"__builtins__"} == set(module.__all__) != set()
 
 
 @pytest.mark.parametrize(

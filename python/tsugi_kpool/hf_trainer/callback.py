@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import copy
-import functools
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
-from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_callback import CallbackHandler
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ..attachment import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
-from ..checkpoints.state import State, file_of, read_all, read_candidates
+from ..checkpoints.state import State, read_candidates
 from ..handle.base import Pool, loss_in
 from ..handle.registry import find_pool
 from ..sync.handle import Sync
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
+from .states import checkpoint_folder, has_state, read_states
 
 if TYPE_CHECKING:
     from ..pool.callback import Rotation
@@ -31,7 +27,6 @@ if TYPE_CHECKING:
     from ..runlog.joining import Intent
     from .shared_run import SharedRun
 
-__all__ = ["KPoolCallback", "SyncCallback"]
 
 #: The factor by which a worker's own steps may exceed those of its run.
 SPARE_EPOCHS = 1000
@@ -224,7 +219,7 @@ class SyncCallback(TrainerCallback):
 
     def on_save(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None and not state.is_hyper_param_search:  # a trial's folder is not known here
-            folder = _checkpoint_folder(args, state)
+            folder = checkpoint_folder(args, state)
             folder.mkdir(parents=True, exist_ok=True)
             self.pool.save(folder, finish=False, extra={"step": state.global_step})  # the model is already saved
 
@@ -310,7 +305,7 @@ class SyncCallback(TrainerCallback):
 
     def _load(self, pool: Pool, args: TrainingArguments, state: TrainerState) -> None:
         """Resume from the state in the loaded checkpoint. ``Trainer`` does not tell callbacks which folder that was."""
-        step, folders = state.global_step, [_checkpoint_folder(args, state)]
+        step, folders = state.global_step, [checkpoint_folder(args, state)]
         if isinstance(args.resume_from_checkpoint, str):
             folders.insert(0, Path(args.resume_from_checkpoint))
         if pool.run_samples is not None:  # the checkpoint may be another worker's
@@ -322,8 +317,8 @@ class SyncCallback(TrainerCallback):
             each = (read_candidates(folder, pool.rank, pool.world_size) for folder in folders)
             return {file: states for found in each for file, states in found.items()}
 
-        if not isinstance(pool, Sync) or any(pool.gather(_has_state(pool, step, folders))):
-            pool.load_states("load", lambda: _read_states(pool, step, folders), candidates)
+        if not isinstance(pool, Sync) or any(pool.gather(has_state(pool, step, folders))):
+            pool.load_states("load", lambda: read_states(pool, step, folders), candidates)
             return
         if not self.global_batch:  # with which a checkpoint of any number of workers is as good as another
             warn_user(
@@ -384,104 +379,3 @@ def _check_checkpoints(mode: str, flush_on_save: bool, args: TrainingArguments) 
             f"SyncCallback: with {mode}, the checkpoint that enable_jit_checkpoint writes on SIGTERM holds only rank "
             "0's weights, and cannot be resumed exactly. Set save_steps, so that there is an earlier one"
         )
-
-
-class _StateNotFound(ValueError):
-    """No folder has a state of this step and these weights."""
-
-
-def _has_state(pool: Pool, step: int, folders: list[Path]) -> bool:
-    try:
-        _read_states(pool, step, folders)
-    except (OSError, ValueError) as error:  # a corrupted state is reported when all ranks load theirs
-        return not isinstance(error, _StateNotFound)
-    return True
-
-
-def _read_states(pool: Pool, step: int, folders: list[Path]) -> list[State]:
-    """Return the states of the first folder that matches ``step`` and the current weights."""
-    reasons, weights = [], pool.fingerprint()
-    for folder in folders:
-        if pool.run_samples is not None:  # the ranks' weights differ, and the checkpoint has those of one rank
-            for state in (state for states in read_candidates(folder, 0, 1).values() for state in states):
-                if (state["extra"].get("step"), state["weights"]) == (step, weights):
-                    return [state]
-        try:
-            states = read_all(folder, pool.rank, pool.world_size)
-        except FileNotFoundError:
-            reasons.append(f"{file_of(folder, pool.rank, pool.world_size)} does not exist")
-            continue
-        saved = states[0]["extra"]  # version 1 stored the fingerprint here
-        if (saved.get("step"), saved.get("parameters", states[0]["weights"])) == (step, weights):
-            return states
-        file = file_of(folder, states[0]["aggregator"]["rank"], len(states))
-        reasons.append(f"{file} is from step {saved.get('step')} and belongs to other weights")
-    raise _StateNotFound(
-        f"resuming from step {step}, but the pool's state was not found: {'; '.join(reasons)}. For a checkpoint "
-        "outside of output_dir, also set TrainingArguments(resume_from_checkpoint=its folder)"
-    )
-
-
-def _checkpoint_folder(args: TrainingArguments, state: TrainerState) -> Path:
-    return Path(str(args.output_dir)) / f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
-
-
-_call_event = CallbackHandler.call_event
-
-
-@functools.wraps(_call_event)
-def _call_in_order(
-    self: Any, event: str, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
-) -> Any:
-    """Add metrics before the trackers run, and make local SGD independent of its callback's position in the list.
-
-    Any callback may request a checkpoint, and any may write or upload one. So the adapter is flushed right after each
-    request, and the state is saved before other callbacks see the folder.
-    """
-    ours: Any = next((c for c in self.callbacks if isinstance(c, SyncCallback) and c.pool is not None), None)
-    if ours is not None and event == "on_log":
-        ours.add_scalars(state, kwargs["logs"])
-    if ours is None or ours._rotation is not None:
-        return _call_event(self, event, args, state, control, **kwargs)
-    handler = copy.copy(self)
-    is_after_step = (event == "on_evaluate" or "loss" in kwargs.get("logs", ())) and not ours.pool.is_open
-    if event == "on_save":
-        handler.callbacks = sorted(self.callbacks, key=lambda callback: callback is not ours)
-    elif event == "on_train_end":
-        ours._flush_at_end(args, state)
-    elif event in ("on_step_end", "on_epoch_end") or is_after_step:
-        flush = SimpleNamespace(**{event: functools.partial(SyncCallback.on_step_end, ours)})
-        handler.callbacks = [each for callback in self.callbacks for each in (callback, flush)]
-    return _call_event(handler, event, args, state, control, **kwargs)
-
-
-CallbackHandler.call_event = _call_in_order
-
-_initial_values = Trainer.set_initial_training_values
-
-
-@functools.wraps(_initial_values)
-def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: Any) -> tuple[Any, ...]:
-    """Let ``SharedRun`` end the loop. A worker whose helpers die needs more steps of its own than the run has."""
-    epochs, *others = _initial_values(self, args, *more, **kwargs)
-    is_binding = any(isinstance(each, SyncCallback) and each.is_binding for each in self.callback_handler.callbacks)
-    return epochs * (SPARE_EPOCHS if is_binding else 1), *others
-
-
-Trainer.set_initial_training_values = _allow_more_steps
-
-with contextlib.suppress(ImportError):  # older versions of transformers do not have it
-    from transformers.trainer_jit_checkpoint import CheckpointManager
-
-    _execute = CheckpointManager.execute_jit_checkpoint
-
-    @functools.wraps(_execute)
-    def _save_state_too(self: Any) -> None:
-        """``Trainer`` does not call ``on_save`` for the checkpoint that it writes on SIGTERM."""
-        _execute(self)
-        for callback in self.trainer.callback_handler.callbacks:
-            if isinstance(callback, SyncCallback):
-                callback.is_interrupted = True
-                callback.on_save(self.trainer.args, self.trainer.state, self.trainer.control)
-
-    CheckpointManager.execute_jit_checkpoint = _save_state_too

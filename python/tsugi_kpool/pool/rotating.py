@@ -20,8 +20,6 @@ from .step import StepChecks
 from .stepwise import LegacyAggregator
 from .whole import check_not_whole, end_evaluation, without_evaluation
 
-__all__ = ["Pool"]
-
 _LOGGED_FIELDS = (
     "all_learn k_active routing_strategy aggregation_mode trigger threshold buffer_capacity hold_action max_drift_ms"
 ).split()

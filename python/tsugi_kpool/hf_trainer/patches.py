@@ -1,0 +1,72 @@
+"""Patches to transformers that give ``SyncCallback`` what the callback interface lacks. Without it, they do nothing."""
+
+import contextlib
+import copy
+import functools
+from types import SimpleNamespace
+from typing import Any
+
+from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_callback import CallbackHandler
+
+from .callback import SPARE_EPOCHS, SyncCallback
+
+_call_event = CallbackHandler.call_event
+
+
+@functools.wraps(_call_event)
+def _call_in_order(
+    self: Any, event: str, args: Any, state: TrainerState, control: TrainerControl, **kwargs: Any
+) -> Any:
+    """Add metrics before the trackers run, and make local SGD independent of its callback's position in the list.
+
+    Any callback may request a checkpoint, and any may write or upload one. So the adapter is flushed right after each
+    request, and the state is saved before other callbacks see the folder.
+    """
+    ours: Any = next((c for c in self.callbacks if isinstance(c, SyncCallback) and c.pool is not None), None)
+    if ours is not None and event == "on_log":
+        ours.add_scalars(state, kwargs["logs"])
+    if ours is None or ours._rotation is not None:
+        return _call_event(self, event, args, state, control, **kwargs)
+    handler = copy.copy(self)
+    is_after_step = (event == "on_evaluate" or "loss" in kwargs.get("logs", ())) and not ours.pool.is_open
+    if event == "on_save":
+        handler.callbacks = sorted(self.callbacks, key=lambda callback: callback is not ours)
+    elif event == "on_train_end":
+        ours._flush_at_end(args, state)
+    elif event in ("on_step_end", "on_epoch_end") or is_after_step:
+        flush = SimpleNamespace(**{event: functools.partial(SyncCallback.on_step_end, ours)})
+        handler.callbacks = [each for callback in self.callbacks for each in (callback, flush)]
+    return _call_event(handler, event, args, state, control, **kwargs)
+
+
+CallbackHandler.call_event = _call_in_order
+
+_initial_values = Trainer.set_initial_training_values
+
+
+@functools.wraps(_initial_values)
+def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: Any) -> tuple[Any, ...]:
+    """Let ``SharedRun`` end the loop. A worker whose helpers die needs more steps of its own than the run has."""
+    epochs, *others = _initial_values(self, args, *more, **kwargs)
+    is_binding = any(isinstance(each, SyncCallback) and each.is_binding for each in self.callback_handler.callbacks)
+    return epochs * (SPARE_EPOCHS if is_binding else 1), *others
+
+
+Trainer.set_initial_training_values = _allow_more_steps
+
+with contextlib.suppress(ImportError):  # older versions of transformers do not have it
+    from transformers.trainer_jit_checkpoint import CheckpointManager
+
+    _execute = CheckpointManager.execute_jit_checkpoint
+
+    @functools.wraps(_execute)
+    def _save_state_too(self: Any) -> None:
+        """``Trainer`` does not call ``on_save`` for the checkpoint that it writes on SIGTERM."""
+        _execute(self)
+        for callback in self.trainer.callback_handler.callbacks:
+            if isinstance(callback, SyncCallback):
+                callback.is_interrupted = True
+                callback.on_save(self.trainer.args, self.trainer.state, self.trainer.control)
+
+    CheckpointManager.execute_jit_checkpoint = _save_state_too
