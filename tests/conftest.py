@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from plain_peft import PlainPeft
+from support.plain_peft import PlainPeft
 
 # Ranks fork from one server that preloads these modules, which saves each rank 10 s of imports. PEFT imports bitsandbytes
 # when it creates its first layer.

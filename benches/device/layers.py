@@ -128,7 +128,7 @@ def one_x_table(clock: Clock, tiny: bool) -> Iterator[dict[str, Any]]:
 
     The row count at which fusing wins determines ``shared_input._LARGE``.
     """
-    import cuda_checks
+    from support import cuda_checks
 
     large = shared_input._LARGE
     inputs, outputs = (64, (64, 16, 16)) if tiny else (4096, (4096, 1024, 1024))

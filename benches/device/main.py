@@ -1,6 +1,6 @@
 """Validate and benchmark this build on a CUDA device, in three calls of at most 8 minutes each (default: all).
 
-``verify``: the self-test, tests/cuda_checks.py, peak throughput, each kernel against the performance model, and a
+``verify``: the self-test, tests/support/cuda_checks.py, peak throughput, each kernel against the performance model, and a
 training run against PEFT. ``speed``: layers, eager and compiled models (with Liger-Kernel, if installed), and the
 gradient buffer. ``sanitize``: compute-sanitizer and ncu.
 
@@ -17,7 +17,6 @@ import argparse
 import faulthandler
 import re
 import signal
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -35,7 +34,6 @@ from tsugi_kpool import _native
 from tsugi_kpool.ops import selftest, selftest_cases
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
 
 
 def self_test(device: str) -> dict[str, Any]:
@@ -55,8 +53,8 @@ def self_test(device: str) -> dict[str, Any]:
 
 
 def checks(device: str, results: Results) -> dict[str, str]:
-    """Run every check of tests/cuda_checks.py, continuing after failures."""
-    import cuda_checks
+    """Run every check of tests/support/cuda_checks.py, continuing after failures."""
+    from support import cuda_checks
 
     found = {}
     for label, check in cuda_checks.CHECKS.items():

@@ -34,9 +34,9 @@ def small_calls(device: str) -> None:
 
     Launches are planned for a single SM, so that the kernels' main loops iterate. Inputs are created on CPU.
     """
-    import cuda_checks
-    from cases import Case, ExpertCase, arguments, expert_arguments
-    from good_arguments import typical
+    from support import cuda_checks
+    from support.cases import Case, ExpertCase, arguments, expert_arguments
+    from support.good_arguments import typical
 
     on_cuda = torch.device(device).type == "cuda"
     if on_cuda:

@@ -1,6 +1,6 @@
 """Host overhead of a LoRA layer's forward and backward pass on CUDA, in microseconds, versus PEFT.
 
-No GPU is needed: the fake driver in tests/stand_in skips the kernels and leaves the host path unchanged. This overhead
+No GPU is needed: the fake driver in tests/support/stand_in skips the kernels and leaves the host path unchanged. This overhead
 dominates small batches and decoding.
 """
 
@@ -20,12 +20,11 @@ from pathlib import Path
 import torch
 
 from benches.measure import adapted, make_parser, print_rows, write
+from support import stand_in
 from tsugi_kpool import use_backend
 from tsugi_kpool.ops import selftest
 
 ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests"))
-import stand_in  # noqa: E402
 
 CALLS = 20
 

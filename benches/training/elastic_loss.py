@@ -19,7 +19,7 @@ import torch
 
 from benches.measure import run_missing
 from benches.training import small_gpt
-from benches.training.simulated import Process, World
+from support.simulated import Process, World
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.sync.batch_sizer import BatchSizer, Pace
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync

@@ -27,8 +27,9 @@ import torch
 from torch import nn
 
 from benches.measure import append_run
-from benches.training.processes import KEY, SeaweedFS, coordinator_arguments, fork, free_ports, kill, preload
-from benches.training.proxy import Link
+from support.processes import KEY, coordinator_arguments, fork, kill, preload
+from support.proxy import Link
+from support.seaweed import SeaweedFS, free_ports
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.runlog.address import Address, BucketAddress
 from tsugi_kpool.runlog.bucket import BucketStore

@@ -17,7 +17,7 @@ import torch
 from benches.measure import run_missing
 from benches.training import small_gpt
 from benches.training.elastic_loss import SIZE, Learner, prepare
-from benches.training.simulated import Process, World
+from support.simulated import Process, World
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.runlog.experiment import Experiment
 from tsugi_kpool.runlog.joining import Intent

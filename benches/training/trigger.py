@@ -27,7 +27,7 @@ from torch import Tensor, nn
 
 from benches.measure import run_missing
 from benches.training import small_gpt
-from benches.training.threads import ThreadRanks, run_ranks
+from support.thread_ranks import ThreadRanks, run_ranks
 from tsugi_kpool.comm.ranks import ring_bytes
 from tsugi_kpool.util.tensors import flatten, unflatten
 

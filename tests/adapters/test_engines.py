@@ -18,8 +18,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from peft_models import tiny_llama
-from pool_models import pool_model
+from support.peft_models import tiny_llama
+from support.pool_models import pool_model
 from tsugi_kpool import export
 from tsugi_kpool.adapters.factors import Factors, to_common_rank
 

@@ -11,10 +11,10 @@ import torch
 from peft import LoraConfig, PeftModel
 from safetensors.torch import load_file, save_file
 
-from peft_models import tiny_llama
-from plain_models import Attention, Convolution, Nested, Tokens
-from pool_models import pool_model, tiny_gpt2
 from saved_adapters import assert_sum, edit_config, trained, trained_each
+from support.peft_models import tiny_llama
+from support.plain_models import Attention, Convolution, Nested, Tokens
+from support.pool_models import pool_model, tiny_gpt2
 from tsugi_kpool import merge
 from tsugi_kpool.__main__ import main
 

@@ -10,8 +10,8 @@ from peft import LoraConfig
 from safetensors.torch import save_file
 from torch import nn
 
-from moe_models import small_moe
 from saved_adapters import PREFIX, assert_sum, edit_config, trained, trained_each
+from support.moe_models import small_moe
 from tsugi_kpool import merge
 
 pytestmark = pytest.mark.filterwarnings("ignore")

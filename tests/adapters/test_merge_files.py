@@ -9,9 +9,9 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from peft_models import tiny_llama
-from plain_models import Attention, Nested
 from saved_adapters import PREFIX, assert_sum, edit_config, edit_tensors, rename_keys, trained, trained_each
+from support.peft_models import tiny_llama
+from support.plain_models import Attention, Nested
 from tsugi_kpool import merge
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.adapters.config import read_config

@@ -8,8 +8,8 @@ import random
 import pytest
 from peft import LoraConfig
 
-from peft_models import tiny_llama
 from saved_adapters import assert_sum, edit_config, trained, trained_each
+from support.peft_models import tiny_llama
 from tsugi_kpool import merge
 
 pytestmark = pytest.mark.filterwarnings("ignore")

@@ -6,7 +6,7 @@ import pytest
 import torch
 from peft import LoraConfig, get_peft_model
 
-from causal_models import tiny_model
+from support.causal_models import tiny_model
 from tsugi_kpool.backend import attention, blocks, callers, loss, rope
 
 

@@ -14,7 +14,7 @@ from peft.tuners import lora
 from torch import nn
 from torch.nn.utils import parametrizations
 
-from peft_models import TwoLinears, assert_as_exact, assert_same, compare, exact, lora_model, run, tiny_llama
+from support.peft_models import TwoLinears, assert_as_exact, assert_same, compare, exact, lora_model, run, tiny_llama
 from tsugi_kpool import ops, reference, use_backend
 from tsugi_kpool.backend.plan import is_plain_forward
 from tsugi_kpool.backend.report import BackendReport, LayerReport, LayerSnapshot

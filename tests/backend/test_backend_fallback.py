@@ -16,7 +16,7 @@ from peft.tuners import lora
 from peft.tuners.lora.layer import LoraVariant
 from torch import nn
 
-from peft_models import assert_same, compare, lora_model, run
+from support.peft_models import assert_same, compare, lora_model, run
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import plan
 from tsugi_kpool.ops import selftest
@@ -225,7 +225,7 @@ WITHOUT_LIBRARY = """
 import sys
 sys.modules["tsugi_kpool._native"] = None  # as if it were missing or built for another torch
 import torch
-from peft_models import lora_model, run
+from support.peft_models import lora_model, run
 from tsugi_kpool import ops, use_backend
 
 assert not ops.available()

@@ -17,7 +17,17 @@ from torch import nn
 from transformers.models.gemma3.modeling_gemma3 import Gemma3TextScaledWordEmbedding
 from transformers.pytorch_utils import Conv1D
 
-from peft_models import Kept, TwoLinears, assert_as_exact, assert_same, autocast, compare, exact, lora_model, run
+from support.peft_models import (
+    Kept,
+    TwoLinears,
+    assert_as_exact,
+    assert_same,
+    autocast,
+    compare,
+    exact,
+    lora_model,
+    run,
+)
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.ops import reference
 

@@ -16,7 +16,7 @@ from peft.tuners.lora.awq import AwqLoraLinear
 from peft.tuners.lora.gptq import GPTQLoraLinear
 from torch import nn
 
-from peft_models import TwoLinears, assert_same, error, lora_model, run
+from support.peft_models import TwoLinears, assert_same, error, lora_model, run
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.kinds import KINDS
 from tsugi_kpool.backend.linear import LinearKind

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from peft_models import lora_model
-from sync_worker import launch
+from support.peft_models import lora_model
+from support.sync_worker import launch
 from tsugi_kpool import use_backend
 
 

@@ -27,7 +27,7 @@ from peft import (
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from peft_models import TwoLinears, assert_same, lora_model, run, tiny_llama
+from support.peft_models import TwoLinears, assert_same, lora_model, run, tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend import calls, injection, swap
 from tsugi_kpool.util.warn import warn_user

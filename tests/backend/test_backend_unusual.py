@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 from torch.utils.flop_counter import FlopCounterMode
 
-from moe_models import adapted_moe
+from support.moe_models import adapted_moe
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import frozen, linear
 

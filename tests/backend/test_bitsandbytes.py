@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from peft_models import lora_model
+from support.peft_models import lora_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import quantized
 

@@ -9,8 +9,8 @@ import transformers
 from torch.profiler import profile
 from transformers.loss import loss_utils
 
-from moe_models import adapted_moe
-from peft_models import lora_model, tiny_llama
+from support.moe_models import adapted_moe
+from support.peft_models import lora_model, tiny_llama
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import frozen
 from tsugi_kpool.backend.quantized import KERNELS

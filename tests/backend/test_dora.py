@@ -13,8 +13,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
-from good_arguments import misaligned
-from peft_models import Kept, TwoLinears, assert_as_exact, assert_same, autocast, lora_model, run
+from support.good_arguments import misaligned
+from support.peft_models import Kept, TwoLinears, assert_as_exact, assert_same, autocast, lora_model, run
 from test_backend_quantised import bnb_4bit, bnb_8bit, hqq_4bit, torchao_int8
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import dora

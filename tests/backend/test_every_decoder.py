@@ -5,8 +5,8 @@ import torch
 import transformers
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
-from causal_models import SIZES
 from decoders import chats, error, step, with_lora
+from support.causal_models import SIZES
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import blocks, head
 

@@ -15,8 +15,8 @@ from peft.utils.hotswap import hotswap_adapter
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from moe_models import FAMILIES, IMPLEMENTATIONS, adapted_moe, experts_of, small_moe
-from peft_models import Kept, assert_same, compare, error, run, tiny_llama
+from support.moe_models import FAMILIES, IMPLEMENTATIONS, adapted_moe, experts_of, small_moe
+from support.peft_models import Kept, assert_same, compare, error, run, tiny_llama
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.experts import FactoredWeight, Use
 

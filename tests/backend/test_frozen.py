@@ -14,8 +14,8 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
-from moe_models import IMPLEMENTATIONS, adapted_moe, experts_of, small_moe
-from peft_models import assert_as_exact, assert_same, error, exact, lora_model, run, tiny_llama
+from support.moe_models import IMPLEMENTATIONS, adapted_moe, experts_of, small_moe
+from support.peft_models import assert_as_exact, assert_same, error, exact, lora_model, run, tiny_llama
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import frozen
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from transformers.loss import loss_utils
 
-from causal_models import MULTIMODAL, TEXT
 from decoders import adapted, chats, device_kind, error, gradient, step  # noqa: F401
+from support.causal_models import MULTIMODAL, TEXT
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import head
 

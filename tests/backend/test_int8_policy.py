@@ -9,7 +9,7 @@ import torch
 from peft import LoraConfig
 from torch import nn
 
-from peft_models import TwoLinears, lora_model, tiny_llama
+from support.peft_models import TwoLinears, lora_model, tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend import quantized
 

@@ -6,18 +6,15 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.long("patches a model in processes of its own")
 def test_step_with_liger_matches_peft():
     pytest.importorskip("liger_kernel")
-    paths = os.pathsep.join([str(ROOT), *sys.path])
-    command = [sys.executable, ROOT / "tests" / "liger_worker.py"]  # Liger changes transformers for a whole process
+    paths = os.pathsep.join(sys.path)
+    command = [sys.executable, "-m", "support.liger_worker"]  # Liger changes transformers for a whole process
     done = subprocess.run(command, env={**os.environ, "PYTHONPATH": paths}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
     error, calls, left_to_peft = json.loads(done.stdout.splitlines()[-1])

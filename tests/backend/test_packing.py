@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from causal_models import MULTIMODAL, TEXT
 from decoders import adapted, chats, device_kind, error, step  # noqa: F401
+from support.causal_models import MULTIMODAL, TEXT
 from tsugi_kpool import adapter_rows, use_backend
 from tsugi_kpool.backend.layout import Layout
 

@@ -13,7 +13,7 @@ from peft import LoraConfig, get_peft_model
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import tsugi_kpool
-from peft_models import lora_model, tiny_llama
+from support.peft_models import lora_model, tiny_llama
 from tsugi_kpool import ops
 from tsugi_kpool.backend import rows
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 from datasets import Dataset
 
-from chat_models import byte_tokenizer
 from decoders import adapted, device_kind, error  # noqa: F401
+from support.chat_models import byte_tokenizer
 from tsugi_kpool import use_backend
 
 trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")

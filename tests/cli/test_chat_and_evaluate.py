@@ -12,7 +12,7 @@ import pytest
 import torch
 import transformers
 
-from causal_models import save_model
+from support.causal_models import save_model
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.__main__ import main
 

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from transformers import BitsAndBytesConfig, LlamaForCausalLM
 
 import tsugi_kpool
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
 from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import doctor

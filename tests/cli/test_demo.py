@@ -9,7 +9,7 @@ import json
 import pytest
 import torch
 
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import demo, doctor, workload

@@ -6,13 +6,13 @@ import json
 
 import pytest
 import torch
-from benches.training.elastic_schedules import CountingWorker
 from peft import IA3Config, LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
 from transformers import LlamaForSequenceClassification, Qwen3MoeConfig, Qwen3MoeForCausalLM
 
 import tsugi_kpool
-from peft_models import tiny_llama
+from support.elastic_schedules import CountingWorker
+from support.peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.runlog.address import parse_address
 from tsugi_kpool.runlog.server import Server

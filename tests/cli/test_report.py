@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from pool_models import pool_model, tiny_gpt2
+from support.pool_models import pool_model, tiny_gpt2
 from tsugi_kpool import attach
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import report as reports

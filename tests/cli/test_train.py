@@ -18,8 +18,8 @@ import transformers
 from safetensors.torch import load_file
 
 import tsugi_kpool
-from causal_models import tiny_model
-from chat_models import byte_tokenizer
+from support.causal_models import tiny_model
+from support.chat_models import byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES

@@ -20,8 +20,16 @@ from peft import LoraConfig, get_peft_model
 from peft.utils import ModulesToSaveWrapper
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from pool_models import pool_model
-from served_model import InContextServer, MockServer, MockSGLang, MockVLLM, save_base, sentencepiece_tokenizer, serving
+from support.pool_models import pool_model
+from support.served_model import (
+    InContextServer,
+    MockServer,
+    MockSGLang,
+    MockVLLM,
+    save_base,
+    sentencepiece_tokenizer,
+    serving,
+)
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import verify
 from tsugi_kpool.cli.client import Client

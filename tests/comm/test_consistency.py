@@ -13,10 +13,10 @@ import torch
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
-from good_arguments import misaligned
-from peft_models import TwoLinears, tiny_llama
-from pool_models import pool_model
-from sync_worker import Toy, advance, config, fingerprint, launch, make_optimizer
+from support.good_arguments import misaligned
+from support.peft_models import TwoLinears, tiny_llama
+from support.pool_models import pool_model
+from support.sync_worker import Toy, advance, config, fingerprint, launch, make_optimizer
 from tsugi_kpool import KPoolLoraConfig, attach, use_backend
 from tsugi_kpool.comm import consistency
 from tsugi_kpool.comm.consistency import LOCAL_FIELDS, plain

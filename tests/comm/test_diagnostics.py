@@ -8,8 +8,8 @@ import warnings
 import pytest
 import torch
 
-from pool_models import pool_model
-from sync_worker import Toy, advance, buffered, config, make_optimizer
+from support.pool_models import pool_model
+from support.sync_worker import Toy, advance, buffered, config, make_optimizer
 from tsugi_kpool import attach
 from tsugi_kpool.diagnostics import journal
 from tsugi_kpool.diagnostics.journal import Journal

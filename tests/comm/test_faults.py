@@ -3,8 +3,9 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from benches.training.fault_cases import FAULTS, LOCAL_SGD, LOCAL_SGD_FAULTS, MODES, Case, other_settings
-from benches.training.faults import all_cases, run_case
+
+from support.fault_cases import FAULTS, LOCAL_SGD, LOCAL_SGD_FAULTS, MODES, Case, other_settings
+from support.fault_matrix import all_cases, run_case
 
 pytestmark = pytest.mark.long("real processes fail, and the others wait for them")
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from sync_worker import Toy, advance, config, launch, round_robin, together
+from support.sync_worker import Toy, advance, config, launch, round_robin, together
 from tsugi_kpool.comm import ranks as ranks_
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.comm.liveness import Departure, Failure, PeerMonitor, PingReply, reason_of

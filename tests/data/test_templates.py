@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from chat_models import markup_tokenizer
+from support.chat_models import markup_tokenizer
 from tsugi_kpool.data import DataError, Report, read_examples
 from tsugi_kpool.data.tokens import Encoder
 

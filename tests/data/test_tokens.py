@@ -7,7 +7,7 @@ import itertools
 import numpy as np
 import pytest
 
-from chat_models import TEMPLATE, byte_tokenizer
+from support.chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.data import DataError, Report, tokens
 from tsugi_kpool.data.store import TokenStore
 from tsugi_kpool.data.tokens import Encoder, Tokens

@@ -1,7 +1,7 @@
 import pytest
 from transformers import TrainerCallback
 
-from causal_models import facts, save_model
+from support.causal_models import facts, save_model
 from tsugi_kpool import FinetuneConfig, finetune
 
 

@@ -7,8 +7,8 @@ import peft
 import pytest
 import torch
 
-from causal_models import tiny_model
-from chat_models import VOCABULARY
+from support.causal_models import tiny_model
+from support.chat_models import VOCABULARY
 from tsugi_kpool import use_backend
 from tsugi_kpool.data.tokens import Tokens
 from tsugi_kpool.finetuning import batches

@@ -15,8 +15,8 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from causal_models import facts, save_model
-from chat_models import TEMPLATE
+from support.causal_models import facts, save_model
+from support.chat_models import TEMPLATE
 from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
 from tsugi_kpool.finetuning import batches, defaults, folder
 from tsugi_kpool.runlog.server import Server

@@ -1,10 +1,10 @@
-"""``finetune`` on a stand-in GPU (tests/stand_in), which runs torch's allocator and its choice of kernels."""
+"""``finetune`` on a stand-in GPU (tests/support/stand_in), which runs torch's allocator and its choice of kernels."""
 
 import pytest
 import torch
-from benches.training.memory import peak
 
-import stand_in
+from support import stand_in
+from support.peak_memory import peak
 
 pytestmark = [
     pytest.mark.skipif(not torch.version.cuda or stand_in.headers() is None, reason="needs a torch with CUDA"),

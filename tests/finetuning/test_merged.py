@@ -12,8 +12,8 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
-from causal_models import load_own_class, save_model, tiny_model
-from chat_models import TEMPLATE, byte_tokenizer
+from support.causal_models import load_own_class, save_model, tiny_model
+from support.chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import merged_weights, modelfile
 

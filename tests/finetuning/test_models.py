@@ -11,8 +11,8 @@ import torch
 import transformers
 from safetensors.torch import load_file, save_file
 
-from causal_models import MULTIMODAL, TEXT, load_own_class, save_model, tiny_model
-from chat_models import TEMPLATE, VOCABULARY, byte_tokenizer
+from support.causal_models import MULTIMODAL, TEXT, load_own_class, save_model, tiny_model
+from support.chat_models import TEMPLATE, VOCABULARY, byte_tokenizer
 from tsugi_kpool import FinetuneError
 
 IDS = torch.arange(10, 30)[None]

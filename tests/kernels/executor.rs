@@ -1,5 +1,5 @@
 //! Runs the CUDA launch code of `src/cuda/` on the host executor, with the same parameters, grids and scratch memory as on a
-//! GPU. Results for the cases of `tests/cases.py` are compared with an fp64 CPU reference.
+//! GPU. Results for the cases of `tests/support/cases.py` are compared with an fp64 CPU reference.
 
 mod build;
 #[cfg(feature = "cuda")]
@@ -206,7 +206,7 @@ macro_rules! float {
         }
     };
 }
-// As in tests/cases.py; sums of sums in fp32 may lose a little more than one rounding.
+// As in tests/support/cases.py; sums of sums in fp32 may lose a little more than one rounding.
 float!(f32, |v| v as f32, f64::from, 4e-6);
 float!(f64, |v| v, |v| v, 1e-13);
 float!(bf16, bf16::from_f64, bf16::to_f64, 4e-3);
@@ -338,9 +338,9 @@ struct Case {
     p: f64,
 }
 
-/// The list of tests/cases.py, and one call that is large enough to be split.
+/// The list of tests/support/cases.py, and one call that is large enough to be split.
 fn cases() -> Vec<Case> {
-    let text = include_str!("../cases.py");
+    let text = include_str!("../support/cases.py");
     let list = text.split_once("CASES = [").unwrap().1;
     let list = list.split_once("\n]").unwrap().0;
     let mut cases: Vec<Case> = list.lines().filter_map(parse).collect();

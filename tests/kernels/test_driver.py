@@ -1,4 +1,4 @@
-"""End-to-end tests from an operator to the CUDA driver, using mock devices (tests/stand_in)."""
+"""End-to-end tests from an operator to the CUDA driver, using mock devices (tests/support/stand_in)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 
-import stand_in
+from support import stand_in
 from tsugi_kpool import _native
 
 HERE = Path(__file__).parents[1]
 CHECKS = [
-    line[10:].partition("(")[0] for line in (HERE / "driver_checks.py").read_text().splitlines() if "def check_" in line
+    line[10:].partition("(")[0]
+    for line in (HERE / "support/driver_checks.py").read_text().splitlines()
+    if "def check_" in line
 ]
 
 pytestmark = [
@@ -34,7 +36,7 @@ def run(folder: Path, *arguments: str, driver: str = "", **more: str) -> str:
 
 @pytest.fixture(scope="module")
 def outcomes(tmp_path_factory):
-    return json.loads(run(tmp_path_factory.mktemp("devices"), "driver_checks.py"))
+    return json.loads(run(tmp_path_factory.mktemp("devices"), "-m", "support.driver_checks"))
 
 
 @pytest.mark.parametrize("check", CHECKS)
@@ -56,7 +58,7 @@ except RuntimeError as error:
 FAULTY = """
 import json, sys, warnings
 import torch
-from peft_models import lora_model
+from support.peft_models import lora_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.ops import kinds
 
@@ -99,7 +101,7 @@ def test_fault_without_a_subprocess_gives_an_actionable_error(tmp_path):
 
 @pytest.mark.long("runs all of `make gpu` on the mock driver")
 def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
-    run(tmp_path, "gpu_worker.py", str(tmp_path / "results"))
+    run(tmp_path, "benchmarks/gpu_worker.py", str(tmp_path / "results"))
     found = [json.loads(file.read_text()) for file in sorted((tmp_path / "results").glob("stand-in-*.json"))]
     speed, verify = found
     assert verify["failed"] == speed["failed"] == {}

@@ -14,7 +14,7 @@ from transformers.models.gemma.modeling_gemma import GemmaRMSNorm
 from transformers.models.llama.modeling_llama import LlamaRMSNorm, rotate_half
 
 import tsugi_kpool.ops  # noqa: F401 (registers the operators)
-from good_arguments import CPU_ONLY, misaligned
+from support.good_arguments import CPU_ONLY, misaligned
 
 native = torch.ops.tsugi
 dtypes = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)

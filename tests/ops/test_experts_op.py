@@ -8,7 +8,7 @@ import math
 import pytest
 import torch
 
-from cases import DTYPES, EXPERT_CASES, ExpertCase, expert_arguments
+from support.cases import DTYPES, EXPERT_CASES, ExpertCase, expert_arguments
 from test_ops import assert_same_with_any_threads, check
 from tsugi_kpool import ops, reference
 from tsugi_kpool.ops.experts import add_onto, lora_experts_onto

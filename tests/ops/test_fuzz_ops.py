@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-PROGRAM = Path(__file__).parents[1] / "fuzz_ops.py"
+TESTS = Path(__file__).parents[1]
 PROCESSES, CALLS = 2, 5_000
 
 
@@ -27,18 +27,18 @@ def test_fuzzed_calls_raise_or_match_reference(tmp_path):
     running = []
     for seed in seeds:
         journal, output = tmp_path / f"{seed}.call", tmp_path / f"{seed}.out"
-        command = [sys.executable, "-X", "faulthandler", PROGRAM, str(seed), "0", str(CALLS), journal]
+        command = [sys.executable, "-X", "faulthandler", "-m", "support.fuzz_ops", str(seed), "0", str(CALLS), journal]
         environment = {**os.environ, "OMP_WAIT_POLICY": "passive"}
         errors = tmp_path / f"{seed}.err"
         with output.open("w") as out, errors.open("w") as err:
-            process = subprocess.Popen(command, stdout=out, stderr=err, env=environment)
+            process = subprocess.Popen(command, stdout=out, stderr=err, env=environment, cwd=TESTS)
         running.append((seed, process, journal, output, errors))
     try:
         for seed, process, journal, output, errors in running:
             status = process.wait(timeout=900)
             ended_by = f"signal {signal.Signals(-status).name}" if status < 0 else f"status {status}"
             last = journal.read_text().strip() if journal.exists() else "none"
-            again = f"python {PROGRAM.name} {seed} {last} 1"
+            again = f"cd tests && python -m support.fuzz_ops {seed} {last} 1"
             said = output.read_text()[-8000:] + (errors.read_text()[-4000:] if status != 1 else "")
             assert status == 0, f"{ended_by}; the last call was {last}, again: {again}\n{said}"
             assert f"{CALLS} calls" in output.read_text()

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from good_arguments import misaligned, typical
+from support.good_arguments import misaligned, typical
 from tsugi_kpool import ops, reference
 
 STATS = [1.0, 2.0, 4.0, 8.0, 0.0, 0.0, 0.0, 0.0]

@@ -12,8 +12,8 @@ from collections import deque
 import pytest
 import torch
 
-from cases import CASES, DTYPES, TOLERANCE, Case, arguments, relative_error
-from good_arguments import misaligned, typical
+from support.cases import CASES, DTYPES, TOLERANCE, Case, arguments, relative_error
+from support.good_arguments import misaligned, typical
 from tsugi_kpool import ops, reference
 
 dtypes = pytest.mark.parametrize("dtype, adapter_dtype", DTYPES, ids=lambda d: str(d).removeprefix("torch."))

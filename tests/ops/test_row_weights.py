@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from cases import CASES, EXPERT_CASES, TOLERANCE, Case, ExpertCase, arguments, expert_arguments, relative_error
+from support.cases import CASES, EXPERT_CASES, TOLERANCE, Case, ExpertCase, arguments, expert_arguments, relative_error
 from test_ops import assert_same_with_any_threads
 from tsugi_kpool import ops, reference
 

@@ -19,8 +19,8 @@ from torch.fx.experimental.proxy_tensor import make_fx
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-import fork_worker
-from peft_models import lora_model
+from support import fork_worker
+from support.peft_models import lora_model
 from tsugi_kpool import ops, reference, use_backend
 from tsugi_kpool.backend import calls
 from tsugi_kpool.ops import selftest, selftest_cases

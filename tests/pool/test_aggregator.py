@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from sync_worker import Toy, config, make_optimizer
+from support.sync_worker import Toy, config, make_optimizer
 from tsugi_kpool.comm.consistency import check_ranks_match
 from tsugi_kpool.comm.records import StepInfo, header_at
 from tsugi_kpool.ops.statistics import BufferSums

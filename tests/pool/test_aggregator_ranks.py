@@ -11,8 +11,19 @@ import pytest
 import torch
 from torch import nn
 
-import sync_worker
-from sync_worker import Toy, advance, batch, config, fingerprint, launch, make_optimizer, round_robin, together, train
+from support import sync_worker
+from support.sync_worker import (
+    Toy,
+    advance,
+    batch,
+    config,
+    fingerprint,
+    launch,
+    make_optimizer,
+    round_robin,
+    together,
+    train,
+)
 from tsugi_kpool.diagnostics.metrics import Diagnostics
 from tsugi_kpool.ops.statistics import BufferSums
 from tsugi_kpool.pool.config import TRIGGERS

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from sync_worker import Toy, advance, config
+from support.sync_worker import Toy, advance, config
 from tsugi_kpool.checkpoints import checks as shared_checkpoint
 from tsugi_kpool.checkpoints.checks import validate_across_ranks
 from tsugi_kpool.pool import checkpoint

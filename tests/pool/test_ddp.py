@@ -10,8 +10,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from pool_models import pool_model
-from sync_worker import launch
+from support.pool_models import pool_model
+from support.sync_worker import launch
 from tsugi_kpool import attach
 
 HELD = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=2)

@@ -9,8 +9,8 @@ import pytest
 import torch
 from peft import LoraConfig, PeftModel
 
-from peft_models import TwoLinears
-from pool_models import FAMILIES, family, pool_by_hand, pool_model
+from support.peft_models import TwoLinears
+from support.pool_models import FAMILIES, family, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach, export, whole_pool
 
 

@@ -16,9 +16,9 @@ from peft import LoraConfig, get_peft_model
 from peft.tuners.lora import config as lora
 from torch import nn
 
-from peft_models import tiny_llama
-from plain_models import Attention, Convolution, Nested, Tokens
-from pool_models import pool_by_hand, pool_model, tiny_bert, tiny_gpt2
+from support.peft_models import tiny_llama
+from support.plain_models import Attention, Convolution, Nested, Tokens
+from support.pool_models import pool_by_hand, pool_model, tiny_bert, tiny_gpt2
 from tsugi_kpool import KPoolLoraConfig, export, whole_pool
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # PEFT's own, about tied weights and embeddings that are saved

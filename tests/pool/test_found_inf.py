@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from sync_worker import Toy, config
+from support.sync_worker import Toy, config
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.comm.records import StepInfo
 from tsugi_kpool.pool.nonfinite import _FINITE, _NO_DATA, _NO_TENSOR, _OVERFLOW, ScaledStep, Scalers

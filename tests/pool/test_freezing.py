@@ -13,9 +13,9 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from peft_models import tiny_llama
-from pool_models import adapters, loss_of, pool_by_hand, pool_model
-from sync_worker import launch
+from support.peft_models import tiny_llama
+from support.pool_models import adapters, loss_of, pool_by_hand, pool_model
+from support.sync_worker import launch
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, use_backend, whole_pool
 from tsugi_kpool.pool.freezing import set_requires_grad_flags
 

@@ -12,7 +12,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch.amp import GradScaler
 from torch.nn.utils import clip_grad_norm_
 
-from pool_models import adapters, loss_of, pool_model
+from support.pool_models import adapters, loss_of, pool_model
 from tsugi_kpool import attach
 
 STEPS, OVERFLOW = 12, 5

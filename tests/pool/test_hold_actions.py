@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from sync_worker import Toy, config, make_optimizer
+from support.sync_worker import Toy, config, make_optimizer
 from tsugi_kpool.pool.holding import Deferred, Local, check_choices, kind_of
 from tsugi_kpool.sync import Aggregator
 

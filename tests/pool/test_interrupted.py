@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 import tsugi_kpool
-from sync_worker import config
+from support.sync_worker import config
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer
 from tsugi_kpool.sync import Aggregator
 from tsugi_kpool.util.rollback import atomic, backup_optimizer

@@ -7,7 +7,7 @@ import warnings
 import pytest
 import torch
 
-from sync_worker import Toy, batch, config, launch, make_optimizer, round_robin
+from support.sync_worker import Toy, batch, config, launch, make_optimizer, round_robin
 from tsugi_kpool.comm.errors import NonFiniteError, SyncError
 from tsugi_kpool.sync import Aggregator
 

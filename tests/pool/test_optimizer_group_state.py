@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from pool_models import pool_model
+from support.pool_models import pool_model
 from test_trainer import make, same, trainer_of
 from tsugi_kpool import attach
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer

@@ -14,8 +14,8 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from peft.tuners.lora import LoraLayer
 from transformers.integrations.peft import MIN_PEFT_VERSION
 
-from peft_models import TwoLinears, tiny_llama
-from pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model
+from support.peft_models import TwoLinears, tiny_llama
+from support.pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach, export, use_backend, whole_pool
 
 

@@ -14,9 +14,9 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from peft.tuners.lora import LoraLayer
 from peft.tuners.lora.layer import ParamWrapper
 
-from peft_models import TwoLinears, tiny_llama
-from plain_models import Nested
-from pool_models import pool_model, take_steps
+from support.peft_models import TwoLinears, tiny_llama
+from support.plain_models import Nested
+from support.pool_models import pool_model, take_steps
 from tsugi_kpool import KPoolLoraConfig, attach, use_backend, whole_pool
 
 IDS = torch.tensor([[3, 1, 7, 60, 5, 3]])

@@ -11,8 +11,8 @@ from packaging.version import Version
 from peft import PeftModel, get_peft_model
 from peft.tuners.lora.layer import ParamWrapper
 
-from moe_models import FAMILIES, small_moe, targets_of
-from peft_models import tiny_llama
+from support.moe_models import FAMILIES, small_moe, targets_of
+from support.peft_models import tiny_llama
 from tsugi_kpool import KPoolLoraConfig, attach, export, use_backend, whole_pool
 
 IDS = torch.randint(0, 64, (2, 7), generator=torch.Generator().manual_seed(1))

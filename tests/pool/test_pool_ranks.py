@@ -9,9 +9,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from pool_models import pool_model
-from sines import STEPS, adamw, batch, loss_of
-from sync_worker import launch
+from support.pool_models import pool_model
+from support.sines import STEPS, adamw, batch, loss_of
+from support.sync_worker import launch
 from tsugi_kpool import attach
 from tsugi_kpool.sideband import STATES
 

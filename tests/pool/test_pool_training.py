@@ -14,8 +14,8 @@ import torch
 from peft import LoraConfig
 
 import tsugi_kpool
-from peft_models import TwoLinears
-from pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model
+from support.peft_models import TwoLinears
+from support.pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach
 from tsugi_kpool.handle import base as handle
 

@@ -10,8 +10,8 @@ import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 
-from peft_models import tiny_llama
-from pool_models import adapters, loss_of, take_steps
+from support.peft_models import tiny_llama
+from support.pool_models import adapters, loss_of, take_steps
 from tsugi_kpool import KPoolLoraConfig, attach, export, get_runtime, whole_pool
 
 IDS = torch.tensor([[3, 1, 7, 60, 5, 3]])

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from sync_worker import launch
+from support.sync_worker import launch
 from test_state import HELD, Run
 from test_state_ranks import LIMIT, flat, train
 from test_trainer import train_ranks

@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from pool_models import adapters, loss_of, pool_by_hand, pool_model
+from support.pool_models import adapters, loss_of, pool_by_hand, pool_model
 from tsugi_kpool import KPoolLoraConfig, attach
 from tsugi_kpool.checkpoints import state as state_
 from tsugi_kpool.comm.errors import NonFiniteError

@@ -10,8 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from pool_models import adapters
-from sync_worker import launch
+from support.pool_models import adapters
+from support.sync_worker import launch
 from test_state import HELD, Run, content, signed
 from tsugi_kpool import attach
 from tsugi_kpool.checkpoints import state as state_

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
-from sync_worker import buffered
+from support.sync_worker import buffered
 from test_windows import fire
 from tsugi_kpool.pool.holding import Local
 from tsugi_kpool.pool.records import FireResult

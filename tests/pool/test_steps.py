@@ -12,10 +12,10 @@ import torch
 from accelerate import Accelerator
 from accelerate.state import GradientState
 
-import pool_models
-from peft_models import tiny_llama
-from pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model, take_steps
-from sync_worker import launch
+from support import pool_models
+from support.peft_models import tiny_llama
+from support.pool_models import adapters, belongs, loss_of, pool_by_hand, pool_model, take_steps
+from support.sync_worker import launch
 from tsugi_kpool import KPoolLoraConfig, attach, export, plesio_init, plesio_shutdown, whole_pool
 from tsugi_kpool import apply_kpool_step as begin_step
 from tsugi_kpool import post_backward_step as end_step

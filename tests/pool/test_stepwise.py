@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from sync_worker import Toy, config, make_optimizer, round_robin
+from support.sync_worker import Toy, config, make_optimizer, round_robin
 from tsugi_kpool._native import trigger_fold
 from tsugi_kpool.comm.records import StepInfo
 from tsugi_kpool.pool.buffers import Contribution, WindowStats

@@ -17,9 +17,9 @@ from peft import LoraConfig, get_peft_model
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import tsugi_kpool
-from peft_models import tiny_llama
-from pool_models import adapters, pool_model
-from sync_worker import launch
+from support.peft_models import tiny_llama
+from support.pool_models import adapters, pool_model
+from support.sync_worker import launch
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, get_runtime
 from tsugi_kpool.handle.registry import find_pool
 

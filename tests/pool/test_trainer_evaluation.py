@@ -10,9 +10,9 @@ import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from transformers import Trainer
 
-from peft_models import tiny_llama
-from pool_models import adapters
-from sync_worker import launch
+from support.peft_models import tiny_llama
+from support.pool_models import adapters
+from support.sync_worker import launch
 from test_trainer import (
     HELD,
     Events,

@@ -8,7 +8,7 @@ import warnings
 import pytest
 import torch
 
-from sync_worker import buffered, config
+from support.sync_worker import buffered, config
 from tsugi_kpool._native import trigger_fold, trigger_pool
 from tsugi_kpool.comm.records import StepInfo, header_at
 from tsugi_kpool.pool.buffers import Contribution, Decision, Trend, WindowStats

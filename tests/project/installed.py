@@ -24,8 +24,8 @@ import tsugi_kpool
 from tsugi_kpool.__main__ import main
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))
-from chat_models import VOCABULARY, byte_tokenizer  # noqa: E402
-from peft_models import tiny_llama  # noqa: E402
+from support.chat_models import VOCABULARY, byte_tokenizer  # noqa: E402
+from support.peft_models import tiny_llama  # noqa: E402
 
 
 @contextlib.contextmanager

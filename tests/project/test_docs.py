@@ -20,8 +20,8 @@ import torch.distributed as dist
 from torch.utils.data import Dataset
 
 import tsugi_kpool
-from causal_models import save_model
-from peft_models import tiny_llama
+from support.causal_models import save_model
+from support.peft_models import tiny_llama
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

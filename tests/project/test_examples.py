@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import CompileConfig
 
-from causal_models import save_model
+from support.causal_models import save_model
 from tsugi_kpool import reference, use_backend
 
 FOLDER = Path(__file__).resolve().parents[2] / "examples"

@@ -17,7 +17,7 @@ from peft import PeftModel
 
 from released import checkpoints, runs
 from released.surface import lost, surface
-from sync_worker import launch
+from support.sync_worker import launch
 from tsugi_kpool import export, merge
 from tsugi_kpool.__main__ import main
 

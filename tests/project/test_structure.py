@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import graphlib
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,14 @@ def test_no_private_member_is_used_across_packages():
     assert [
         (home, name) for home, name in private if home not in defined.get(name, [home]) and name not in FOREIGN
     ] == []
+
+
+def test_only_their_own_tests_import_the_benchmarks():
+    tests = ROOT / "tests"
+    importers = [
+        path for path in tests.rglob("*.py") if re.search(r"^\s*(from|import) benches", path.read_text(), re.M)
+    ]
+    assert {path.parent for path in importers} == {tests / "benchmarks"}
 
 
 @pytest.fixture

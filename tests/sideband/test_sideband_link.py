@@ -16,8 +16,8 @@ import time
 from pathlib import Path
 
 import pytest
-from benches.training.link import MTU, unavailable
 
+from support.namespaces import MTU, unavailable
 from test_sideband import until
 from tsugi_kpool.sideband import STATES
 
@@ -29,7 +29,7 @@ DAY, DEAD_AFTER, LAG = 86400.0, 3.0, 0.03
 # Commands on stdin: "<wall-clock start> <first step>" starts stepping, "rest" stops, and "read" prints a snapshot.
 NODE = """
 import json, select, socket, sys, time
-from benches.training.link import open_tun
+from support.namespaces import open_tun
 node, channel, key, lag = int(sys.argv[1]), socket.socket(fileno=int(sys.argv[2])), sys.argv[3], float(sys.argv[4])
 tun = open_tun(f"10.78.0.{node + 1}")
 socket.send_fds(channel, [b"tun"], [tun])
@@ -90,7 +90,7 @@ class Node:
         shift = ["unshare", "-T", "--monotonic", str(int(DAY)), "--boottime", str(int(DAY)), "--fork", "--kill-child"]
         command = [sys.executable, "-c", NODE, str(node), str(theirs.fileno()), key, str(LAG * node)]
         root = Path(__file__).parents[2]
-        path = os.pathsep.join([str(root), str(root / "python"), os.environ.get("PYTHONPATH", "")])
+        path = os.pathsep.join([str(root / "tests"), str(root / "python"), os.environ.get("PYTHONPATH", "")])
         self.process = subprocess.Popen(
             [*shift, *command] if day else command,
             stdin=subprocess.PIPE,

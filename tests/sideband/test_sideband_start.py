@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-import sideband_worker
+from support import sideband_worker
 from test_sideband import ALIVE, until
 from tsugi_kpool import KPoolLoraConfig, Sideband
 

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-import sideband_worker
-from sideband_worker import open_links
+from support import sideband_worker
+from support.sideband_worker import open_links
 from test_sideband import ALIVE, addresses, key, until  # noqa: F401 - key is a fixture
 from tsugi_kpool import Sideband
 

@@ -1,1 +1,1 @@
-from simulated_trainers import trainer_world  # noqa: F401
+from support.simulated_trainers import trainer_world  # noqa: F401

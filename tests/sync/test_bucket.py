@@ -25,7 +25,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from seaweed import SeaweedFS
+from support.seaweed import SeaweedFS
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.runlog import aws, bucket, obstore_loader
 from tsugi_kpool.runlog.bucket import BucketStore

@@ -10,9 +10,9 @@ import pytest
 import torch
 from peft import PeftModel
 
-from pool_models import pool_model, two_linears
-from sines import STEPS, adamw, batch, loss_of, train, trained
-from sync_worker import launch, together
+from support.pool_models import pool_model, two_linears
+from support.sines import STEPS, adamw, batch, loss_of, train, trained
+from support.sync_worker import launch, together
 from tsugi_kpool import KPoolLoraConfig, NonFiniteError, SyncError, attach, export, whole_pool
 from tsugi_kpool.sync.collective import CollectiveSync
 

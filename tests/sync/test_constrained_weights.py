@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from benches.training.simulated import Process, World
-from benches.training.threads import run_ranks
 from torch import nn
 
+from support.simulated import Process, World
+from support.thread_ranks import run_ranks
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync
 from tsugi_kpool.sync.variance import VarianceSync

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from benches.training.elastic_schedules import CountingWorker
 from torch import nn
 
+from support.elastic_schedules import CountingWorker
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.runlog import objects
 from tsugi_kpool.runlog.address import Address, BucketAddress, parse_address

@@ -18,7 +18,7 @@ from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 
 import tsugi_kpool
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.common import CommandError
 from tsugi_kpool.cli.coordinator import main as serve
@@ -29,7 +29,7 @@ SCRIPT = """
 import sys, time, torch
 from peft import LoraConfig, get_peft_model
 from transformers import Trainer, TrainingArguments
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
 from tsugi_kpool import SyncCallback
 
 torch.manual_seed(0)

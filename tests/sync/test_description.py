@@ -10,7 +10,7 @@ from peft import LoraConfig, get_peft_model
 from torch import nn
 from transformers import LlamaForSequenceClassification
 
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
 from tsugi_kpool.runlog.description import describe, difference
 
 FORMATS = "float32", "bfloat16", "nf4", "int8", "torchao"

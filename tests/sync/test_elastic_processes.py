@@ -9,12 +9,12 @@ import time
 
 import pytest
 import torch
-from benches.training.elastic_faults import FAULTS, STORES, run_schedules
 from peft import LoraConfig, get_peft_model
 
 import tsugi_kpool
-from peft_models import tiny_llama
-from seaweed import SeaweedFS
+from support.elastic_faults import FAULTS, STORES, run_schedules
+from support.peft_models import tiny_llama
+from support.seaweed import SeaweedFS
 from tsugi_kpool.runlog.bucket import BucketStore
 from tsugi_kpool.runlog.clock import Clock
 from tsugi_kpool.runlog.log import Index, RunLog

@@ -4,11 +4,11 @@ import pickle
 
 import pytest
 import torch
-from benches.training.elastic_actions import run_schedule
-from benches.training.simulated import KEY, MemoryStore
 
-from simulated_trainers import Worker, rows, run
-from sines import trained
+from support.elastic_actions import run_schedule
+from support.simulated import KEY, MemoryStore
+from support.simulated_trainers import Worker, rows, run
+from support.sines import trained
 from tsugi_kpool import SyncCallback, SyncConfig
 from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.objects import MAGIC, Objects

@@ -11,10 +11,10 @@ from peft import LoraConfig, get_peft_model
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
-from pool_models import two_linears
-from simulated_trainers import RATE, Stream, Worker, rows, run
-from sines import adamw, batch, loss_of, trained
-from sync_worker import launch
+from support.pool_models import two_linears
+from support.simulated_trainers import RATE, Stream, Worker, rows, run
+from support.sines import adamw, batch, loss_of, trained
+from support.sync_worker import launch
 from tsugi_kpool import BalancedBatchSampler, SyncCallback, SyncConfig, attach
 from tsugi_kpool.sync import batch_sizer
 

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from pool_models import pool_model
-from sines import trained
-from sync_worker import together
+from support.pool_models import pool_model
+from support.sines import trained
+from support.sync_worker import together
 from tsugi_kpool import attach
 from tsugi_kpool.sync.lr_scale import LRScaler, MixingWeights, estimate_factor
 

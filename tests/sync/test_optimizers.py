@@ -10,9 +10,9 @@ import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from pool_models import two_linears
-from sines import batch, loss_of, trained
-from sync_worker import together
+from support.pool_models import two_linears
+from support.sines import batch, loss_of, trained
+from support.sync_worker import together
 from tsugi_kpool import attach
 from tsugi_kpool.sync.lr_scale import LRScaler
 from tsugi_kpool.sync.optimizers import momentum_of

@@ -6,9 +6,9 @@ import pytest
 import torch
 from peft import IA3Config, LoHaConfig, LoraConfig, PeftModel, get_peft_model
 
-from pool_models import two_linears
-from sines import STEPS, adamw, batch, loss_of, train, trained
-from sync_worker import launch, together
+from support.pool_models import two_linears
+from support.sines import STEPS, adamw, batch, loss_of, train, trained
+from support.sync_worker import launch, together
 from tsugi_kpool import KPoolLoraConfig, SyncConfig, attach, get_runtime, use_backend
 
 LIMIT = 300.0

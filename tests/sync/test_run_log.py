@@ -7,11 +7,11 @@ import warnings
 
 import pytest
 import torch
-from benches.training.elastic_schedules import FRAGMENTS, CountingWorker, read_result, run_schedule, unscaled
-from benches.training.simulated import KEY, MemoryStore, Process, World
 from safetensors.torch import load_file
 from torch import nn
 
+from support.elastic_schedules import FRAGMENTS, CountingWorker, read_result, run_schedule, unscaled
+from support.simulated import KEY, MemoryStore, Process, World
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.runlog import log as log_
 from tsugi_kpool.runlog.codec import ENCODINGS, Part, encode, square_sum

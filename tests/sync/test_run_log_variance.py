@@ -6,10 +6,10 @@ import math
 
 import pytest
 import torch
-from benches.training.elastic_schedules import read_result, unscaled
-from benches.training.simulated import Process, World
 from torch import nn
 
+from support.elastic_schedules import read_result, unscaled
+from support.simulated import Process, World
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.runlog.codec import SPARSE, Part
 from tsugi_kpool.sync.coordinator.variance import VarianceCoordinatorSync

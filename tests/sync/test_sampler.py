@@ -9,13 +9,13 @@ from unittest import mock
 
 import pytest
 import torch
-from benches.training.simulated import Process, World
 from peft import LoraConfig, get_peft_model
 from torch.utils.data import DataLoader
 
-from pool_models import two_linears
-from sines import adamw, batch, loss_of, trained
-from sync_worker import launch
+from support.pool_models import two_linears
+from support.simulated import Process, World
+from support.sines import adamw, batch, loss_of, trained
+from support.sync_worker import launch
 from tsugi_kpool import BalancedBatchSampler, SyncConfig, attach
 from tsugi_kpool.runlog.ledger import Ledger, WorkerRecord
 from tsugi_kpool.sync import batch_sizer

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
-from simulated_trainers import RATE, Stream, Worker, rows, run
-from sines import trained
-from sync_worker import launch
+from support.simulated_trainers import RATE, Stream, Worker, rows, run
+from support.sines import trained
+from support.sync_worker import launch
 from tsugi_kpool import SyncCallback, SyncConfig
 from tsugi_kpool.hf_trainer.shared_run import SharedRun
 from tsugi_kpool.runlog.server import Server

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from benches.training.simulated import KEY, MemoryStore, Process, World
 
+from support.simulated import KEY, MemoryStore, Process, World
 from test_run_log import join, train
 from tsugi_kpool import SyncError
 from tsugi_kpool.cli import coordinator, report

@@ -14,9 +14,9 @@ import torch
 from peft import LoraConfig, get_peft_model
 
 import tsugi_kpool
-from pool_models import pool_model, two_linears
-from sines import adamw, train, trained
-from sync_worker import together
+from support.pool_models import pool_model, two_linears
+from support.sines import adamw, train, trained
+from support.sync_worker import together
 from tsugi_kpool import AggregationDecision, KPoolLoraConfig, Pool, SyncConfig, attach
 
 

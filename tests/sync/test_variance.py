@@ -14,7 +14,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from sync_worker import together
+from support.sync_worker import together
 from tsugi_kpool import NonFiniteError, SyncConfig, attach
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.comm import wire

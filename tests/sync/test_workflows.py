@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 from torch.nn.parallel import DistributedDataParallel
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from peft_models import tiny_llama
-from pool_models import pool_model, two_linears
-from sines import adamw, batch, loss_of, train, trained
-from sync_worker import together
+from support.peft_models import tiny_llama
+from support.pool_models import pool_model, two_linears
+from support.sines import adamw, batch, loss_of, train, trained
+from support.sync_worker import together
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
 from tsugi_kpool.runlog.server import Server
 

@@ -8,12 +8,12 @@ assert tsugi_kpool.sync.SyncError and tsugi_kpool.config.KPOOL == "KPOOL"  # wit
 
 import tsugi_kpool.export  # noqa: E402
 from tsugi_kpool.config import KPoolLoraConfig, recommend_buffer_convergence_eps  # noqa: E402
-from tsugi_kpool.diagnostics import Diagnostics  # noqa: E402, F401
 from tsugi_kpool.export import Exported, export  # noqa: E402, F401
 from tsugi_kpool.reference import lora_linear  # noqa: E402, F401
 from tsugi_kpool.selftest import fault  # noqa: E402
 
 from tsugi_kpool import pool, runtime, trainer  # noqa: E402
+from tsugi_kpool.diagnostics import Diagnostics  # noqa: E402, F401
 from tsugi_kpool.pool import KPoolModel, find_members, whole_pool  # noqa: E402, F401
 from tsugi_kpool.sideband import STATES, Sideband  # noqa: E402, F401
 from tsugi_kpool.sync import Aggregator, check_wrapping, keep_ddp_local  # noqa: E402, F401

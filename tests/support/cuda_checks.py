@@ -8,8 +8,18 @@ import peft
 import torch
 from torch import Tensor
 
-from cases import CASES, DTYPES, EXPERT_CASES, TOLERANCE, Case, ExpertCase, arguments, expert_arguments, relative_error
-from good_arguments import typical
+from support.cases import (
+    CASES,
+    DTYPES,
+    EXPERT_CASES,
+    TOLERANCE,
+    Case,
+    ExpertCase,
+    arguments,
+    expert_arguments,
+    relative_error,
+)
+from support.good_arguments import typical
 from tsugi_kpool import _native, ops, reference, use_backend
 from tsugi_kpool.backend import rows
 

@@ -1,4 +1,4 @@
-"""Fuzz every operator with invalid arguments: python tests/fuzz_ops.py SEED FIRST COUNT [FILE].
+"""Fuzz every operator with invalid arguments: in tests/, run python -m support.fuzz_ops SEED FIRST COUNT [FILE].
 
 Call i of a seed is deterministic. Its index is written to FILE first, so that the parent can identify a crash. Each
 call must raise an error that names the operator, or match the reference. Anything else is printed and exits with 1.
@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 
-from good_arguments import FLOATS, draw, parameters
+from support.good_arguments import FLOATS, draw, parameters
 from tsugi_kpool import ops, reference
 from tsugi_kpool.ops.fakes import is_written
 

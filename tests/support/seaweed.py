@@ -15,7 +15,7 @@ import urllib.request
 from pathlib import Path
 
 #: The program. SEAWEEDFS names another installation folder.
-PROGRAM = Path(os.environ.get("SEAWEEDFS") or Path(__file__).parents[1] / "build" / "seaweedfs").absolute() / "bin/weed"
+PROGRAM = Path(os.environ.get("SEAWEEDFS") or Path(__file__).parents[2] / "build" / "seaweedfs").absolute() / "bin/weed"
 BUCKET = "runs"
 _SERVICES = ("master", "volume", "filer", "s3")
 _START_SECONDS = 180

@@ -1,4 +1,4 @@
-"""Checks this package's CUDA driver calls and error messages against the mock driver (tests/stand_in).
+"""Checks this package's CUDA driver calls and error messages against the mock driver (tests/support/stand_in).
 test_driver.py runs them in subprocesses. Order matters: nothing is loaded before the first launch."""
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from pathlib import Path
 
 import torch
 
-from cuda_checks import readers
-from stand_in import Driver
+from support.cuda_checks import readers
+from support.stand_in import Driver
 from tsugi_kpool import _native, ops, use_backend
 from tsugi_kpool.ops import selftest, selftest_cases
 
@@ -110,7 +110,7 @@ def check_layers_that_read_one_x_launch_once_what_reads_it():
 
 def check_a_decoded_token_can_be_captured_as_a_graph():
     """Graph capture, during which the host must not synchronize."""
-    sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "examples"))
+    sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
     import decode
 
     selftest._faults[torch.device("cuda:0")] = None

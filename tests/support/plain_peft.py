@@ -48,7 +48,7 @@ class PlainPeft:
 
 def main() -> None:
     sys.modules["tsugi_kpool"] = None  # importing it is an error from here on, wherever it may be installed
-    sys.path.insert(0, str(HERE))  # plain_models
+    sys.path.insert(0, str(HERE.parent))  # for support.plain_models
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     from peft import PeftModel

@@ -4,18 +4,12 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import sys
 from collections.abc import Callable
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
 import torch
-
-sys.path.append(str(Path(__file__).parents[2] / "tests"))
-from seaweed import SeaweedFS, free_ports
-
-__all__ = ["KEY", "SeaweedFS", "coordinator_arguments", "fork", "free_ports", "kill", "preload"]
 
 KEY = bytes(range(32))
 

@@ -8,7 +8,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from peft_models import TwoLinears, tiny_llama
+from support.peft_models import TwoLinears, tiny_llama
 from tsugi_kpool import KPoolLoraConfig
 
 

@@ -16,7 +16,8 @@ import numpy
 import torch
 import triton
 import triton.language as tl
-from benches.training import models
+from peft import LoraConfig, get_peft_model
+from transformers import LlamaConfig, LlamaForCausalLM
 from triton.runtime import interpreter
 
 from tsugi_kpool import use_backend
@@ -55,10 +56,15 @@ def main() -> None:
     # The interpreter does not implement libdevice.
     importlib.import_module("liger_kernel.ops.rms_norm").rsqrt = rsqrt
     interpreter._implicit_cvt, interpreter._patch_lang_tensor = convert_floats_too, patch_index_too
-    plain = models.base("Llama", torch.float32, hidden_size=64, intermediate_size=96, num_hidden_layers=2)
-    plain.config.use_cache = False
-    ids = models.inputs(plain, 300)["input_ids"]
-    theirs = models.adapted(plain, "K = 2", 8)
+    torch.manual_seed(0)
+    sizes = dict(hidden_size=64, intermediate_size=96, num_hidden_layers=2, vocab_size=1000)
+    heads = dict(num_attention_heads=8, num_key_value_heads=4, head_dim=64)
+    plain, ids = LlamaForCausalLM(LlamaConfig(**sizes, **heads, use_cache=False)), torch.randint(3, 1000, (1, 300))
+    config = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", init_lora_weights=False)
+    theirs = get_peft_model(plain, config, adapter_name="0")
+    theirs.add_adapter("1", config)
+    theirs.base_model.set_adapter(["0", "1"])
+    theirs.eval()
     ours = copy.deepcopy(theirs)
     report = use_backend(ours, "tsugi")
     expected = step(theirs, ids)

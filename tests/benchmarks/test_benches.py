@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 import torch
+
 from benches import __main__ as benches
 from benches.training import link
-
 from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import bench

@@ -5,11 +5,11 @@ from functools import partial
 from unittest import mock
 
 import pytest
+
 from benches.training import small_gpt
 from benches.training.at_once import LocalSGDTraining, Method, Training
 from benches.training.small_gpt import every, noise_scale
-
-from sync_worker import launch
+from support.sync_worker import launch
 from tsugi_kpool.sync.collective import CollectiveSync
 
 pytestmark = pytest.mark.long("the simulated ranks of `benches ablation` against processes")

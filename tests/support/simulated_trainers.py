@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 import torch
-from benches.training.simulated import Process, World
 from peft import LoraConfig, get_peft_model
 from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from peft_models import tiny_llama
+from support.peft_models import tiny_llama
+from support.simulated import Process, World
 from tsugi_kpool import SyncCallback, SyncError, attachment
 from tsugi_kpool.sync.coordinator import worker as worker_
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 import transformers
 
-from chat_models import VOCABULARY, byte_tokenizer
+from support.chat_models import VOCABULARY, byte_tokenizer
 
 SIZES = dict(
     hidden_size=32, intermediate_size=64, num_hidden_layers=2, num_attention_heads=4, num_key_value_heads=2, head_dim=8,

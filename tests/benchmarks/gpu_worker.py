@@ -1,4 +1,4 @@
-"""Runs ``python -m benches gpu`` on mock devices (tests/stand_in), to cover the GPU-only code. Skips the result
+"""Runs ``python -m benches gpu`` on mock devices (tests/support/stand_in), to cover the GPU-only code. Skips the result
 comparisons and the whole models, whose Python code depends on computed values."""
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import torch
 
 from tsugi_kpool.ops import selftest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from benches.device import layers, main, models, sanitizer  # noqa: E402
 
 for index in range(2):

@@ -1,0 +1,212 @@
+"""Seeded schedules of a user's actions and of faults, on ``finetune`` in simulated time: no training may be lost or mixed up.
+
+Two experiments share one address, and each has three machines. The user starts, interrupts, extends and overwrites them, adds
+and drops the coordinator, and sets wrong clocks, while the faults of ``elastic-schedules`` strike. The gradients are constant
+and reach only the experiment's own column of each ``lora_B``, so an adapter shows whose it is and how many steps it has had.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import tempfile
+import warnings
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import torch
+import transformers
+from safetensors.torch import load_file
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from support.elastic_schedules import FAULTS, inject
+from support.simulated import Process, World
+from tsugi_kpool import FinetuneConfig, FinetuneError, attachment, finetune
+from tsugi_kpool.finetuning import console, folder, run
+from tsugi_kpool.hf_trainer.shared_run import run_step_of
+from tsugi_kpool.sync.coordinator import worker
+
+ROWS, STEPS, RATE = 400, 30, 1e-3
+ACTIONS = (
+    "add a machine",
+    "another experiment",
+    "overwrite",
+    "extend",
+    "drop the coordinator",
+    "wrong clock",
+    "interrupt",
+)
+#: What a worker may be told instead of training.
+REFUSALS = "rejected this worker: it ", "has started this experiment again"
+
+
+@dataclass(eq=False)
+class Launch:
+    """One call of ``finetune``."""
+
+    experiment: int
+    out: Path
+    steps: int
+    overwrite: bool
+    process: Process
+    row_s: float
+    must_stop: bool = False
+    outcome: str | None = None
+    #: The run's step at the beginning of each of its own.
+    began_at: list[int] = field(default_factory=list)
+
+
+def write_model(path: Path) -> None:
+    tokenizer = Tokenizer(
+        models.WordLevel({word: i for i, word in enumerate(["</s>", *map(str, range(ROWS))])}, "</s>")
+    )
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>").save_pretrained(path)
+    sizes = dict(vocab_size=ROWS + 1, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=1)
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(eos_token_id=0, **sizes)).save_pretrained(path)
+
+
+class Schedule:
+    def __init__(self, seed: int, root: Path):
+        self.world, self.root = World(seed, embedded=bool(seed % 2), latency_s=0.02), root
+        self.launches: list[Launch] = []
+        self.planned, self.rows = [STEPS, STEPS], [set[int](), set[int]()]
+        self.saved: dict[Path, int] = {}  # the step of each folder's checkpoint
+
+    @property
+    def live(self) -> list[Launch]:
+        return [each for each in self.launches if each.outcome is None]
+
+    def start(self, experiment: int, machine: int, is_elastic: bool = True, overwrite: bool = False) -> Launch | None:
+        out, row_s = self.root / f"{experiment}-{machine}", 0.05 * (1 + machine)
+        if any(each.out == out for each in self.live):
+            return None
+        launch = Launch(experiment, out, self.planned[experiment], overwrite, Process(self.world), row_s)
+        rows = [{"text": f"{experiment} {row}"} for row in range(ROWS)]
+        options: dict[str, Any] = dict(max_steps=launch.steps, learning_rate=RATE, lr_scheduler_type="constant")
+        options |= dict(eval_fraction=0, save_steps=10, dtype="float32", use_cpu=True, lora_r=2, overwrite=overwrite)
+        address = f"simulated:1#{'0' * 32}" if is_elastic else None
+
+        def work() -> None:
+            outcome = "killed"
+            try:
+                finetune(FinetuneConfig(str(self.root / "model"), rows, out, coordinator=address, **options))
+                outcome = "finished"
+            except KeyboardInterrupt:
+                outcome = "interrupted"
+            except FinetuneError as error:
+                assert any(words in str(error) for words in REFUSALS), error
+                outcome = "refused"
+            finally:
+                launch.outcome = outcome
+                self.check(launch)
+
+        self.launches.append(launch)
+        launch.process.spawn(work)
+        self.world.sleep(0.01)
+        return launch
+
+    def step(self, trainer: Any, inputs: dict[str, list[int]]) -> torch.Tensor:
+        """Stand in for the forward and backward passes."""
+        launch = next(each for each in self.live if each.process is self.world.current.process)
+        launch.began_at.append(trainer.run_step())
+        self.world.sleep(launch.row_s * len(inputs["indexes"]))
+        self.rows[launch.experiment].update(inputs["indexes"])
+        for name, p in trainer.model.named_parameters():
+            if "lora_B" in name:
+                p.grad = torch.zeros_like(p).index_fill_(1, torch.tensor(launch.experiment), -1.0)
+        trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
+        return torch.ones(())
+
+    def check(self, launch: Launch) -> None:
+        def steps_in(path: Path) -> float:
+            columns = torch.cat([v for k, v in load_file(path / "adapter_model.safetensors").items() if "lora_B" in k])
+            assert columns[:, 1 - launch.experiment].abs().max() < RATE / 2, f"{path} has the other experiment's steps"
+            return float(columns[:, launch.experiment].mean()) / RATE
+
+        (checkpoint, _), step = folder.last_checkpoint(launch.out), 0
+        if checkpoint is not None:
+            step = run_step_of(transformers.TrainerState.load_from_json(str(checkpoint / "trainer_state.json")))
+            assert steps_in(checkpoint) > 0.7 * step - 4, f"{checkpoint} of step {step} has {steps_in(checkpoint):.1f}"
+        assert launch.overwrite or step >= self.saved.get(launch.out, 0), f"{launch.out} went back to step {step}"
+        self.saved[launch.out] = step
+        if launch.outcome == "finished":
+            assert step >= launch.steps, f"{launch.out} ended at step {step} of {launch.steps}"
+            assert steps_in(launch.out) > 0.7 * launch.steps, f"{launch.out} has {steps_in(launch.out):.1f} steps"
+            assert len(self.rows[launch.experiment]) >= min(8 * launch.steps, ROWS), "rows were left out"
+
+    def act(self, action: str, experiment: int) -> int:
+        """Do something to an experiment, and return the one that the user then works on."""
+        draw, machine = self.world.random, self.world.random.randrange(3)
+        if action in ("overwrite", "extend", "another experiment", "drop the coordinator") and draw.random() < 0.7:
+            self.stop(self.live)
+        if action == "interrupt":
+            self.stop(draw.sample(self.live, min(len(self.live), draw.randint(1, 2))))
+        elif action in FAULTS and action != "start":
+            if self.live or action not in ("kill", "pause", "long pause"):
+                inject(self.world, action, [each.process for each in self.live])
+        else:
+            experiment ^= action == "another experiment"
+            self.planned[experiment] += 10 * (action == "extend")
+            is_alone = not self.live
+            launch = self.start(experiment, machine, action != "drop the coordinator", action == "overwrite")
+            if launch is not None and action == "wrong clock":
+                launch.process.skew = draw.choice([-86400, 86400])
+            if launch is not None and launch.overwrite and is_alone:
+                self.wait(lambda: launch.began_at or launch.outcome)
+                assert launch.began_at[:1] == [0], f"--overwrite began at step {launch.began_at[:1]}"
+        return experiment
+
+    def stop(self, launches: list[Launch]) -> None:
+        for launch in launches:
+            launch.must_stop = True
+        self.wait(lambda: all(launch.outcome for launch in launches))
+
+    def wait(self, is_done: Any) -> None:
+        deadline = self.world.now + 300
+        while not is_done():
+            assert not self.world.errors, self.world.errors
+            assert self.world.now < deadline, f"{[each.out.name for each in self.live]} hang"
+            self.world.sleep(0.25)
+
+
+def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
+    """Run one schedule, on a coordinator for odd seeds and on a bucket for even ones. Return what happened, or raise."""
+    with contextlib.ExitStack() as stack:
+        schedule = Schedule(seed, Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        world, happened, experiment = schedule.world, Counter[str](), 0
+        for owner, name, value in [
+            (worker, "Clock", lambda: world.current.process),
+            (attachment, "_coordinator_address", lambda *_: world.current.process.address),
+            (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
+            (run, "Reporter", mock.Mock()),
+            # These change the state of the process, which the simulated ones share.
+            (run, "fast_matmuls", contextlib.nullcontext),
+            (console.Console, "capturing", lambda _: contextlib.nullcontext()),
+        ]:
+            stack.enter_context(mock.patch.object(owner, name, value))
+        stack.enter_context(mock.patch("gc.collect"))
+        stack.enter_context(warnings.catch_warnings())
+        warnings.simplefilter("ignore")
+        write_model(schedule.root / "model")
+        with world.running():
+            schedule.start(0, 0)
+            for _ in range(actions):
+                world.sleep(world.random.uniform(0, 4))
+                action = world.random.choice(ACTIONS if world.random.random() < 0.7 else FAULTS)
+                experiment = schedule.act(action, experiment)
+                happened[action] += 1
+            schedule.wait(lambda: not schedule.live)
+            world.sleep(30)
+            for out in sorted(
+                {each.out for each in schedule.launches}
+            ):  # every machine must get its experiment's result
+                launch = schedule.start(*map(int, out.name.split("-")))
+                schedule.wait(lambda: launch.outcome)
+                assert launch.outcome == "finished" or world.errors, (
+                    f"{out.name} was {launch.outcome} at an idle address"
+                )
+    return happened + Counter(launch.outcome for launch in schedule.launches)
