@@ -83,7 +83,7 @@ def _log_probs(theirs: Any, hidden: Tensor, weight: Tensor, bias: Tensor | None,
         if cap is not None or scale != 1 or temperature != 1:
             logits = logits.float() * scale
             logits = (logits if cap is None else cap * torch.tanh(logits / cap)) / temperature
-        total, statistics = loss.CrossEntropySum.apply(logits, labels, labels[:0])
+        total, statistics = loss.CrossEntropySum.apply(logits, labels, labels < 0)
         return [-total, -statistics[:, 0], *statistics[:, 1:].unbind(1)]
 
     def whole(hidden: Tensor) -> Any:

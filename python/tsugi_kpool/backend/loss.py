@@ -5,6 +5,7 @@ gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models only.
 """
 
 import functools
+import math
 from collections.abc import Callable
 from inspect import signature
 from typing import Any
@@ -22,7 +23,7 @@ from .plan import has_cpu_kernels
 _PARAMETERS = ["logits", "labels", "vocab_size", "num_items_in_batch", "ignore_index", "shift_labels", "kwargs"]
 #: The fewest logits for which the kernel pays off.
 _MIN_LOGITS = 2**18
-#: The gradient is kept multiplied by this, so that small probabilities do not underflow in float16.
+#: The gradient is kept multiplied by about this, so that small probabilities do not underflow in float16.
 _SCALE = 2**15
 
 
@@ -83,35 +84,45 @@ def _causal_lm_loss(
         return None
     if targets.min() < 0 or targets.max() >= vocab_size:
         return None
-    total, _ = CrossEntropySum.apply(logits, targets, is_ignored.nonzero().flatten())
-    return total / (count if num_items_in_batch is None else torch.as_tensor(num_items_in_batch, device="cpu"))
+    divisor = torch.as_tensor(count if num_items_in_batch is None else num_items_in_batch, device="cpu")
+    scale = _SCALE / 2 / (math.frexp(divisor.item())[0] or 1)  # so that the backward pass multiplies by a power of 2
+    return CrossEntropySum.apply(logits, targets, is_ignored, scale)[0] / divisor
+
+
+def _differentiate_(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> Tensor:
+    """Overwrite the logits with their gradient times ``scale``, and return the statistics of ``_softmax_gradient_``."""
+    statistics = autograd.native(autograd.overload("_softmax_gradient_"), logits, targets, scale)
+    logits.index_fill_(0, ignored := is_ignored.nonzero().flatten(), 0)
+    return statistics.index_fill_(0, ignored, 0)
 
 
 class CrossEntropySum(torch.autograd.Function):
-    """The summed cross entropy without the ``ignored`` rows, and the statistics of ``_softmax_gradient_``."""
+    """The summed cross entropy of the rows that are not ignored, and the statistics of each row."""
 
     @staticmethod
-    def forward(ctx: Any, logits: Tensor, targets: Tensor, ignored: Tensor) -> tuple[Tensor, Tensor]:
+    def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float = _SCALE) -> Any:
         gradient = logits.clone(memory_format=torch.contiguous_format)
-        statistics = autograd.native(autograd.overload("_softmax_gradient_"), gradient, targets, _SCALE)
-        gradient, statistics = gradient.index_fill_(0, ignored, 0), statistics.index_fill_(0, ignored, 0)
+        ctx.mark_non_differentiable(statistics := _differentiate_(gradient, targets, is_ignored, scale))
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
-        ctx.kept = gradient, logits, logits._version, targets.index_fill(0, ignored, -100)
-        ctx.mark_non_differentiable(statistics)
+        ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
         return statistics[:, 0].sum(), statistics
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor, _: Any) -> tuple[Tensor, None, None]:
+    def backward(ctx: Any, grad: Tensor, _: Any) -> tuple[Tensor, None, None, None]:
         if ctx.kept is None:
             raise RuntimeError("Trying to backward through the graph a second time; specify retain_graph=True")
-        gradient, logits, version, targets = ctx.kept
+        gradient, logits, version, targets, is_ignored, scale = ctx.kept
         if torch.is_grad_enabled():  # create_graph=True
             if logits._version != version:
                 raise RuntimeError("the logits were modified in place, but backward with create_graph=True needs them")
-            total = F.cross_entropy(logits.float(), targets, reduction="sum")
-            return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None
+            total = F.cross_entropy(logits.float(), targets.masked_fill(is_ignored, -100), reduction="sum")
+            return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None, None
         if torch._C._autograd._get_current_graph_task_keep_graph() or autograd.must_be_composed(grad, None):
-            return (gradient.float() * (grad / _SCALE)).to(gradient.dtype), None, None
-        ctx.kept = None
-        # As a Python number the factor is not rounded to 16 bits.
-        return gradient.mul_(grad.item() / _SCALE), None, None
+            return (gradient.float() * (grad / scale)).to(gradient.dtype), None, None, None
+        ctx.kept, factor = None, grad.item() / scale  # as a Python number, it is not rounded to 16 bits
+        rest = abs(math.frexp(factor)[0])
+        # Rounding to 16 bits twice would bias the sum of each row, which costs GPT-2 5% of what it learns.
+        if logits.itemsize == 2 and logits._version == version and 0.5001 < rest < 0.9999:
+            _differentiate_(gradient.copy_(logits), targets, is_ignored, scale * rest)
+            factor /= rest
+        return gradient.mul_(factor), None, None, None

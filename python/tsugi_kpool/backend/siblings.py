@@ -37,8 +37,7 @@ def link_copy(layer: nn.Module, new: nn.Module, memo: dict) -> None:
 
 def later(layer: nn.Module) -> list[nn.Module]:
     """Return the siblings that follow this layer."""
-    group = _groups.get(layer)
-    if group is None:
+    if (group := _groups.get(layer)) is None:
         return []
     layers = [found for one in group.layers if (found := one()) is not None]
     return layers[layers.index(layer) + 1 :]

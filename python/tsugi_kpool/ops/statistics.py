@@ -32,7 +32,3 @@ class BufferStatistics(NamedTuple):
     power: Tensor  # P
     numel: Tensor
     nonfinite: Tensor
-
-    @classmethod
-    def of(cls, seen: Tensor) -> "BufferStatistics":
-        return cls(*seen)
