@@ -134,3 +134,50 @@ fn all(mat: &Mat, row: usize, test: impl Fn(f64) -> bool) -> bool {
         },
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+    use crate::tensor::DType;
+
+    /// Returns the number of rows in each call of the backward pass, for a gradient whose first `nonzero` rows are ones.
+    fn computed_rows(rows: usize, nonzero: usize, activation: f32) -> Vec<usize> {
+        let filled = |rows, value| {
+            let mut scratch = Scratch::new("test", DType::F32, rows, 70).unwrap();
+            scratch.fill(value);
+            scratch
+        };
+        let (mut grad, mut ones) = (filled(rows, 0.0), filled(1, 1.0));
+        let mut saved = filled(rows, activation);
+        let row = *ones.mat().mat();
+        copy_rows("test", grad.mat().row_range(0..nonzero), |_| row).unwrap();
+        let tokens = Tokens {
+            grad: *grad.mat().mat(),
+            saved: [Some(*saved.mat().mat()), None],
+            dx: None,
+            accumulate: false,
+        };
+        let calls = RefCell::new(Vec::new());
+        let record = |tokens: &Tokens| {
+            calls.borrow_mut().push(tokens.grad.rows);
+            Ok(())
+        };
+        tokens.skip_zero_rows("test", false, record).unwrap();
+        calls.into_inner()
+    }
+
+    #[test]
+    fn zero_rows_are_not_computed() {
+        assert_eq!(computed_rows(80, 30, 1.0), [31]);
+        assert_eq!(computed_rows(80, 0, 1.0), [1]);
+    }
+
+    #[test]
+    fn all_rows_are_computed_if_skipping_would_not_pay_or_would_hide_a_nan() {
+        assert_eq!(computed_rows(80, 60, 1.0), [80]);
+        assert_eq!(computed_rows(MIN_ROWS - 1, 1, 1.0), [MIN_ROWS - 1]);
+        assert_eq!(computed_rows(80, 30, f32::NAN), [80]);
+    }
+}
