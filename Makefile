@@ -119,7 +119,7 @@ test-peft: setup
 
 bench: setup
 	cargo bench
-	for name in layer buffer pool; do $(PY) -m benches $$name || exit 1; done
+	for name in layer attention sparse; do $(PY) -m benches $$name || exit 1; done
 
 fuzz:
 	@tools/fuzz

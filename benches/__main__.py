@@ -15,19 +15,12 @@ PYTHON = {
     "sft": "training.sft",
     "memory": "training.memory",
     "layer": "kernels.layer",
-    "grid": "kernels.grid",
     "attention": "kernels.attention",
-    "experts": "kernels.experts",
-    "dora": "kernels.dora",
     "names": "kernels.names",
-    "buffer": "kernels.buffer",
     "sparse": "kernels.sparse",
     "gpu": "device.main",
     "launches": "kernels.launches",
-    "moe": "training.moe",
     "models": "training.models",
-    "pool": "training.pool",
-    "cost": "training.cost",
     "link": "training.link",
     "ablation": "training.ablation",
     "trigger": "training.trigger",
@@ -40,6 +33,13 @@ PYTHON = {
     "elastic-scale": "training.elastic_scale",
     "users": "training.users",
     "faults": "training.faults",
+}
+#: Benchmarks of earlier releases, and their successors.
+RETIRED = {
+    **dict.fromkeys(("dora", "experts", "moe"), "models"),
+    **dict.fromkeys(("buffer", "cost", "gradient_buffer", "pool"), "link"),
+    **dict.fromkeys(("machines", "momentum"), "elastic-loss"),
+    **dict.fromkeys(("grid", "products"), "layer"),
 }
 
 
@@ -69,7 +69,9 @@ def main(arguments: list[str] | None = None) -> int:
             return 1
         status = module.main(others)
         return status if isinstance(status, int) else 0
-    if name in rust():
+    if name in RETIRED:
+        print(f"benches: {name} was retired; run `python -m benches {RETIRED[name]}` instead", file=sys.stderr)
+    elif name in rust():
         print(f"{name} is run by cargo: cargo bench --bench {name}", file=sys.stderr)
     else:
         print(f"benches: unknown benchmark {name!r}; run `python -m benches` for the list", file=sys.stderr)
@@ -80,10 +82,10 @@ def print_list() -> None:
     print("python -m benches NAME [--help]:")
     for name, module in PYTHON.items():
         path = FOLDER / f"{module.replace('.', '/')}.py"
-        print(f"  {name:<15} {first_sentence(ast.get_docstring(ast.parse(path.read_text())) or '')}")
+        print(f"  {name:<18} {first_sentence(ast.get_docstring(ast.parse(path.read_text())) or '')}")
     print("cargo bench --bench NAME:")
     for name, line in rust().items():
-        print(f"  {name:<15} {line}")
+        print(f"  {name:<18} {line}")
 
 
 def first_sentence(text: str) -> str:

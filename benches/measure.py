@@ -124,8 +124,12 @@ def load_runs(path: Path | None) -> list[list[Any]]:
 
 
 def append_run(path: Path | None, run: list[Any]) -> None:
-    """Append a run as one JSON line, so that an interrupted benchmark can resume. Do nothing if ``path`` is None."""
+    """Append a run as one JSON line, so that an interrupted benchmark can resume. Do nothing if ``path`` is None.
+
+    A run ends with its result, or with a list of one result per host. The result gets the commit and the CPU.
+    """
     if path is not None:
+        (run[-1][0] if isinstance(run[-1], list) else run[-1]).update(commit=commit(), processor=processor())
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a") as file:
             file.write(json.dumps(run) + "\n")

@@ -1,77 +1,73 @@
-"""Loss versus traffic for DDP, local SGD and pool triggers, on simulated ranks.
+"""Loss versus traffic for DDP, local SGD and pool triggers, on the small GPT.
 
-All methods train on the same number of tokens, and no network is emulated. Each method's learning rate is tuned on the
-first three seeds, and all seeds then run at the best rate. The table shows the mean loss with its standard error, and the
-paired difference from the synchronous baseline. With --wires, each method also runs in these communication formats and is
-compared with itself in the first format. Differences under two standard errors are not significant.
+Each rank is a local process, and no network is emulated. All methods train on the same number of tokens. Each method's
+learning rate is tuned on the first three seeds, and all seeds then run at the best rate. The table shows the mean loss with its
+standard error, and the paired difference from the synchronous baseline. With --wires, each method also runs in these
+communication formats and is compared with itself in the first format. Differences under two standard errors are not significant.
 The method "one adapter, in parts" is local SGD; "its own rate" turns learning-rate scaling off.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import math
 import multiprocessing
 import statistics
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+import tempfile
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import torch
+import torch.distributed as dist
 from tqdm import tqdm
 
 from benches.measure import append_run, load_runs
 from benches.training import small_gpt
-from benches.training.at_once import ByRate, LocalSGDTraining, Method, Spread, Training
 from benches.training.small_gpt import every, noise_scale
-from tsugi_kpool.comm.wire import FEW_RANKS
+from tsugi_kpool.sync.collective import CollectiveSync
 
 BASE = Path("target/small_gpt_ablation.pt")
 WIRES = ("float32", "int8", "int4")
 TUNED_ON = 3  # seeds
-
-
 LORA = "one adapter, DDP"  # one adapter of rank N r, the baseline for a pool
-LOCAL = (1.0, 0.0)  # outer learning rate and momentum that give plain parameter averaging
 
 
-def methods() -> dict[str, Method]:
-    """Return the methods by name. Pools accumulate gradients between syncs, or take local steps if named "local"."""
-    counts = {f"steps {count}": {"trigger": "steps", "hold_steps": count} for count in (1, 2, 3, 4, 8, 16)}
-    fixed = {f"every {steps}": every(steps) for steps in (2, 3, 4, 6, 8, 16)}
-    noise = {f"noise scale {cost:g}": noise_scale(cost) for cost in (0.5, 1, 2, 4, 8)}
-    same = {**fixed, **counts, **noise}
+def methods() -> dict[str, dict[str, Any]]:
+    """Map method names to the ``fields`` of :func:`small_gpt.run`. Pools take local steps if they are named "local"."""
+    held = {f"every {steps}": every(steps) for steps in (2, 3, 4, 6, 8, 16)}
+    held |= {f"steps {count}": {"trigger": "steps", "hold_steps": count} for count in (1, 2, 3, 4, 8, 16)}
+    held |= {f"noise scale {cost:g}": noise_scale(cost) for cost in (0.5, 1, 2, 4, 8)}
+    together = {"wire_dtype": "float32", "together": True}
     return {
-        LORA: Method({"aggregation_mode": "synchronous", "wire_dtype": "float32"}, together=True),
-        "one adapter, in parts": Method({"all_learn": True}),
-        "one adapter, in parts, its own rate": Method({"all_learn": True, "lr_scaling": "none"}),
+        LORA: {"aggregation_mode": "synchronous", **together},
+        "one adapter, in parts": {"all_learn": True},
+        "one adapter, in parts, its own rate": {"all_learn": True, "lr_scaling": "none"},
         # DDP with gradient accumulation, at the same traffic as local SGD.
-        f"{LORA} every 30": Method({**every(30), "stagger": False, "wire_dtype": "float32"}, together=True),
-        "synchronous": Method({"aggregation_mode": "synchronous"}),
-        **{name: Method(fields) for name, fields in same.items()},
-        **{f"{name}, local": Method(fields, outer=LOCAL) for name, fields in same.items()},
-        **{f"{name}, alternating": Method(fields, outer=LOCAL, alternating=True) for name, fields in counts.items()},
-        "2 / rate": Method({}, partial(ByRate, first=2, power=1)),
-        "QSR": Method({}, partial(ByRate, first=2, power=2), LOCAL),
-        **{f"DiLoCo, every {steps}": Method(every(steps), outer=(0.7, 0.9)) for steps in (4, 16, 64)},
-        **{f"FDA {limit:g}": Method({}, partial(Spread, threshold=limit), LOCAL) for limit in (0.01, 0.1, 1)},
+        f"{LORA} every 30": {**every(30), "stagger": False, **together},
+        "synchronous": {"aggregation_mode": "synchronous"},
+        **held,
+        **{f"{name}, local": {**fields, "hold_action": "local"} for name, fields in held.items()},
     }
-
-
-Job = tuple[str, str, float, tuple[int, ...]]  # method, wire, learning rate, seeds
 
 
 def name_of(method: str, wire: str, wires: Sequence[str]) -> str:
     return method if wire == wires[0] else f"{method}, {wire}"
 
 
-def train(job: Job, size: small_gpt.Size, beta1: float, ranks: int) -> list[dict]:
-    method, wire, lr, seeds = job
+def train(
+    rank: int, ranks: int, size: small_gpt.Size, fields: dict, lr: float, seed: int, beta1: float, store: str
+) -> dict:
     torch.set_num_threads(1)
-    of = methods()[method]
-    kind = LocalSGDTraining if of.fields.get("all_learn") else Training
-    return kind(replace(of, fields={"wire_dtype": wire, **of.fields}), size, BASE, lr, beta1, seeds, ranks).train()
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=ranks)
+    learner = partial(small_gpt.learner, size, BASE)
+    with mock.patch.object(CollectiveSync, "_plan_interval"):  # one sync per step, whatever the load of the host
+        result = small_gpt.run(rank, ranks, size, learner, fields, lr, seed, decay=True, beta1=beta1)
+    dist.destroy_process_group()
+    return {name: result[name] for name in ("loss", "fires", "holds", "megabytes", "windows")}
 
 
 def best_rate(rows: list[list], name: str) -> tuple[float, bool]:
@@ -120,9 +116,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--seeds", type=int, nargs="+", default=list(range(8)))
     parser.add_argument("--lrs", type=float, nargs="+", default=[5.6e-3, 8e-3, 1.12e-2])
     parser.add_argument("--beta1", type=float, default=0.8, help="Adam's beta1; use one value per results file")
-    parser.add_argument(
-        "--ranks", type=int, default=2, choices=range(1, FEW_RANKS + 1), help="world size; one per file"
-    )
+    parser.add_argument("--ranks", type=int, default=2, help="world size; one per file")
     parser.add_argument("--adapters", type=int, default=4, help="pool size N; one per file")
     parser.add_argument("--r", type=int, default=small_gpt.R, help="LoRA rank per adapter; one per file")
     parser.add_argument("--judged", type=int, default=16, help="sequences per evaluation batch; one per file")
@@ -135,21 +129,17 @@ def main(arguments: list[str] | None = None) -> None:
     rows = load_runs(options.json)
     pairs = {name_of(m, wire, options.wires): (m, wire) for m in options.methods for wire in options.wires}
 
-    def remaining(name: str, lr: float, seeds: Sequence[int]) -> Iterator[Job]:
-        done = {seed for n, rate, seed, _ in rows if (n, rate) == (name, lr)}
-        if missing := tuple(seed for seed in seeds if seed not in done):
-            yield (*pairs[name], lr, missing)
+    def run(jobs: list[tuple[str, float, int]], what: str) -> None:
+        done = {tuple(row[:3]) for row in rows}
+        for name, lr, seed in tqdm([job for job in jobs if job not in done], what, unit="run"):
+            method, wire = pairs[name]
+            with tempfile.TemporaryDirectory() as folder:
+                given = size, {"wire_dtype": wire, **methods()[method]}, lr, seed, options.beta1, f"{folder}/store"
+                results = workers.starmap(train, [(rank, options.ranks, *given) for rank in range(options.ranks)], 1)
+            rows.append([name, lr, seed, results[0]])
+            append_run(options.json, rows[-1])
 
-    with multiprocessing.get_context("spawn").Pool(torch.get_num_threads()) as workers:
-
-        def run(jobs: list[Job], what: str) -> None:
-            work = workers.imap(partial(train, size=size, beta1=options.beta1, ranks=options.ranks), jobs)
-            for (method, wire, lr, seeds), results in zip(jobs, tqdm(work, what, len(jobs), unit="run")):
-                for seed, result in zip(seeds, results):
-                    rows.append([name_of(method, wire, options.wires), lr, seed, result])
-                    append_run(options.json, rows[-1])
-
-        few = options.seeds[:TUNED_ON]
-        run([job for name in pairs for lr in options.lrs for job in remaining(name, lr, few)], "rates")
-        run([job for name in pairs for job in remaining(name, best_rate(rows, name)[0], options.seeds)], "seeds")
+    with multiprocessing.get_context("spawn").Pool(options.ranks) as workers:
+        run([*itertools.product(pairs, options.lrs, options.seeds[:TUNED_ON])], "rates")
+        run([(name, best_rate(rows, name)[0], seed) for name in pairs for seed in options.seeds], "seeds")
     show(rows, list(pairs), options.wires)

@@ -7,7 +7,8 @@ Ranks are threads that run the real engine on an ideal link. The tasks:
 - experts: the same, with LoRA on 64 routed experts in each MLP.
 - A Hugging Face model name: that model with LoRA of rank 32.
 
-Methods are "DDP", "round_robin/N" and "variance/N", for 1/N of DDP's bytes. Traffic excludes the final flush.
+Methods are "DDP", "round_robin/N" and "variance/N", for 1/N of DDP's bytes. That excludes the final flush, which
+the results also report.
 """
 
 from __future__ import annotations
@@ -117,7 +118,8 @@ def run(task: str, count: int, steps: int, lr: float, method: str, seed: int) ->
         return small_gpt.run(ranks.rank, count, own, learner, fields, lr, seed, decay=True)
 
     result = run_ranks(count, train)[0]
-    return {"loss": round(result["loss"], 5), "megabytes": round(result["training_megabytes"], 3)}
+    sent = {"megabytes": result["training_megabytes"], "megabytes_with_flush": result["megabytes"]}
+    return {"loss": round(result["loss"], 5), **{name: round(value, 3) for name, value in sent.items()}}
 
 
 def show(rows: Sequence[list]) -> None:

@@ -20,13 +20,10 @@ from tsugi_kpool.cli import bench
 #: Small sizes for the benchmarks that need neither a GPU nor several processes.
 SMALL = {
     "attention": ["--tokens", "16", "--dtypes", "float32", "--seconds", "0.01"],
-    "buffer": ["--numel", "1000", "--window", "3", "--seconds", "0.01"],
     "sparse": ["--numel", "100000", "--seconds", "0.01"],
-    "pool": ["--few", "2", "--many", "3", "--active", "1", "--seconds", "0.01"],
     "layer": ["--tokens", "2", "--adapters", "1", "2", "--dtypes", "float32", "--features", "32", "--seconds", "0.01"],
     "models": ["--families", "Llama", "--variants", "DoRA", "--tokens", "8", "--seconds", "0.01"],
     "launches": ["--adapters", "1", "--seconds", "0.01"],
-    "grid": ["--tokens", "2", "--adapters", "2", "--dtypes", "mixed", "--features", "32", "--seconds", "0.01"],
 }
 
 
@@ -83,6 +80,16 @@ def test_trigger_benchmark_trains_every_method(tmp_path, capsys):
     assert "| experts | 2 | 40 | 0.008 | variance/50 |" in capsys.readouterr().out
 
 
+@pytest.mark.long("pretrains the small GPT")
+def test_ablation_trains_on_real_ranks(tmp_path, capsys):
+    methods = ["one adapter, DDP", "one adapter, in parts", "steps 2, local"]
+    arguments = "ablation --steps 30 --seeds 0 --lrs 4e-3 --json".split() + [str(tmp_path / "runs.jsonl")]
+    benches.main([*arguments, "--methods", *methods])
+    ddp, *others = (json.loads(line)[-1] for line in (tmp_path / "runs.jsonl").read_text().splitlines())
+    assert all(each["megabytes"] < ddp["megabytes"] / 10 and abs(each["loss"] - ddp["loss"]) < 0.3 for each in others)
+    assert ddp["commit"] and ddp["processor"] and "| steps 2, local | 0.004 | 1 |" in capsys.readouterr().out
+
+
 def test_wrong_result_is_not_timed(monkeypatch):
     right = ops.lora_linear
     monkeypatch.setattr(ops, "lora_linear", lambda *args: right(*args) * 1.01)
@@ -95,9 +102,15 @@ def test_unknown_benchmark_is_rejected(capsys):
     assert "unknown benchmark 'nothing'" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("name, successor", benches.RETIRED.items())
+def test_retired_benchmark_names_its_successor(name, successor, capsys):
+    assert benches.main([name]) == 2 and successor in benches.PYTHON
+    assert f"python -m benches {successor}`" in capsys.readouterr().err
+
+
 def test_cli_runs_benchmark(capsys):
-    assert main(["bench", "buffer", *SMALL["buffer"]]) == 0
-    assert "accumulate and variance: " in capsys.readouterr().out
+    assert main(["bench", "layer", *SMALL["layer"]]) == 0
+    assert "peft_over_ours " in capsys.readouterr().out
 
 
 def test_cli_needs_a_checkout(monkeypatch, tmp_path, capsys):
