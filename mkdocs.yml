@@ -49,6 +49,7 @@ nav:
       - notebooks/pool.ipynb
   - Reference:
       - api.md
+      - options.md
       - benchmark.md
       - migrating.md
       - glossary.md

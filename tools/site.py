@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
 import posixpath
 import re
-import sys
 from pathlib import Path
-from unittest import mock
 
 README = Path(__file__).resolve().parent.parent / "README.md"
 GITHUB = "https://github.com/tsugiai/tsugi-kpool/blob/main/"
@@ -21,18 +18,6 @@ _OPTIONS = {
 }
 
 
-def config_table() -> str:
-    """Describe the fields of ``FinetuneConfig``. mkdocstrings reads the source, and cannot see their metadata."""
-    with mock.patch.object(sys, "path", [str(README.with_name("python")), *sys.path]):
-        from tsugi_kpool.finetuning.config import FinetuneConfig
-
-    rows = ["| Field | Default | Meaning |", "| --- | --- | --- |"]
-    for field in dataclasses.fields(FinetuneConfig):
-        default = "required" if field.default is dataclasses.MISSING else f"`{field.default!r}`"
-        rows.append(f"| `{field.name}` | {default} | {field.metadata['option'].help} |")
-    return "\n" + "\n".join(rows) + "\n"
-
-
 def with_docstrings(markdown: str) -> str:
     """Link each name in the lists of api.md to its docstring, which is inserted after the list."""
 
@@ -40,9 +25,7 @@ def with_docstrings(markdown: str) -> str:
         names = re.findall(r"^- `(\w+)`", match.group(), re.MULTILINE)
         linked = re.sub(r"^- `(\w+)`", r"- [`\1`](#tsugi_kpool.\1)", match.group(), flags=re.MULTILINE)
         return linked + "".join(
-            f"\n::: tsugi_kpool.{name}\n    options: {{{_OPTIONS.get(name, '')}}}\n"
-            + (config_table() if name == "FinetuneConfig" else "")
-            for name in names
+            f"\n::: tsugi_kpool.{name}\n    options: {{{_OPTIONS.get(name, '')}}}\n" for name in names
         )
 
     return re.sub(r"(?:^- `\w+`: .*\n)+", expand, markdown, flags=re.MULTILINE)

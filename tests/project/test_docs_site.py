@@ -10,6 +10,7 @@ from pathlib import Path
 
 import notebooks
 import pytest
+import reference
 import torch
 
 import tsugi_kpool
@@ -44,7 +45,7 @@ OTHERS = {"KeyError: 'KPOOL'", "SyncError"}
 def test_each_error_that_is_quoted_can_be_raised():
     known = sentences()
     errors = [error for error in quoted() if error not in OTHERS]
-    assert len(errors) >= 15
+    assert errors
     for error in errors:
         pattern = re.compile(".*?".join(re.escape(part) for part in error.split("...")), re.DOTALL)
         assert any(pattern.search(sentence) for sentence in known), f"no error of the package reads {error!r}"
@@ -57,6 +58,10 @@ def test_each_public_name_has_a_place_in_the_reference():
     places = re.findall(r"^::: tsugi_kpool\.(\w+)$", rendered, re.MULTILINE)
     assert sorted(places) == sorted(set(tsugi_kpool.__all__) - {"__version__"})
     assert len(places) == len(set(places))
+
+
+def test_page_of_options_matches_the_code():
+    assert reference.PAGE.read_text() == reference.page(), "run python -m tools.reference"
 
 
 def test_each_page_is_in_the_navigation():

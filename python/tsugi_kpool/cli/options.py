@@ -88,7 +88,7 @@ def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = (
             more |= {"type": option.read, "choices": option.choices, "metavar": option.metavar}
             more |= {"nargs": "+"} if isinstance(field.default, tuple) else {}
         default = " ".join(field.default) if isinstance(field.default, tuple) else field.default
-        shown = "" if default is None or default is False else f" (default: {default})"
+        shown = "" if default is None or default is False or default == "" else f" (default: {default})"
         title = "" if names else option.group
         group = groups[title] = groups.get(title) or parser.add_argument_group(title)
         group.add_argument(flag, help=(option.help + shown).replace("%", "%%"), **more)

@@ -49,9 +49,9 @@ class FinetuneConfig:
     report_to: Sequence[str] = _option((), "", "trackers of Trainer, such as tensorboard or wandb", str, "NAME")
     push_to_hub: str | None = _option(None, "", "upload the adapter to this Hub repository; a new one is private", str, "OWNER/NAME")
 
-    max_length: int = _option(1024, "data", "tokens per example", readers.length, "N")
-    columns: Mapping[str, str] | None = _option(None, "data", "such as question=Frage,answer=Antwort, or question=1,answer=2 without a header", readers.column_names, "FIELD=NAME,...")
-    encoding: str | None = _option(None, "data", "of files that are not Unicode (default: detected)", readers.encoding, "NAME")
+    max_length: int = _option(1024, "data", "most tokens per example", readers.length, "N")
+    columns: Mapping[str, str] | None = _option(None, "data", "the columns to read, such as question=Frage,answer=Antwort, or question=1,answer=2 without a header", readers.column_names, "FIELD=NAME,...")
+    encoding: str | None = _option(None, "data", "encoding of files that are not Unicode (default: detected)", readers.encoding, "NAME")
     eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: 0.05, or 0 for a small table)", fraction, "X")
     eval_data: str | os.PathLike[str] | Iterable[Any] | None = _option(None, "data", "held-out data, instead of a share of DATA", str, "DATA")
     dataset_config: str | None = _option(None, "data", "configuration of a Hub data set", str, "NAME")
@@ -65,7 +65,7 @@ class FinetuneConfig:
     lora_target_modules: Sequence[str] = _option(("all-linear",), "model", "layers of the language model to adapt", str, "NAME")
     use_dora: bool = _option(False, "model", "train DoRA")
     load_in_4bit: bool = _option(False, "model", "quantize the model to NF4 (QLoRA); needs bitsandbytes")
-    dtype: str | None = _option(None, "model", "of the base model (default: the fastest)", choices=readers.DTYPES)
+    dtype: str | None = _option(None, "model", "dtype of the base model (default: the fastest)", choices=readers.DTYPES)
     use_cpu: bool = _option(False, "model", "ignore GPUs")
     trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
 

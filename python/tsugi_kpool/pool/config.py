@@ -68,6 +68,7 @@ class KPoolLoraConfig(LoraConfig):
     Args:
         r: The LoRA rank of each adapter.
         lora_alpha: Each adapter is scaled by lora_alpha / r, or by lora_alpha / sqrt(r) with ``use_rslora``.
+        target_modules: The layers to adapt, as in ``LoraConfig``.
         n_adapters: N, the number of adapters.
         k_active: K, the number of active adapters in a step.
         all_learn: Train all N adapters with local SGD, and synchronize K at a time. The trigger, HOLD and sideband fields
@@ -78,8 +79,7 @@ class KPoolLoraConfig(LoraConfig):
             ``"buffer_convergence"`` accumulates them (HOLD) until the trigger sends them (FIRE).
         buffer_capacity: The number of held steps that forces a FIRE; at least 2.
         buffer_convergence_eps: The threshold of ``trigger="variance"``, in squared gradient units.
-        trigger: ``"variance"``, ``"steps"`` (the best of these in our benchmarks) or ``"noise_scale"``. ``"relative"`` is
-            kept for existing pools.
+        trigger: ``"variance"``, ``"steps"`` (recommended), ``"noise_scale"`` or, for existing pools, ``"relative"``.
         hold_steps: For ``trigger="steps"``: steps per FIRE at the peak learning rate. It grows as the rate decays.
         max_mbit_s: A limit on this process's mean upload rate, in Mbit/s, which extends HOLD. The slowest rank decides.
         fire_cost: For ``trigger="noise_scale"``: the time of a sync divided by the time of a step.
