@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import maturin
@@ -76,7 +78,9 @@ def test_native_build_borrows_torch_without_its_dependencies(host, monkeypatch, 
         assert Path(seen["CARGO_TARGET_DIR"]).parent.is_dir()
 
     monkeypatch.setattr(backend.importlib.util, "find_spec", lambda name: None)
-    monkeypatch.setattr(subprocess, "run", lambda command: pip.extend(command) or subprocess.CompletedProcess([], 0))
+    monkeypatch.setattr(
+        subprocess, "run", lambda command, env: pip.extend(command) or subprocess.CompletedProcess([], 0)
+    )
     monkeypatch.setattr(maturin, "build_wheel", build_wheel)
     backend.build_wheel("dist")
     assert "--no-deps" in pip and "torch==2.11.0" in pip
@@ -84,3 +88,21 @@ def test_native_build_borrows_torch_without_its_dependencies(host, monkeypatch, 
     assert seen["arguments"] == (["--features", "extension"] if build == "cpu" else [])
     packages = pip[pip.index("--target") + 1]
     assert seen["PYTHONPATH"].endswith(packages) and not Path(packages).parent.exists()
+
+
+@pytest.mark.parametrize(
+    "arguments, variables, index, extra",
+    [
+        ("", {}, None, None),
+        ("-i https://a/simple", {"PIP_INDEX_URL": "https://b"}, "https://a/simple", None),
+        ("--index-url=https://a --extra-index-url https://b --index c=https://c", {}, "https://a", "https://b https://c"),
+        ("", {"UV_DEFAULT_INDEX": "mirror=https://a", "UV_INDEX": "https://b c=https://c"}, "https://a", "https://b https://c"),
+        ("", {"UV_INDEX_URL": "https://a", "PIP_INDEX_URL": "https://b"}, None, None),
+    ],
+)  # fmt: skip
+def test_build_uses_the_index_of_its_installer(arguments, variables, index, extra):
+    build = "import json, tsugi_build; print(json.dumps(tsugi_build.index_settings()))"
+    installer = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {build!r}])"
+    command, folder = [sys.executable, "-c", installer, *arguments.split()], Path(backend.__file__).parent
+    settings = json.loads(subprocess.check_output(command, cwd=folder, env=variables))
+    assert (settings.get("PIP_INDEX_URL"), settings.get("PIP_EXTRA_INDEX_URL")) == (index, extra)

@@ -66,6 +66,32 @@ def build_tools(build: str) -> list[str]:
     return ([] if "TORCH_DIR" in os.environ else torch) + (compiler if build == "cuda" else [])
 
 
+def _installers_arguments() -> list[str]:
+    """Return the command line of the process that runs this build, which is pip or uv."""
+    try:
+        return os.fsdecode(Path(f"/proc/{os.getppid()}/cmdline").read_bytes()).split("\0")
+    except OSError:
+        return []
+
+
+def index_settings() -> dict[str, str]:
+    """Return the variables that give pip the installer's index. pip reads its own variables and config files anyway.
+
+    Installers do not tell a build backend their index. As in both of them, the command line wins over the environment.
+    """
+    arguments, settings = " ".join(_installers_arguments()), {}
+    for variable, flags, names in (
+        ("PIP_INDEX_URL", "-i|--index-url|--default-index", ("UV_DEFAULT_INDEX", "UV_INDEX_URL")),
+        ("PIP_EXTRA_INDEX_URL", "--extra-index-url|--index", ("UV_INDEX", "UV_EXTRA_INDEX_URL")),
+    ):
+        given = re.findall(rf" (?:{flags})[ =](\S+://\S+)", arguments)
+        if not given and variable not in os.environ:
+            given = [url for name in names for url in os.environ.get(name, "").split()]
+        if urls := [re.sub(r"^[\w.-]+=", "", url) for url in given]:  # uv allows NAME=URL
+            settings[variable] = urls[0] if variable == "PIP_INDEX_URL" else " ".join(urls)
+    return settings
+
+
 @contextlib.contextmanager
 def _temporary_tools(build: str) -> Iterator[None]:
     """Provide :func:`build_tools` and cargo's build directory, and delete both before the installer unpacks torch.
@@ -78,7 +104,9 @@ def _temporary_tools(build: str) -> Iterator[None]:
     with tempfile.TemporaryDirectory(prefix="tsugi-kpool-") as folder:
         packages = os.path.join(folder, "packages")
         pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-compile", "--target", packages]
-        if (tools := build_tools(build)) and subprocess.run([*pip, *tools]).returncode:
+        if (tools := build_tools(build)) and subprocess.run(
+            [*pip, *tools], env=os.environ | index_settings()
+        ).returncode:
             raise SystemExit(f"pip could not download {' '.join(tools)}; to use a mirror, set PIP_INDEX_URL")
         environment = {
             "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), packages))),  # for build.rs
