@@ -28,7 +28,7 @@ from torch import Tensor
 from benches import measure
 from tsugi_kpool import _native, ops, use_backend
 from tsugi_kpool.backend import quantized
-from tsugi_kpool.cli.workload import Data, packaged_text, read, silence_transformers
+from tsugi_kpool.cli.workload import packaged_text, read, silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
 #: 2 of the 16 layers of Llama-3.2-1B and the same share of its vocabulary, with random weights.
@@ -175,28 +175,11 @@ def gemm(seconds: float) -> Iterator[dict[str, Any]]:
         yield {"workload": "gemm", "contender": name, **row}
 
 
-def held_out_loss(name: str, seed: int, count: int, tokens: Tensor) -> dict[str, Any]:
-    """Train on Hamlet with AdamW, 128 tokens per step."""
-    contender, data = Contender.named(name, "full", seed), Data(tokens, batch=1, length=128, seed=seed)
-    optimizer = torch.optim.AdamW([p for p in contender.model.parameters() if p.requires_grad], lr=3e-4)
-    for ids in data.batches(count):
-        contender.step({"input_ids": ids, "labels": ids})
-        optimizer.step()
-    return {
-        "workload": f"{count} steps",
-        "contender": name,
-        "seed": seed,
-        "held_out": data.held_out_loss(contender.model),
-    }
-
-
 def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
     names, tokens = ["peft float32", "tsugi bfloat16", "tsugi float32"], text_tokens()
     for workload in o.workloads:
         if workload == "gemm":
             yield from gemm(o.seconds / 5)
-        elif workload == "loss":
-            yield from (held_out_loss(name, seed, o.steps, tokens) for seed in o.seeds for name in names)
         else:
             native = o.emulated or _native.build_info()["torch_bfloat16_product_is_fast"]
             eager = names + ["peft bfloat16"] * bool(native)
@@ -208,11 +191,9 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 def main(arguments: list[str] | None = None) -> None:
     parser = measure.make_parser("step", __doc__, seconds=60.0)
-    parser.add_argument("--workloads", nargs="+", default=[*WORKLOADS, "gemm"], choices=[*WORKLOADS, "gemm", "loss"])
+    parser.add_argument("--workloads", nargs="+", default=[*WORKLOADS, "gemm"], choices=[*WORKLOADS, "gemm"])
     parser.add_argument("--compile", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--emulated", action="store_true", help="time PEFT in bfloat16 even if this CPU emulates it")
-    parser.add_argument("--steps", type=int, default=200, help="training steps of the workload 'loss'")
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1], help="seeds of the workload 'loss'")
     o = parser.parse_args(arguments)
     silence_transformers()
     with warnings.catch_warnings(), torch._dynamo.config.patch(recompile_limit=64):
