@@ -164,6 +164,27 @@ def test_hooks_see_the_padded_batch():
     assert "a hook (" in str(compare(model, chats(), packing=True)) and set(shapes) == {(5, 24)}
 
 
+@pytest.mark.parametrize("how", ["in place", "wrapped", "forward"])
+@pytest.mark.parametrize("packing", [None, True])
+def test_decoder_with_a_compiled_layer_is_not_packed(how, packing):
+    model, options = adapted(), dict(backend="aot_eager")
+    batch = (
+        chats() if packing else {name: chats()[name][[0, 0]] for name in ("input_ids", "labels")} | {"use_cache": False}
+    )
+    want, want_gradient = step(model, batch)
+    report, layers = use_backend(model, packing=packing), model.get_base_model().model.layers
+    if how == "in place":
+        layers[1].compile(**options)
+    elif how == "wrapped":
+        layers[1] = torch.compile(layers[1], **options)
+    else:
+        layers[1].self_attn.forward = torch.compile(layers[1].self_attn.forward, **options)
+    got, got_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < 2e-5 and error(got_gradient, want_gradient) < 2e-5
+    assert report.packed_share == 1 and "is compiled" in str(report)
+    torch.compiler.reset()
+
+
 def test_adapters_per_sample_stay_with_their_rows():
     model, names = adapted(), ["default", "__base__", "default", "__base__", "default"]
     with adapter_rows(model, names):

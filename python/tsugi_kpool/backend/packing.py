@@ -33,10 +33,8 @@ _UNUSED = ("labels", "shift_labels", "num_items_in_batch", "cu_seq_lens_q", "cu_
 #: Hooks that treat all tokens alike, by a part of their function's qualified name.
 _HARMLESS_HOOKS = ("make_inputs_require_grad", "output_capturing_hook", "FSDPState", "_register_group_forward_hooks")
 _HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
-#: The fields of a config that make the decoder's layers random.
-_RATE = re.compile("(?!classifier|summary).*(dropout|jitter)")
-#: The share of the positions from which packing pays for the copies that torch's attention then needs.
-_MIN_SAVING = 0.1
+_RATE = re.compile("(?!classifier|summary).*(dropout|jitter)")  # the fields of a config that make the layers random
+_MIN_SAVING = 0.1  # the share of the positions from which packing pays for the copies that torch's attention then needs
 
 
 def is_decoder(cls: type) -> bool:
@@ -78,6 +76,8 @@ def refuse_model(decoder: Any) -> str | None:
     if not (text._supports_attention_backend and all(map(_uses_only_sdpa, attending))):
         return "the model has attention or positions of its own"
     for own in (module.__dict__ for module in modules if module is not decoder):
+        if own.get("_compiled_call_impl") or hasattr(own.get("forward"), "_torchdynamo_orig_callable"):
+            return "a module of the decoder is compiled"
         for hook in (hook for kind in _HOOKS if own[kind] for hook in own[kind].values()):
             name = getattr(hook, "__qualname__", None) or type(hook).__name__
             if not any(part in name for part in _HARMLESS_HOOKS):
