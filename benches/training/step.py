@@ -37,8 +37,11 @@ LLAMA_1B |= dict(num_hidden_layers=2, vocab_size=128256 // 8, tie_word_embedding
 #: Tokens in each padded row. The first third of a row is the prompt and has no labels.
 LENGTHS = (192, 128, 96, 48)
 WORKLOADS = ("full", "long", "padded", "1b", "nf4")
+OPTIONAL = ("tsugi float32", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
 #: Largest relative error of the LoRA gradients against PEFT in float32. PEFT's own bfloat16 gradients are off by 0.1 to 0.3.
 TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
+#: The same for quantized models, whose input gradients use int8 in float32 too.
+INT8_TOLERANCE = 5e-2
 
 
 def text_tokens(model: str = MODEL) -> Tensor:
@@ -144,7 +147,8 @@ def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> It
     for name, (own_loss, own) in answers.items():
         errors[name] = float((own - gradient).norm() / gradient.norm())
         measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
-        measure.check(name, {"gradient": own}, {"gradient": gradient}, TOLERANCE[getattr(torch, name.split()[1])])
+        limit = max(TOLERANCE[getattr(torch, name.split()[1])], INT8_TOLERANCE * (workload == "nf4"))
+        measure.check(name, {"gradient": own}, {"gradient": gradient}, limit)
 
     def timed(call: Callable[[Contender, Any], Tensor], among: list[str], **options: Any) -> dict[str, dict[str, Any]]:
         calls = {name: lambda name=name: call(contenders[name], batch) for name in among}
@@ -186,13 +190,15 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
             fastest = "peft bfloat16" if native and not o.emulated else "peft float32"
             compiled = [f"{name} compiled" for name in (fastest, "tsugi bfloat16") if o.compile]
             torch.compiler.reset()
-            yield from steps(workload, [*eager, "tsugi bfloat16 int8", *compiled], tokens, o.seconds)
+            chosen = [*eager, "tsugi bfloat16 int8", *compiled]
+            yield from steps(workload, [name for name in chosen if name not in o.without], tokens, o.seconds)
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = measure.make_parser("step", __doc__, seconds=60.0)
     parser.add_argument("--workloads", nargs="+", default=[*WORKLOADS, "gemm"], choices=[*WORKLOADS, "gemm"])
     parser.add_argument("--compile", action=argparse.BooleanOptionalAction, default=True)
+    parser.add_argument("--without", nargs="+", default=[], choices=OPTIONAL, metavar="NAME", help="contenders to skip")
     parser.add_argument("--emulated", action="store_true", help="time PEFT in bfloat16 even if this CPU emulates it")
     o = parser.parse_args(arguments)
     silence_transformers()
