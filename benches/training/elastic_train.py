@@ -98,6 +98,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--keep", type=Path, help="a new folder for the machines' logs and results")
     parser.add_argument("--json", type=Path, help="output file for the results")
     o = parser.parse_args(arguments)
+    torch.set_num_threads(1)  # the coordinator shares the cores with the machines
     with tempfile.TemporaryDirectory() as temporary:
         (folder := (o.keep or Path(temporary)).resolve()).mkdir(exist_ok=True)
         write_rows(folder, o.rows, False)
