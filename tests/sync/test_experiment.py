@@ -53,7 +53,7 @@ OTHERS = {
 def test_other_experiment_is_refused_by_name_whatever_its_clock(world, tmp_path, reason, skew, monkeypatch):
     live, other = bound(tmp_path), bound(tmp_path, **OTHERS[reason])
     monkeypatch.setattr(
-        "benches.training.simulated.Process.unix_time", lambda self: world.now + skew * (self is other.process)
+        "support.simulated.Process.unix_time", lambda self: world.now + skew * (self is other.process)
     )
     run(world, live, other, delays=(0, 2))
     assert reason in str(other.error) and live.error is None and len(live.rates) == 30
