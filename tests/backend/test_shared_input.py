@@ -297,6 +297,20 @@ def test_retained_gradient_is_not_overwritten(calls):
         calls.assert_added_in_place(1)
 
 
+@pytest.mark.parametrize("order", [(True, False), (False, True)])
+def test_retained_gradient_is_recognized_with_and_without_dynamo(calls, order):
+    """Dynamo's frame evaluation adds a reference to every argument, just as a hook does that retains it."""
+    autograd.unshared_refcounts.cache_clear()
+    for is_evaluating in order:
+        before = torch._C._dynamo.eval_frame.set_eval_frame(False if is_evaluating else None)
+        try:
+            calls.clear()
+            test_retained_gradient_is_not_overwritten(calls)
+            compare(calls, 2)
+        finally:
+            torch._C._dynamo.eval_frame.set_eval_frame(before)
+
+
 def test_input_reused_across_passes(calls):
     """Each pass builds and frees its own graph."""
     model, found = adapted(), []

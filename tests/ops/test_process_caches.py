@@ -32,7 +32,7 @@ class KeepingFunctionMode(Keeping, TorchFunctionMode):
 @pytest.mark.parametrize(
     ("cached", "arguments"),
     [
-        (autograd.unshared_refcounts, ()),
+        (autograd.unshared_refcounts, (0,)),
         (dora._probe, (8, torch.float32)),
         (fingerprint._columns, (torch.device("cpu"),)),
     ],

@@ -52,9 +52,7 @@ OTHERS = {
 @pytest.mark.parametrize("skew", [-86400, 86400])
 def test_other_experiment_is_refused_by_name_whatever_its_clock(world, tmp_path, reason, skew, monkeypatch):
     live, other = bound(tmp_path), bound(tmp_path, **OTHERS[reason])
-    monkeypatch.setattr(
-        "support.simulated.Process.unix_time", lambda self: world.now + skew * (self is other.process)
-    )
+    monkeypatch.setattr("support.simulated.Process.unix_time", lambda self: world.now + skew * (self is other.process))
     run(world, live, other, delays=(0, 2))
     assert reason in str(other.error) and live.error is None and len(live.rates) == 30
 

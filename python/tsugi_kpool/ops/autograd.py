@@ -96,14 +96,15 @@ def must_be_composed(grad, grad_of_h) -> bool:
     return twice or transformed() or torch._C._functorch.is_legacy_batchedtensor(grad)
 
 
-def refcounts(tensor) -> tuple[int, int]:
-    """Return a tensor's Python and C++ reference counts."""
-    return sys.getrefcount(tensor), tensor._use_count()
+def is_unshared(grad) -> bool:
+    """Return whether an incoming gradient may be overwritten, because no hook or mode has retained it."""
+    per_call = (lambda x: sys.getrefcount(x))(object())  # which is higher while torch.compile evaluates frames
+    return (sys.getrefcount(grad), grad._use_count()) == unshared_refcounts(per_call) and not in_dispatch_mode()
 
 
 @cached_for_process
-def unshared_refcounts() -> tuple[int, int]:
-    """Return :func:`refcounts` of an incoming gradient that no hook has retained. It depends on the Python version."""
+def unshared_refcounts(per_call: int) -> tuple[int, int]:
+    """Return the Python and C++ reference counts that :func:`is_unshared` expects. ``per_call`` is the cache's key."""
     found = []
 
     class Probe(torch.autograd.Function):
@@ -113,7 +114,7 @@ def unshared_refcounts() -> tuple[int, int]:
 
         @staticmethod
         def backward(ctx, grad):
-            found.append(refcounts(grad))
+            found.append((lambda x: (sys.getrefcount(x), x._use_count()))(grad))  # one call deep, like is_unshared
             return grad.clone()
 
     with torch.enable_grad():
@@ -185,9 +186,7 @@ class _LoraApply(torch.autograd.Function):
         if grad is None and grad_of_h is None:
             return (None, onto, None, None, None, None, None, *none, *none)
         composed = must_be_composed(grad, grad_of_h)
-        in_place = (
-            not composed and onto is not None and refcounts(onto) == unshared_refcounts() and not in_dispatch_mode()
-        )
+        in_place = not composed and onto is not None and is_unshared(onto)
         if composed:
             dx, dA, dB, dw = _LoraApply._composed(ctx, grad, grad_of_h)
         else:
@@ -289,7 +288,7 @@ class _SharedShrink(torch.autograd.Function):
             dA = [] if x is None else reference.grad_A(grad, x, [a.shape[0] for a in A], A[0].dtype, 0.0, None)
             dx = dx if onto is None else dx + onto
         else:
-            in_place = onto is not None and refcounts(onto) == unshared_refcounts() and not in_dispatch_mode()
+            in_place = onto is not None and is_unshared(onto)
             dx = onto if in_place else grad.new_empty((*grad.shape[:-1], A[0].shape[1]), dtype=ctx.x_dtype)
             dA = native(overload("_lora_shrink_backward_"), dx, in_place, grad, x, A)
             dx = dx if in_place or onto is None else dx + onto
@@ -329,9 +328,7 @@ class _LoraExpand(torch.autograd.Function):
             dB = of_B or dB
         dx = onto
         if need_x and weight is not None:
-            in_place = (
-                not composed and onto is not None and refcounts(onto) == unshared_refcounts() and not in_dispatch_mode()
-            )
+            in_place = not composed and onto is not None and is_unshared(onto)
             if in_place and onto.is_contiguous():
                 onto.view(-1, onto.shape[-1]).addmm_(grad.reshape(-1, grad.shape[-1]), weight)
             else:
