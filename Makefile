@@ -66,7 +66,7 @@ run: ready
 test: lint
 	cargo test --quiet --workspace --features executor,cuda
 	$(PYTEST) -m "not long"
-	$(PY) tests/peft_suite/run.py --every 7
+	$(PY) tests/peft_suite/run.py --every 13
 
 # What `make test` leaves out.
 test-long: lint-all build/seaweedfs build/ollama build/ray test-peft

@@ -82,6 +82,7 @@ def draw_config(rng: random.Random, has_full_tensors: bool) -> dict:
     return config if has_full_tensors else config | dict(bias="none", modules_to_save=None)
 
 
+@pytest.mark.long("dozens of random configs")
 @pytest.mark.parametrize("seed", range(40))
 def test_random_configs_give_pefts_sum(seed, tmp_path):
     rng = random.Random(seed)

@@ -243,6 +243,7 @@ print("as it was")
 """
 
 
+@pytest.mark.long("a new process imports transformers")
 def test_missing_native_library():
     command = [sys.executable, "-W", "ignore", "-c", WITHOUT_LIBRARY]
     done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True)

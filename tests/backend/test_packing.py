@@ -164,6 +164,7 @@ def test_hooks_see_the_padded_batch():
     assert "a hook (" in str(compare(model, chats(), packing=True)) and set(shapes) == {(5, 24)}
 
 
+@pytest.mark.long("compiles a decoder layer")
 @pytest.mark.parametrize("how", ["in place", "wrapped", "forward"])
 @pytest.mark.parametrize("packing", [None, True])
 def test_decoder_with_a_compiled_layer_is_not_packed(how, packing):

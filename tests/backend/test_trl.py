@@ -44,6 +44,7 @@ def train(method, backend, folder, checkpointing):
     return weights() - before, report
 
 
+@pytest.mark.long("trains with each of TRL's trainers twice")
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize("method", METHODS)
 def test_trainer_learns_the_same_adapter(method, checkpointing, tmp_path, device_kind):  # noqa: F811

@@ -40,6 +40,7 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.long("runs the whole demo")
 def test_backends_agree_and_all_outputs_are_written(run):
     status, printed, out = run("--experts", "4")
     assert status == 0, printed.err

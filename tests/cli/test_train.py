@@ -79,6 +79,7 @@ def test_trains_an_adapter_that_peft_loads_and_merges_it(model, capsys):
     assert not torch.allclose(merged, tiny_model()(ids).logits, atol=0.1)
 
 
+@pytest.mark.long("several runs of train")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkeypatch, capsys):
     assert main(command(model, "--max-steps", "12", "--out", "whole")) == 0
@@ -100,6 +101,7 @@ def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkey
     assert held_out_losses() == held_out_losses("whole")
 
 
+@pytest.mark.long("several runs of train")
 def test_finished_run_is_kept_extended_or_overwritten(model, capsys):
     assert main(command(model, "--max-steps", "2")) == 0
     weights = Path("adapter/adapter_model.safetensors").read_bytes()
@@ -123,6 +125,7 @@ def test_checkpoints_are_saved_on_a_timer(model, monkeypatch):
     assert sorted(os.listdir("adapter/checkpoints")) == ["checkpoint-2", "checkpoint-3"]
 
 
+@pytest.mark.long("several runs of train")
 @pytest.mark.parametrize(
     "options",
     [
@@ -270,6 +273,7 @@ def test_torchrun_stops_together_and_resumes(model):
     assert "20 steps of 8 examples" in result.stdout and after < before / 2
 
 
+@pytest.mark.long("several runs of train")
 def test_config_file_repeats_the_run_from_any_directory(model, monkeypatch, capsys):
     Path("run.yaml").write_text(
         f"model: {model}\ndata: qa.csv\nlr: 1e-2\nmax-steps: 9\nuse_cpu: true\ncolumns: {{answer: Answer}}"
@@ -315,6 +319,7 @@ def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypat
     assert "Traceback" in Path(err.split()[-1]).read_text()
 
 
+@pytest.mark.long("several runs of train")
 def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_path, monkeypatch, capsys):
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef", state=tmp_path / "state")
     arguments = command(model, "--max-steps", "8", "--coordinator", address := f"127.0.0.1:{server.port}#{key.hex()}")

@@ -157,6 +157,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.long("serves and probes a model for each case")
 @pytest.mark.parametrize("what", FAULTS)
 def test_fault_is_diagnosed(what, folder, probes, capsys):
     """The server's weights are quantized to 8 bits, which is not a fault."""
@@ -454,6 +455,7 @@ with llama.llama_server(pathlib.Path("model.gguf"), "base", {"mine": pathlib.Pat
 """
 
 
+@pytest.mark.long("serves and probes a model for each case")
 @pytest.mark.parametrize("number, stubborn", [(signal.SIGTERM, ""), (signal.SIGHUP, ""), (signal.SIGTERM, "yes")])
 def test_llama_server_stops_with_the_command(tmp_path, number, stubborn):
     (tmp_path / "llama-server").write_text(f"#!{sys.executable}{FAKE_LLAMA_SERVER}")

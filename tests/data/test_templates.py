@@ -85,6 +85,7 @@ def inference_prompt(tokenizer, history, **variables):
     return tokenizer.apply_chat_template(history, add_generation_prompt=True, **variables)["input_ids"]
 
 
+@pytest.mark.long("every rule on every chat template")
 @pytest.mark.parametrize("name", NAMES)
 def test_rule_holds(name):
     for kind, (messages, expected) in CONVERSATIONS.items():

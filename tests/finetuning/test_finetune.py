@@ -51,6 +51,7 @@ def test_returns_a_result_and_leaves_no_trace(train, capfd):
     assert result.warnings == ["skipped 1 row: empty answer (row 17)"]
 
 
+@pytest.mark.long("several runs of finetune")
 def test_every_kind_of_data_gives_the_same_adapter_and_a_config_that_repeats_it(train):
     datasets = pytest.importorskip("datasets")
     rows = [{"Frage": row["question"], "Antwort": row["answer"]} for row in facts(16)]
@@ -116,6 +117,7 @@ def test_failed_answers_are_listed_with_advice(train, capsys):
     assert "train longer: repeat the command with --max-steps 100" in capsys.readouterr().out
 
 
+@pytest.mark.long("several runs of finetune")
 def test_identity_does_not_depend_on_the_date(train, monkeypatch):
     def on_day(day, **fields):
         class Clock(datetime.datetime):
@@ -189,6 +191,7 @@ def fail_from(monkeypatch, step, failure):
     monkeypatch.setattr(batches.Collator, "losses", failing)
 
 
+@pytest.mark.long("several runs of finetune")
 @pytest.mark.parametrize(
     "error", [torch.OutOfMemoryError("CUDA"), RuntimeError("MPS backend out of memory"), MemoryError()]
 )
@@ -207,6 +210,7 @@ def test_out_of_memory_saves_a_checkpoint(train, monkeypatch, error):
     torch.testing.assert_close(weights(), weights("whole"))
 
 
+@pytest.mark.long("several runs of finetune")
 def test_nan_loss_saves_the_last_good_weights(train, monkeypatch):
     train(out="good", lr_scheduler_type="constant")
     with monkeypatch.context() as patch, pytest.raises(FinetuneError, match="nan at step 5.* step 3 is saved"):
@@ -249,6 +253,7 @@ def test_incomplete_model_folder(train, removed, message):
         train("base")
 
 
+@pytest.mark.long("several runs of finetune")
 @pytest.mark.parametrize("template", ["plain", "own.jinja", "donor"])
 def test_chat_template_is_replaced_and_saved(train, template):
     Path("own.jinja").write_text(own := TEMPLATE.replace("<end>", "!<end>"))

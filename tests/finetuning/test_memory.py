@@ -40,6 +40,7 @@ def test_plan_follows_the_free_memory(train, monkeypatch):
     assert_same_adapter("tight", "roomy")
 
 
+@pytest.mark.long("several runs of finetune")
 @pytest.mark.parametrize(
     ("fits", "last"),
     [(lambda rows, _: rows == 1, (1, False)), (lambda rows, is_checkpointed: is_checkpointed, (1, True))],
@@ -53,6 +54,7 @@ def test_out_of_memory_is_tried_again_with_less(train, monkeypatch, fits, last):
     assert_same_adapter("retried", "whole")
 
 
+@pytest.mark.long("several runs of finetune")
 def test_gradients_of_a_failed_attempt_are_dropped(train, monkeypatch):
     train(out="whole", micro_batch_tokens=40)
     calls = iter(range(1000))

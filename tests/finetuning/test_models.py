@@ -41,6 +41,7 @@ def train_and_compare(train, name, model_fields=None, **fields):
     return result, list(load_file("adapter/adapter_model.safetensors"))
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.parametrize("name", [n if n in SHORT else pytest.param(n, marks=LONG) for n in [*TEXT, *MULTIMODAL]])
 def test_defaults_train_every_architecture(train, name):
     result, keys = train_and_compare(train, name)
@@ -49,6 +50,7 @@ def test_defaults_train_every_architecture(train, name):
     assert result.warnings == [] or all("rope_parameters" in warning for warning in result.warnings)
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.parametrize(
     "name",
     [
@@ -61,6 +63,7 @@ def test_usual_names_adapt_attention_and_experts(train, name):
     assert any("q_proj" in key for key in keys) and any("experts" in key for key in keys)
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.parametrize("name", ["gemma4", "phi3"])
 def test_usual_names_on_other_layouts(train, name):
     result, keys = train_and_compare(train, name, lora_target_modules=USUAL)
@@ -70,6 +73,7 @@ def test_usual_names_on_other_layouts(train, name):
     )
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.parametrize("fields", [{"lora_dropout": 0.05}, {"use_dora": True}], ids=["dropout", "dora"])
 def test_experts_are_left_out_where_peft_cannot_adapt_them(train, fields):
     result, keys = train_and_compare(train, "qwen3_next", **fields)
@@ -77,6 +81,7 @@ def test_experts_are_left_out_where_peft_cannot_adapt_them(train, fields):
     assert any("shared_expert.down_proj" in key for key in keys) and not any(".experts" in key for key in keys)
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings")
 @pytest.mark.parametrize("more", [["lm_head"], ["lm_head", "embed_tokens"]])
 @pytest.mark.parametrize(("name", "tied"), [("llama", False), ("llama", True), ("gemma3", True)])
@@ -141,6 +146,7 @@ def test_end_token_that_the_model_never_learned_is_replaced(train):
     )
 
 
+@pytest.mark.long("trains models of many architectures")
 @pytest.mark.parametrize("name", ["llama", "qwen3_moe", "mixtral"])
 def test_default_adapter_starts_as_plain_pefts(train, name):
     train(save_model("base", name), max_steps=1, warmup_steps=1)  # the first step's learning rate is 0

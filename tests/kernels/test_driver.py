@@ -39,6 +39,7 @@ def outcomes(tmp_path_factory):
     return json.loads(run(tmp_path_factory.mktemp("devices"), "-m", "support.driver_checks"))
 
 
+@pytest.mark.long("builds the mock driver, and runs every check on it")
 @pytest.mark.parametrize("check", CHECKS)
 def test_with_a_driver(outcomes, check):
     assert outcomes[check] is None, outcomes[check]

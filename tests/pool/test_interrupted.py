@@ -107,6 +107,7 @@ MODES = {
 }
 
 
+@pytest.mark.long("interrupts a step at many lines")
 @pytest.mark.parametrize("name", MODES)
 def test_step_is_atomic(name):
     whole = Run(MODES[name])

@@ -110,6 +110,7 @@ def test_merge_matches_whole_pool():
     assert relative_error(logits(model.merge_and_unload()), expected) < 1e-5
 
 
+@pytest.mark.long("every layout of experts")
 @pytest.mark.parametrize("mode", ["concat", "svd", "per_adapter"])
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "llama4"])
 def test_export_matches_in_plain_peft(family, mode, plain, tmp_path):

@@ -211,6 +211,7 @@ def test_manual_pool_with_config(tmp_path):
 # ---- checkpoints and evaluation --------------------------------------------------------------------------------------
 
 
+@pytest.mark.long("several runs of Trainer")
 @pytest.mark.parametrize(
     "settings", [HELD, NEVER_BELOW | dict(routing_strategy="loss_aware")], ids=["planned", "stepwise"]
 )

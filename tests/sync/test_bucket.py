@@ -524,6 +524,7 @@ def store(server, configure) -> BucketStore:
     return BucketStore(server.url(f"tests/{secrets.token_hex(4)}"))
 
 
+@pytest.mark.long("waits for the store's probe and retries")
 @real_store
 def test_objects_round_trip(store):
     check_conditional_writes(store)
@@ -539,6 +540,7 @@ def test_objects_round_trip(store):
     assert store.get("log/0", 10) is None
 
 
+@pytest.mark.long("waits for the store's probe and retries")
 @real_store
 def test_racing_creates_have_one_winner(store):
     def race(name: str) -> None:
@@ -594,6 +596,7 @@ def test_forked_child_can_use_the_store(store):
     assert sorted(store.list("log")) == ["inherited", "own", "parent"]
 
 
+@pytest.mark.long("waits for the store's probe and retries")
 @real_store
 def test_outage_is_transient_and_loses_nothing(server, store, monkeypatch):
     assert store.put("kept/0", b"kept", exclusive=True)

@@ -66,6 +66,7 @@ def test_rows_of_a_dead_worker_are_trained_by_another(trainer_world, tmp_path, d
     assert dies_at > 5 or mean_size(survivor) == 8
 
 
+@pytest.mark.long("long runs in simulated time")
 @pytest.mark.parametrize("count, fixed, grows", [(960, 1.0, True), (320, 1.0, False), (960, 0.02, False)])
 def test_batch_grows_only_in_a_long_run_of_inefficient_shares(trainer_world, tmp_path, caplog, count, fixed, grows):
     workers, used = [worker(tmp_path, count, cost=0.02, fixed=fixed, lr_scheduler_type="constant") for _ in "ab"], []
@@ -84,6 +85,7 @@ def test_batch_grows_with_more_workers_than_rows(trainer_world, tmp_path, caplog
     assert {mean_size(each) for each in workers} == {1} and "grown from 2 to about 4" in caplog.text
 
 
+@pytest.mark.long("long runs in simulated time")
 def test_batch_grows_on_a_link_that_is_too_slow_for_shorter_steps(trainer_world, tmp_path, caplog):
     trainer_world.latency_s = 1.5
     workers = run(trainer_world, *(worker(tmp_path, 3200, cost=0.02, logging_steps=1000) for _ in "ab"))

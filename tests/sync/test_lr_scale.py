@@ -142,6 +142,7 @@ def on_a_rank(rank, kind, lr_scaling):
     return displacement(lambda step, numel: gradient(step, rank, kind, numel), lr_scaling=lr_scaling, overlap=False)
 
 
+@pytest.mark.long("trains on several ranks, and with DDP")
 @pytest.mark.parametrize("ranks", [2, 4])
 def test_ranks_move_as_far_as_ddp(ranks):
     results = together(ranks, {(kind, how): (on_a_rank, kind, how) for kind in KINDS for how in (None, "none")})

@@ -122,6 +122,7 @@ def trained_by_two(tmp_path_factory):
     return folder, together(2, calls)
 
 
+@pytest.mark.long("trains each method on several ranks")
 @pytest.mark.parametrize("kind", KINDS)
 def test_ranks_end_equal_and_close_to_averaging_every_step(trained_by_two, kind):
     """Closest when everything is synchronized in every step, without overlap."""

@@ -73,6 +73,7 @@ def test_large_drift_fires_and_nothing_is_lost(embedded):
         assert_nothing_is_lost(workers)
 
 
+@pytest.mark.long("long runs in simulated time")
 @pytest.mark.parametrize("trigger", ["variance", "round_robin"])
 @pytest.mark.parametrize("count, compression", [(2, 100), (4, 100), (2, 400)])
 def test_traffic_follows_compression(trigger, count, compression):
