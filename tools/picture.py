@@ -12,24 +12,30 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
-STEP = RESULTS / "layers" / "step.json"
 LINKS = RESULTS / "sync" / "link-epyc"
 PICTURE = ROOT / "docs" / "pictures" / "measured.svg"
 
 WORKLOADS = {
     "full": "SmolLM2-135M",
+    "long": "SmolLM2-135M, 1,024 tokens",
     "padded": "SmolLM2-135M, padded",
     "1b": "Llama-3.2-1B layers",
     "nf4": "SmolLM2-135M, NF4",
 }
 OTHER_WORKLOADS = {"nf4 decode": "NF4, single-token decode", "gemm": "GEMM, 1024 × 2048 × 2048"}
-EAGER, COMPILED = "tsugi bfloat16", "tsugi bfloat16 compiled"
+EAGER = "tsugi bfloat16"
+#: The results of `benches step` by instruction set.
+CPUS = {"AVX2": "step-avx2", "AVX-512": "step"}
 METHODS = {"one adapter, DDP": "DDP", "one adapter, in parts": "Local SGD"}
 INK, GREY, BLUE, LIGHT_BLUE, PALE = "#1f2328", "#59636e", "#0969da", "#80b8f5", "#8c959f"
 
 
-def step_rows() -> dict[tuple[str, str], dict[str, Any]]:
-    return {(row["workload"], row["contender"]): row for row in json.loads(STEP.read_text())["rows"]}
+def layer_results(name: str) -> dict[str, Any]:
+    return json.loads((RESULTS / "layers" / f"{name}.json").read_text())
+
+
+def step_rows(name: str) -> dict[tuple[str, str], dict[str, Any]]:
+    return {(row["workload"], row["contender"]): row for row in layer_results(name)["rows"]}
 
 
 def throughputs() -> Iterator[tuple[str, str, float]]:
@@ -47,26 +53,70 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
+def step_table(
+    title: str, workloads: dict[str, str], columns: dict[str, tuple[str, str, str]], form: str = "{:.2f}×"
+) -> str:
+    """Each column is given by its result file, its contender and the key of its value."""
+
+    def cell(workload: str, name: str, contender: str, key: str) -> str:
+        row = step_rows(name).get((workload, contender))
+        return "" if row is None else form.format(row[key])
+
+    rows = [[label, *(cell(workload, *column) for column in columns.values())] for workload, label in workloads.items()]
+    return table([title, *columns], rows)
+
+
+def precision_table() -> str:
+    rows = []
+    for name in ("135m", "360m", "nf4", "gpt2"):
+        results = layer_results(f"precision-{name}")
+        exact = [row for row in results["rows"] if "before" in row]
+        before, after = (statistics.mean(row[key] for row in exact) for key in ("before", "loss"))
+        kept = (results["kept"].get(f"int8 {setting}") for setting in ("backward", "all"))
+        label = results["model"].split("/")[1] + ", NF4" * results["nf4"]
+        rows.append([label, str(len(exact)), f"{before:.3f} to {after:.3f}", *(f"{k:.1%}" if k else "" for k in kept)])
+    return table(["Base model", "Seeds", "Held-out loss in float32", "Default", "int8 forward"], rows)
+
+
+def trl_table(method: str) -> str:
+    untrained, *rows = layer_results(method.lower())["rows"]
+    cells = [
+        [
+            f"`{row['contender']}`",
+            f"{row['tokens_per_s']:.0f}",
+            f"{row['over_fastest_trl']:.2f}×",
+            f"{row['held_out']:.3f}",
+        ]
+        for row in rows
+    ]
+    return table([method, "Tokens/s", "Over fastest TRL", f"Held-out loss, from {untrained['held_out']:.3f}"], cells)
+
+
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
-    rows, benchmarks = step_rows(), ROOT / "docs" / "benchmark.md"
-
-    def cells(workloads: dict[str, str], contenders: Sequence[str], key: str, form: str) -> list[list[str]]:
-        return [
-            [label, *(form.format(rows[name, each][key]) if (name, each) in rows else "" for each in contenders)]
-            for name, label in workloads.items()
-            if (name, EAGER) in rows
-        ]
-
-    alike = cells(WORKLOADS, [EAGER, COMPILED], "speedup", "{:.2f}×")
-    mixed = cells(WORKLOADS, [EAGER], "over_fastest", "{:.2f}×")
-    header = ["Workload", "Both eager", "Both compiled", "Eager vs. fastest PEFT"]
-    yield ROOT / "README.md", table(header, [[*row, ratio] for row, (_, ratio) in zip(alike, mixed)])
-    header = ["Speedup over PEFT", "bfloat16", "float32", "bfloat16, compiled", "float32, compiled"]
-    contenders = [EAGER, "tsugi float32", COMPILED, "tsugi float32 compiled"]
-    yield benchmarks, table(header, cells(WORKLOADS | OTHER_WORKLOADS, contenders, "speedup", "{:.2f}×"))
-    header = ["Peak memory in MB, eager", "PEFT float32", "bfloat16", "float32"]
-    yield benchmarks, table(header, cells(WORKLOADS, ["peft float32", EAGER, "tsugi float32"], "peak_mb", "{:.0f}"))
+    benchmarks = ROOT / "docs" / "benchmark.md"
+    avx2, avx512, int8 = *CPUS.values(), f"{EAGER} int8"
+    columns = {
+        "AVX2": (avx2, EAGER, "speedup"),
+        "AVX2, over compiled PEFT": (avx2, EAGER, "over_fastest"),
+        "AVX-512": (avx512, EAGER, "speedup"),
+    }
+    yield ROOT / "README.md", step_table("Workload", WORKLOADS, columns)
+    columns = {
+        "Default": (avx2, EAGER, "speedup"),
+        "Two threads": (f"{avx2}-2-threads", EAGER, "speedup"),
+        "int8 forward": (avx2, int8, "speedup"),
+        "Over compiled PEFT": (avx2, EAGER, "over_fastest"),
+    }
+    yield benchmarks, step_table("Speedup with AVX2", WORKLOADS | OTHER_WORKLOADS, columns)
+    contenders = {"Default": EAGER, "int8 forward": int8, "float32": "tsugi float32"}
+    columns = {title: (avx512, contender, "speedup") for title, contender in contenders.items()}
+    yield benchmarks, step_table("Speedup with AVX-512", WORKLOADS | OTHER_WORKLOADS, columns)
+    names = ("peft float32", "peft bfloat16", "tsugi float32", EAGER)
+    columns = {each.replace("peft", "PEFT").removeprefix("tsugi "): ("step", each, "peak_mb") for each in names}
+    yield benchmarks, step_table("Peak memory in MB", WORKLOADS, columns, "{:.0f}")
+    yield benchmarks, precision_table()
+    yield from ((benchmarks, trl_table(method)) for method in ("SFT", "DPO"))
     shares = [[f"{method}, {link}", f"{share:.0%}"] for link, method, share in throughputs()]
     yield benchmarks, table(["Method, link and round trip", "Throughput"], shares)
 
@@ -89,20 +139,19 @@ def baseline(x: float, label: str) -> Iterator[str]:
 
 def speedup_panel() -> Iterator[str]:
     yield text(24, 34, "Training-step speedup, one LoRA adapter", size=15, bold=True)
-    yield text(24, 54, "bfloat16 model, over PEFT in its fastest dtype and the same mode", size=12, ink=GREY)
-    rows, zero, modes = step_rows(), 184, {EAGER: ("eager", BLUE), COMPILED: ("torch.compile", LIGHT_BLUE)}
-    speedups = {key: row["speedup"] for key, row in rows.items() if key[0] in WORKLOADS and key[1] in modes}
-    scale = 240 / max(speedups.values())
-    for i, name in enumerate(name for name in WORKLOADS if (name, EAGER) in rows):
-        yield text(zero - 8, 102 + 47 * i, WORKLOADS[name], "end")
-        for j, (contender, (_, fill)) in enumerate(modes.items()):
-            if speedup := speedups.get((name, contender)):
-                y = 80 + 47 * i + 19 * j
-                yield box(zero, y, scale * speedup, 17, fill)
-                yield text(zero + scale * max(speedup, 1) + 6, y + 13, f"{speedup:.2f}×", size=12, bold=True)
-    for x, (label, fill) in zip((24, 90), modes.values()):
+    yield text(24, 54, "bfloat16 model, over eager PEFT in its fastest dtype", size=12, ink=GREY)
+    zero, fills = 204, dict(zip(CPUS, (BLUE, LIGHT_BLUE)))
+    speedups = {(w, cpu): step_rows(name)[w, EAGER]["speedup"] for w in WORKLOADS for cpu, name in CPUS.items()}
+    scale = 220 / max(speedups.values())
+    for i, (workload, label) in enumerate(WORKLOADS.items()):
+        yield text(zero - 8, 96 + 38 * i, label, "end")
+        for j, (cpu, fill) in enumerate(fills.items()):
+            y, speedup = 76 + 38 * i + 16 * j, speedups[workload, cpu]
+            yield box(zero, y, scale * speedup, 14, fill)
+            yield text(zero + scale * max(speedup, 1) + 6, y + 11, f"{speedup:.2f}×", size=12, bold=True)
+    for x, (cpu, fill) in zip((24, 90), fills.items()):
         yield box(x, 274, 12, 12, fill)
-        yield text(x + 17, 284, label, size=12, ink=GREY)
+        yield text(x + 17, 284, cpu, size=12, ink=GREY)
     yield from baseline(zero + scale, "PEFT")
 
 
@@ -120,11 +169,9 @@ def throughput_panel() -> Iterator[str]:
 
 
 def draw() -> str:
-    machine = json.loads(STEP.read_text())["machine"]
+    machine = layer_results("step")["machine"]
     threads = f"{machine['threads']} thread{'s' * (machine['threads'] != 1)}"
-    hardware = (
-        f"CPU: {machine['processor']}, {machine['instruction_set']}, {threads}. torch {machine['torch'].split('+')[0]}."
-    )
+    hardware = f"CPU: {machine['processor']}, {threads}. torch {machine['torch'].split('+')[0]}."
     head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 890 326" width="890" height="326" '
     return "\n".join(
         [

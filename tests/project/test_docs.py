@@ -254,14 +254,6 @@ def test_model_table_matches_results():
         assert cells == [" / ".join(f"{row[key]:.2f}×" for key in keys if key in row) for row in rows], family
 
 
-def test_train_table_matches_results():
-    untrained, *rows = json.loads((RESULTS / "layers" / "sft.json").read_text())["rows"]
-    text = (ROOT / "docs" / "benchmark.md").read_text()
-    assert f"starts at {untrained['held_out']:.3f}" in text
-    for row in rows:
-        assert f"| {row['tokens_per_s']:.0f} | {row['over_fastest_trl']:.2f}× | {row['held_out']:.3f} |" in text
-
-
 def test_memory_table_matches_results():
     theirs, ours, *peaks = json.loads((RESULTS / "layers" / "memory.json").read_text())["rows"]
     text = (ROOT / "docs" / "benchmark.md").read_text()
