@@ -28,6 +28,8 @@ pub(crate) const MR: usize = 6;
 const MR_NARROW: usize = 12;
 /// Vectors of a register tile's row; 6 x 2 accumulators leave room for operands in 16 registers.
 const VECTORS: usize = 2;
+/// Steps along k in one iteration of a register tile's loop.
+const UNROLL: usize = 4;
 /// Widest register tile in elements: two AVX-512 vectors of float32.
 const MAX_NR: usize = 32;
 /// Depth of a block: an R panel of KC x 16 float32 is half of a 32 KiB first-level cache.
@@ -36,8 +38,10 @@ pub(crate) const KC: usize = 256;
 const MC: usize = 96;
 /// Columns per task in a wide matmul.
 const NC_WIDE: usize = 64;
-/// Prefetch distance in rows while masking `NC_WIDE` columns.
-const AHEAD: usize = 6;
+/// Row stride of `NC_WIDE` packed columns. An odd number of cache lines spreads a panel over all cache sets.
+const ROW_STRIDE: usize = NC_WIDE + 16;
+/// Prefetch distance in rows while packing `NC_WIDE` columns.
+const AHEAD: usize = 12;
 /// Columns per inner block when k is small, so that the results stay in L2.
 const NC_SHALLOW: usize = 256;
 /// Bytes of packed R that are shared between threads at once.
@@ -261,19 +265,33 @@ impl Parts {
 }
 
 impl Parts {
-    /// R[ks, cols] of one matrix under dropout, as `dst[(k - ks.start) * NC_WIDE + (n - cols.start)]`: longer lines are masked faster.
-    fn masked_rows<T: Real>(&self, ks: Range<usize>, cols: Range<usize>, dst: &mut [T]) {
-        let ([part], Some(dropout)) = (self.parts.as_slice(), &self.dropout) else {
-            return;
-        };
+    /// The only part, if [`Parts::pack_rows`] packs it faster than [`Parts::pack`].
+    fn by_rows(&self) -> Option<&Part> {
+        match self.parts.as_slice() {
+            [part] if part.mat.cs == 1 || self.dropout.is_some() => Some(part),
+            _ => None,
+        }
+    }
+
+    /// Packs `part[ks, cols]` as `dst[(k - ks.start) * ROW_STRIDE + (n - cols.start)]`. Longer lines are converted and masked faster.
+    fn pack_rows<T: Real>(&self, part: &Part, ks: Range<usize>, cols: Range<usize>, dst: &mut [T]) {
         vectorized(
             #[inline(always)]
             || {
-                for (k, line) in ks.clone().zip(dst.chunks_exact_mut(NC_WIDE)) {
-                    let line = &mut line[..cols.len()];
+                for (k, line) in ks.clone().zip(dst.as_chunks_mut::<ROW_STRIDE>().0) {
                     prefetch(&part.mat, k + AHEAD, cols.clone());
-                    load_line(&part.mat, k, cols.start, part.scale, line);
-                    mask_line(dropout, k, cols.start, line);
+                    // The compiler unrolls the conversion of a whole line.
+                    match cols.len() {
+                        NC_WIDE => {
+                            load_line(&part.mat, k, cols.start, part.scale, &mut line[..NC_WIDE])
+                        }
+                        width => {
+                            load_line(&part.mat, k, cols.start, part.scale, &mut line[..width])
+                        }
+                    }
+                    if let Some(dropout) = &self.dropout {
+                        mask_line(dropout, k, cols.start, &mut line[..cols.len()]);
+                    }
                 }
             },
         );
@@ -824,23 +842,32 @@ impl<T: Real> Tiles<T> {
         unsafe {
             let lanes = nr / WIDE;
             let mut acc = [[T::splat(simd, T::default()); WIDE]; ROWS];
-            let mut left = self.left.data.wrapping_offset(row as isize * self.left.rs);
-            let mut right = right;
-            for _ in 0..self.k {
-                let mut b = [T::splat(simd, T::default()); WIDE];
-                for (v, vector) in b.iter_mut().enumerate() {
-                    *vector = right.add(v * lanes).cast::<T::Vector<S>>().read_unaligned();
-                }
-                // Indexing instead of `zip`, which may not be inlined.
-                for i in 0..ROWS {
-                    let a = left.wrapping_offset(i as isize * self.left.rs);
-                    let a = T::splat(simd, a.read_unaligned());
-                    for v in 0..WIDE {
-                        acc[i][v] = T::fma(simd, a, b[v], acc[i][v]);
+            let left = self.left.data.wrapping_offset(row as isize * self.left.rs);
+            // Unrolling shares the address arithmetic, and constant strides remove most of it.
+            macro_rules! add_all {
+                ($rs:expr, $cs:expr) => {{
+                    let strides = [$rs, $cs, self.row_stride];
+                    for group in 0..self.k / UNROLL {
+                        for k in 0..UNROLL {
+                            add_outer_product(
+                                simd,
+                                &mut acc,
+                                left,
+                                right,
+                                strides,
+                                group * UNROLL + k,
+                            );
+                        }
                     }
-                }
-                left = left.wrapping_offset(self.left.cs);
-                right = right.wrapping_offset(self.row_stride);
+                    for k in self.k - self.k % UNROLL..self.k {
+                        add_outer_product(simd, &mut acc, left, right, strides, k);
+                    }
+                }};
+            }
+            match (self.left.rs, self.left.cs) {
+                (rs, 1) => add_all!(rs, 1),
+                (1, cs) => add_all!(1, cs),
+                (rs, cs) => add_all!(rs, cs),
             }
             let c = self
                 .c
@@ -864,16 +891,15 @@ impl<T: Real> Tiles<T> {
                     }
                 }
             } else {
-                for (i, sums) in acc.iter().enumerate() {
-                    let line = c.wrapping_offset(i as isize * self.ldc);
-                    let mut buffer = [T::default(); MAX_NR];
-                    for (v, sum) in sums.iter().enumerate() {
-                        buffer
-                            .as_mut_ptr()
-                            .add(v * lanes)
-                            .cast::<T::Vector<S>>()
-                            .write_unaligned(*sum);
+                let mut buffers = [[T::default(); MAX_NR]; ROWS];
+                for i in 0..ROWS {
+                    for v in 0..WIDE {
+                        let cell = buffers[i].as_mut_ptr().add(v * lanes);
+                        cell.cast::<T::Vector<S>>().write_unaligned(acc[i][v]);
                     }
+                }
+                for (i, buffer) in buffers.iter().enumerate() {
+                    let line = c.wrapping_offset(i as isize * self.ldc);
                     for (j, value) in buffer.iter().enumerate().take(width) {
                         let cell = line.add(j);
                         *cell = if self.accumulate {
@@ -884,6 +910,34 @@ impl<T: Real> Tiles<T> {
                     }
                 }
             }
+        }
+    }
+}
+
+/// Adds column `k` of L times row `k` of R. `strides` are those of L's rows, L's columns and R's rows.
+///
+/// # Safety
+/// L has `ROWS` rows and R has `WIDE` vectors of columns, both for this `k`.
+#[inline(always)]
+#[allow(clippy::needless_range_loop)]
+unsafe fn add_outer_product<T: Real, S: Simd, const ROWS: usize, const WIDE: usize>(
+    simd: S,
+    sums: &mut [[T::Vector<S>; WIDE]; ROWS],
+    left: *const T,
+    right: *const T,
+    [rs, cs, right_stride]: [isize; 3],
+    k: usize,
+) {
+    let right = right.wrapping_offset(k as isize * right_stride);
+    // SAFETY: guaranteed by the caller.
+    let b = unsafe { right.cast::<[T::Vector<S>; WIDE]>().read_unaligned() };
+    // Indexing instead of `zip`, which may not be inlined.
+    for i in 0..ROWS {
+        let a = left.wrapping_offset(i as isize * rs + k as isize * cs);
+        // SAFETY: guaranteed by the caller.
+        let a = T::splat(simd, unsafe { a.read_unaligned() });
+        for v in 0..WIDE {
+            sums[i][v] = T::fma(simd, a, b[v], sums[i][v]);
         }
     }
 }
@@ -1041,7 +1095,7 @@ impl Product<'_> {
         let grain = (GRAIN / (NC_WIDE * k.max(1) * (m + 8))).max(1);
         parallel_for(op, tasks, grain, &|tasks| {
             let mut scratch = Scratch::default();
-            let mut packed = vec![T::default(); KC.min(k) * NC_WIDE.next_multiple_of(nr)];
+            let mut packed = vec![T::default(); KC.min(k) * ROW_STRIDE];
             for task in tasks {
                 let cols = task * NC_WIDE..((task + 1) * NC_WIDE).min(n);
                 let source = |cols: &Range<usize>, ks: &Range<usize>| {
@@ -1052,10 +1106,10 @@ impl Product<'_> {
                     {
                         return (data, nr, row_stride);
                     }
-                    if self.right.dropout.is_some() {
+                    if let Some(part) = self.right.by_rows() {
                         self.right
-                            .masked_rows(ks.clone(), cols.clone(), &mut packed);
-                        return (packed.as_ptr(), nr, NC_WIDE as isize);
+                            .pack_rows(part, ks.clone(), cols.clone(), &mut packed);
+                        return (packed.as_ptr(), nr, ROW_STRIDE as isize);
                     }
                     for (p, first) in cols.clone().step_by(nr).enumerate() {
                         let part = first..(first + nr).min(cols.end);

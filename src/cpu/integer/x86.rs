@@ -8,13 +8,16 @@ use super::{Format, Instructions, NC, STRIPS, Shape, Tile};
 use std::arch::asm;
 use std::mem::offset_of;
 
+/// Words per iteration. With one, the loop's own instructions cost 7% on Zen 4.
+const UNROLL: usize = 4;
+
 /// Defines a kernel that multiplies 5 or 6 lines of one packed block by two vectors of lines of another, and adds the rescaled
 /// result to a tile.
 ///
 /// `$v` is the register prefix. `$start` initializes the sums of a row, `$dot` adds one word's products to them, and `$finish`
-/// makes them 32 bits wide. `$step` lists the words of one iteration, relative to the loop's pointers.
+/// makes them 32 bits wide. An iteration takes `UNROLL` words. The first one starts at the label 3 if `$start` has added a word.
 macro_rules! microkernel {
-    ($name:ident, $v:tt, $start:ident, $dot:tt, [$($step:literal),+] $(, $finish:ident)?) => {
+    ($name:ident, $v:tt, $start:ident, $dot:tt $(, $finish:ident)?) => {
         /// # Safety
         /// The CPU supports the instructions. `x` points to a line of a [`Packed`] with `ROWS` lines from there on, `weight` to a
         /// `Packed` with two vectors of lines, and `tile` to `ROWS` rows of two vectors. The `iterations`, at least one, stay
@@ -35,11 +38,9 @@ macro_rules! microkernel {
                     $start!($v),
                     ".p2align 5",
                     "2:",
-                    concat!(".irp step" $(, ", ", $step)+),
-                    "prefetcht0 [r10 + 64 * \\step]",
-                    load_weight!($v, "r9 + 64 * \\step"),
-                    each_row!(multiply_row, $v, $dot),
-                    ".endr",
+                    multiply_words!($v, $dot, "0"),
+                    "3:",
+                    multiply_words!($v, $dot, "1, 2, 3"),
                     ".irp pointer, r8, r9, r10",
                     "add \\pointer, {advance}",
                     ".endr",
@@ -50,7 +51,7 @@ macro_rules! microkernel {
                     each_row!(rescale_row, $v),
                     "/* {starts} is unused in int16 */",
                     rows = const ROWS,
-                    advance = const 64 * [$($step),+].len(),
+                    advance = const 64 * UNROLL,
                     bytes = const vector_bytes!($v),
                     second = const if vector_bytes!($v) == 64 { size_of::<Packed<WORDS>>() } else { 32 },
                     scales = const offset_of!(Packed<WORDS>, scales),
@@ -94,10 +95,24 @@ macro_rules! each_row {
     };
 }
 
+/// Adds the products of the words `$steps`, which are counted from the loop's pointers.
+#[rustfmt::skip]
+macro_rules! multiply_words {
+    ($v:tt, $dot:tt, $steps:literal) => {
+        concat!(
+            ".irp step, ", $steps, "\n",
+            "prefetcht0 [r10 + 64 * \\step]\n",
+            load_weight!($v, "r9 + 64 * \\step"),
+            each_row!(multiply_row, $v, $dot),
+            "\n.endr",
+        )
+    };
+}
+
 /// int16: the first word overwrites the sums, which saves clearing them and one addition each.
 #[rustfmt::skip]
 macro_rules! first_word {
-    ($v:literal) => { concat!(load_weight!($v, "r9"), each_row!(first_word, $v)) };
+    ($v:literal) => { concat!(load_weight!($v, "r9"), each_row!(first_word, $v), "\nprefetcht0 [r10]\njmp 3f") };
     ($v:literal, $i:literal, $a:literal, $b:literal) => {
         concat!(
             "vpbroadcastd ", $v, "14, dword ptr [r8 + 4 * ", $i, "]\n",
@@ -178,44 +193,33 @@ microkernel!(
     int16_avx2,
     "ymm",
     first_word,
-    (separate, "vpmaddwd", "vpaddd"),
-    [1]
+    (separate, "vpmaddwd", "vpaddd")
 );
 microkernel!(
     int16_avx_vnni,
     "ymm",
     first_word,
-    (fused, "{{vex}} vpdpwssd", "ymm"),
-    [1]
+    (fused, "{{vex}} vpdpwssd", "ymm")
 );
-microkernel!(
-    int16_avx512,
-    "zmm",
-    first_word,
-    (fused, "vpdpwssd", "zmm"),
-    [1]
-);
+microkernel!(int16_avx512, "zmm", first_word, (fused, "vpdpwssd", "zmm"));
 microkernel!(
     int8_avx2,
     "ymm",
     cancel_offset,
     (separate, "vpmaddubsw", "vpaddw"),
-    [0, 1, 2, 3],
     add_lanes
 );
 microkernel!(
     int8_avx_vnni,
     "ymm",
     cancel_offset,
-    (fused, "{{vex}} vpdpbusd", "ymm"),
-    [0, 1, 2, 3]
+    (fused, "{{vex}} vpdpbusd", "ymm")
 );
 microkernel!(
     int8_avx512,
     "zmm",
     cancel_offset,
-    (fused, "vpdpbusd", "zmm"),
-    [0, 1, 2, 3]
+    (fused, "vpdpbusd", "zmm")
 );
 
 /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`.
@@ -231,10 +235,7 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     shape: Shape,
     tile: &mut Tile,
 ) {
-    let iterations = match format {
-        Format::Int16 => shape.words.clamp(2, WORDS) - 1,
-        Format::Int8 => shape.words.clamp(4, WORDS) / 4,
-    };
+    let iterations = shape.words.clamp(1, WORDS).div_ceil(UNROLL); // blocks are padded with zeros
     let next_x = std::ptr::from_ref(x).wrapping_add(1);
     let x = std::ptr::from_ref(x).cast::<i32>();
     let tile = std::ptr::from_mut(tile).cast::<f32>();
