@@ -154,16 +154,16 @@ def test_loss_allows_what_torch_allows(precision):
 
 @pytest.mark.parametrize("factor", [1, 1 / 3, -0.7, 1024])
 @pytest.mark.parametrize("count", [None, 1, 100])
-def test_loss_gradient_is_rounded_once(factor, count):
+@pytest.mark.parametrize("retain_graph", [False, True])
+def test_loss_gradient_is_rounded_once(factor, count, retain_graph):
     """A second rounding biases the sum of each row, and Adam follows that bias."""
     model, labels = build(torch.bfloat16), torch.randint(VOCABULARY, (1, 128))
     logits, gradients = (3 * torch.randn(1, 128, VOCABULARY)).bfloat16().requires_grad_(), []
     for backend in ("peft", "auto"):
         use_backend(model, backend)
         loss = model.loss_function(logits, labels, VOCABULARY, num_items_in_batch=count)
-        assert any(op[0] == "aten::nll_loss_backward" for op in operators((factor * loss).backward)) == (
-            backend == "peft"
-        )
+        backward = functools.partial((factor * loss).backward, retain_graph=retain_graph)
+        assert any(op[0] == "aten::nll_loss_backward" for op in operators(backward)) == (backend == "peft")
         gradients, logits.grad = [*gradients, logits.grad], None
     assert (gradients[0] != gradients[1]).float().mean() < 1e-3
 

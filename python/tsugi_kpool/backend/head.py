@@ -92,9 +92,9 @@ def forward_without_logits(model: Any, inputs: dict[str, Any]) -> Any:
     """Return the output of a causal LM with its loss, and ``logits=None``."""
     output, hidden, targets, head = split(model, inputs)
 
-    def losses(rows: Tensor, labels: Tensor) -> list[Tensor]:
+    def losses(rows: Tensor, labels: Tensor, divisor: Any = 1) -> list[Tensor]:
         logits, labels = head(rows), labels.contiguous()
-        total = model.loss_function(logits, labels, logits.shape[-1], num_items_in_batch=1, shift_labels=labels)
+        total = model.loss_function(logits, labels, logits.shape[-1], num_items_in_batch=divisor, shift_labels=labels)
         return [total, (total / len(rows)).expand(len(rows))]
 
     def recomputing(hidden: Tensor) -> list[Tensor]:
@@ -102,13 +102,14 @@ def forward_without_logits(model: Any, inputs: dict[str, Any]) -> Any:
         return [torch.cat([checkpoint(losses, *chunk, use_reentrant=False)[1] for chunk in chunks])]
 
     size, count = chunk_rows(output.logits.shape[-1], hidden.device), inputs.get("num_items_in_batch")
-    if len(targets) <= size:
-        each = losses(hidden, targets)[1]
-    elif is_dense(layer := model.get_output_embeddings()) and not any(p.requires_grad for p in layer.parameters()):
+    count = len(targets) if count is None else count
+    if len(targets) <= size:  # the loss kernel runs only once if it knows the divisor
+        return type(output)(**{**output, "loss": losses(hidden, targets, count)[0], "logits": None})
+    if is_dense(layer := model.get_output_embeddings()) and not any(p.requires_grad for p in layer.parameters()):
         (each,) = ByChunks.apply(hidden, targets, size, losses, recomputing)
     else:
         (each,) = recomputing(hidden)
-    count = len(targets) if count is None else count.to(each.device) if isinstance(count, Tensor) else count
+    count = count.to(each.device) if isinstance(count, Tensor) else count
     return type(output)(**{**output, "loss": each.sum() / count, "logits": None})
 
 

@@ -117,9 +117,10 @@ class CrossEntropySum(torch.autograd.Function):
                 raise RuntimeError("the logits were modified in place, but backward with create_graph=True needs them")
             total = F.cross_entropy(logits.float(), targets.masked_fill(is_ignored, -100), reduction="sum")
             return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None, None
-        if torch._C._autograd._get_current_graph_task_keep_graph() or autograd.must_be_composed(grad, None):
+        if autograd.must_be_composed(grad, None):
             return (gradient.float() * (grad / scale)).to(gradient.dtype), None, None, None
-        ctx.kept, factor = None, grad.item() / scale  # as a Python number, it is not rounded to 16 bits
+        is_kept, factor = torch._C._autograd._get_current_graph_task_keep_graph(), grad.item() / scale  # in float64
+        ctx.kept, gradient = (ctx.kept, gradient.clone()) if is_kept else (None, gradient)
         rest = abs(math.frexp(factor)[0])
         # Rounding to 16 bits twice would bias the sum of each row, which costs GPT-2 5% of what it learns.
         if logits.itemsize == 2 and logits._version == version and 0.5001 < rest < 0.9999:
