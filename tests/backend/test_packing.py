@@ -165,19 +165,23 @@ def test_hooks_see_the_padded_batch():
 
 
 @pytest.mark.long("compiles a decoder layer")
-@pytest.mark.parametrize("how", ["in place", "wrapped", "forward"])
+@pytest.mark.parametrize("how", ["in place", "wrapped", "forward", "class", "decoder class"])
 @pytest.mark.parametrize("packing", [None, True])
-def test_decoder_with_a_compiled_layer_is_not_packed(how, packing):
+def test_decoder_with_a_compiled_layer_is_not_packed(how, packing, monkeypatch):
     model, options = adapted(), dict(backend="aot_eager")
     batch = (
         chats() if packing else {name: chats()[name][[0, 0]] for name in ("input_ids", "labels")} | {"use_cache": False}
     )
     want, want_gradient = step(model, batch)
-    report, layers = use_backend(model, packing=packing), model.get_base_model().model.layers
+    decoder = model.get_base_model().model
+    classes = {"class": type(decoder.layers[1].self_attn), "decoder class": type(decoder)}
+    report, layers = use_backend(model, packing=packing), decoder.layers
     if how == "in place":
         layers[1].compile(**options)
     elif how == "wrapped":
         layers[1] = torch.compile(layers[1], **options)
+    elif how in classes:
+        monkeypatch.setattr(classes[how], "forward", torch.compile(classes[how].forward, **options))
     else:
         layers[1].self_attn.forward = torch.compile(layers[1].self_attn.forward, **options)
     got, got_gradient = step(model, batch)

@@ -75,10 +75,11 @@ def refuse_model(decoder: Any) -> str | None:
         return "the attention is not causal"
     if not (text._supports_attention_backend and all(map(_uses_only_sdpa, attending))):
         return "the model has attention or positions of its own"
-    for own in (module.__dict__ for module in modules if module is not decoder):
-        if own.get("_compiled_call_impl") or hasattr(own.get("forward"), "_torchdynamo_orig_callable"):
+    for module in modules:
+        own, plain = vars(module), getattr(type(module), "_tsugi_peft_class", type(module))
+        if own.get("_compiled_call_impl") or hasattr(own.get("forward", plain.forward), "_torchdynamo_orig_callable"):
             return "a module of the decoder is compiled"
-        for hook in (hook for kind in _HOOKS if own[kind] for hook in own[kind].values()):
+        for hook in (hook for kind in _HOOKS if own[kind] and module is not decoder for hook in own[kind].values()):
             name = getattr(hook, "__qualname__", None) or type(hook).__name__
             if not any(part in name for part in _HARMLESS_HOOKS):
                 return f"a hook ({name}) would see the packed batch"
