@@ -1,7 +1,7 @@
 """``tsugi-kpool train`` with its defaults on two machines, against one: the time to the same held-out loss.
 
 A machine is a process with one thread, and the coordinator is in this process. All train one epoch of chat rows. A time runs
-from the first step until the last machine has saved its adapter. A second run alone, with fewer steps, shows how much of its
+from the first step until the last machine has saved its adapter; the last evaluation follows, and is timed apart. A second run alone, with fewer steps, shows how much of its
 time one machine needs for the loss that two have reached.
 """
 
@@ -32,8 +32,9 @@ from tsugi_kpool.runlog.server import Server
 
 
 def work() -> None:
-    """Run the command in ``sys.argv``, and print when its first step began and when it had saved."""
+    """Run the command in ``sys.argv``, and print when its first step began, and when it had saved and evaluated."""
     step, save, times, channel = run.AdapterTrainer.training_step, run.save_adapter, {}, sys.stdout
+    evaluate = run.AdapterTrainer.mean_loss
 
     def timed_step(*args: Any) -> Any:
         times.setdefault("first step", time.time())
@@ -43,6 +44,12 @@ def work() -> None:
         save(*args)
         times["saved"] = time.time()
 
+    def timed_evaluation(*args: Any) -> float:
+        loss = evaluate(*args)
+        times["evaluated"] = time.time()
+        return loss
+
+    run.AdapterTrainer.mean_loss = timed_evaluation  # type: ignore[assignment]
     run.AdapterTrainer.training_step, run.save_adapter, sys.stdout = timed_step, timed_save, sys.stderr
     status = command(sys.argv[1:])
     print(json.dumps(times), file=channel)
@@ -69,8 +76,9 @@ def train(folders: list[Path], arguments: list[str]) -> dict[str, float]:
     assert all(torch.equal(first[name], other[name]) for other in others for name in first), "the adapters differ"
     results = json.loads((folders[0] / "train_results.json").read_text())
     before, *_, after = results["held_out_loss"].values()
-    seconds = max(each["saved"] for each in times) - min(each["first step"] for each in times)
-    return {"steps": results["steps"], "seconds": seconds, "before": before, "loss": after}
+    start = min(each["first step"] for each in times)
+    saved, evaluated = (max(each[name] for each in times) - start for name in ("saved", "evaluated"))
+    return {"steps": results["steps"], "seconds": saved, "evaluated": evaluated, "before": before, "loss": after}
 
 
 def compare(folder: Path, model: str, seed: int) -> dict[str, Any]:
@@ -86,7 +94,7 @@ def compare(folder: Path, model: str, seed: int) -> dict[str, Any]:
     short = train([folder / f"short-{seed}"], [*arguments, "--max-steps", str(round(0.6 * one["steps"]))])
     row = {"seed": seed, "before": one["before"]}
     for name, each in {"one": one, "two": two, "short": short}.items():
-        row |= {f"{name}_s": each["seconds"], f"{name}_loss": each["loss"]}
+        row |= {f"{name}_s": each["seconds"], f"{name}_evaluated_s": each["evaluated"], f"{name}_loss": each["loss"]}
     return row
 
 
@@ -108,6 +116,7 @@ def main(arguments: list[str] | None = None) -> None:
     slope = math.log(m["short_s"] / m["one_s"]) / (m["short_loss"] - m["one_loss"])
     summary = {
         "sooner": m["one_s"] / m["two_s"],
+        "sooner_with_evaluation": m["one_evaluated_s"] / m["two_evaluated_s"],
         "share_of_fall": (m["before"] - m["two_loss"]) / (m["before"] - m["one_loss"]),
         "sooner_to_equal_loss": m["one_s"] * math.exp(slope * max(m["two_loss"] - m["one_loss"], 0)) / m["two_s"],
     }

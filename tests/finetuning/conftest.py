@@ -23,6 +23,7 @@ def train(llama):
         events = {name: staticmethod(fields.pop(name)) for name in list(fields) if name.startswith("on_")}
         fields = {"use_cpu": True, "dtype": "float32", "learning_rate": 1e-2, "max_steps": 3} | fields
         config = FinetuneConfig(model, facts(16) if data is None else data, **fields)
-        return finetune(config, callbacks=[type("Events", (TrainerCallback,), events)()], verbose=verbose)
+        callbacks = [type("Events", (TrainerCallback,), events)()] if events else []
+        return finetune(config, callbacks=callbacks, verbose=verbose)
 
     return run

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from support.causal_models import facts, save_model
 from support.chat_models import TEMPLATE
 from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
-from tsugi_kpool.finetuning import batches, defaults, folder
+from tsugi_kpool.finetuning import batches, defaults, folder, trainer
 from tsugi_kpool.runlog.server import Server
 
 
@@ -158,6 +158,19 @@ def test_keep_best_ends_with_the_lowest_held_out_loss(train):
     for _ in range(2):  # also when the finished run is opened again
         torch.testing.assert_close(weights(), weights(f"adapter/checkpoints/checkpoint-{best}"))
         train(**fields)
+
+
+def test_adapter_is_saved_before_the_last_evaluation(train, monkeypatch):
+    is_saved, plain = [], trainer.AdapterTrainer.mean_loss
+
+    def mean_loss(*args):
+        is_saved.append(Path("adapter/adapter_model.safetensors").exists())
+        return plain(*args)
+
+    monkeypatch.setattr(trainer.AdapterTrainer, "mean_loss", mean_loss)
+    found = train(eval_fraction=0.2).held_out_loss
+    assert is_saved == [False, True]
+    assert found == train(eval_fraction=0.2, out="watched", on_evaluate=lambda *_, **__: None).held_out_loss
 
 
 def test_report_to_reaches_trainers_trackers(train, monkeypatch):

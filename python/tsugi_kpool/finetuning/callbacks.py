@@ -8,6 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -82,22 +83,21 @@ class Progress(TrainerCallback):
             self._console.say("training", text, sys.stderr)
 
 
+@dataclass
 class HeldOutSchedule(TrainerCallback):
-    """Asks for an evaluation every ``interval`` steps, and with ``saves`` for a checkpoint at each.
+    """Asks for an evaluation every ``interval`` steps, and with ``saves`` for a checkpoint at each."""
 
-    Args:
-        run_step: See :class:`Progress`.
-        is_fast: Returns False on a slow worker, where an evaluation would take too many steps' time.
-    """
-
-    def __init__(self, interval: int, saves: bool, run_step: Callable[[], int], is_fast: Callable[[], bool]):
-        self.interval, self._saves, self._run_step, self._is_fast = interval, saves, run_step, is_fast
+    interval: int
+    saves: bool
+    is_watched: bool  # by callbacks that expect the last evaluation, which otherwise waits until the adapter is saved
+    run_step: Callable[[], int]
+    is_slow: Callable[[], bool]  # on a slow worker, an evaluation would take too many steps' time
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        step = self._run_step()
+        step, at_end = self.run_step(), self.saves or self.is_watched
         is_due = state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps
-        control.should_evaluate = (is_due and self._is_fast()) or step >= state.max_steps
-        control.should_save |= control.should_evaluate and self._saves
+        control.should_evaluate = (is_due and not self.is_slow()) or (at_end and step >= state.max_steps)
+        control.should_save |= control.should_evaluate and self.saves
 
 
 class StopOnNonFinite(TrainerCallback):

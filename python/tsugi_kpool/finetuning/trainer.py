@@ -115,7 +115,7 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
-        self.collator = Collator(model, 0)
+        self.collator, self._trained = Collator(model, 0), [p for p in model.parameters() if p.requires_grad]
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
@@ -136,7 +136,7 @@ class AdapterTrainer(Trainer):
             # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
             least = 1 if config.keep_best else math.ceil(10 * len(data.held_out) / args.train_batch_size)
             interval = max(self.total_steps // 8, least)
-            schedule = HeldOutSchedule(interval, config.keep_best, self.run_step, lambda: not sync.is_slow)
+            schedule = HeldOutSchedule(interval, config.keep_best, bool(callbacks), self.run_step, lambda: sync.is_slow)
         for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
 
@@ -177,6 +177,10 @@ class AdapterTrainer(Trainer):
                 return None
             raise
         return total
+
+    def _clip_grad_norm(self, model: Any) -> Tensor:
+        """Clip as ``Trainer`` does, without its walks over all modules, which take 2% of a short step."""
+        return self.accelerator.clip_grad_norm_(self._trained, self.args.max_grad_norm)
 
     def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
         metrics = {"eval_loss": self.mean_loss(self.eval_dataset)}
