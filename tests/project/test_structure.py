@@ -40,7 +40,7 @@ UTILITIES = {"util", "_version", "moved"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples and of torch, whose names begin with an underscore too.
-FOREIGN = {"_asdict", "_fields", "_is_any_autocast_enabled", "_make", "_replace", "_version"}
+FOREIGN = {"_asdict", "_fields", "_is_any_autocast_enabled", "_replace", "_version"}
 
 
 def violations(graph: dict[str, set[str]]) -> list[str]:

@@ -32,3 +32,7 @@ class BufferStatistics(NamedTuple):
     power: Tensor  # P
     numel: Tensor
     nonfinite: Tensor
+
+    @classmethod
+    def of(cls, seen: Tensor) -> "BufferStatistics":
+        return cls(*seen)

@@ -60,7 +60,7 @@ class Windows:
         return torch.stack((sums.m, sums.n, sums.n2, sums.q, self._norm2(a), sums.nonfinite, a.sent_weight))
 
     def _norm2(self, a: AdapterBuffer) -> Tensor:
-        return BufferStatistics._make(ops.sideband_stats(a.buffer.views, a.stats)).norm2
+        return BufferStatistics.of(ops.sideband_stats(a.buffer.views, a.stats)).norm2
 
     def lr(self, a: AdapterBuffer) -> float:
         """Return the adapter's learning rate, or NaN if it is unknown or this policy does not use it."""
