@@ -79,6 +79,7 @@ def methods(mbit: float = 1.0) -> dict[str, Any]:
     from benches.training.small_gpt import every, noise_scale
     from benches.training.torchft_diloco import diloco
 
+    torchft = partial(diloco, addresses=[address_of(rank) for rank in range(HOSTS)])
     held = {f"noise scale {cost:g}": noise_scale(cost) for cost in (0.5, 1, 2, 4)}
     held |= {f"every {steps}": every(steps) for steps in (2, 4, 8)}
     held |= {f"steps {count}": {"trigger": "steps", "hold_steps": count} for count in (1, 2, 4, 8, 16)}
@@ -98,7 +99,10 @@ def methods(mbit: float = 1.0) -> dict[str, Any]:
         **held,
         **{f"{name}, int4": {**fields, "wire_dtype": "int4"} for name, fields in held.items()},
         "noise scale 2, stepwise": {**noise_scale(2), "agreement": "stepwise"},
-        "torchft DiLoCo": partial(diloco, addresses=[address_of(rank) for rank in range(HOSTS)], every=16),
+        "torchft DiLoCo": partial(torchft, every=16, momentum=True),
+        "torchft DiLoCo, averaging": partial(torchft, every=16, momentum=False),
+        "torchft DiLoCo, every 32": partial(torchft, every=32, momentum=True),
+        "torchft DiLoCo, every 32, averaging": partial(torchft, every=32, momentum=False),
     }
 
 
@@ -256,7 +260,7 @@ def computing(rows: Sequence[list], method: str) -> float:
 def speed(rows: Sequence[list], method: str) -> float:
     """Return :func:`computing` relative to the same adapters without communication."""
     names = {row[0] for row in rows}
-    alone = ALONE if method.startswith("one adapter") and ALONE in names else "no communication"
+    alone = ALONE if method.startswith(("one adapter", "torchft")) and ALONE in names else "no communication"
     return computing(rows, method) / computing(rows, alone) if alone in names else math.nan
 
 
@@ -319,7 +323,7 @@ def main(arguments: list[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     if options.mbit is not None or options.rtt_ms is not None:
         options.links = [Link.parse(f"{options.mbit or 50}/{20 if options.rtt_ms is None else options.rtt_ms}")]
-    if "torchft DiLoCo" in options.methods and find_spec("torchft") is None:
+    if any("torchft" in method for method in options.methods) and find_spec("torchft") is None:
         parser.error(
             "--methods: 'torchft DiLoCo' needs torchft; see benches/training/torchft_diloco.py for the versions"
         )

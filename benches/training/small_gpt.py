@@ -229,8 +229,8 @@ def run(
         fields: Config fields. The extra key "wait" makes reductions blocking, and "together" activates all adapters in
             every step. "sync" has ``SyncConfig`` fields for local SGD. None, or "together" alone, disables communication.
             To compare another library, pass a callable:
-            ``fields(rank, ranks, adapters, optimizer)`` is a context manager around the loop that yields a function
-            returning the bytes sent so far.
+            ``fields(rank, ranks, fragments, optimizer)`` is a context manager around the loop that yields a function
+            returning the bytes sent so far. It gets the adapter and the fragments of local SGD.
         decay: Decay the learning rate linearly from ``lr`` to 0.
         before_step: Called with each step's index.
     """
@@ -245,7 +245,7 @@ def run(
     opt = torch.optim.AdamW([p for params in adapters for p in params], lr=lr, betas=(beta1, 0.999), weight_decay=0.0)
     aggregator: Aggregator | CollectiveSync | None = None
     stats = SyncStats()
-    together = fields is not None and fields.pop("together", False)  # like one adapter of rank N r
+    together = other is not None if fields is None else fields.pop("together", False)  # like one adapter of rank N r
     if fields:
         config = config_of(fields, size.adapters)
         together = together or config.all_learn
@@ -255,7 +255,7 @@ def run(
             aggregator = VarianceSync(fragments, settings, optimizer=opt, diagnostics=stats)
         else:
             aggregator = Aggregator(adapters, config, optimizer=None if waits else opt, diagnostics=stats)
-    context = nullcontext() if other is None else other(rank, ranks, adapters, opt)
+    context = nullcontext() if other is None else other(rank, ranks, to_fragments(adapters), opt)
     generator = torch.Generator().manual_seed(1000 * seed + rank)
     fires = holds = 0
     computed = 0.0

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -24,18 +25,21 @@ LIGHTHOUSE = 29500
 def diloco(
     rank: int,
     ranks: int,
-    adapters: Sequence[Sequence[nn.Parameter]],
+    parameters: Sequence[Sequence[nn.Parameter]],
     optimizer: torch.optim.Optimizer,
     *,
     addresses: Sequence[str],
     every: int,
+    momentum: bool,
 ) -> Iterator[Callable[[], int]]:
-    """Hook the optimizer so that each adapter is synchronized once per ``every`` steps.
+    """Hook the optimizer so that each fragment is synchronized once per ``every`` steps.
 
     Yields a function that returns the bytes this host has sent, including headers and quorum traffic.
 
     Args:
+        parameters: Those of each fragment.
         addresses: IP address of each rank.
+        momentum: Use the outer optimizer of the DiLoCo paper. Otherwise the replicas are averaged.
     """
     os.environ["RUST_LOG"] = "error"
     from torchft import Manager, ProcessGroupGloo
@@ -45,7 +49,7 @@ def diloco(
     limit, address = timedelta(seconds=120), addresses[rank]
     lighthouse = LighthouseServer(f"[::]:{LIGHTHOUSE}", ranks, join_timeout_ms=60_000) if rank == 0 else None
     store = TCPStore(address, 0, is_master=True, wait_for_workers=False)
-    fragments = [nn.ParameterList(params) for params in adapters]
+    fragments = [nn.ParameterList(params) for params in parameters]
     manager = Manager(
         ProcessGroupGloo(limit),
         lambda state: None,
@@ -64,7 +68,8 @@ def diloco(
         hostname=address,
         init_sync=False,  # all ranks initialize the adapters identically
     )
-    outer = [torch.optim.SGD(each.parameters(), lr=0.7, momentum=0.9, nesterov=True) for each in fragments]
+    options: dict[str, Any] = dict(lr=0.7, momentum=0.9, nesterov=True) if momentum else dict(lr=1.0)
+    outer = [torch.optim.SGD(each.parameters(), **options) for each in fragments]
     try:
         late = every // len(fragments) - 1  # steps that a sync may overlap with training
         with DiLoCo(manager, fragments, optimizer, outer, every, use_bucketization=True, fragment_sync_delay=late):
