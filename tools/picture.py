@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from html import escape
 from pathlib import Path
 from typing import Any
+
+from tools import markdown
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
@@ -28,6 +31,7 @@ EAGER = "tsugi bfloat16"
 CPUS = {"AVX2": "step-avx2", "AVX-512": "step"}
 METHODS = {"one adapter, DDP": "DDP", "one adapter, in parts": "Local SGD"}
 INK, GREY, BLUE, LIGHT_BLUE, PALE = "#1f2328", "#59636e", "#0969da", "#80b8f5", "#8c959f"
+table = functools.partial(markdown.table, is_numeric=True)
 
 
 def layer_results(name: str) -> dict[str, Any]:
@@ -46,11 +50,6 @@ def throughputs() -> Iterator[tuple[str, str, float]]:
         for name, method in METHODS.items():
             if name in rates:
                 yield f"{mbit} Mbit/s, {ms} ms", method, rates[name] / rates["one adapter, no communication"]
-
-
-def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    lines = [header, ["---", *["---:"] * (len(header) - 1)], *rows]
-    return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
 def step_table(

@@ -6,13 +6,13 @@ import argparse
 import dataclasses
 import inspect
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import tsugi_kpool
-from tsugi_kpool.cli.options import read_options
+from tools.markdown import table
+from tsugi_kpool.cli.options import make_parser
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "options.md"
 INTRODUCTION = """# Options
@@ -25,20 +25,13 @@ hyphens: `--lora-r 32` is `FinetuneConfig(..., lora_r=32)` and `lora_r: 32`.
 """
 
 
-def table(header: list[str], rows: Iterable[list[str]]) -> str:
-    lines = [header, ["---"] * len(header), *rows]
-    return "".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |\n" for line in lines)
-
-
 def as_markdown(text: str) -> str:
     """Join the lines of a help text or a docstring, and convert its reStructuredText."""
     return re.sub(r":\w+:(?=`)", "", " ".join(text.split())).replace("``", "`").replace("%%", "%")
 
 
 def commands() -> Iterator[tuple[str, argparse.ArgumentParser]]:
-    with mock.patch.object(argparse.ArgumentParser, "parse_args", lambda parser, _: parser):
-        parser: Any = read_options(["--help"])
-    (action,) = (each for each in parser._actions if isinstance(each, argparse._SubParsersAction))
+    (action,) = (each for each in make_parser()._actions if isinstance(each, argparse._SubParsersAction))
     return ((each.dest, action.choices[each.dest]) for each in action._choices_actions)
 
 

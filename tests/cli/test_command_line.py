@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import importlib
 import os
 import signal
@@ -129,9 +128,8 @@ def test_option_choices_match_implementation():
     assert options.EXPORT_MODES == export.MODES
 
 
-def test_every_command_has_a_module_and_is_documented(monkeypatch):
-    monkeypatch.setattr(argparse.ArgumentParser, "parse_args", lambda parser, arguments: parser)
-    parser = options.read_options(["--help"])
+def test_every_command_has_a_module_and_is_documented():
+    parser = options.make_parser()
     commands = next(action for action in parser._actions if action.dest == "command").choices
     reference = (ROOT / "docs" / "api.md").read_text()
     assert {"demo", "doctor"} <= set(commands)

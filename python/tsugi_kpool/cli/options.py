@@ -42,8 +42,7 @@ class VersionAction(argparse.Action):
         parser.exit()
 
 
-def read_options(arguments: list[str] | None) -> argparse.Namespace:
-    """Parse the command line; ``command`` names the subcommand. Exits after ``--help`` or a usage error."""
+def make_parser() -> argparse.ArgumentParser:
     prose = configparser.ConfigParser(interpolation=None)
     prose.read_string(Path(__file__).with_name("help.ini").read_text(encoding="utf-8"))
     program, *names = prose.sections()
@@ -57,6 +56,12 @@ def read_options(arguments: list[str] | None) -> argparse.Namespace:
         globals()[f"add_{name}"](command)
         for action in command._actions:
             action.help = action.help or texts[(action.option_strings or [f"<{action.dest}>"])[0]].strip()
+    return parser
+
+
+def read_options(arguments: list[str] | None) -> argparse.Namespace:
+    """Parse the command line; ``command`` names the subcommand. Exits after ``--help`` or a usage error."""
+    parser = make_parser()
     if not (sys.argv[1:] if arguments is None else arguments):
         parser.print_help(sys.stderr)
         parser.exit(2)
@@ -68,10 +73,6 @@ def help_of(section: configparser.SectionProxy) -> dict[str, Any]:
     epilog = EXAMPLES + section["examples"].replace("\n", "\n  ")
     texts = {"usage": section.get("usage"), "description": section["description"], "epilog": epilog}
     return texts | {"formatter_class": HelpFormatter}
-
-
-def add_json(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
 
 
 def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = ()) -> None:
@@ -123,7 +124,7 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", metavar="DATA")
     parser.add_argument("--against", metavar="URL")
     parser.add_argument("--max-rows", type=positive, metavar="N")
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
     add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
 
 
@@ -162,7 +163,7 @@ def add_demo(parser: argparse.ArgumentParser) -> None:
 def add_doctor(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--model", metavar="PATH")
     parser.add_argument("--device", metavar="NAME")
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
 
 
 def add_coordinator(parser: argparse.ArgumentParser) -> None:
@@ -174,30 +175,16 @@ def add_coordinator(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--log", type=Path, metavar="FILE")
 
 
-def add_key_file(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--key-file",
-        type=Path,
-        metavar="FILE",
-        help="for an address without #key (default: the coordinator's default key)",
-    )
-
-
 def add_run(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that select an elastic run."""
-    parser.add_argument(
-        "address",
-        nargs="?",
-        metavar="ADDRESS",
-        help="host:port#key, s3://bucket/run#key or a coordinator's state folder (default: $TSUGI_KPOOL_COORDINATOR)",
-    )
-    parser.add_argument("--run", metavar="ID", help="a run that `status` lists (default: the newest)")
-    add_key_file(parser)
+    parser.add_argument("address", nargs="?", metavar="ADDRESS")
+    parser.add_argument("--run", metavar="ID")
+    parser.add_argument("--key-file", type=Path, metavar="FILE")
 
 
 def add_status(parser: argparse.ArgumentParser) -> None:
     add_run(parser)
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
 
 
 def add_pull(parser: argparse.ArgumentParser) -> None:
@@ -213,7 +200,7 @@ def add_merge(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--weights", type=weight, nargs="+", metavar="W")
     parser.add_argument("--r", type=positive)
     parser.add_argument("--base", metavar="NAME")
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
 
 
 def add_verify(parser: argparse.ArgumentParser) -> None:
@@ -224,12 +211,12 @@ def add_verify(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--base", metavar="PATH")
     parser.add_argument("--device", default="cpu")
     parser.add_argument("--dtype", choices=DTYPES, default="float32")
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
 
 
 def add_report(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("paths", nargs="+", metavar="PATH")
-    add_key_file(parser)
+    parser.add_argument("--key-file", type=Path, metavar="FILE")
     parser.add_argument("--out", type=Path, default=Path("report.html"))
 
 
@@ -245,7 +232,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     add_config_options(parser, ["trust_remote_code"])
     parser.add_argument("--r", type=positive)
     parser.add_argument("--base", metavar="PATH")
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
 
 
 def add_simulate(parser: argparse.ArgumentParser) -> None:
@@ -253,7 +240,7 @@ def add_simulate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--nodes", type=positive, nargs="+", default=sizes)
     parser.add_argument("--run", type=Path, metavar="FOLDER")
     parser.add_argument("--seed", type=whole, default=0)
-    add_json(parser)
+    parser.add_argument("--json", action="store_true")
     job = parser.add_argument_group("workload", "Defaults come from --run, or else are the values in parentheses.")
     job.add_argument("--step-s", type=amount, metavar="S")
     job.add_argument("--spread", type=share)
