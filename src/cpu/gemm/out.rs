@@ -94,7 +94,8 @@ impl Out {
                     if first >= last {
                         continue;
                     }
-                    for row in first..last {
+                    let is_plain = *scale == 1.0 && self.dropout.is_none() && self.bias.is_none();
+                    for row in first..if is_plain { first } else { last } {
                         let line = &mut c[(row - rows.start) * width..][..width];
                         if *scale != 1.0 {
                             let scale = T::from_f64(*scale);

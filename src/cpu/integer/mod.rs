@@ -262,13 +262,17 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         ok
     }
 
-    /// Starts a tile with the bias and the low-rank term, both in float32.
+    /// Initializes a whole tile with the bias and the low-rank term, both in float32.
     #[inline(always)]
-    fn initialize(&self, rows: Range<usize>, right: &Columns<WORDS>, tile: &mut Tile) {
+    fn initialize(&self, rows: Range<usize>, right: &Columns<WORDS>, tile: &mut MaybeUninit<Tile>) {
         let width = right.range.len();
+        let is_overwritten = self.matmul.low_rank.is_some() && (rows.len(), width) == (LINES, NC);
         if let Some(bias) = &self.matmul.bias {
-            load_line(bias, 0, right.range.start, 1.0, &mut tile.0[0][..width]);
-            tile.0 = [tile.0[0]; LINES];
+            let mut row = [0.0; NC];
+            load_line(bias, 0, right.range.start, 1.0, &mut row[..width]);
+            tile.write(Tile([row; LINES]));
+        } else if !is_overwritten {
+            *tile = MaybeUninit::zeroed();
         }
         if let Some(term) = self.matmul.low_rank {
             let (r, mut converted) = (term.left.cols, Vec::new());
@@ -280,7 +284,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                 row_stride: NC as isize,
                 k: r,
                 cols: width,
-                c: tile.0.as_flattened_mut().as_mut_ptr(),
+                c: tile.as_mut_ptr().cast(),
                 ldc: NC as isize,
                 accumulate: self.matmul.bias.is_some(),
             });
@@ -306,8 +310,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                 false => pass.partial.get().add(task),
             };
             if pass.depth.start == 0 {
-                tile.write_bytes(0, 1);
-                self.initialize(rows.clone(), right, &mut *tile);
+                self.initialize(rows.clone(), right, &mut *tile.cast());
             }
             &mut *tile
         };
