@@ -59,8 +59,8 @@ std::tuple<Torch, Torch> _gated_backward(Torch grad, Torch gate, Torch up, int64
   return pair(*bridge::gated_backward(BORROW(grad), BORROW(gate), BORROW(up), kind));
 }
 
-Torch _softmax_gradient_(Torch logits, Torch targets, double scale) {
-  return bridge::softmax_gradient_(BORROW(logits), BORROW(targets), scale)->torch();
+std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double scale) {
+  return pair(*bridge::softmax_gradient(BORROW(logits), BORROW(targets), scale));
 }
 
 } // namespace
@@ -74,7 +74,7 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_rope(Tensor x, Tensor cos, Tensor sin, bool inverse) -> Tensor");
   m.def("_gated(Tensor gate, Tensor up, int kind) -> Tensor");
   m.def("_gated_backward(Tensor grad, Tensor gate, Tensor up, int kind) -> (Tensor, Tensor)");
-  m.def("_softmax_gradient_(Tensor(a!) logits, Tensor targets, float scale) -> Tensor");
+  m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
@@ -85,5 +85,5 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   m.impl("_rope", TORCH_BOX(&tsugi::_rope));
   m.impl("_gated", TORCH_BOX(&tsugi::_gated));
   m.impl("_gated_backward", TORCH_BOX(&tsugi::_gated_backward));
-  m.impl("_softmax_gradient_", TORCH_BOX(&tsugi::_softmax_gradient_));
+  m.impl("_softmax_gradient", TORCH_BOX(&tsugi::_softmax_gradient));
 }

@@ -272,8 +272,8 @@ fn measure_rowwise<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng) {
         criterion,
         "softmax_gradient",
         passes(2, &logits),
-        [logits],
-        |isa, [logits]| softmax.run(isa, 1.0, logits.rows_mut(), statistics.rows_mut()),
+        [logits.clone()],
+        |isa, [out]| softmax.run(isa, 1.0, out.rows_mut(), statistics.rows_mut()),
     );
 }
 

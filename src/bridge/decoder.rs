@@ -1,6 +1,6 @@
 //! Entry points of the CPU-only operators of a decoder layer: attention, RMSNorm, RoPE, the gated activation and the loss.
 
-use super::{Rows, addressable, check_written, guard, has_whole_rows};
+use super::{Rows, addressable, guard, has_whole_rows};
 use crate::cpu::attention::{backward, forward};
 use crate::cpu::rows::{RowsMut, has_contiguous_rows};
 use crate::cpu::simd::Isa;
@@ -66,11 +66,11 @@ mod ffi {
             up: &Tensor,
             kind: i64,
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
-        fn softmax_gradient_(
+        fn softmax_gradient(
             logits: &Tensor,
             targets: &Tensor,
             scale: f64,
-        ) -> Result<UniquePtr<Tensor>>;
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
     }
 }
 
@@ -105,7 +105,7 @@ fn empty_like(op: &'static str, like: &Tensor) -> Result<UniquePtr<Tensor>> {
     torch::empty(op, like.sizes(), like.dtype(), like)
 }
 
-/// The rows of a new tensor, or of a mutated argument that has passed its checks.
+/// The rows of a new tensor.
 fn output<'a, const N: usize>(op: &'static str, tensor: &'a Tensor) -> Result<RowsMut<'a, N>> {
     RowsMut::new(tensor.view_mut(op)?).ok_or_else(|| Error::Internal {
         op,
@@ -223,15 +223,16 @@ fn gated_backward(grad: &Tensor, gate: &Tensor, up: &Tensor, kind: i64) -> Resul
     })
 }
 
-fn softmax_gradient_(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<UniquePtr<Tensor>> {
+fn softmax_gradient(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Tensors> {
     let op = softmax_gradient::OP;
     guard(op, || {
-        check_written(op, &[logits], &[targets])?;
-        let softmax = SoftmaxGradient::check(&logits.view(op)?, &targets.view(op)?)?;
+        let inputs = Inputs::new(op, [logits], has_contiguous_rows)?;
+        let softmax = SoftmaxGradient::check(&inputs.views(op)?[0], &targets.view(op)?)?;
         let sizes = [targets.view(op)?.numel(), softmax_gradient::STATISTICS];
         let statistics = torch::empty(op, &sizes.map(|n| n as i64), DType::F32, logits)?;
-        let (to_logits, to_statistics) = (output(op, logits)?, output(op, &statistics)?);
-        softmax.run(Isa::fastest(), scale, to_logits, to_statistics)?;
-        Ok(statistics)
+        let gradient = empty_like(op, logits)?;
+        let (to_gradient, to_statistics) = (output(op, &gradient)?, output(op, &statistics)?);
+        softmax.run(Isa::fastest(), scale, to_gradient, to_statistics)?;
+        Ok(torch::list([gradient, statistics]))
     })
 }

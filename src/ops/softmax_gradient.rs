@@ -1,16 +1,15 @@
-//! `_softmax_gradient_`: the cross-entropy of each row and the statistics that TRL logs. It overwrites the logits with
-//! `scale (softmax - one_hot)`.
+//! `_softmax_gradient`: `scale (softmax - one_hot)`, with the cross-entropy of each row and the statistics that TRL logs.
 
 use super::activations::{parallel_rows, rows};
 use crate::cpu::num::Stored;
 use crate::cpu::room;
-use crate::cpu::rows::{RowsMut, with_element};
+use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::refuse;
 use crate::tensor::{DType, Device, TensorRef, shape};
 
-pub const OP: &str = "_softmax_gradient_";
+pub const OP: &str = "_softmax_gradient";
 
 /// Results per row: the loss, the entropy, `log sum p^2`, the mean logit, and 1 if the target is the first largest logit.
 pub const STATISTICS: usize = 5;
@@ -18,18 +17,18 @@ pub const STATISTICS: usize = 5;
 /// Elements that are summed in float32 before their sum is added in float64.
 const CHUNK: usize = 2048;
 
-pub struct SoftmaxGradient {
+pub struct SoftmaxGradient<'a> {
+    logits: Rows<'a, 1>,
     targets: Vec<usize>,
-    classes: usize,
 }
 
-impl SoftmaxGradient {
-    pub fn check(logits: &TensorRef<'_>, targets: &TensorRef<'_>) -> Result<Self> {
+impl<'a> SoftmaxGradient<'a> {
+    pub fn check(logits: &TensorRef<'a>, targets: &TensorRef<'_>) -> Result<Self> {
         let &[count, classes] = logits.sizes() else {
             let found = shape(logits.sizes());
             refuse!(OP, "logits is {found}; it must be [rows, classes]");
         };
-        rows::<1>(OP, "logits", logits, "[rows, classes]")?;
+        let logits = rows::<1>(OP, "logits", logits, "[rows, classes]")?;
         let (dtype, sizes, device) = (targets.dtype(), targets.sizes(), targets.device());
         let is_valid = dtype == DType::I64 && sizes == [count] && device == Device::Cpu;
         let Some(targets) = targets.rows().filter(|_| is_valid) else {
@@ -52,24 +51,25 @@ impl SoftmaxGradient {
             checked.push(target as usize);
         }
         Ok(SoftmaxGradient {
+            logits,
             targets: checked,
-            classes: classes as usize,
         })
     }
 
-    /// `statistics` is float32, with [`STATISTICS`] elements per row.
+    /// `out` has the sizes and the dtype of the logits. `statistics` is float32, with [`STATISTICS`] elements per row.
     pub fn run(
         &self,
         isa: Isa,
         scale: f64,
-        logits: RowsMut<'_, 1>,
+        out: RowsMut<'_, 1>,
         statistics: RowsMut<'_, 1>,
     ) -> Result<()> {
-        parallel_rows(OP, self.targets.len(), self.classes, |range| {
-            with_element!(logits.dtype(), E => with_simd!(isa, simd => for row in range {
+        parallel_rows(OP, self.targets.len(), self.logits.width(), |range| {
+            with_element!(self.logits.dtype(), E => with_simd!(isa, simd => for row in range {
                 // SAFETY: each row belongs to one range.
-                let (logits, found) = unsafe { (logits.get::<E>([row]), statistics.get::<f32>([row])) };
-                found.copy_from_slice(&gradient(simd, logits, self.targets[row], scale));
+                let (out, found) = unsafe { (out.get::<E>([row]), statistics.get::<f32>([row])) };
+                out.copy_from_slice(self.logits.get([row]));
+                found.copy_from_slice(&gradient(simd, out, self.targets[row], scale));
             }))
         })
     }
@@ -157,18 +157,19 @@ mod tests {
                 new().widened().iter().sum::<f64>() / classes as f64,
                 f64::from(weights.iter().all(|&weight| weight <= weights[target])),
             ];
+            let logits = new();
             let softmax = SoftmaxGradient {
+                logits: Rows::new(&logits.view()).unwrap(),
                 targets: vec![target],
-                classes,
             };
             for isa in Isa::supported() {
-                let (mut logits, mut found) =
-                    (new(), Owned::<f32>::new(&[1, STATISTICS], noise(2)));
+                let mut out = Owned::<f32>::new(&[1, classes], noise(3));
+                let mut found = Owned::<f32>::new(&[1, STATISTICS], noise(2));
                 softmax
-                    .run(isa, 0.5, logits.rows_mut(), found.rows_mut())
+                    .run(isa, 0.5, out.rows_mut(), found.rows_mut())
                     .unwrap();
                 found.assert_close(&statistics, 1e-5);
-                logits.assert_close(&exact, 1e-7);
+                out.assert_close(&exact, 1e-7);
             }
         }
     }

@@ -158,6 +158,6 @@ def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, devic
 
     use_backend(model := adapted(model_type))
     step(model, BATCH)
-    expected = {"attention", "rms_norm", "softmax_gradient_", *(("rope", "gated") if is_fused else ())}
+    expected = {"attention", "rms_norm", "softmax_gradient", *(("rope", "gated") if is_fused else ())}
     assert kernels(model) & {*expected, "rope", "gated"} == (expected if device_kind == "kernels" else set())
     assert not kernels(adapted(model_type))

@@ -6,6 +6,7 @@ import itertools
 import math
 import random
 import re
+from pathlib import Path
 
 import pytest
 import torch
@@ -262,8 +263,8 @@ def test_gated_rounds_the_activation_as_torch_does(kind):
 
 
 def softmax_gradient(logits, targets, scale):
-    logits = logits.clone(memory_format=torch.contiguous_format)
-    return native._softmax_gradient_(logits, targets, scale)[:, 0], logits
+    gradient, statistics = native._softmax_gradient(logits, targets, scale)
+    return statistics[:, 0], gradient
 
 
 def exact_softmax_gradient(logits, targets, scale):
@@ -273,16 +274,17 @@ def exact_softmax_gradient(logits, targets, scale):
 
 
 @dtypes
-def test_softmax_gradient_matches_float64_and_writes_only_the_logits(dtype):
+def test_softmax_gradient_matches_float64_and_leaves_the_logits(dtype):
     for rng in cases(40):
         rows, classes = rng.choice([0, 1, 5]), rng.choice([*WIDTHS, 5000, 49153])
         padded = (torch.randn(rows, classes + 3) * rng.choice([1, 10, 1000]) + rng.choice([0, -300])).to(dtype)
         logits, before = padded[:, 1:-2], padded.clone()
         targets, scale = torch.randint(classes, (rows, 2))[:, 0], rng.choice([1, 0.25, -3])
         losses, gradient = exact_softmax_gradient(before[:, 1:-2], targets, scale)
-        assert_close(native._softmax_gradient_(logits, targets, scale)[:, 0], losses, torch.float32)
-        assert_close(logits, gradient, dtype)
-        assert torch.equal(padded[:, [0, -2, -1]], before[:, [0, -2, -1]])
+        found = softmax_gradient(logits, targets, scale)
+        assert_close(found[0], losses, torch.float32)
+        assert_close(found[1], gradient, dtype)
+        assert torch.equal(padded, before)
 
 
 @dtypes
@@ -294,9 +296,23 @@ def test_softmax_statistics_match_float64(dtype):
         targets = logits.shape[1] - 1 - exact_logits.flip(1).argmax(1)
         targets[1:3], p = torch.tensor([0, int(exact_logits[2].argmax())]), exact_logits.softmax(1)
         expected = torch.special.entr(p).sum(1), p.square().sum(1).log(), exact_logits.mean(1)
-        *found, is_top1 = native._softmax_gradient_(logits, targets, 1.0)[:, 1:].double().unbind(1)
+        *found, is_top1 = native._softmax_gradient(logits, targets, 1.0)[1][:, 1:].double().unbind(1)
         torch.testing.assert_close(found, list(expected), rtol=1e-5, atol=1e-5)
         assert torch.equal(is_top1.bool(), exact_logits.argmax(1) == targets)
+
+
+@pytest.mark.parametrize("logits", [torch.arange(24.0).view(8, 3).T, torch.arange(8.0).expand(3, 8)])
+def test_softmax_gradient_takes_any_strides(logits):
+    arguments = logits, torch.arange(3), 1.0
+    torch.testing.assert_close(softmax_gradient(*arguments), exact_softmax_gradient(*arguments), check_dtype=False)
+
+
+@pytest.mark.skipif(not Path("/sys/kernel/mm/transparent_hugepage").exists(), reason="needs transparent huge pages")
+def test_a_large_result_asks_for_huge_pages():
+    gradient = softmax_gradient(torch.zeros(256, 2**15), torch.arange(256), 1.0)[1]
+    mappings = re.findall(r"(?ms)^(\w+)-(\w+) .*?^VmFlags: (.*?)$", Path("/proc/self/smaps").read_text())
+    (flags,) = (flags for start, end, flags in mappings if int(start, 16) <= gradient[128].data_ptr() < int(end, 16))
+    assert "hg" in flags.split()
 
 
 def test_a_confident_prediction_keeps_its_small_loss_and_gradient():
@@ -357,7 +373,7 @@ def good_arguments(op):
         "_rope": {"x": torch.ones(2, 3, 5, 8), "cos": angles, "sin": angles, "inverse": False},
         "_gated": {"gate": x, "up": x, "kind": 0},
         "_gated_backward": {"grad": x, "gate": x, "up": x, "kind": 0},
-        "_softmax_gradient_": {"logits": x, "targets": torch.arange(3), "scale": 1.0},
+        "_softmax_gradient": {"logits": x, "targets": torch.arange(3), "scale": 1.0},
     }[op]
 
 
@@ -380,11 +396,9 @@ def good_arguments(op):
         ("_attention_backward", {"window": -1}, "window is -1"),
         ("_rope", {"cos": torch.ones(3, 5, 8)}, "cos is [3, 5, 8]; it must be [2, 5, 8]"),
         ("_gated", {"kind": 2}, "kind is 2"),
-        ("_softmax_gradient_", {"targets": torch.tensor([0, -100, 1])}, "targets[1] is -100"),
-        ("_softmax_gradient_", {"targets": torch.tensor([0, 1, 8])}, "targets[2] is 8"),
-        ("_softmax_gradient_", {"logits": torch.ones(3, 0)}, "targets[0] is 0"),
-        ("_softmax_gradient_", {"logits": torch.ones(8, 3).T}, "logits has strides [1, 3]"),
-        ("_softmax_gradient_", {"logits": torch.ones(8).expand(3, 8)}, "its elements share memory"),
+        ("_softmax_gradient", {"targets": torch.tensor([0, -100, 1])}, "targets[1] is -100"),
+        ("_softmax_gradient", {"targets": torch.tensor([0, 1, 8])}, "targets[2] is 8"),
+        ("_softmax_gradient", {"logits": torch.ones(3, 0)}, "targets[0] is 0"),
     ],
 )
 def test_a_bad_argument_is_named_with_its_value(op, changes, message):

@@ -23,7 +23,7 @@ CPU_ONLY = (
     "_rms_norm",
     "_rms_norm_backward",
     "_rope",
-    "_softmax_gradient_",
+    "_softmax_gradient",
 )
 
 

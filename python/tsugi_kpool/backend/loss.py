@@ -89,11 +89,10 @@ def _causal_lm_loss(
     return CrossEntropySum.apply(logits, targets, is_ignored, scale)[0] / divisor
 
 
-def _differentiate_(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> Tensor:
-    """Overwrite the logits with their gradient times ``scale``, and return the statistics of ``_softmax_gradient_``."""
-    statistics = autograd.native(autograd.overload("_softmax_gradient_"), logits, targets, scale)
-    logits.index_fill_(0, ignored := is_ignored.nonzero().flatten(), 0)
-    return statistics.index_fill_(0, ignored, 0)
+def _differentiate(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> list[Tensor]:
+    """Return the gradient of the logits times ``scale``, and the statistics of ``_softmax_gradient``."""
+    ignored, op = is_ignored.nonzero().flatten(), autograd.overload("_softmax_gradient")
+    return [each.index_fill_(0, ignored, 0) for each in autograd.below_autograd(op, logits, targets, scale)]
 
 
 class CrossEntropySum(torch.autograd.Function):
@@ -101,8 +100,8 @@ class CrossEntropySum(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float = _SCALE) -> Any:
-        gradient = logits.clone(memory_format=torch.contiguous_format)
-        ctx.mark_non_differentiable(statistics := _differentiate_(gradient, targets, is_ignored, scale))
+        gradient, statistics = _differentiate(logits, targets, is_ignored, scale)
+        ctx.mark_non_differentiable(statistics)
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
         ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
         return statistics[:, 0].sum(), statistics
@@ -120,10 +119,9 @@ class CrossEntropySum(torch.autograd.Function):
         if autograd.must_be_composed(grad, None):
             return (gradient.float() * (grad / scale)).to(gradient.dtype), None, None, None
         is_kept, factor = torch._C._autograd._get_current_graph_task_keep_graph(), grad.item() / scale  # in float64
-        ctx.kept, gradient = (ctx.kept, gradient.clone()) if is_kept else (None, gradient)
-        rest = abs(math.frexp(factor)[0])
+        ctx.kept, rest = ctx.kept if is_kept else None, abs(math.frexp(factor)[0])
         # Rounding to 16 bits twice would bias the sum of each row, which costs GPT-2 5% of what it learns.
         if logits.itemsize == 2 and logits._version == version and 0.5001 < rest < 0.9999:
-            _differentiate_(gradient.copy_(logits), targets, is_ignored, scale * rest)
-            factor /= rest
-        return gradient.mul_(factor), None, None, None
+            del gradient  # before its replacement is allocated
+            gradient, factor = _differentiate(logits, targets, is_ignored, scale * rest)[0], factor / rest
+        return gradient * factor if is_kept else gradient.mul_(factor), None, None, None
