@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import csv
 import datetime
 import json
@@ -160,7 +161,8 @@ def test_keep_best_ends_with_the_lowest_held_out_loss(train):
         train(**fields)
 
 
-def test_adapter_is_saved_before_the_last_evaluation(train, monkeypatch):
+@pytest.mark.parametrize("is_elastic", [False, True])
+def test_adapter_is_saved_before_the_last_evaluation(train, monkeypatch, is_elastic):
     is_saved, plain = [], trainer.AdapterTrainer.mean_loss
 
     def mean_loss(*args):
@@ -168,9 +170,11 @@ def test_adapter_is_saved_before_the_last_evaluation(train, monkeypatch):
         return plain(*args)
 
     monkeypatch.setattr(trainer.AdapterTrainer, "mean_loss", mean_loss)
-    found = train(eval_fraction=0.2).held_out_loss
+    with contextlib.closing(Server("127.0.0.1", 0, key := b"0123456789abcdef")) as server:
+        found = train(eval_fraction=0.2, coordinator=f"127.0.0.1:{server.port}#{key.hex()}" if is_elastic else None)
     assert is_saved == [False, True]
-    assert found == train(eval_fraction=0.2, out="watched", on_evaluate=lambda *_, **__: None).held_out_loss
+    watched = train(eval_fraction=0.2, out="watched", on_evaluate=lambda *_, **__: None)
+    assert found.held_out_loss == pytest.approx(watched.held_out_loss, rel=1e-2 if is_elastic else 0)
 
 
 def test_report_to_reaches_trainers_trackers(train, monkeypatch):

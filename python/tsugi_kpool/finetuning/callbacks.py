@@ -83,7 +83,7 @@ class Progress(TrainerCallback):
             self._console.say("training", text, sys.stderr)
 
 
-@dataclass
+@dataclass(eq=False)
 class HeldOutSchedule(TrainerCallback):
     """Asks for an evaluation every ``interval`` steps, and with ``saves`` for a checkpoint at each."""
 
