@@ -29,7 +29,8 @@ OTHER_WORKLOADS = {"nf4 decode": "NF4, single-token decode", "gemm": "GEMM, 1024
 EAGER = "tsugi bfloat16"
 #: The results of `benches step` by instruction set.
 CPUS = {"AVX2": "step-avx2", "AVX-512": "step"}
-METHODS = {"one adapter, DDP": "DDP", "one adapter, in parts": "Local SGD"}
+ALONE, TORCHFT = "one adapter, no communication", "torchft DiLoCo"
+METHODS = {"one adapter, DDP": "DDP", "one adapter, in parts": "Local SGD", f"{TORCHFT}, every 32, averaging": TORCHFT}
 INK, GREY, BLUE, LIGHT_BLUE, PALE = "#1f2328", "#59636e", "#0969da", "#80b8f5", "#8c959f"
 table = functools.partial(markdown.table, is_numeric=True)
 
@@ -42,14 +43,16 @@ def step_rows(name: str) -> dict[tuple[str, str], dict[str, Any]]:
     return {(row["workload"], row["contender"]): row for row in layer_results(name)["rows"]}
 
 
-def throughputs() -> Iterator[tuple[str, str, float]]:
-    """Yield (link, method, tokens per second relative to the run without communication in the same file)."""
+def link_rows() -> Iterator[tuple[str, str, float, float]]:
+    """Yield (link, method, share of time spent computing, tokens per second), relative to the run without communication."""
     for mbit, ms in ((50, 20), (10, 100)):
-        runs = map(json.loads, (LINKS / f"link-{mbit}-{ms}.jsonl").read_text().splitlines())
-        rates = {name: statistics.mean(host["tokens_per_second"] for host in hosts) for name, _, hosts in runs}
+        lines = (LINKS / f"link-{mbit}-{ms}.jsonl").read_text().splitlines()
+        runs = {name: hosts for name, _, hosts in map(json.loads, lines)}
+        shares = {name: statistics.mean(h["compute_seconds"] / h["seconds"] for h in runs[name]) for name in runs}
+        rates = {name: statistics.mean(h["tokens_per_second"] for h in runs[name]) for name in runs}
         for name, method in METHODS.items():
-            if name in rates:
-                yield f"{mbit} Mbit/s, {ms} ms", method, rates[name] / rates["one adapter, no communication"]
+            if name in runs:
+                yield f"{mbit} Mbit/s, {ms} ms", method, shares[name] / shares[ALONE], rates[name] / rates[ALONE]
 
 
 def step_table(
@@ -116,8 +119,8 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield benchmarks, step_table("Peak memory in MB", WORKLOADS, columns, "{:.0f}")
     yield benchmarks, precision_table()
     yield from ((benchmarks, trl_table(method)) for method in ("SFT", "DPO"))
-    shares = [[f"{method}, {link}", f"{share:.0%}"] for link, method, share in throughputs()]
-    yield benchmarks, table(["Method, link and round trip", "Throughput"], shares)
+    rows = [[f"{method}, {link}", f"{share:.0%}", f"{rate:.0%}"] for link, method, share, rate in link_rows()]
+    yield benchmarks, table(["Method, link and round trip", "Time computing", "Tokens/s"], rows)
 
 
 def text(
@@ -155,10 +158,10 @@ def speedup_panel() -> Iterator[str]:
 
 
 def throughput_panel() -> Iterator[str]:
-    yield text(510, 34, "Throughput on a slow link", size=15, bold=True)
-    yield text(510, 54, "two hosts, small GPT, tokens per second", size=12, ink=GREY)
+    yield text(510, 34, "Training on a slow link", size=15, bold=True)
+    yield text(510, 54, "two hosts, small GPT, share of time spent computing", size=12, ink=GREY)
     zero, scale = 630, 190
-    for i, (link, method, share) in enumerate(throughputs()):
+    for i, (link, method, share, _) in enumerate(row for row in link_rows() if row[1] != TORCHFT):
         y, is_ddp = 88 + 62 * i, method == "DDP"
         yield text(zero - 8, y + 12, method, "end")
         yield text(zero - 8, y + 28, link, "end", size=12, ink=GREY)
@@ -175,7 +178,7 @@ def draw() -> str:
     return "\n".join(
         [
             head + 'font-family="Helvetica, Arial, sans-serif">',
-            "<title>Speedup over PEFT, and throughput of local SGD against DDP</title>",
+            "<title>Speedup over PEFT, and local SGD against DDP on a slow link</title>",
             '<rect width="890" height="326" rx="8" fill="#ffffff" stroke="#d0d7de"/>',
             *speedup_panel(),
             text(24, 312, hardware, size=12, ink=GREY),

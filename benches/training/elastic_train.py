@@ -1,8 +1,8 @@
 """``tsugi-kpool train`` with its defaults on two machines, against one: the time to the same held-out loss.
 
 A machine is a process with one thread, and the coordinator is in this process. All train one epoch of chat rows. A time runs
-from the first step until the last machine has saved its adapter; the last evaluation follows, and is timed apart. A second run alone, with fewer steps, shows how much of its
-time one machine needs for the loss that two have reached.
+from the first step until the last machine has saved its adapter. The last evaluation follows, and is timed apart.
+A second run alone, with fewer steps, shows how much of its time one machine needs for the loss that two have reached.
 """
 
 from __future__ import annotations

@@ -277,8 +277,8 @@ def test_figure_and_headline_tables_match_results():
     assert picture.PICTURE.read_text() == picture.draw(), fix
     for page, table in picture.tables():
         assert table in page.read_text(), fix
-    shares = {method: share for link, method, share in picture.throughputs() if link.startswith("50 ")}
-    alt_text = f"keeps {shares['Local SGD']:.0%} of the throughput without communication, and DDP {shares['DDP']:.0%}"
+    shares = {method: share for link, method, share, _ in picture.link_rows() if link.startswith("50 ")}
+    alt_text = f"{shares['Local SGD']:.0%} of the time that training without communication does, and DDP for {shares['DDP']:.0%}"
     assert alt_text in (ROOT / "README.md").read_text()
 
 
