@@ -94,23 +94,10 @@ impl Out {
                     if first >= last {
                         continue;
                     }
-                    let is_plain = *scale == 1.0 && self.dropout.is_none() && self.bias.is_none();
-                    for row in first..if is_plain { first } else { last } {
-                        let line = &mut c[(row - rows.start) * width..][..width];
-                        if *scale != 1.0 {
-                            let scale = T::from_f64(*scale);
-                            line.iter_mut().for_each(|value| *value = *value * scale);
-                        }
-                        if let Some(dropout) = &self.dropout {
-                            mask_line(dropout, row, cols.start, line);
-                        }
-                        if let Some(bias) = &self.bias {
-                            with_float!(bias.dtype, E => {
-                                for (value, column) in line.iter_mut().zip(cols.clone()) {
-                                    // SAFETY: column < n, the bias' length, checked by the caller of `gemm`.
-                                    *value = *value + unsafe { *bias.at::<E>(0, column) }.widen();
-                                }
-                            });
+                    if *scale != 1.0 || self.dropout.is_some() || self.bias.is_some() {
+                        for row in first..last {
+                            let line = &mut c[(row - rows.start) * width..][..width];
+                            self.finish_line(row, cols.start, *scale, line);
                         }
                     }
                     let block = &c[(first - rows.start) * width..][..(last - first) * width];
@@ -120,6 +107,26 @@ impl Out {
                 }
             },
         );
+    }
+
+    /// Applies the scale, the dropout mask and the bias to the part of a row that starts at `column`.
+    #[inline(always)]
+    fn finish_line<T: Real>(&self, row: usize, column: usize, scale: f64, line: &mut [T]) {
+        if scale != 1.0 {
+            let scale = T::from_f64(scale);
+            line.iter_mut().for_each(|value| *value = *value * scale);
+        }
+        if let Some(dropout) = &self.dropout {
+            mask_line(dropout, row, column, line);
+        }
+        if let Some(bias) = &self.bias {
+            with_float!(bias.dtype, E => {
+                for (i, value) in line.iter_mut().enumerate() {
+                    // SAFETY: the column is below n, the bias' length, checked by the caller of `gemm`.
+                    *value = *value + unsafe { *bias.at::<E>(0, column + i) }.widen();
+                }
+            });
+        }
     }
 }
 

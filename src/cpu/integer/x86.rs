@@ -271,4 +271,5 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     unsafe { asm!("vzeroupper", clobber_abi("sysv64"), options(nostack, nomem)) };
 }
 
+const _: () = assert!(UNROLL == 4, "`microkernel` lists the steps 0 to 3");
 const _: () = assert!(LINES == 6 + 5 + 5 && STRIPS.is_multiple_of(2));
