@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from .. import ops
-from ..ops import autograd
+from ..ops import autocast, autograd
 from . import frozen
 from .plan import device_type, is_autocast, read_adapters
 from .siblings import later
@@ -150,7 +150,7 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
 def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
     """Apply the layer to x, continuing the previous layer's chain if it had the same input."""
     weight, bias, A, B, scaling, dropout_p, rng, row_weights = others
-    cast = autograd.caster(device_type(x)) if is_autocast(x) else lambda value: value
+    cast = autocast.caster(device_type(x)) if is_autocast(x) else lambda value: value
     weight, bias = cast(weight), cast(bias)
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))
     chained, is_large, h = x.numel() >= _WORTH_IT, x.numel() >= _LARGE and device_type(x) in _READS_ONCE, None

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from . import autograd, experts, fakes, reference
+from . import autocast, autograd, experts, fakes, reference
 
 __all__ = """available buffer_variance draw_rng lora_backward lora_delta lora_expand_ lora_experts lora_linear
 lora_shrink sideband_accumulate_ sideband_drain_ sideband_stats sparse_add_ sparse_pack unavailable_reason wire_pack
@@ -387,7 +387,7 @@ def _register() -> torch.library.Library:
             library.impl(name, fakes.composed(op), "FuncTorchBatched")
     for device_type, key in (("cpu", "AutocastCPU"), ("cuda", "AutocastCUDA")):
         for name in ("lora_linear", "_lora_linear", "lora_shrink", "lora_delta", "lora_experts"):
-            library.impl(name, autograd.autocast(getattr(torch.ops.tsugi, name).default, device_type, key), key)
+            library.impl(name, autocast.kernel_for(getattr(torch.ops.tsugi, name).default, device_type, key), key)
     return library
 
 

@@ -1,4 +1,4 @@
-"""Autograd and autocast kernels of the operators."""
+"""Autograd kernels of the operators."""
 
 import functools
 import re
@@ -342,8 +342,6 @@ class _LoraExpand(torch.autograd.Function):
 differentiable = super(torch.autograd.Function, _LoraApply).apply
 shared_shrink = super(torch.autograd.Function, _SharedShrink).apply
 expand = super(torch.autograd.Function, _LoraExpand).apply
-#: The type of ``grad_fn`` of a :data:`differentiable` result.
-LoraBackward = _LoraApply._backward_cls
 
 
 def refuse_grad(op: str, weight, scaling) -> None:
@@ -452,47 +450,5 @@ def by_reference(op):
         for position in written:
             torch.autograd.graph.increment_version(args[position])
         return getattr(reference, op._opname)(*args) if wants_grad(*args) and not written else result
-
-    return kernel
-
-
-def caster(device_type: str):
-    dtype = torch.get_autocast_dtype(device_type)
-
-    def cast(value):
-        if isinstance(value, Tensor):
-            # float64 is left alone, as autocast does everywhere.
-            eligible = value.is_floating_point() and value.dtype != torch.float64 and value.device.type == device_type
-            return value.to(dtype) if eligible else value
-        return [cast(item) for item in value] if isinstance(value, (list, tuple)) else value
-
-    return cast
-
-
-def is_wider(base: Any, low: Any) -> bool:
-    """Return whether ``base`` differs in dtype from the autocast input, so that the sum must be promoted.
-
-    False for unsupported tensors, which the operator then rejects by name.
-    """
-    plain = all(
-        isinstance(t, Tensor) and t.layout is torch.strided and not t.is_nested and t.dtype in fakes.FLOATS
-        for t in (base, low)
-    )
-    return plain and base.dtype != low.dtype
-
-
-def autocast(op, device_type: str, key: str):
-    """Return a kernel that casts the arguments as autocast does for ``F.linear``, except base and row weights."""
-    excluded = torch._C.DispatchKeySet(getattr(torch._C.DispatchKey, key))
-    names = [argument.name for argument in op._schema.arguments]
-
-    def kernel(*args):
-        with torch._C._ExcludeDispatchKeyGuard(excluded):
-            cast = caster(device_type)
-            args = tuple(value if name in ("base", "row_weights") else cast(value) for name, value in zip(names, args))
-            base, low, *others = args
-            if names[0] != "base" or not is_wider(base, low):
-                return op(*args)
-            return base + op(low.new_zeros(base.shape), low, *others)
 
     return kernel
