@@ -19,8 +19,9 @@ from . import attention, callers, loss
 from .blocks import block_forward
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers
-from .inspection import inspect_model, original_class, unsupported_reason
+from .inspection import inspect_model, unsupported_reason
 from .packing import find_decoders
+from .plan import original_class
 from .report import BackendReport
 from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
 

@@ -13,7 +13,7 @@ from ..ops import selftest
 from .calls import CALLS
 from .frozen import frozen_layers, is_experts, kernel_of
 from .kinds import KINDS, SUBCLASSES, Kind
-from .plan import BY_TORCH, DEVICE_TYPES, IDLE, Plan, class_name, weight_of
+from .plan import BY_TORCH, DEVICE_TYPES, IDLE, Plan, class_name, original_class, weight_of
 from .quantized import is_quantized
 from .report import LayerReport, LayerSnapshot
 from .rows import xlora_of
@@ -21,10 +21,6 @@ from .rows import xlora_of
 
 def replaced_reason(cls: Any) -> str:
     return f"{cls.__name__}.forward was replaced by {cls.forward.__module__}"
-
-
-def original_class(layer: nn.Module) -> type:
-    return getattr(type(layer), "_tsugi_peft_class", type(layer))
 
 
 def read_plan(layer: nn.Module) -> tuple[Kind, Plan | str]:

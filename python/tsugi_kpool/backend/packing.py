@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from . import attention
 from .calls import CALLS, DecoderCalls
 from .layout import Layout, upload
-from .plan import is_ordinary_call
+from .plan import is_ordinary_call, original_class
 from .recompute import dropping_results
 
 #: Set by ``head.py`` to take over a decoder's pass. It gets a function that runs the pass, given the mask of the positions
@@ -76,7 +76,7 @@ def refuse_model(decoder: Any) -> str | None:
     if not (text._supports_attention_backend and all(map(_uses_only_sdpa, attending))):
         return "the model has attention or positions of its own"
     for module in modules:
-        own, plain = vars(module), getattr(type(module), "_tsugi_peft_class", type(module))
+        own, plain = vars(module), original_class(module)
         if own.get("_compiled_call_impl") or hasattr(own.get("forward", plain.forward), "_torchdynamo_orig_callable"):
             return "a module of the decoder is compiled"
         for hook in (hook for kind in _HOOKS if own[kind] and module is not decoder for hook in own[kind].values()):

@@ -75,6 +75,10 @@ def class_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
+def original_class(layer: nn.Module) -> Any:
+    return getattr(type(layer), "_tsugi_peft_class", type(layer))
+
+
 def is_linear(module: nn.Module) -> bool:
     return class_name(type(module)) in (LINEAR, CONV1D)
 

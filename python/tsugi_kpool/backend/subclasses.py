@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from .blocks import block_forward
 from .calls import CALLS, Calls
 from .frozen import experts_forward, is_experts
-from .inspection import original_class, replaced_reason
+from .inspection import replaced_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
 from .packing import decoder_forward, is_decoder
-from .plan import LINEAR, class_name
+from .plan import LINEAR, class_name, original_class
 from .rows import XLORA, xlora_of
 from .siblings import link_copy, link_siblings
 
