@@ -115,7 +115,7 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
-        self.collator, self._trained = Collator(model, 0), [p for p in model.parameters() if p.requires_grad]
+        self.collator = Collator(model, 0)
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
@@ -177,10 +177,6 @@ class AdapterTrainer(Trainer):
                 return None
             raise
         return total
-
-    def _clip_grad_norm(self, model: Any) -> Tensor:
-        """Clip as ``Trainer`` does, without its walks over all modules, which take 2% of a short step."""
-        return self.accelerator.clip_grad_norm_(self._trained, self.args.max_grad_norm)
 
     def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
         metrics = {"eval_loss": self.mean_loss(self.eval_dataset)}
