@@ -3,6 +3,7 @@
 A machine is a process with one thread, and the coordinator is in this process. All train one epoch of chat rows. A time runs
 from the first step until the last machine has saved its adapter. The last evaluation follows, and is timed apart.
 A second run alone, with fewer steps, shows how much of its time one machine needs for the loss that two have reached.
+In "halves", two machines take the same number of steps on half a batch each, and never communicate. That bounds the speedup.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ from benches import measure
 from benches.training.sft import write_rows
 from tsugi_kpool.__main__ import main as command
 from tsugi_kpool.finetuning import run
+from tsugi_kpool.finetuning.config import FinetuneConfig
+from tsugi_kpool.finetuning.trainer import batch_size
 from tsugi_kpool.runlog.server import Server
 
 
@@ -91,8 +94,10 @@ def compare(folder: Path, model: str, seed: int) -> dict[str, Any]:
         two = train(
             [folder / f"{name}-{seed}" for name in ("first", "second")], [*arguments, "--epochs", "1", *address]
         )
+    half = ["--global-batch-size", str(batch_size(FinetuneConfig(model, "")) // 2), "--max-steps", str(one["steps"])]
+    halves = train([folder / f"{name}-half-{seed}" for name in ("first", "second")], [*arguments, *half])
     short = train([folder / f"short-{seed}"], [*arguments, "--max-steps", str(round(0.6 * one["steps"]))])
-    row = {"seed": seed, "before": one["before"]}
+    row = {"seed": seed, "before": one["before"], "halves_s": halves["seconds"]}
     for name, each in {"one": one, "two": two, "short": short}.items():
         row |= {f"{name}_s": each["seconds"], f"{name}_evaluated_s": each["evaluated"], f"{name}_loss": each["loss"]}
     return row
@@ -117,6 +122,7 @@ def main(arguments: list[str] | None = None) -> None:
     summary = {
         "sooner": m["one_s"] / m["two_s"],
         "sooner_with_evaluation": m["one_evaluated_s"] / m["two_evaluated_s"],
+        "sooner_without_communication": m["one_s"] / m["halves_s"],
         "share_of_fall": (m["before"] - m["two_loss"]) / (m["before"] - m["one_loss"]),
         "sooner_to_equal_loss": m["one_s"] * math.exp(slope * max(m["two_loss"] - m["one_loss"], 0)) / m["two_s"],
     }
