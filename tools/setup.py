@@ -423,7 +423,7 @@ def build_native(venv: Path, features: str) -> None:
     if same:
         build["args"].append("--quiet")
     else:
-        say(f"building the native library{' and its CUDA kernels' if 'cuda' in features else ''} (a minute or two)")
+        say(f"building the native library{' and its CUDA kernels' if 'cuda' in features else ''} (several minutes)")
     built = subprocess.run(**build, stdout=subprocess.PIPE, text=True)
     if built.returncode:
         raise SetupError("Could not build the native library: see cargo's output above.")
