@@ -3,7 +3,6 @@
 import contextlib
 import errno
 import importlib
-import logging
 import os
 import signal
 import sys
@@ -20,8 +19,6 @@ def main(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit status. torch and PEFT are imported only after the options are parsed."""
     try:
         options = read_options(arguments)
-        # When PEFT imports bitsandbytes, it logs a warning about a missing 4-bit CPU kernel.
-        logging.getLogger("bitsandbytes.backends.cpu.ops").setLevel(logging.ERROR)
         name = "coordinator" if options.command == "meet" else options.command
         with handling(exit_interrupted, signal.SIGINT), status_line("importing torch and PEFT ..."):
             command = importlib.import_module(f".cli.{name}", __package__)
