@@ -8,7 +8,7 @@ import torch
 
 from decoders import adapted, chats, device_kind, error, gradient, step  # noqa: F401
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import blocks, linear
+from tsugi_kpool.backend import blocks, frozen, linear
 from tsugi_kpool.backend.plan import DEVICE_TYPES
 
 pytestmark = pytest.mark.usefixtures("device_kind")
@@ -34,9 +34,11 @@ def saved_per_unit(model):
 
 
 @pytest.mark.parametrize("layers", ["fused", "PEFT's", "torch's under autocast"])
-def test_saves_at_most_25_bytes(layers, monkeypatch):
+def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
     """PEFT's layers are those of a T4, a Mac and the pure Python wheel. They cast each input once per layer."""
     model = adapted(dtype=torch.bfloat16, lora={"target_modules": "all-linear"}, num_hidden_layers=8, **SMOL)
+    if device_kind == "torch":  # only a CPU without bfloat16 instructions runs torch's attention in float32
+        monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset())
     if layers == "PEFT's":
         monkeypatch.setattr("tsugi_kpool.backend.plan.DEVICE_TYPES", DEVICE_TYPES - {"cpu"})
     elif layers != "fused":

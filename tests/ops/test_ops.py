@@ -180,10 +180,11 @@ def assert_same_with_any_threads(compute):
     assert all(torch.equal(a, b) for other in results[1:] for a, b in zip(results[0], other, strict=True))
 
 
-@pytest.mark.parametrize("case", [Case((300,), 257, 130, (16, 8), 0.2), Case((16,), 2050, 1030, (16, 8), 0.2)], ids=str)
+@pytest.mark.parametrize("case", [Case((300,), 257, 130, (16, 8), 0.2), Case((12,), 2050, 1030, (16, 8), 0.2)], ids=str)
 def test_results_do_not_depend_on_the_thread_count(case):
     args = arguments(case, torch.float32, torch.float32)
-    weight = args.weight if case.lead == (16,) else None  # with more tokens, torch computes the frozen matmul
+    # With more tokens, torch computes the frozen matmul, and on Intel's CPUs its result depends on the thread count.
+    weight = args.weight if case.lead == (12,) else None
 
     def compute():
         h = ops.lora_shrink(args.x, args.A, args.dropout_p, args.rng)
