@@ -67,6 +67,8 @@ fn spin(kernel: Kernel) -> usize {
         (Int8, Avx2) => repeat!("vpmaddubsw ymm\\i, ymm14, ymm15", 32),
         (Int16, AvxVnni) => repeat!("{{vex}} vpdpwssd ymm\\i, ymm14, ymm15", 32),
         (Int8, AvxVnni) => repeat!("{{vex}} vpdpbusd ymm\\i, ymm14, ymm15", 32),
+        (Int16, Avx512) => repeat!("vpmaddwd zmm\\i, zmm14, zmm15", 64),
+        (Int8, Avx512) => repeat!("vpmaddubsw zmm\\i, zmm14, zmm15", 64),
         (Int16, _) => repeat!("vpdpwssd zmm\\i, zmm14, zmm15", 64),
         (Int8, _) => repeat!("vpdpbusd zmm\\i, zmm14, zmm15", 64),
     };

@@ -83,7 +83,7 @@ mod table {
     // Columns: float32, bfloat16 and float16, first with high precision and then with low precision.
     pub const SLOW_INT16: Row  = row("AVX2 with slow int16",     [Torch, Float32, Float32], [Int8,  Int8,    Int8]);
     pub const AVX2: Row        = row("AVX2",                     [Int16, Int16,   Int16],   [Int8,  Int8,    Int8]);
-    pub const AVX512: Row      = row("AVX-512 without VNNI",     [Torch, Float32, Float32], [Torch, Float32, Float32]);
+    pub const AVX512: Row      = row("AVX-512 without VNNI",     [Torch, Int16,   Int16],   [Int8,  Int8,    Int8]);
     pub const AVX512_VNNI: Row = row("AVX-512 VNNI",             [Int16, Int16,   Int16],   [Int8,  Int8,    Int8]);
     pub const AVX512_BF16: Row = row("AVX-512 BF16",             [Int16, Torch,   Int16],   [Int8,  Int8,    Int8]);
     pub const AMX: Row         = row("AMX",                      [Torch, Torch,   Torch],   [Torch, Torch,   Torch]);

@@ -6,8 +6,8 @@
 //! x86 multiplies unsigned by signed bytes. There the weight is stored with an offset of 128, and each sum starts at -128
 //! times the sum of x's block.
 //!
-//! VNNI and NEON sum in 32 bits, which 128 products cannot overflow. AVX2 is fast only if it sums in 16 bits: `vpmaddubsw` adds
-//! the first two products of each word to one lane, and the last two to another. Its blocks are therefore *narrow*:
+//! VNNI and NEON sum in 32 bits, which 128 products cannot overflow. Without VNNI, x86 is fast only if it sums in 16 bits:
+//! `vpmaddubsw` adds the first two products of each word to one lane, and the last two to another. Its blocks are therefore *narrow*:
 //!
 //! - They hold 64 values, and the 32 values of each lane have a norm of at most [`NORM`]. By the Cauchy-Schwarz inequality the
 //!   lane's final sum fits in int16 for any data. Partial sums may wrap around.

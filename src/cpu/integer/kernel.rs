@@ -24,6 +24,7 @@ impl fmt::Display for Kernel {
         let instructions = match self.instructions {
             Instructions::Avx2 => "AVX2",
             Instructions::AvxVnni => "AVX-VNNI",
+            Instructions::Avx512 => "AVX-512",
             Instructions::Avx512Vnni => "AVX-512 VNNI",
             Instructions::NeonDot => "NEON",
         };
@@ -70,6 +71,8 @@ impl Kernel {
             (Int8, Avx2, cpu.avx2),
             (Int16, AvxVnni, cpu.avx_vnni),
             (Int8, AvxVnni, cpu.avx_vnni),
+            (Int16, Avx512, cpu.avx512),
+            (Int8, Avx512, cpu.avx512),
             (Int16, Avx512Vnni, cpu.avx512_vnni),
             (Int8, Avx512Vnni, cpu.avx512_vnni),
             (Int8, NeonDot, cpu.arm_dot),
@@ -92,7 +95,8 @@ impl Kernel {
 
     /// Whether a block has `NARROW` words per line instead of `WIDE`.
     pub(super) fn is_narrow(self) -> bool {
-        (self.format, self.instructions) == (Format::Int8, Instructions::Avx2)
+        self.format == Format::Int8
+            && matches!(self.instructions, Instructions::Avx2 | Instructions::Avx512)
     }
 
     /// Values along the reduction dimension that share a scale.
@@ -131,7 +135,12 @@ impl Kernel {
         };
         match pulp::Arch::new() {
             #[cfg(target_arch = "x86_64")]
-            pulp::Arch::V4(wide) if self.instructions != Instructions::Avx512Vnni => {
+            pulp::Arch::V4(wide)
+                if matches!(
+                    self.instructions,
+                    Instructions::Avx2 | Instructions::AvxVnni
+                ) =>
+            {
                 pulp::Arch::V3(*wide)
             }
             widest => widest,

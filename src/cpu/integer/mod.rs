@@ -6,7 +6,7 @@
 //! cannot overflow. Block results are rescaled and accumulated in float32.
 //!
 //! Integer sums are exact and blocks are accumulated in index order, so results are bitwise identical for every thread count.
-//! They are also identical for all kernels of a format, except that AVX2 has shorter int8 blocks.
+//! They are also identical for all kernels of a format, except that x86 without VNNI has shorter int8 blocks.
 //!
 //! The bias and the adapters' low-rank term are added in float32 before the result is rounded, once, to the output dtype.
 //!
@@ -56,6 +56,7 @@ pub enum Format {
 pub enum Instructions {
     Avx2,
     AvxVnni,
+    Avx512,
     Avx512Vnni,
     NeonDot,
 }

@@ -46,7 +46,7 @@ macro_rules! microkernel {
                     ".endr",
                     "dec rcx",
                     "jnz 2b",
-                    $($finish!(),)?
+                    $($finish!($v),)?
                     load_weight!($v, "rsi + {scales}"),
                     each_row!(rescale_row, $v),
                     "/* {starts} is unused in int16 */",
@@ -136,17 +136,18 @@ macro_rules! cancel_offset {
 
 #[rustfmt::skip]
 macro_rules! multiply_row {
-    ($v:literal, ($dot:ident, $first:literal, $second:literal), $i:literal, $a:literal, $b:literal) => {
-        concat!("vpbroadcastd ", $v, "14, dword ptr [r8 + 64 * \\step + 4 * ", $i, "]\n", $dot!($first, $second, $a, $b))
+    ($v:literal, ($dot:ident $(, $instruction:literal)+), $i:literal, $a:literal, $b:literal) => {
+        concat!("vpbroadcastd ", $v, "14, dword ptr [r8 + 64 * \\step + 4 * ", $i, "]\n", $dot!($($instruction,)+ $v, $a, $b))
     };
 }
 
 /// Adds the two int16 lanes of each sum of a narrow block.
 #[rustfmt::skip]
 macro_rules! add_lanes {
-    () => { concat!("vpcmpeqw ymm15, ymm15, ymm15\n", "vpsrlw ymm15, ymm15, 15\n", each_row!(add_lanes)) };
-    ($i:literal, $a:literal, $b:literal) => {
-        concat!("vpmaddwd ymm", $a, ", ymm", $a, ", ymm15\n", "vpmaddwd ymm", $b, ", ymm", $b, ", ymm15\n")
+    ("ymm") => { concat!("vpcmpeqw ymm15, ymm15, ymm15\n", "vpsrlw ymm15, ymm15, 15\n", each_row!(add_lanes, "ymm")) };
+    ("zmm") => { concat!("mov r8d, 1\n", "vpbroadcastw zmm15, r8d\n", each_row!(add_lanes, "zmm")) };
+    ($v:literal, $i:literal, $a:literal, $b:literal) => {
+        concat!("vpmaddwd ", $v, $a, ", ", $v, $a, ", ", $v, "15\n", "vpmaddwd ", $v, $b, ", ", $v, $b, ", ", $v, "15\n")
     };
 }
 
@@ -173,10 +174,10 @@ macro_rules! rescale_row {
 /// Multiplies and adds in separate instructions. Both multiplications come first: Zen 3 then schedules 4% more per cycle.
 #[rustfmt::skip]
 macro_rules! separate {
-    ($multiply:literal, $add:literal, $a:literal, $b:literal) => {
+    ($multiply:literal, $add:literal, $v:literal, $a:literal, $b:literal) => {
         concat!(
-            $multiply, " ymm15, ymm12, ymm14\n", $multiply, " ymm14, ymm13, ymm14\n",
-            $add, " ymm", $a, ", ymm", $a, ", ymm15\n", $add, " ymm", $b, ", ymm", $b, ", ymm14\n",
+            $multiply, " ", $v, "15, ", $v, "12, ", $v, "14\n", $multiply, " ", $v, "14, ", $v, "13, ", $v, "14\n",
+            $add, " ", $v, $a, ", ", $v, $a, ", ", $v, "15\n", $add, " ", $v, $b, ", ", $v, $b, ", ", $v, "14\n",
         )
     };
 }
@@ -189,38 +190,14 @@ macro_rules! fused {
     };
 }
 
-microkernel!(
-    int16_avx2,
-    "ymm",
-    first_word,
-    (separate, "vpmaddwd", "vpaddd")
-);
-microkernel!(
-    int16_avx_vnni,
-    "ymm",
-    first_word,
-    (fused, "{{vex}} vpdpwssd", "ymm")
-);
-microkernel!(int16_avx512, "zmm", first_word, (fused, "vpdpwssd", "zmm"));
-microkernel!(
-    int8_avx2,
-    "ymm",
-    cancel_offset,
-    (separate, "vpmaddubsw", "vpaddw"),
-    add_lanes
-);
-microkernel!(
-    int8_avx_vnni,
-    "ymm",
-    cancel_offset,
-    (fused, "{{vex}} vpdpbusd", "ymm")
-);
-microkernel!(
-    int8_avx512,
-    "zmm",
-    cancel_offset,
-    (fused, "vpdpbusd", "zmm")
-);
+microkernel! { int16_avx2, "ymm", first_word, (separate, "vpmaddwd", "vpaddd") }
+microkernel! { int16_avx512, "zmm", first_word, (separate, "vpmaddwd", "vpaddd") }
+microkernel! { int16_avx_vnni, "ymm", first_word, (fused, "{{vex}} vpdpwssd") }
+microkernel! { int16_avx512_vnni, "zmm", first_word, (fused, "vpdpwssd") }
+microkernel! { int8_avx2, "ymm", cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
+microkernel! { int8_avx512, "zmm", cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
+microkernel! { int8_avx_vnni, "ymm", cancel_offset, (fused, "{{vex}} vpdpbusd") }
+microkernel! { int8_avx512_vnni, "zmm", cancel_offset, (fused, "vpdpbusd") }
 
 /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`.
 ///
@@ -261,10 +238,12 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     match (format, instructions) {
         (Format::Int16, Instructions::Avx2) => run!(int16_avx2, 1),
         (Format::Int16, Instructions::AvxVnni) => run!(int16_avx_vnni, 1),
-        (Format::Int16, Instructions::Avx512Vnni) => run!(int16_avx512, 2),
+        (Format::Int16, Instructions::Avx512) => run!(int16_avx512, 2),
+        (Format::Int16, Instructions::Avx512Vnni) => run!(int16_avx512_vnni, 2),
         (Format::Int8, Instructions::Avx2) => run!(int8_avx2, 1),
         (Format::Int8, Instructions::AvxVnni) => run!(int8_avx_vnni, 1),
-        (Format::Int8, Instructions::Avx512Vnni) => run!(int8_avx512, 2),
+        (Format::Int8, Instructions::Avx512) => run!(int8_avx512, 2),
+        (Format::Int8, Instructions::Avx512Vnni) => run!(int8_avx512_vnni, 2),
         (_, Instructions::NeonDot) => unreachable!("no x86 CPU has NEON"),
     }
     // SAFETY: the CPU has AVX. The compiler does not know that the assembly used the upper halves of the registers.
