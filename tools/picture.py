@@ -27,8 +27,8 @@ WORKLOADS = {
 }
 OTHER_WORKLOADS = {"nf4 decode": "NF4, single-token decode", "gemm": "GEMM, 1024 × 2048 × 2048"}
 EAGER = "tsugi bfloat16"
-#: The results of `benches step` by instruction set.
-CPUS = {"AVX2": "step-avx2", "AVX-512": "step"}
+#: The results of `benches step` on Zen 4 by instruction set, and on Skylake.
+CPUS, SKYLAKE = {"AVX2": "step-avx2", "AVX-512": "step"}, "step-skylake"
 ALONE, TORCHFT = "one adapter, no communication", "torchft DiLoCo"
 METHODS = {"one adapter, DDP": "DDP", "one adapter, in parts": "Local SGD", f"{TORCHFT}, every 32, averaging": TORCHFT}
 INK, GREY, BLUE, LIGHT_BLUE, PALE = "#1f2328", "#59636e", "#0969da", "#80b8f5", "#8c959f"
@@ -102,6 +102,7 @@ def tables() -> Iterator[tuple[Path, str]]:
         "AVX2": (avx2, EAGER, "speedup"),
         "AVX2, over compiled PEFT": (avx2, EAGER, "over_fastest"),
         "AVX-512": (avx512, EAGER, "speedup"),
+        "Skylake": (SKYLAKE, EAGER, "speedup"),
     }
     yield ROOT / "README.md", step_table("Workload", WORKLOADS, columns)
     columns = {
@@ -114,6 +115,9 @@ def tables() -> Iterator[tuple[Path, str]]:
     contenders = {"Default": EAGER, "int8 forward": int8, "float32": "tsugi float32"}
     columns = {title: (avx512, contender, "speedup") for title, contender in contenders.items()}
     yield benchmarks, step_table("Speedup with AVX-512", WORKLOADS | OTHER_WORKLOADS, columns)
+    columns = {title: (SKYLAKE, contender, "speedup") for title, contender in contenders.items()}
+    columns["Default, limited to AVX2"] = (f"{SKYLAKE}-avx2", EAGER, "speedup")
+    yield benchmarks, step_table("Speedup on Skylake", WORKLOADS | OTHER_WORKLOADS, columns)
     names = ("peft float32", "peft bfloat16", "tsugi float32", EAGER)
     columns = {each.replace("peft", "PEFT").removeprefix("tsugi "): ("step", each, "peak_mb") for each in names}
     yield benchmarks, step_table("Peak memory in MB", WORKLOADS, columns, "{:.0f}")

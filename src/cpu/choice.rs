@@ -1,7 +1,8 @@
 //! The table of which kernel multiplies by a frozen weight, by CPU, dtype and precision. Python reads it through `build_info`.
 //!
-//! Zen 3 and Zen 4 were measured. The other rows follow from the peak rates of the instructions: an integer kernel is chosen where
-//! its peak is at least twice that of the best floating-point instruction. `tsugi-kpool doctor` checks the row of this machine.
+//! Zen 3, Zen 4 and a Skylake server were measured. The other rows follow from the peak rates of the instructions: an integer
+//! kernel is chosen where its peak is at least twice that of the best floating-point instruction. `tsugi-kpool doctor` checks the
+//! row of this machine.
 
 use super::features::{Features, features};
 use super::integer::{Format, Kernel};
