@@ -3,7 +3,7 @@
 A machine is a process with one thread, and the coordinator is in this process. All train one epoch of chat rows. A time runs
 from the first step until the last machine has saved its adapter. The last evaluation follows, and is timed apart.
 A second run alone, with fewer steps, shows how much of its time one machine needs for the loss that two have reached.
-In "halves", two machines take the same number of steps on half a batch each, and never communicate. That bounds the speedup.
+In "halves", two machines take the same number of steps on half a batch each, and never communicate.
 """
 
 from __future__ import annotations
