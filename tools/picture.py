@@ -71,13 +71,14 @@ def step_table(
 def precision_table() -> str:
     rows = []
     for name in ("135m", "360m", "nf4", "gpt2"):
-        results = layer_results(f"precision-{name}")
-        exact = [row for row in results["rows"] if "before" in row]
+        vnni, avx2 = (layer_results(f"precision-{name}{suffix}") for suffix in ("", "-avx2"))
+        exact = [row for row in vnni["rows"] if "before" in row]
         before, after = (statistics.mean(row[key] for row in exact) for key in ("before", "loss"))
-        kept = (results["kept"].get(f"int8 {setting}") for setting in ("backward", "all"))
-        label = results["model"].split("/")[1] + ", NF4" * results["nf4"]
+        kept = (results["kept"].get(f"int8 {setting}") for setting in ("backward", "all") for results in (vnni, avx2))
+        label = vnni["model"].split("/")[1] + ", NF4" * vnni["nf4"]
         rows.append([label, str(len(exact)), f"{before:.3f} to {after:.3f}", *(f"{k:.1%}" if k else "" for k in kept)])
-    return table(["Base model", "Seeds", "Held-out loss in float32", "Default", "int8 forward"], rows)
+    columns = [f"{setting}, {kernel}" for setting in ("Default", "int8 forward") for kernel in ("VNNI", "AVX2")]
+    return table(["Base model", "Seeds", "Held-out loss in float32", *columns], rows)
 
 
 def trl_table(method: str) -> str:
