@@ -1,7 +1,8 @@
 //! The x86-64 microkernels.
 //!
-//! They are written in assembly because a tile needs all 16 vector registers, and the compiler spills. Register 14 holds a
-//! broadcast word of x, 12 and 13 hold the weight, and 0 to 11 the sums.
+//! They are written in assembly because a tile needs nearly all vector registers, and the compiler spills. Register 14 holds a
+//! broadcast word of x, 12 and 13 hold a pair of vectors of the weight, and 0 to 11 their sums. AVX-512 has a second pair in
+//! the registers 16 to 29, which halves the broadcasts per product.
 
 use super::pack::{LINES, Packed};
 use super::{Format, Instructions, NC, STRIPS, Shape, Tile};
@@ -11,16 +12,16 @@ use std::mem::offset_of;
 /// Words per iteration. With one, the loop's own instructions cost 7% on Zen 4.
 const UNROLL: usize = 4;
 
-/// Defines a kernel that multiplies 5 or 6 lines of one packed block by two vectors of lines of another, and adds the rescaled
-/// result to a tile.
+/// Defines a kernel that multiplies 5 or 6 lines of one packed block by one strip of the weight, or by four with AVX-512, and adds
+/// the rescaled result to a tile.
 ///
 /// `$v` is the register prefix. `$start` initializes the sums of a row, `$dot` adds one word's products to them, and `$finish`
 /// makes them 32 bits wide. An iteration takes `UNROLL` words. The first one starts at the label 3 if `$start` has added a word.
 macro_rules! microkernel {
     ($name:ident, $v:tt, $start:ident, $dot:tt $(, $finish:ident)?) => {
         /// # Safety
-        /// The CPU supports the instructions. `x` points to a line of a [`Packed`] with `ROWS` lines from there on, `weight` to a
-        /// `Packed` with two vectors of lines, and `tile` to `ROWS` rows of two vectors. The `iterations`, at least one, stay
+        /// The CPU supports the instructions. `x` points to a line of a [`Packed`] with `ROWS` lines from there on, `weight` to
+        /// those strips, and `tile` to `ROWS` rows of their columns. The `iterations`, at least one, stay
         /// within `WORDS`. `ahead` is the block to prefetch.
         #[inline(always)]
         unsafe fn $name<const ROWS: usize, const WORDS: usize>(
@@ -48,12 +49,12 @@ macro_rules! microkernel {
                     "jnz 2b",
                     $($finish!($v),)?
                     load_weight!($v, "rsi + {scales}"),
-                    each_row!(rescale_row, $v),
+                    each_row!($v, ("vbroadcastss", "rdi + {scales}"), rescale()),
                     "/* {starts} is unused in int16 */",
                     rows = const ROWS,
                     advance = const 64 * UNROLL,
                     bytes = const vector_bytes!($v),
-                    second = const if vector_bytes!($v) == 64 { size_of::<Packed<WORDS>>() } else { 32 },
+                    next = const if vector_bytes!($v) == 64 { size_of::<Packed<WORDS>>() } else { 32 },
                     scales = const offset_of!(Packed<WORDS>, scales),
                     starts = const offset_of!(Packed<WORDS>, starts),
                     stride = const NC * size_of::<f32>(),
@@ -76,35 +77,71 @@ macro_rules! vector_bytes {
     ("zmm") => { 64 };
 }
 
+/// Expands `$pair!` for each pair of vectors in a row, with its sums, its weight registers, a register that it may overwrite, and
+/// the index of its first vector. The pair that overwrites the broadcast word comes last.
 #[rustfmt::skip]
-macro_rules! load_weight {
-    ($v:literal, $address:literal) => {
-        concat!("vmovaps ", $v, "12, [", $address, "]\n", "vmovaps ", $v, "13, [", $address, " + {second}]\n")
+macro_rules! each_pair {
+    ($pair:ident($($argument:tt),*), [$a:literal, $b:literal, $c:literal, $d:literal]) => {
+        concat!(
+            ".if {bytes} == 64\n", $pair!($($argument,)* [$c, $d], [28, 29], 30, 2), ".endif\n",
+            $pair!($($argument,)* [$a, $b], [12, 13], 14, 0),
+        )
     };
 }
 
-/// Expands `$row!` for each row of a tile with its two accumulator registers.
+/// Expands `$pair!` for all pairs of a tile. Each row starts with the instruction `$broadcast` from its word at `$address`.
 #[rustfmt::skip]
 macro_rules! each_row {
-    ($row:ident $(, $argument:tt)*) => {
+    ($v:tt, $load:tt, $pair:ident $arguments:tt) => {
         concat!(
-            $row!($($argument,)* 0, 0, 1), $row!($($argument,)* 1, 2, 3), $row!($($argument,)* 2, 4, 5),
-            $row!($($argument,)* 3, 6, 7), $row!($($argument,)* 4, 8, 9),
-            ".if {rows} > 5\n", $row!($($argument,)* 5, 10, 11), ".endif",
+            each_row!($v, $load, $pair $arguments, 0, [0, 1, 16, 17]),
+            each_row!($v, $load, $pair $arguments, 1, [2, 3, 18, 19]),
+            each_row!($v, $load, $pair $arguments, 2, [4, 5, 20, 21]),
+            each_row!($v, $load, $pair $arguments, 3, [6, 7, 22, 23]),
+            each_row!($v, $load, $pair $arguments, 4, [8, 9, 24, 25]),
+            ".if {rows} > 5\n", each_row!($v, $load, $pair $arguments, 5, [10, 11, 26, 27]), ".endif\n",
         )
+    };
+    ($v:tt, ($($broadcast:literal, $address:literal)?), $pair:ident($($argument:tt),*), $i:literal, $sums:tt) => {
+        concat!(
+            $($broadcast, " ", $v, "14, dword ptr [", $address, " + 4 * ", $i, "]\n",)?
+            each_pair!($pair($($argument,)* $v, $i), $sums),
+        )
+    };
+}
+
+#[rustfmt::skip]
+macro_rules! load_weight {
+    ($v:literal, $address:literal) => {
+        concat!(
+            "vmovaps ", $v, "12, [", $address, "]\n",
+            "vmovaps ", $v, "13, [", $address, " + {next}]\n",
+            ".if {bytes} == 64\n",
+            "vmovaps ", $v, "28, [", $address, " + 2 * {next}]\n",
+            "vmovaps ", $v, "29, [", $address, " + 3 * {next}]\n",
+            ".endif\n",
+        )
+    };
+}
+
+/// Prefetches one word of the block `ahead`, and with AVX-512 of the block after it too.
+#[rustfmt::skip]
+macro_rules! prefetch {
+    ($address:literal) => {
+        concat!("prefetcht0 [", $address, "]\n", ".if {bytes} == 64\n", "prefetcht0 [", $address, " + {next}]\n", ".endif\n")
     };
 }
 
 /// Adds the products of the words `$steps`, which are counted from the loop's pointers.
 #[rustfmt::skip]
 macro_rules! multiply_words {
-    ($v:tt, $dot:tt, $steps:literal) => {
+    ($v:tt, ($dot:ident $(, $instruction:tt)+), $steps:literal) => {
         concat!(
             ".irp step, ", $steps, "\n",
-            "prefetcht0 [r10 + 64 * \\step]\n",
+            prefetch!("r10 + 64 * \\step"),
             load_weight!($v, "r9 + 64 * \\step"),
-            each_row!(multiply_row, $v, $dot),
-            "\n.endr",
+            each_row!($v, ("vpbroadcastd", "r8 + 64 * \\step"), $dot($($instruction),+)),
+            ".endr",
         )
     };
 }
@@ -112,21 +149,19 @@ macro_rules! multiply_words {
 /// int16: the first word overwrites the sums, which saves clearing them and one addition each.
 #[rustfmt::skip]
 macro_rules! first_word {
-    ($v:literal) => { concat!(load_weight!($v, "r9"), each_row!(first_word, $v), "\nprefetcht0 [r10]\njmp 3f") };
-    ($v:literal, $i:literal, $a:literal, $b:literal) => {
-        concat!(
-            "vpbroadcastd ", $v, "14, dword ptr [r8 + 4 * ", $i, "]\n",
-            "vpmaddwd ", $v, $a, ", ", $v, "14, ", $v, "12\n",
-            "vpmaddwd ", $v, $b, ", ", $v, "14, ", $v, "13\n",
-        )
+    ($v:tt) => {
+        concat!(load_weight!($v, "r9"), each_row!($v, ("vpbroadcastd", "r8"), first_word()), prefetch!("r10"), "jmp 3f")
+    };
+    ($v:tt, $i:tt, [$($sum:tt),+], [$($weight:tt),+], $spare:tt, $first:tt) => {
+        concat!($("vpmaddwd ", $v, $sum, ", ", $v, "14, ", $v, $weight, "\n",)+)
     };
 }
 
 /// int8: the sums start at the value that cancels the weight's offset.
 #[rustfmt::skip]
 macro_rules! cancel_offset {
-    ($v:literal) => { each_row!(cancel_offset, $v) };
-    ($v:literal, $i:literal, $a:literal, $b:literal) => {
+    ($v:tt) => { each_row!($v, (), cancel_offset()) };
+    ($v:tt, $i:tt, [$a:tt, $b:tt], $weights:tt, $spare:tt, $first:tt) => {
         concat!(
             "vpbroadcastd ", $v, $a, ", dword ptr [rdi + {starts} + 4 * ", $i, "]\n",
             "vmovaps ", $v, $b, ", ", $v, $a, "\n",
@@ -134,34 +169,26 @@ macro_rules! cancel_offset {
     };
 }
 
-#[rustfmt::skip]
-macro_rules! multiply_row {
-    ($v:literal, ($dot:ident $(, $instruction:literal)+), $i:literal, $a:literal, $b:literal) => {
-        concat!("vpbroadcastd ", $v, "14, dword ptr [r8 + 64 * \\step + 4 * ", $i, "]\n", $dot!($($instruction,)+ $v, $a, $b))
-    };
-}
-
 /// Adds the two int16 lanes of each sum of a narrow block.
 #[rustfmt::skip]
 macro_rules! add_lanes {
-    ("ymm") => { concat!("vpcmpeqw ymm15, ymm15, ymm15\n", "vpsrlw ymm15, ymm15, 15\n", each_row!(add_lanes, "ymm")) };
-    ("zmm") => { concat!("mov r8d, 1\n", "vpbroadcastw zmm15, r8d\n", each_row!(add_lanes, "zmm")) };
-    ($v:literal, $i:literal, $a:literal, $b:literal) => {
-        concat!("vpmaddwd ", $v, $a, ", ", $v, $a, ", ", $v, "15\n", "vpmaddwd ", $v, $b, ", ", $v, $b, ", ", $v, "15\n")
+    ("ymm") => { concat!("vpcmpeqw ymm15, ymm15, ymm15\n", "vpsrlw ymm15, ymm15, 15\n", each_row!("ymm", (), add_lanes())) };
+    ("zmm") => { concat!("mov r8d, 1\n", "vpbroadcastw zmm15, r8d\n", each_row!("zmm", (), add_lanes())) };
+    ($v:tt, $i:tt, [$($sum:tt),+], $weights:tt, $spare:tt, $first:tt) => {
+        concat!($("vpmaddwd ", $v, $sum, ", ", $v, $sum, ", ", $v, "15\n",)+)
     };
 }
 
 /// `tile += (sum * weight scale) * x scale`. In this order nothing underflows unless the result does.
 #[rustfmt::skip]
-macro_rules! rescale_row {
-    ($v:literal, $i:literal, $a:literal, $b:literal) => {
+macro_rules! rescale {
+    ($v:tt, $i:tt, [$a:tt, $b:tt], [$of_a:tt, $of_b:tt], $spare:tt, $first:tt) => {
         concat!(
-            "vbroadcastss ", $v, "14, dword ptr [rdi + {scales} + 4 * ", $i, "]\n",
-            rescale_row!(@vector $v, $a, 12, concat!("[rdx + {stride} * ", $i, "]")),
-            rescale_row!(@vector $v, $b, 13, concat!("[rdx + {stride} * ", $i, " + {bytes}]")),
+            rescale!($v, $a, $of_a, concat!("[rdx + {stride} * ", $i, " + {bytes} * ", $first, "]")),
+            rescale!($v, $b, $of_b, concat!("[rdx + {stride} * ", $i, " + {bytes} * (", $first, " + 1)]")),
         )
     };
-    (@vector $v:literal, $sum:literal, $scale:literal, $cell:expr) => {
+    ($v:tt, $sum:tt, $scale:tt, $cell:expr) => {
         concat!(
             "vcvtdq2ps ", $v, $sum, ", ", $v, $sum, "\n",
             "vmulps ", $v, $sum, ", ", $v, $sum, ", ", $v, $scale, "\n",
@@ -174,10 +201,12 @@ macro_rules! rescale_row {
 /// Multiplies and adds in separate instructions. Both multiplications come first: Zen 3 then schedules 4% more per cycle.
 #[rustfmt::skip]
 macro_rules! separate {
-    ($multiply:literal, $add:literal, $v:literal, $a:literal, $b:literal) => {
+    ($multiply:tt, $add:tt, $v:tt, $i:tt, [$a:tt, $b:tt], [$of_a:tt, $of_b:tt], $spare:tt, $first:tt) => {
         concat!(
-            $multiply, " ", $v, "15, ", $v, "12, ", $v, "14\n", $multiply, " ", $v, "14, ", $v, "13, ", $v, "14\n",
-            $add, " ", $v, $a, ", ", $v, $a, ", ", $v, "15\n", $add, " ", $v, $b, ", ", $v, $b, ", ", $v, "14\n",
+            $multiply, " ", $v, "15, ", $v, $of_a, ", ", $v, "14\n",
+            $multiply, " ", $v, $spare, ", ", $v, $of_b, ", ", $v, "14\n",
+            $add, " ", $v, $a, ", ", $v, $a, ", ", $v, "15\n",
+            $add, " ", $v, $b, ", ", $v, $b, ", ", $v, $spare, "\n",
         )
     };
 }
@@ -185,8 +214,8 @@ macro_rules! separate {
 /// Multiplies and adds in one VNNI instruction.
 #[rustfmt::skip]
 macro_rules! fused {
-    ($dot:literal, $v:literal, $a:literal, $b:literal) => {
-        concat!($dot, " ", $v, $a, ", ", $v, "12, ", $v, "14\n", $dot, " ", $v, $b, ", ", $v, "13, ", $v, "14\n")
+    ($dot:tt, $v:tt, $i:tt, [$($sum:tt),+], [$($weight:tt),+], $spare:tt, $first:tt) => {
+        concat!($($dot, " ", $v, $sum, ", ", $v, $weight, ", ", $v, "14\n",)+)
     };
 }
 
@@ -225,7 +254,7 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
                     let (weight, tile) = (weight.as_ptr().add(strip), tile.add(strip * LINES));
                     // The next blocks follow in memory. The first rows prefetch x's, and the others the weight's.
                     $kernel::<6, WORDS>(x, weight, next_x, tile, iterations);
-                    for (row, ahead) in [(6, $strips), (11, 2 * $strips - 1)] {
+                    for (row, ahead) in [(6, $strips), (11, $strips + $strips / 2)] {
                         if row < shape.rows {
                             let ahead = weight.wrapping_add(ahead);
                             $kernel::<5, WORDS>(x.add(row), weight, ahead, tile.add(row * NC), iterations);
@@ -238,12 +267,12 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     match (format, instructions) {
         (Format::Int16, Instructions::Avx2) => run!(int16_avx2, 1),
         (Format::Int16, Instructions::AvxVnni) => run!(int16_avx_vnni, 1),
-        (Format::Int16, Instructions::Avx512) => run!(int16_avx512, 2),
-        (Format::Int16, Instructions::Avx512Vnni) => run!(int16_avx512_vnni, 2),
+        (Format::Int16, Instructions::Avx512) => run!(int16_avx512, 4),
+        (Format::Int16, Instructions::Avx512Vnni) => run!(int16_avx512_vnni, 4),
         (Format::Int8, Instructions::Avx2) => run!(int8_avx2, 1),
         (Format::Int8, Instructions::AvxVnni) => run!(int8_avx_vnni, 1),
-        (Format::Int8, Instructions::Avx512) => run!(int8_avx512, 2),
-        (Format::Int8, Instructions::Avx512Vnni) => run!(int8_avx512_vnni, 2),
+        (Format::Int8, Instructions::Avx512) => run!(int8_avx512, 4),
+        (Format::Int8, Instructions::Avx512Vnni) => run!(int8_avx512_vnni, 4),
         (_, Instructions::NeonDot) => unreachable!("no x86 CPU has NEON"),
     }
     // SAFETY: the CPU has AVX. The compiler does not know that the assembly used the upper halves of the registers.
@@ -251,4 +280,4 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
 }
 
 const _: () = assert!(UNROLL == 4, "`microkernel` lists the steps 0 to 3");
-const _: () = assert!(LINES == 6 + 5 + 5 && STRIPS.is_multiple_of(2));
+const _: () = assert!(LINES == 6 + 5 + 5 && STRIPS.is_multiple_of(4));
