@@ -51,14 +51,29 @@ pub(super) trait Lanes: Copy {
     /// The columns of a matrix of eight rows and four columns.
     ///
     /// # Safety
-    /// `from` points to such a matrix, whose rows are `stride` elements apart.
+    /// `from` points to such a matrix, at any address, whose rows are `stride` bytes apart.
     #[inline(always)]
-    unsafe fn load_columns(self, from: *const f32, stride: usize) -> [Self::Vector; 4] {
+    unsafe fn load_columns(self, from: *const f32, stride: isize) -> [Self::Vector; 4] {
         // SAFETY: guaranteed by the caller.
         std::array::from_fn(|j| unsafe {
-            let column: [f32; LANES] = std::array::from_fn(|i| *from.add(i * stride + j));
-            self.load(column.as_ptr())
+            let cell = |i: usize| {
+                from.byte_offset(i as isize * stride)
+                    .add(j)
+                    .read_unaligned()
+            };
+            self.load(std::array::from_fn::<f32, LANES, _>(cell).as_ptr())
         })
+    }
+    /// The first and the second value of each lane, whose bits are two bfloat16 values.
+    #[inline(always)]
+    fn split_bfloat16(self, pairs: Self::Vector) -> [Self::Vector; 2] {
+        let mut bits = [0u32; LANES];
+        // SAFETY: all arrays have eight elements of four bytes.
+        unsafe {
+            self.store(bits.as_mut_ptr().cast::<f32>(), pairs);
+            [bits.map(|bits| bits << 16), bits.map(|bits| bits & !0xffff)]
+                .map(|bits| self.load(bits.as_ptr().cast::<f32>()))
+        }
     }
     /// a b
     fn mul(self, a: Self::Vector, b: Self::Vector) -> Self::Vector;
@@ -250,11 +265,23 @@ mod x86 {
         }
 
         #[inline(always)]
-        unsafe fn load_columns(self, from: *const f32, stride: usize) -> [__m256; 4] {
+        fn split_bfloat16(self, pairs: __m256) -> [__m256; 2] {
             unsafe {
+                let bits = _mm256_castps_si256(pairs);
+                [
+                    _mm256_castsi256_ps(_mm256_slli_epi32::<16>(bits)),
+                    _mm256_castsi256_ps(_mm256_and_si256(bits, _mm256_set1_epi32(!0xffff))),
+                ]
+            }
+        }
+
+        #[inline(always)]
+        unsafe fn load_columns(self, from: *const f32, stride: isize) -> [__m256; 4] {
+            unsafe {
+                let row = |i: usize| from.byte_offset(i as isize * stride);
                 let mut r = [_mm256_setzero_ps(); 4];
                 for (i, r) in r.iter_mut().enumerate() {
-                    *r = _mm256_loadu2_m128(from.add((i + 4) * stride), from.add(i * stride));
+                    *r = _mm256_loadu2_m128(row(i + 4), row(i));
                 }
                 let (a, b) = (
                     _mm256_unpacklo_ps(r[0], r[1]),

@@ -30,7 +30,7 @@ use super::weight::{Matmul, Weight};
 use super::{arch, room};
 use crate::error::Result;
 use crate::host::parallel_for;
-use pack::{LINES, Packed, Prefetcher, Side, Source};
+use pack::{LINES, Packed, Prefetcher, Side, Source, Stage};
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -196,13 +196,14 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         );
         let grain = (GRAIN / 8).div_ceil(LINES * depth.len());
         parallel_for(self.matmul.op, panels, grain, &|panels| {
+            let stage = &mut Stage::new();
             for panel in panels {
                 // SAFETY: the slice is inside the capacity (checked above), and each panel belongs to one thread.
                 let target = unsafe {
                     std::slice::from_raw_parts_mut(target.get().add(panel * blocks), blocks)
                 };
                 let rows = panel * LINES..m.min((panel + 1) * LINES);
-                if !source.pack(depth.clone(), rows, target) {
+                if !source.pack(depth.clone(), rows, stage, target) {
                     ok.store(false, Relaxed);
                 }
             }
@@ -220,10 +221,12 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         );
         let columns = |group: usize| self.n.min(group * NC)..self.n.min((group + 1) * NC);
         let source = Source::new(self.kernel, Side::Weight, self.matmul.weight);
-        let mut right = Columns::default();
+        let (mut right, stage) = (Columns::default(), &mut Stage::new());
         for group in tasks.start / panels..tasks.end.div_ceil(panels) {
             right.range = columns(group);
-            if pass.failed[group].load(Relaxed) || !self.pack_columns(&source, pass, &mut right) {
+            if pass.failed[group].load(Relaxed)
+                || !self.pack_columns(&source, pass, stage, &mut right)
+            {
                 pass.failed[group].store(true, Relaxed);
                 continue;
             }
@@ -241,6 +244,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         &self,
         source: &Source<'_>,
         pass: &Pass<'_, WORDS>,
+        stage: &mut Stage,
         right: &mut Columns<WORDS>,
     ) -> bool {
         if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
@@ -257,7 +261,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         right.weight.clear();
         right.weight.reserve_exact(count);
         let target = &mut right.weight.spare_capacity_mut()[..count];
-        let ok = source.pack(pass.depth.clone(), right.range.clone(), target);
+        let ok = source.pack(pass.depth.clone(), right.range.clone(), stage, target);
         // SAFETY: `pack` initializes its whole target.
         unsafe { right.weight.set_len(count) };
         ok

@@ -2,7 +2,10 @@
 
 use super::{Kernel, chunks};
 use crate::cpu::lanes::{LANES, Lanes, on_lanes};
+use crate::cpu::num::Stored;
 use crate::cpu::weight::Weight;
+use crate::tensor::DType;
+use half::bf16;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
@@ -36,7 +39,13 @@ pub(super) enum Side {
 
 /// Float32 values on their way into a [`Packed`]. At most half of a 32 KiB L1 cache is used for them.
 #[repr(C, align(64))]
-struct Stage<const COLUMNS: usize, const ROWS: usize>([[f32; COLUMNS]; ROWS]);
+pub(super) struct Stage([f32; 4 * LINES * PIECE]);
+
+impl Stage {
+    pub fn new() -> Self {
+        Stage([0.0; _])
+    }
+}
 
 /// A matrix `[depth, lines]`, with the direction in which its memory is read fastest.
 pub(super) struct Source<'a> {
@@ -82,6 +91,7 @@ impl<'a> Source<'a> {
         &self,
         depth: Range<usize>,
         lines: Range<usize>,
+        stage: &mut Stage,
         out: &mut [MaybeUninit<Packed<WORDS>>],
     ) -> bool {
         let blocks = depth.len().div_ceil(self.kernel.depth());
@@ -93,46 +103,83 @@ impl<'a> Source<'a> {
             out,
             ok: true,
         };
-        self.fill(&mut target);
+        self.fill(&mut stage.0, &mut target);
         target.ok
     }
 
-    fn fill<const WORDS: usize>(&self, target: &mut Target<'_, WORDS>) {
+    fn fill<const WORDS: usize>(&self, stage: &mut [f32], target: &mut Target<'_, WORDS>) {
         #[inline(always)]
         fn fill<L: Lanes, const WORDS: usize>(
             lanes: L,
             source: &Source<'_>,
+            stage: &mut [f32],
             target: &mut Target<'_, WORDS>,
         ) {
             if source.rows_are_lines {
-                source.pack_rows(lanes, target);
+                source.pack_rows(lanes, stage, target);
             } else if source.kernel.depth() == PIECE {
-                source.pack_columns(lanes, &mut Stage([[0.0; 4 * LINES]; PIECE]).0, target);
+                source.pack_columns(lanes, stage.as_chunks_mut::<{ 4 * LINES }>().0, target);
             } else {
-                source.pack_columns(lanes, &mut Stage([[0.0; 2 * LINES]; 2 * PIECE]).0, target);
+                source.pack_columns(lanes, stage.as_chunks_mut::<{ 2 * LINES }>().0, target);
             }
         }
-        on_lanes!(fill(self, target))
+        on_lanes!(fill(self, stage, target))
     }
 
     /// Packs lines that are stored as rows, which have to be transposed.
     #[inline(always)]
-    fn pack_rows<L: Lanes, const WORDS: usize>(&self, lanes: L, target: &mut Target<'_, WORDS>) {
-        let mut rows = Stage([[0.0; PIECE]; LINES]);
-        let mut stage = Stage([[0.0; LINES]; 2 * PIECE]);
+    fn pack_rows<L: Lanes, const WORDS: usize>(
+        &self,
+        lanes: L,
+        stage: &mut [f32],
+        target: &mut Target<'_, WORDS>,
+    ) {
+        let (rows, stage) = stage.split_at_mut(LINES * PIECE);
+        let (rows, stage) = (rows.as_chunks_mut().0, stage.as_chunks_mut::<LINES>().0);
         for strip in 0..target.strips {
             let lines = target.lines_from(strip, LINES);
             for (i, depth) in chunks(target.depth.clone(), self.kernel.depth()).enumerate() {
-                let block = &mut stage.0[..depth.len().next_multiple_of(PIECE)];
+                let block = &mut stage[..depth.len().next_multiple_of(PIECE)];
                 for (depth, piece) in chunks(depth, PIECE).zip(block.as_chunks_mut().0) {
-                    self.stored
-                        .load_tile(lanes, lines.clone(), depth, &mut rows.0);
-                    transpose(lanes, &rows.0, piece);
+                    self.load_transposed(lanes, lines.clone(), depth, rows, piece);
                 }
                 let out = &mut target.out[i * target.strips + strip];
                 target.ok &= self.kernel.quantize(block, 0, self.side, out);
             }
         }
+    }
+
+    /// Converts stored rows to the columns of `piece`. Unless they can be transposed where they are, they pass through `rows`.
+    #[inline(always)]
+    fn load_transposed<L: Lanes>(
+        &self,
+        lanes: L,
+        lines: Range<usize>,
+        depth: Range<usize>,
+        rows: &mut [[f32; PIECE]],
+        piece: &mut [[f32; LINES]; PIECE],
+    ) {
+        if let Weight::Dense(mat) = self.stored
+            && (mat.cs, lines.len(), depth.len()) == (1, LINES, PIECE)
+        {
+            assert!(lines.end <= mat.rows && depth.end <= mat.cols);
+            let (first, stride, _) = self.stored.memory(lines.start, depth.clone());
+            // SAFETY: the rows are contiguous, have this dtype, and are inside the matrix (asserted above).
+            match mat.dtype {
+                DType::F32 => {
+                    return unsafe { transpose::<L, f32>(lanes, first.cast(), stride, piece) };
+                }
+                DType::BF16 => {
+                    return unsafe { transpose::<L, bf16>(lanes, first.cast(), stride, piece) };
+                }
+                _ => {}
+            }
+        }
+        let rows = &mut rows[..LINES];
+        self.stored.load_tile(lanes, lines, depth, rows);
+        let stride = size_of::<[f32; PIECE]>() as isize;
+        // SAFETY: `rows` has `LINES` rows.
+        unsafe { transpose::<L, f32>(lanes, rows.as_ptr().cast(), stride, piece) };
     }
 
     /// Packs lines that are stored as columns, as many at a time as `stage` has.
@@ -231,16 +278,36 @@ fn prefetch(address: *const u8) {
     }
 }
 
+/// Transposes `LINES` rows of `PIECE` float32 or bfloat16 values. A pair of the latter is moved as one lane.
+///
+/// # Safety
+/// `from` points to these rows, which are `stride` bytes apart.
 #[inline(always)]
-fn transpose<L: Lanes>(lanes: L, from: &[[f32; PIECE]; LINES], to: &mut [[f32; LINES]; PIECE]) {
+unsafe fn transpose<L: Lanes, E: Stored>(
+    lanes: L,
+    from: *const E,
+    stride: isize,
+    to: &mut [[f32; LINES]; PIECE],
+) {
+    let per_lane = size_of::<f32>() / size_of::<E>();
     for line in (0..LINES).step_by(LANES) {
-        for k in (0..PIECE).step_by(4) {
-            // SAFETY: `LANES` rows from `line` on, and four columns from `k` on, are inside `from`; likewise for `to`.
+        for k in (0..PIECE).step_by(4 * per_lane) {
+            // SAFETY: `LANES` rows from `line` on, and four lanes from `k` on, are inside `from`; likewise for `to`.
             unsafe {
-                let columns =
-                    lanes.load_columns(from.as_ptr().cast::<f32>().add(line * PIECE + k), PIECE);
-                for (i, column) in columns.into_iter().enumerate() {
-                    lanes.store(to[k + i].as_mut_ptr().add(line), column);
+                let corner = from.byte_offset(line as isize * stride).add(k);
+                for (i, column) in lanes
+                    .load_columns(corner.cast(), stride)
+                    .into_iter()
+                    .enumerate()
+                {
+                    let rows = &mut to[k + i * per_lane..];
+                    if E::DTYPE == DType::BF16 {
+                        let [first, second] = lanes.split_bfloat16(column);
+                        lanes.store(rows[0].as_mut_ptr().add(line), first);
+                        lanes.store(rows[1].as_mut_ptr().add(line), second);
+                    } else {
+                        lanes.store(rows[0].as_mut_ptr().add(line), column);
+                    }
                 }
             }
         }

@@ -135,6 +135,68 @@ fn every_kernel_passes_its_self_test() {
 }
 
 #[test]
+fn kernels_with_the_same_blocks_give_the_same_bits() {
+    let blocks = |kernel: Kernel| (kernel.format(), kernel.depth());
+    for seed in 0..21 {
+        let (rng, kind) = (&mut StdRng::seed_from_u64(seed), seed as u32 % 7);
+        let (m, n) = (rng.random_range(1..40), rng.random_range(1..140));
+        let k = rng.random_range(1..300) + if seed == 0 { 4 * KC } else { 0 };
+        let x = Matrix::new((m, k), 0, |_, _| values(kind, rng));
+        let w = Matrix::new((k, n), seed as u32 % 3, |_, _| values(0, rng));
+        let bits = |kernel| {
+            let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+            assert_eq!(multiply(kernel, &x, &w, &mut out), []);
+            out.data.into_iter().map(f32::to_bits).collect::<Vec<_>>()
+        };
+        let results: Vec<_> = Kernel::all()
+            .iter()
+            .map(|&each| (each, bits(each)))
+            .collect();
+        for (kernel, found) in &results {
+            let (first, expected) = results
+                .iter()
+                .find(|(other, _)| blocks(*other) == blocks(*kernel))
+                .unwrap();
+            assert!(found == expected, "{kernel} and {first}, seed {seed}");
+        }
+    }
+}
+
+/// Whole pieces of contiguous float32 and bfloat16 rows are transposed in place, and everything else is copied first.
+#[test]
+fn the_dtype_and_layout_of_the_operands_change_no_bit() {
+    fn stored<E: Stored>(matrix: &Matrix) -> (Vec<E>, Mat) {
+        let data: Vec<E> = matrix.data.iter().map(|&value| E::narrow(value)).collect();
+        let ((rows, cols), (rs, cs)) = (matrix.shape, matrix.strides);
+        // SAFETY: `data` has every element, and lives as long as the view is used.
+        let view = unsafe { Mat::from_raw(data.as_ptr(), rows, cols, rs as isize, cs as isize) };
+        (data, view)
+    }
+    fn bits<E: Stored>(kernel: Kernel, layout: u32) -> Vec<u32> {
+        let (m, k, n) = (2 * LINES + 3, 193, NC + LINES + 1);
+        // Every 16-bit dtype holds these values exactly.
+        let value = |i: usize, j: usize| ((i * 31 + j * j * 7) % 255) as f32 / 64.0 - 2.0;
+        let (_x_data, x) = stored::<E>(&Matrix::new((m, k), layout, value));
+        let (_w_data, w) = stored::<E>(&Matrix::new((k, n), layout, value));
+        let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+        let matmul = Matmul::new("test", x, Weight::Dense(w), out.view_mut());
+        assert_eq!(gemm(kernel, &matmul).unwrap(), []);
+        out.data.into_iter().map(f32::to_bits).collect()
+    }
+    for &kernel in Kernel::all() {
+        let expected = bits::<f32>(kernel, 2);
+        for layout in 0..3 {
+            for found in [bits::<f32>, bits::<half::bf16>, bits::<half::f16>] {
+                assert!(
+                    found(kernel, layout) == expected,
+                    "{kernel}, layout {layout}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
 fn int8_is_off_by_about_one_percent_even_with_outliers() {
     for &kernel in Kernel::all() {
         for (kind, k) in [
