@@ -6,8 +6,8 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::pack::{LINES, ORDINARY, Packed, TOO_LARGE};
-use std::arch::x86_64::*;
+use super::pack::{LINES, ORDINARY, Packed, TOO_LARGE, shift_left, store};
+use pulp::{Simd, WithSimd};
 use std::mem::MaybeUninit;
 
 /// Values along the reduction dimension that share a scale. An outlier costs the others in its block precision, and
@@ -17,66 +17,106 @@ const DEPTH: usize = 64;
 const NORM: f32 = 46330.0;
 /// The magnitude that no value may exceed after scaling.
 const LARGEST: f32 = 32766.0;
+/// Adding this to a value of at most `LARGEST` rounds it, and leaves the value plus 2^15 in the lowest two bytes.
+const ROUNDER: f32 = ((1 << 23) + (1 << 15)) as f32;
 
-/// Quantizes the columns `first..first + LINES` of a block. Returns whether all values could be quantized.
-#[target_feature(enable = "avx2,fma")]
-pub(super) fn quantize<const COLUMNS: usize, const WORDS: usize>(
-    block: &[[f32; COLUMNS]],
-    first: usize,
-    out: &mut MaybeUninit<Packed<WORDS>>,
-) -> bool {
-    assert!(first + LINES <= COLUMNS && block.len() == DEPTH && 2 * WORDS == DEPTH);
-    let (zero, splat, out) = (_mm256_setzero_ps(), _mm256_set1_ps, out.as_mut_ptr());
-    let mut unusual = 0;
-    for line in [0, 8] {
-        // SAFETY: the eight columns are inside the row (asserted above).
-        let load = |k: usize| unsafe { _mm256_loadu_ps(block[k].as_ptr().add(first + line)) };
-        let (mut squares, mut maxima) = ([zero; 4], [_mm256_setzero_si256(); 4]);
-        for k in (0..DEPTH).step_by(4) {
-            for i in 0..4 {
-                let value = load(k + i);
-                squares[i] = _mm256_fmadd_ps(value, value, squares[i]);
-                // As integers, magnitudes keep their order and NaN is the largest.
-                let magnitude = _mm256_castps_si256(_mm256_andnot_ps(splat(-0.0), value));
-                maxima[i] = _mm256_max_epi32(maxima[i], magnitude);
-            }
+/// Quantizes `LINES` columns of a block. The output says whether all values could be quantized.
+pub(super) struct Quantize<'a, const COLUMNS: usize, const WORDS: usize> {
+    pub block: &'a [[f32; COLUMNS]],
+    /// The first of the columns.
+    pub first: usize,
+    pub out: &'a mut MaybeUninit<Packed<WORDS>>,
+}
+
+impl<const COLUMNS: usize, const WORDS: usize> WithSimd for Quantize<'_, COLUMNS, WORDS> {
+    type Output = bool;
+
+    #[inline(always)]
+    fn with_simd<S: Simd>(mut self, simd: S) -> bool {
+        let (block, first) = (self.block, self.first);
+        let lanes = size_of::<S::f32s>() / size_of::<f32>();
+        assert!(first + LINES <= COLUMNS && LINES.is_multiple_of(lanes));
+        assert!(block.len() == DEPTH && 2 * WORDS == DEPTH);
+        let mut is_extreme = [0u32; LINES];
+        for line in (0..LINES).step_by(lanes) {
+            // SAFETY: a vector from `line` on is inside the `LINES` columns, as asserted above.
+            unsafe { store(is_extreme.as_mut_ptr().add(line), self.lines(simd, line)) };
         }
-        let [a, b, c, d] = squares;
-        let norm = _mm256_sqrt_ps(_mm256_add_ps(_mm256_add_ps(a, b), _mm256_add_ps(c, d)));
-        let [a, b, c, d] = maxima;
-        let bits = _mm256_max_epi32(_mm256_max_epi32(a, b), _mm256_max_epi32(c, d));
-        let max = _mm256_castsi256_ps(bits);
-        let ordinary = _mm256_and_ps(
-            _mm256_cmp_ps::<_CMP_GE_OQ>(max, splat(ORDINARY.start)),
-            _mm256_cmp_ps::<_CMP_LT_OQ>(max, splat(ORDINARY.end)),
+        // SAFETY: the loop above has initialized every field.
+        let out = unsafe { self.out.assume_init_mut() };
+        is_extreme == [0; LINES]
+            || (0..LINES)
+                .filter(|&line| is_extreme[line] != 0)
+                .all(|line| {
+                    quantize_extreme(std::array::from_fn(|k| block[k][first + line]), line, out)
+                })
+    }
+}
+
+impl<const COLUMNS: usize, const WORDS: usize> Quantize<'_, COLUMNS, WORDS> {
+    /// Quantizes one vector of lines, and initializes all of their fields in `out`. The result is nonzero for each line that
+    /// needs [`quantize_extreme`] instead.
+    ///
+    /// # Safety
+    /// The assertions of `with_simd` hold, and a vector from `line` on has at most `LINES - line` lanes.
+    #[inline(always)]
+    unsafe fn lines<S: Simd>(&mut self, simd: S, line: usize) -> S::u32s {
+        let values = self.block.as_ptr().cast::<f32>();
+        let values = values.wrapping_add(self.first + line);
+        let row = |k: usize| values.wrapping_add(k * COLUMNS).cast::<S::f32s>();
+        let (zero, no_bits, out) = (
+            simd.splat_f32s(0.0),
+            simd.splat_u32s(0),
+            self.out.as_mut_ptr(),
         );
-        let all_zero = _mm256_castsi256_ps(_mm256_cmpeq_epi32(bits, _mm256_setzero_si256()));
-        unusual |= (!_mm256_movemask_ps(_mm256_or_ps(ordinary, all_zero)) & 0xff) << line;
-        let scale = _mm256_max_ps(
-            _mm256_mul_ps(norm, splat(1.0 / NORM)),
-            _mm256_mul_ps(max, splat(1.0 / LARGEST)),
-        );
-        let inverse = _mm256_and_ps(_mm256_div_ps(splat(1.0), scale), ordinary);
-        // SAFETY: eight lines from `line` on are inside `scales` and each row of `words`. Both halves together write all fields.
+        // SAFETY: every row is below `DEPTH`, every word below `WORDS`, and the caller vouches for the lanes.
         unsafe {
-            _mm256_storeu_ps((&raw mut (*out).scales[line]).cast(), scale);
-            _mm256_storeu_ps((&raw mut (*out).starts[line]).cast(), zero);
-            for pair in 0..DEPTH / 2 {
-                let low = _mm256_cvtps_epi32(_mm256_mul_ps(load(2 * pair), inverse));
-                let high = _mm256_cvtps_epi32(_mm256_mul_ps(load(2 * pair + 1), inverse));
-                let both = _mm256_blend_epi16::<0xaa>(low, _mm256_slli_epi32::<16>(high));
-                _mm256_storeu_si256((&raw mut (*out).words[pair][line]).cast(), both);
+            let (mut squares, mut maxima) = ([zero; 4], [no_bits; 4]);
+            for k in (0..DEPTH).step_by(4) {
+                for i in 0..4 {
+                    let value = row(k + i).read_unaligned();
+                    squares[i] = simd.mul_add_f32s(value, value, squares[i]);
+                    // As integers, magnitudes keep their order and NaN is the largest.
+                    let magnitude = simd.transmute_u32s_f32s(simd.abs_f32s(value));
+                    maxima[i] = simd.max_u32s(maxima[i], magnitude);
+                }
             }
+            let [a, b, c, d] = squares;
+            let norm = simd.sqrt_f32s(simd.add_f32s(simd.add_f32s(a, b), simd.add_f32s(c, d)));
+            let [a, b, c, d] = maxima;
+            let bits = simd.max_u32s(simd.max_u32s(a, b), simd.max_u32s(c, d));
+            let max = simd.transmute_f32s_u32s(bits);
+            let is_ordinary = simd.and_m32s(
+                simd.greater_than_or_equal_f32s(max, simd.splat_f32s(ORDINARY.start)),
+                simd.less_than_f32s(max, simd.splat_f32s(ORDINARY.end)),
+            );
+            let scale = simd.max_f32s(
+                simd.mul_f32s(norm, simd.splat_f32s(1.0 / NORM)),
+                simd.mul_f32s(max, simd.splat_f32s(1.0 / LARGEST)),
+            );
+            store(&raw mut (*out).scales[line], scale);
+            store(&raw mut (*out).starts[line], no_bits);
+
+            let inverse = simd.select_f32s(
+                is_ordinary,
+                simd.div_f32s(simd.splat_f32s(1.0), scale),
+                zero,
+            );
+            // Removes both offsets, and the first value's exponent. The second one loses its own in the shift.
+            let flips = simd.splat_u32s(ROUNDER.to_bits() ^ 0x8000_0000);
+            for pair in 0..WORDS {
+                let mut word = flips;
+                for i in 0..2 {
+                    let scaled = simd.mul_f32s(row(2 * pair + i).read_unaligned(), inverse);
+                    let rounded =
+                        simd.transmute_u32s_f32s(simd.add_f32s(scaled, simd.splat_f32s(ROUNDER)));
+                    word = simd.xor_u32s(word, shift_left(simd, rounded, 16 * i as u32));
+                }
+                store(&raw mut (*out).words[pair][line], word);
+            }
+            simd.select_u32s(is_ordinary, no_bits, bits)
         }
     }
-    // SAFETY: the loop above has initialized every field.
-    let out = unsafe { &mut *out };
-    unusual == 0
-        || (0..LINES)
-            .filter(|line| unusual >> line & 1 == 1)
-            .all(|line| {
-                quantize_extreme(std::array::from_fn(|k| block[k][first + line]), line, out)
-            })
 }
 
 /// Quantizes one line of very small or very large values in float64. Returns whether that is possible.

@@ -16,7 +16,7 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::pack::{LINES, ORDINARY, Packed, Side, TOO_LARGE};
+use super::pack::{LINES, ORDINARY, Packed, Side, TOO_LARGE, shift_left, store};
 use pulp::{Simd, WithSimd};
 use std::mem::MaybeUninit;
 
@@ -248,17 +248,4 @@ unsafe fn rotate<S: Simd>(simd: S, first: *mut S::f32s, stride: usize) -> [S::f3
         unsafe { at(i).write_unaligned(v[i]) };
     }
     v
-}
-
-#[inline(always)]
-fn shift_left<S: Simd>(simd: S, bits: S::u32s, count: u32) -> S::u32s {
-    simd.wrapping_dyn_shl_u32s(bits, simd.splat_u32s(count))
-}
-
-/// # Safety
-/// A whole vector may be written at `to`.
-#[inline(always)]
-unsafe fn store<T, Vector>(to: *mut T, vector: Vector) {
-    // SAFETY: guaranteed by the caller.
-    unsafe { to.cast::<Vector>().write_unaligned(vector) }
 }

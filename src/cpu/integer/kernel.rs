@@ -122,18 +122,7 @@ impl Kernel {
         side: Side,
         out: &mut MaybeUninit<Packed<WORDS>>,
     ) -> bool {
-        #[cfg(target_arch = "x86_64")]
-        if self.format == Format::Int16 {
-            // SAFETY: every x86 kernel requires AVX2 and FMA.
-            return unsafe { super::int16::quantize(block, first, out) };
-        }
-        let quantize = int8::Quantize {
-            block,
-            first,
-            side,
-            out,
-        };
-        match pulp::Arch::new() {
+        let arch = match pulp::Arch::new() {
             #[cfg(target_arch = "x86_64")]
             pulp::Arch::V4(wide)
                 if matches!(
@@ -144,8 +133,17 @@ impl Kernel {
                 pulp::Arch::V3(*wide)
             }
             widest => widest,
+        };
+        #[cfg(target_arch = "x86_64")]
+        if self.format == Format::Int16 {
+            return arch.dispatch(super::int16::Quantize { block, first, out });
         }
-        .dispatch(quantize)
+        arch.dispatch(int8::Quantize {
+            block,
+            first,
+            side,
+            out,
+        })
     }
 
     /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`.

@@ -6,6 +6,7 @@ use crate::cpu::num::Stored;
 use crate::cpu::weight::Weight;
 use crate::tensor::DType;
 use half::bf16;
+use pulp::Simd;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
@@ -312,4 +313,17 @@ unsafe fn transpose<L: Lanes, E: Stored>(
             }
         }
     }
+}
+
+#[inline(always)]
+pub(super) fn shift_left<S: Simd>(simd: S, bits: S::u32s, count: u32) -> S::u32s {
+    simd.wrapping_dyn_shl_u32s(bits, simd.splat_u32s(count))
+}
+
+/// # Safety
+/// A whole vector may be written at `to`.
+#[inline(always)]
+pub(super) unsafe fn store<T, Vector>(to: *mut T, vector: Vector) {
+    // SAFETY: guaranteed by the caller.
+    unsafe { to.cast::<Vector>().write_unaligned(vector) }
 }
