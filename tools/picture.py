@@ -25,7 +25,11 @@ WORKLOADS = {
     "1b": "Llama-3.2-1B layers",
     "nf4": "SmolLM2-135M, NF4",
 }
-OTHER_WORKLOADS = {"nf4 decode": "NF4, single-token decode", "gemm": "GEMM, 1024 × 2048 × 2048"}
+OTHER_WORKLOADS = {
+    "short": "SmolLM2-135M, 192 tokens",
+    "nf4 decode": "NF4, single-token decode",
+    "gemm": "GEMM, 1024 × 2048 × 2048",
+}
 EAGER = "tsugi bfloat16"
 #: The results of `benches step` on Zen 4 by instruction set, and on Skylake.
 CPUS, SKYLAKE = {"AVX2": "step-avx2", "AVX-512": "step"}, "step-skylake"
@@ -65,7 +69,7 @@ def step_table(
         return "" if row is None else form.format(row[key])
 
     rows = [[label, *(cell(workload, *column) for column in columns.values())] for workload, label in workloads.items()]
-    return table([title, *columns], rows)
+    return table([title, *columns], [row for row in rows if any(row[1:])])
 
 
 def precision_table() -> str:

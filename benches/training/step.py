@@ -36,7 +36,9 @@ LLAMA_1B = dict(hidden_size=2048, intermediate_size=8192, num_attention_heads=32
 LLAMA_1B |= dict(num_hidden_layers=2, vocab_size=128256 // 8, tie_word_embeddings=True)
 #: Tokens in each padded row. The first third of a row is the prompt and has no labels.
 LENGTHS = (192, 128, 96, 48)
-WORKLOADS = ("full", "long", "padded", "1b", "nf4")
+WORKLOADS = ("full", "long", "short", "padded", "1b", "nf4")
+#: The rows and tokens per row of the batches without padding, unless they are 2 and 256.
+SHAPES = {"long": (1, 1024), "short": (4, 48)}
 OPTIONAL = ("tsugi float32", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
 #: Largest relative error of the LoRA gradients against PEFT in float32. PEFT's own bfloat16 gradients are off by 0.1 to 0.3.
 TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
@@ -51,7 +53,8 @@ def text_tokens(model: str = MODEL) -> Tensor:
 
 def batch_for(workload: str, tokens: Tensor) -> dict[str, Tensor]:
     if workload != "padded":
-        ids = tokens[None, 2000:3024] if workload == "long" else tokens[2000:2512].view(2, 256)
+        count, length = SHAPES.get(workload, (2, 256))
+        ids = tokens[2000 : 2000 + count * length].view(count, length)
         ids = ids % (LLAMA_1B["vocab_size"] if workload == "1b" else 2**31)
         return {"input_ids": ids, "labels": ids}
     ids = tokens[2000 : 2000 + len(LENGTHS) * LENGTHS[0]].view(len(LENGTHS), -1)
