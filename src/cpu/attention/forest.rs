@@ -132,9 +132,16 @@ impl<'a> Tile<'a> {
     #[inline(always)]
     pub fn queries(&self, kv_head: usize) -> impl Iterator<Item = [usize; 2]> {
         let (segment, group) = (self.segment, self.group);
-        self.rows.clone().map(move |row| {
-            let token = segment.tokens.start + (row / group - segment.position);
-            [token, kv_head * group + row % group]
+        let mut token = segment.tokens.start + (self.rows.start / group - segment.position);
+        let mut head = self.rows.start % group;
+        // Counting avoids a division per row.
+        self.rows.clone().map(move |_| {
+            let query = [token, kv_head * group + head];
+            head += 1;
+            if head == group {
+                (token, head) = (token + 1, 0);
+            }
+            query
         })
     }
 

@@ -7,6 +7,9 @@ use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 
+/// Prefetch distance in tokens. One head's rows are too far apart for the hardware prefetcher.
+const AHEAD: usize = 8;
+
 /// Sets `to` to `factor` times one row of a tensor.
 #[inline(always)]
 fn load_row<S: Simd>(simd: S, from: &Rows<'_, 2>, index: [usize; 2], factor: f32, to: &mut [f32]) {
@@ -59,6 +62,9 @@ impl KeysAndValues {
         let Attention { op, k, v, .. } = attention;
         let mut head = Self::zeros(op, attention.tokens(), attention.head_dim())?;
         with_simd!(isa, simd => for token in 0..attention.tokens() {
+            let later = [token + AHEAD..token + AHEAD + 1, kv_head..kv_head + 1];
+            k.prefetch(&later);
+            v.prefetch(&later);
             load_row(simd, k, [token, kv_head], 1.0, head.keys.row_mut(token));
             load_row(simd, v, [token, kv_head], 1.0, head.values.row_mut(token));
         });
