@@ -44,6 +44,8 @@ OPTIONAL = ("tsugi float32", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
 TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
 #: The same for quantized models, whose input gradients use int8 in float32 too.
 INT8_TOLERANCE = 5e-2
+#: The same with int8 in the forward pass, which changes the activations. Without VNNI, it is off by up to 0.45.
+INT8_FORWARD_TOLERANCE = 0.6
 
 
 def text_tokens(model: str = MODEL) -> Tensor:
@@ -151,7 +153,9 @@ def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> It
         errors[name] = float((own - gradient).norm() / gradient.norm())
         measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
         limit = max(TOLERANCE[getattr(torch, name.split()[1])], INT8_TOLERANCE * (workload == "nf4"))
-        measure.check(name, {"gradient": own}, {"gradient": gradient}, limit)
+        measure.check(
+            name, {"gradient": own}, {"gradient": gradient}, INT8_FORWARD_TOLERANCE if "int8" in name else limit
+        )
 
     def timed(call: Callable[[Contender, Any], Tensor], among: list[str], **options: Any) -> dict[str, dict[str, Any]]:
         calls = {name: lambda name=name: call(contenders[name], batch) for name in among}
