@@ -153,9 +153,8 @@ def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> It
         errors[name] = float((own - gradient).norm() / gradient.norm())
         measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
         limit = max(TOLERANCE[getattr(torch, name.split()[1])], INT8_TOLERANCE * (workload == "nf4"))
-        measure.check(
-            name, {"gradient": own}, {"gradient": gradient}, INT8_FORWARD_TOLERANCE if "int8" in name else limit
-        )
+        limit = INT8_FORWARD_TOLERANCE if "int8" in name else limit
+        measure.check(name, {"gradient": own}, {"gradient": gradient}, limit)
 
     def timed(call: Callable[[Contender, Any], Tensor], among: list[str], **options: Any) -> dict[str, dict[str, Any]]:
         calls = {name: lambda name=name: call(contenders[name], batch) for name in among}
