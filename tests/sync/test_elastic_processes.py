@@ -95,7 +95,7 @@ def test_workers_take_over_aggregation_on_a_bucket(tmp_path, monkeypatch):
         leaving.sync.close()
         staying.step()
         staying.sync.flush()
-        log.follow()
+        log.catch_up()
         records = log.state.ledger.workers
         assert records[log.state.ledger.aggregator].worker_index == 1 - index
         assert {w.worker_index: w.steps for w in records.values()} == {i: w.steps for i, w in enumerate(workers)}

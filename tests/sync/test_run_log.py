@@ -16,7 +16,7 @@ from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.runlog import log as log_
 from tsugi_kpool.runlog.codec import ENCODINGS, Part, encode, square_sum
 from tsugi_kpool.runlog.ledger import WorkerRecord, mix
-from tsugi_kpool.runlog.objects import Contents, seal, unseal
+from tsugi_kpool.runlog.objects import Contents, Objects, seal, unseal
 from tsugi_kpool.runlog.store import InvalidObject
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
@@ -114,6 +114,20 @@ def test_storage_is_bounded(world):
         sizes.append(len(world.objects))
     assert read_result(world).ledger.version > 300
     assert max(sizes) <= 2 * log_.SNAPSHOT_ENTRIES[0] + log_.EARLIER_SNAPSHOTS + 12
+
+
+def test_catch_up_passes_compacted_entries_at_once(world, monkeypatch):
+    worker = join(world, 0)
+    objects = Objects(MemoryStore(world.main), KEY, world.main, world.announced.append)
+    reader = log_.RunLog.open(objects, log_.Index.read(objects))
+    train(world, [worker], 60)
+    worker.engine.flush()
+    assert log_.Index.read(objects).snapshots[reader.id][-2] > reader.state.ledger.version
+    monkeypatch.setattr(log_, "CHECK_S", math.inf)
+    assert not reader.follow()
+    reader.catch_up()
+    assert reader.state.ledger.steps == 60
+    assert torch.equal(torch.cat(reader.state.weights), torch.cat(read_result(world).weights))
 
 
 @pytest.mark.parametrize("wire_dtype", ["int4", "int8"])
