@@ -27,9 +27,10 @@ import torch
 from torch import nn
 
 from benches.measure import append_run
+from support.ports import free_ports
 from support.processes import KEY, coordinator_arguments, fork, kill, preload
 from support.proxy import Link
-from support.seaweed import SeaweedFS, free_ports
+from support.seaweed import SeaweedFS
 from tsugi_kpool import SyncConfig
 from tsugi_kpool.runlog.address import Address, BucketAddress
 from tsugi_kpool.runlog.bucket import BucketStore

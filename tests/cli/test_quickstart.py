@@ -6,13 +6,14 @@ import contextlib
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import pytest
+
+from support.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
 OLLAMA = ROOT / "build/ollama/bin/ollama"
@@ -35,8 +36,7 @@ def run(*arguments, program=("-m", "tsugi_kpool")):
 @contextlib.contextmanager
 def ollama(home):
     """Serve on loopback, and yield the environment of the client."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     environment = {
         "PATH": os.environ["PATH"],
         "HOME": str(home),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import time
 
 import pytest
@@ -10,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from support.pool_models import pool_model
+from support.ports import free_ports
 from support.sines import STEPS, adamw, batch, loss_of
 from support.sync_worker import launch
 from tsugi_kpool import attach
@@ -161,9 +161,7 @@ def test_drift_gives_same_decisions_on_all_ranks(tmp_path):
     key = tmp_path / "key"
     key.write_text("5a" * 32 + "\n")
     key.chmod(0o600)
-    with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
-        ports = [server.getsockname()[1] for server in (a, b)]
-    first, second = launch(2, with_sideband, ports, str(key))
+    first, second = launch(2, with_sideband, free_ports(2), str(key))
     assert first[0] == second[0]
     for _, state, step, drift, bound in (first, second):
         assert state == "alive" and step > 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tarfile
@@ -17,6 +16,7 @@ from peft import PeftModel
 
 from released import checkpoints, runs
 from released.surface import lost, surface
+from support.ports import free_ports
 from support.sync_worker import launch
 from tsugi_kpool import export, merge
 from tsugi_kpool.__main__ import main
@@ -220,8 +220,7 @@ def test_workers_resume_at_a_new_coordinator(archive):
     key = "0123456789abcdef" * 4
     Path("key").touch(0o600)
     Path("key").write_text(key)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     options = ["--port", str(port), "--key-file", "key", "--log", "meet/log.jsonl"]
     with subprocess.Popen([sys.executable, "-m", "tsugi_kpool", "meet", *options], stdout=subprocess.DEVNULL) as server:
         try:

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch  # noqa: F401  the native library finds libtorch through the process
 
+from support.ports import free_ports
 from tsugi_kpool.sideband import PHI_SUSPECT, STATES, Sideband
 
 pytestmark = pytest.mark.long("agents that are stopped and killed, in real time")
@@ -55,16 +56,7 @@ def spawn():
 
 def addresses(count, host="127.0.0.1"):
     """Return addresses with currently free ports, sorted so that the first is node 0."""
-    with_ports = []
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    sockets = [socket.socket(family) for _ in range(count)]
-    for each in sockets:
-        each.bind((host, 0))
-        port = each.getsockname()[1]
-        with_ports.append(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-    for each in sockets:
-        each.close()
-    return sorted(with_ports)
+    return sorted(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for port in free_ports(count, host))
 
 
 def until(condition, seconds):

@@ -28,9 +28,10 @@ from unittest import mock
 import torch
 
 from support.elastic_schedules import FRAGMENTS, WIDTH, CountingWorker, unscaled
+from support.ports import free_ports
 from support.processes import KEY, coordinator_arguments, fork, kill
 from support.proxy import Link
-from support.seaweed import SeaweedFS, free_ports
+from support.seaweed import SeaweedFS
 from tsugi_kpool import __main__ as cli
 from tsugi_kpool.runlog.address import Address, BucketAddress
 from tsugi_kpool.runlog.clock import Clock

@@ -12,7 +12,6 @@ import json
 import multiprocessing
 import os
 import signal
-import socket
 import tempfile
 import time
 from dataclasses import dataclass
@@ -35,6 +34,7 @@ from support.fault_cases import (
     other_settings,
     rank_main,
 )
+from support.ports import free_ports
 
 SLACK_S = 3.0  # how much longer than the limit a rank may take to say what happened
 CTRL_C_S = 2.0
@@ -67,7 +67,7 @@ def run_case(case: Case) -> Outcome:
     """Start the ranks, send the fault's signal, and check their reports."""
     with tempfile.TemporaryDirectory(prefix="tsugi-faults-") as folder:
         store = None if case.store_in_rank_0 else dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        port = _free_port() if store is None else store.port
+        port = free_ports(1)[0] if store is None else store.port
         processes = [_start(case, rank, port, folder) for rank in range(case.ranks)]
         try:
             fault_at = _send_signal(case, processes, Path(folder))
@@ -77,12 +77,6 @@ def run_case(case: Case) -> Outcome:
             for process in processes:
                 process.kill()
                 process.join()
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def _send_signal(case: Case, processes: list, folder: Path) -> float | None:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import random
 import secrets
 import signal
 import socket
@@ -14,23 +12,13 @@ import time
 import urllib.request
 from pathlib import Path
 
+from support.ports import free_ports
+
 #: The program. SEAWEEDFS names another installation folder.
 PROGRAM = Path(os.environ.get("SEAWEEDFS") or Path(__file__).parents[2] / "build" / "seaweedfs").absolute() / "bin/weed"
 BUCKET = "runs"
 _SERVICES = ("master", "volume", "filer", "s3")
 _START_SECONDS = 180
-_returned_ports: set[int] = set()
-
-
-def free_ports(count: int) -> list[int]:
-    """Return new free ports below the ephemeral range, so that nothing else takes one during a restart."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        with contextlib.suppress(OSError), socket.socket() as probe:
-            probe.bind(("127.0.0.1", random.SystemRandom().randrange(10_000, 28_000)))
-            ports |= {probe.getsockname()[1]} - _returned_ports
-    _returned_ports.update(ports)
-    return list(ports)
 
 
 class SeaweedFS:

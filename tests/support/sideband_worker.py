@@ -5,13 +5,13 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
-import socket
 import time
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from support.ports import free_ports
 from tsugi_kpool import sideband as module
 from tsugi_kpool._native import read_sideband_key
 
@@ -242,8 +242,6 @@ class Worker:
 
 def launch(world: int, hosts: int) -> list[Worker]:
     """Launch ``world`` ranks, assigned round-robin to ``hosts`` simulated hosts. Rank 0 hosts the store."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     workers = [Worker(rank, world, hosts, port) for rank in range(world)]
     return [worker.up() for worker in workers]
