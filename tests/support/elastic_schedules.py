@@ -65,10 +65,14 @@ class CountingWorker:
         return torch.stack(list(self.params)).detach()
 
 
-def read_result(world: World) -> RunState:
-    """Return the newest run's state, as a new process finds it."""
+def open_log(world: World) -> RunLog:
+    """Open the newest run, as a new process does."""
     objects = Objects(MemoryStore(world.main), KEY, world.main, world.announced.append)
-    return RunLog.open(objects, Index.read(objects)).state
+    return RunLog.open(objects, Index.read(objects))
+
+
+def read_result(world: World) -> RunState:
+    return open_log(world).state
 
 
 class Uploads(dict):

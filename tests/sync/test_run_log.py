@@ -10,13 +10,13 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from support.elastic_schedules import FRAGMENTS, CountingWorker, read_result, run_schedule, unscaled
+from support.elastic_schedules import FRAGMENTS, CountingWorker, open_log, read_result, run_schedule, unscaled
 from support.simulated import KEY, MemoryStore, Process, World
 from tsugi_kpool import SyncConfig, SyncError
 from tsugi_kpool.runlog import log as log_
 from tsugi_kpool.runlog.codec import ENCODINGS, Part, encode, square_sum
 from tsugi_kpool.runlog.ledger import WorkerRecord, mix
-from tsugi_kpool.runlog.objects import Contents, Objects, seal, unseal
+from tsugi_kpool.runlog.objects import Contents, seal, unseal
 from tsugi_kpool.runlog.store import InvalidObject
 from tsugi_kpool.sync.coordinator.worker import CoordinatorSync
 
@@ -118,11 +118,10 @@ def test_storage_is_bounded(world):
 
 def test_catch_up_passes_compacted_entries_at_once(world, monkeypatch):
     worker = join(world, 0)
-    objects = Objects(MemoryStore(world.main), KEY, world.main, world.announced.append)
-    reader = log_.RunLog.open(objects, log_.Index.read(objects))
+    reader = open_log(world)
     train(world, [worker], 60)
     worker.engine.flush()
-    assert log_.Index.read(objects).snapshots[reader.id][-2] > reader.state.ledger.version
+    assert log_.Index.read(reader.objects).snapshots[reader.id][-2] > reader.state.ledger.version
     monkeypatch.setattr(log_, "CHECK_S", math.inf)
     assert not reader.follow()
     reader.catch_up()

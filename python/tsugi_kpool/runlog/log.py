@@ -151,7 +151,7 @@ class RunLog:
         return self.state is not before
 
     def catch_up(self, is_latest: bool = True, until: int | None = None) -> None:
-        """Like :meth:`follow`, but list the log, to notice lost entries, and compaction without waiting ``CHECK_S``."""
+        """Like :meth:`follow`, but list the log, so that lost or compacted entries are noticed at once."""
         while True:
             newest = max(self._entries(), default=0)
             state = self._read_entries(self.state, 0.0, lambda ledger: ledger.version >= (until or newest), newest)
