@@ -1,6 +1,7 @@
 """Read and tokenize data as earlier builds of 0.2 did, so that their runs resume with the examples they began with.
 
-Those builds identified a run by its tokens. This code must therefore not be corrected, and no new run uses it.
+Those builds identified a run by its tokens. This code must therefore not be corrected. No new run uses it, but
+programs that call ``tokens.tokenize`` do.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from typing import TYPE_CHECKING, Any
 
 from .columns import normalize
 from .layouts import Example, to_example
+from .messages import Message
 from .report import SkipRow
+from .templates import ChatTemplate
 from .values import Cell, is_blank, parsed
 
 if TYPE_CHECKING:
-    from .tokens import Encoder, Tokens
+    import numpy as np
 
 _SKIPPED = "tool calls, reasoning fields and message weights were not supported when this run began"
 _PROMPTING = ("system", "developer", "user", "human", "prompter")
@@ -53,22 +56,26 @@ def _cleaned(value: Any) -> Any:
     return {key: _cleaned(item) for key, item in keys.items() if key in ("role", "from", "content", "value", "text")}
 
 
-def encode_earlier(encoder: Encoder, where: str, example: Example, today: datetime.datetime) -> list[Tokens]:
-    """Render a conversation once, on the day ``today``, and train each assistant turn with all markup after it."""
+def earlier_tokens(
+    tokenizer: Any, template: ChatTemplate, messages: list[Message], today: datetime.datetime
+) -> tuple[np.ndarray, np.ndarray]:
+    """Render a conversation once, on the day ``today``, and train each assistant turn with all markup after it.
+
+    Returns:
+        The token ids, and for each whether it is trained.
+    """
     import numpy as np
 
-    from .tokens import Tokens, windows
-
-    if "text" in example:
-        return encoder.encode(where, example)
-    messages, tokenizer = example["messages"], encoder.tokenizer
-    source = encoder.template.source
+    source = template.source
     dated = re.sub(r"strftime_now\(\s*['\"](.*?)['\"]\s*\)", lambda call: repr(today.strftime(call[1])), source)
 
     def render(part: list[dict[str, Any]], prompt: bool = False) -> str:
-        return encoder.template.render(part, None, prompt, chat_template=dated)
+        return template.render(part, None, prompt, chat_template=dated)
 
     text, spans = render(messages), []
+    for message in messages:
+        if message["role"] != "assistant" and message["content"].strip() not in text:
+            raise ValueError(f"it leaves out or changes the {message['role']} message")
     for i in (i for i, message in enumerate(messages) if message["role"] == "assistant"):
         before, through = (render(messages[:i], True), render(messages[: i + 1])) if i else ("", "")
         if i and text.startswith(through) and through.startswith(before):
@@ -86,4 +93,4 @@ def encode_earlier(encoder: Encoder, where: str, example: Example, today: dateti
     encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
     ends = np.array([end for _, end in encoded["offset_mapping"]])
     trained = np.any([(start < ends) & (ends <= end) for start, end in spans], axis=0)
-    return list(windows(Tokens(np.array(encoded["input_ids"], np.int32), trained), False, encoder.max_length))
+    return np.array(encoded["input_ids"], np.int32), np.asarray(trained)

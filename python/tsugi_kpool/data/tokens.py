@@ -4,6 +4,8 @@ Each answer follows exactly the tokens of its generation prompt, and ends in a t
 conversation becomes several examples where a prompt does not continue the previous answer's tokens.
 """
 
+import contextlib
+import datetime
 import functools
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -12,10 +14,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..util.texts import first_line
+from .earlier import earlier_tokens
 from .layouts import Example, trained_turns
 from .report import DataError, Report
-from .templates import ChatTemplate
+from .templates import PLAIN_TEMPLATE, ChatTemplate
 from .turns import Turn, split_turn
+
+__all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "tokenize", "windows"]
 
 #: The most characters that are tokenized at once. Tokenizers need over 100 bytes for each.
 _PIECE = 2**18
@@ -26,6 +31,16 @@ class Tokens(NamedTuple):
     ids: np.ndarray
     #: For each token, whether the loss includes its prediction.
     trained: np.ndarray
+
+
+def tokenize(
+    examples: Iterable[tuple[str, Example]], tokenizer: Any, max_length: int, report: Report
+) -> Iterator[Tokens]:
+    """Tokenize located examples as earlier releases did. A conversation is never split, but a long text is."""
+    encoder = Encoder(tokenizer, max_length, report, stops=())
+    today = datetime.datetime.now()
+    for where, example in examples:
+        yield from encoder.encode_earlier(where, example, today)
 
 
 def windows(tokens: Tokens, is_text: bool, max_length: int) -> Iterator[Tokens]:
@@ -68,25 +83,32 @@ class Encoder:
 
     def encode(self, where: str, example: Example) -> list[Tokens]:
         """Return the tokens of a text, or of a conversation in as few examples as the template allows."""
-        limit = f"--max-length {self.max_length}"
         if "text" in example:
             inner = example["text"].removeprefix(self.tokenizer.bos_token or "").rstrip()
             self._check_markup(where, [inner.removesuffix(self.tokenizer.eos_token or "")])
             tokens = self._text(example["text"])
             if len(tokens.ids) > self.max_length:
                 self.has_cut = True
-                self.report.add("split", "text", f"longer than {limit}", where)
+                self.report.add("split", "text", f"longer than --max-length {self.max_length}", where)
             return list(windows(tokens, True, self.max_length))
         self._check_markup(where, [m.get(k, "") for m in example["messages"] for k in ("content", "reasoning_content")])
-        try:
+        with _rendering(where):
             whole, is_cut = self._conversation(where, example)
-        except DataError:
-            raise
-        except Exception as error:  # a template is a program, and can raise anything
-            raise DataError(
-                f"{where}: the model's chat template rejects this row: {first_line(error).rstrip('.')}. Change the row, "
-                "or pass another template with --chat-template"
-            ) from None
+        return self._truncate(where, whole, is_cut)
+
+    def encode_earlier(self, where: str, example: Example, today: datetime.datetime) -> list[Tokens]:
+        """Return the tokens that earlier releases gave on the day ``today``."""
+        if "text" in example:
+            return self.encode(where, example)
+
+        with _rendering(where):
+            whole = Tokens(*earlier_tokens(self.tokenizer, self.template, example["messages"], today))
+        is_cut = bool(whole.trained[self.max_length :].any())
+        return self._truncate(where, [whole], is_cut)
+
+    def _truncate(self, where: str, whole: list[Tokens], is_cut: bool) -> list[Tokens]:
+        """Limit the examples of one conversation to the maximum length, and report what that loses."""
+        limit = f"--max-length {self.max_length}"
         result = [window for tokens in whole for window in windows(tokens, False, self.max_length)]
         self.has_cut |= is_cut
         if not result:
@@ -178,6 +200,20 @@ class Encoder:
 
     def _learnable(self, markup: str) -> str:
         return _any_of(self._unlearned).sub("", markup) if self._unlearned else markup
+
+
+@contextlib.contextmanager
+def _rendering(where: str) -> Iterator[None]:
+    """Turn an error of the chat template into a ``DataError`` that names the row."""
+    try:
+        yield
+    except DataError:
+        raise
+    except Exception as error:  # a template is a program, and can raise anything
+        raise DataError(
+            f"{where}: the model's chat template rejects this row: {first_line(error).rstrip('.')}. Change the row, "
+            "or pass another template with --chat-template"
+        ) from None
 
 
 def _any_of(tokens: Iterable[str]) -> re.Pattern[str]:

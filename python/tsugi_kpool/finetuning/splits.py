@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from ..data import Example
-from ..data.earlier import encode_earlier
 from ..data.report import counted
 from ..data.store import TokenStore
 from ..data.tokens import Encoder, Tokens
@@ -113,7 +112,7 @@ def _as_begun(
     # The likeliest days come first. A copy of the folder has a later time, and the machine may be in another zone.
     start, earlier = began_at(Path(config.out)), range(-1, -max(3, min(300_000 // examples.count, 400)), -1)
     for offset in [0, 1, 2, *earlier] if is_dated else [0]:
-        encode = functools.partial(encode_earlier, encoder, today=start + datetime.timedelta(days=offset))
+        encode = functools.partial(encoder.encode_earlier, today=start + datetime.timedelta(days=offset))
         store = _tokenize(examples, encoder, encode, console)
         train, rest = _split(store, held_out, fraction, encoder, encode, console)
         if train.fingerprint() == stored_settings(config).get("data"):
