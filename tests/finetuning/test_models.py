@@ -14,11 +14,12 @@ from safetensors.torch import load_file, save_file
 from support.causal_models import MULTIMODAL, TEXT, load_own_class, save_model, tiny_model
 from support.chat_models import TEMPLATE, VOCABULARY, byte_tokenizer
 from tsugi_kpool import FinetuneError
+from tsugi_kpool.__main__ import main
+
+pytestmark = pytest.mark.long("runs of finetune")
 
 IDS = torch.arange(10, 30)[None]
 USUAL = "q_proj k_proj v_proj o_proj gate_proj up_proj down_proj".split()
-SHORT = ("llama", "gpt2", "qwen3_moe", "falcon_h1", "gemma3", "qwen3_5")
-LONG = pytest.mark.long("trains and merges every architecture")
 
 
 @torch.no_grad()
@@ -41,8 +42,8 @@ def train_and_compare(train, name, model_fields=None, **fields):
     return result, list(load_file("adapter/adapter_model.safetensors"))
 
 
-@pytest.mark.long("trains models of many architectures")
-@pytest.mark.parametrize("name", [n if n in SHORT else pytest.param(n, marks=LONG) for n in [*TEXT, *MULTIMODAL]])
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("name", [*TEXT, *MULTIMODAL])
 def test_defaults_train_every_architecture(train, name):
     result, keys = train_and_compare(train, name)
     assert name not in MULTIMODAL or all("language_model" in key for key in keys)
@@ -50,20 +51,14 @@ def test_defaults_train_every_architecture(train, name):
     assert result.warnings == [] or all("rope_parameters" in warning for warning in result.warnings)
 
 
-@pytest.mark.long("trains models of many architectures")
-@pytest.mark.parametrize(
-    "name",
-    [
-        "qwen3_moe",
-        *(pytest.param(n, marks=LONG) for n in "qwen3_next qwen3_5_moe mixtral gpt_oss granitemoehybrid".split()),
-    ],
-)
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("name", ["qwen3_moe", "qwen3_next", "qwen3_5_moe", "mixtral", "gpt_oss", "granitemoehybrid"])
 def test_usual_names_adapt_attention_and_experts(train, name):
     _, keys = train_and_compare(train, name, lora_target_modules=USUAL)
     assert any("q_proj" in key for key in keys) and any("experts" in key for key in keys)
 
 
-@pytest.mark.long("trains models of many architectures")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["gemma4", "phi3"])
 def test_usual_names_on_other_layouts(train, name):
     result, keys = train_and_compare(train, name, lora_target_modules=USUAL)
@@ -73,7 +68,7 @@ def test_usual_names_on_other_layouts(train, name):
     )
 
 
-@pytest.mark.long("trains models of many architectures")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fields", [{"lora_dropout": 0.05}, {"use_dora": True}], ids=["dropout", "dora"])
 def test_experts_are_left_out_where_peft_cannot_adapt_them(train, fields):
     result, keys = train_and_compare(train, "qwen3_next", **fields)
@@ -81,7 +76,7 @@ def test_experts_are_left_out_where_peft_cannot_adapt_them(train, fields):
     assert any("shared_expert.down_proj" in key for key in keys) and not any(".experts" in key for key in keys)
 
 
-@pytest.mark.long("trains models of many architectures")
+@pytest.mark.sample(2)
 @pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings")
 @pytest.mark.parametrize("more", [["lm_head"], ["lm_head", "embed_tokens"]])
 @pytest.mark.parametrize(("name", "tied"), [("llama", False), ("llama", True), ("gemma3", True)])
@@ -95,7 +90,6 @@ def test_all_linear_combines_with_other_names(train, name, tied, more):
     [
         (lambda weights: {f"_orig_mod.{key}": value for key, value in weights.items()}, "21 missing weights"),
         (lambda weights: {k: v for k, v in weights.items() if "lm_head" not in k}, "1 missing weight, such as lm_head"),
-        (lambda weights: weights | {"model.extra.weight": torch.ones(2)}, "1 unexpected weight, such as model.extra"),
         (lambda weights: weights | {"model.norm.weight": torch.ones(2)}, "1 misshapen weight, such as model.norm"),
     ],
 )
@@ -104,6 +98,19 @@ def test_weights_that_do_not_fit_are_an_error(train, change, message):
     save_file(change({key: value.clone() for key, value in load_file(file).items()}), file, {"format": "pt"})
     with pytest.raises(FinetuneError, match=message):
         train("base")
+
+
+@pytest.mark.parametrize("unused", ["model.layers.0.self_attn.masked_bias", "v_head.summary.weight"])
+def test_unused_weights_are_a_warning(train, unused, capsys):
+    file = Path(save_model("base"), "model.safetensors")
+    weights = {key: value.clone() for key, value in load_file(file).items()}
+    save_file(weights | {unused: torch.ones(2)}, file, {"format": "pt"})
+    warning = f"the checkpoint has 1 unused weight, such as {unused}, which LlamaForCausalLM does not load"
+
+    assert train("base", merge=True).warnings.count(warning) == 1
+    for folder in ("adapter", "adapter/merged"):
+        assert main(["chat", folder, "Is 1 big?", "--max-new-tokens", "2"]) == 0
+        assert warning in capsys.readouterr().err
 
 
 def test_remote_code_needs_trust(train, monkeypatch, tmp_path):
@@ -146,7 +153,7 @@ def test_end_token_that_the_model_never_learned_is_replaced(train):
     )
 
 
-@pytest.mark.long("trains models of many architectures")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["llama", "qwen3_moe", "mixtral"])
 def test_default_adapter_starts_as_plain_pefts(train, name):
     train(save_model("base", name), max_steps=1, warmup_steps=1)  # the first step's learning rate is 0

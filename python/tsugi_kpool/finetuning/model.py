@@ -3,7 +3,7 @@
 import contextlib
 import warnings
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
@@ -15,6 +15,7 @@ from .. import ops
 from ..backend import quantized, use_backend
 from ..data.report import counted
 from ..ops.selftest import dtype_name
+from ..util.warn import warn_user
 from .config import FinetuneConfig
 from .errors import FinetuneError, loading
 from .source import ModelSource
@@ -60,7 +61,7 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
 
 
 def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
-    """Load the weights, and refuse a checkpoint that does not fit its class exactly."""
+    """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
     dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
     # Kernels from the Hub need the network, and would replace layers with code that the backend has not been tested with.
     arguments: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}, "use_kernels": False}
@@ -77,15 +78,29 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
         model, found = cls.from_pretrained(
             source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
         )
-    problems = {"missing": found["missing_keys"], "misshapen": [key[0] for key in found["mismatched_keys"]]}
-    problems["unexpected"] = () if is_earlier else found["unexpected_keys"]
-    listed = [f"{counted(len(keys), kind + ' weight')}, such as {min(keys)}" for kind, keys in problems.items() if keys]
-    if listed:
+    _check_weights(source.base, type(model).__name__, found)
+    return model
+
+
+def _check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
+    """Raise if transformers had to initialize a weight, and warn about tensors that it did not load."""
+
+    def describe(kind: str, keys: Collection[str]) -> str:
+        return f"{counted(len(keys), kind + ' weight')}, such as {min(keys)}"
+
+    missing = found["missing_keys"]
+    misshapen = [key for key, *_ in found["mismatched_keys"]]
+    unused = found["unexpected_keys"]
+
+    if missing or misshapen:
+        problems = {"missing": missing, "misshapen": misshapen, "unexpected": unused}
+        listed = ", and ".join(describe(kind, keys) for kind, keys in problems.items() if keys)
         raise FinetuneError(
-            f"the checkpoint of {source.base} does not fit {type(model).__name__}: it has {', and '.join(listed)}. Save the "
+            f"the checkpoint of {checkpoint} does not fit {class_name}: it has {listed}. Save the "
             "whole model with save_pretrained, without wrappers such as torch.compile's or PEFT's"
         )
-    return model
+    if unused:  # for example attention masks that older versions of transformers saved, or a value head
+        warn_user(f"the checkpoint has {describe('unused', unused)}, which {class_name} does not load")
 
 
 def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
