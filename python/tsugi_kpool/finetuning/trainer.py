@@ -163,6 +163,8 @@ class AdapterTrainer(Trainer):
             self.console.say("memory", f"out of memory; trying again with {self.memory}")
         self.progress.tokens += sum(len(example.ids) for example in examples)
         self.guard.see(total, self.state.global_step)
+        if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
+            self.sync.pool.record_loss(total)
         return total
 
     def _accumulate(self, examples: list[Tokens]) -> Tensor | None:

@@ -108,7 +108,7 @@ class Pool(ABC):
         registry.register(model, self)
         if self.world_size > 1 or self.diagnostics.writes:
             self._hooks.append(registry.watched_module(model).register_forward_pre_hook(_before_forward))
-            self._hooks.append(registry.watched_module(model).register_forward_hook(_after_forward))
+            self._hooks += [module.register_forward_hook(_after_forward) for module in registry.loss_modules(model)]
 
     def step(self, loss: Loss | None = None, weight: float = 1.0, *, samples: float | None = None) -> "Step":
         """Return a context manager for the forward and backward passes of one optimizer step.

@@ -18,8 +18,13 @@ _by_watched: weakref.WeakKeyDictionary[nn.Module, weakref.ref[AttachedPool]] = w
 
 def watched_module(model: nn.Module) -> nn.Module:
     """Return the module that every forward pass goes through: the one below PEFT's tuner."""
+    return loss_modules(model)[0]
+
+
+def loss_modules(model: nn.Module) -> list[nn.Module]:
+    """Return the :func:`watched_module` and PEFT's tuner. With ``logits=False``, only the tuner's output has a loss."""
     tuner = next((module for module in model.modules() if isinstance(module, BaseTuner)), None)
-    return model if tuner is None else tuner.model
+    return [model] if tuner is None else [tuner.model, tuner]
 
 
 def register(model: nn.Module, pool: AttachedPool) -> None:
@@ -34,8 +39,8 @@ def unregister(pool: AttachedPool) -> None:
 
 
 def attached_to(module: nn.Module) -> AttachedPool | None:
-    """Return the handle whose :func:`watched_module` is ``module``."""
-    reference = _by_watched.get(module)
+    """Return the handle that has ``module`` among its :func:`loss_modules`."""
+    reference = _by_watched.get(module.model if isinstance(module, BaseTuner) else module)
     return None if reference is None else reference()
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from ...handle.base import loss_in
-from ...handle.registry import watched_module
+from ...handle.registry import loss_modules
 from ...runlog.clock import Clock
 from ...runlog.objects import Head
 from ..batch_sizer import Pace
@@ -32,7 +32,8 @@ class Activity:
         self._began_at = self._reported_at = math.nan
         self._has_trained = self._is_in_step = False
         self._loss: float | Tensor | None = None
-        self._hook = watched_module(model).register_forward_hook(_Observer(self), with_kwargs=True)
+        observer = _Observer(self)
+        self._hooks = [module.register_forward_hook(observer, with_kwargs=True) for module in loss_modules(model)]
 
     @property
     def step_s(self) -> float:
@@ -101,7 +102,8 @@ class Activity:
             self.data = hashlib.sha256(repr(first.flatten()[:1024].tolist()).encode()).hexdigest()[:12]
 
     def close(self) -> None:
-        self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()
 
 
 class _Observer:
