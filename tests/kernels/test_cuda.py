@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from support import cuda_checks
-from support.good_arguments import CPU_ONLY
+from support.good_arguments import COMPOSED, CPU_ONLY
 from tsugi_kpool import _native
 
 OPS = [name.split("::")[1].split(".")[0] for name in torch._C._dispatch_get_all_op_names() if "tsugi::" in name]
@@ -15,7 +15,7 @@ OPS = [name.split("::")[1].split(".")[0] for name in torch._C._dispatch_get_all_
 def test_a_build_with_kernels_registers_every_op_for_the_device():
     with_kernels = _native.build_info()["cuda_kernels"]
     for name in OPS:
-        expected = bool(with_kernels) and name not in (*CPU_ONLY, "_lora_linear")  # which is composed of others
+        expected = bool(with_kernels) and name not in (*CPU_ONLY, *COMPOSED)
         assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA") == expected, name
 
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from support.cases import CASES, DTYPES, TOLERANCE, Case, arguments, relative_error
-from support.good_arguments import misaligned, typical
+from support.good_arguments import COMPOSED, misaligned, typical
 from tsugi_kpool import ops, reference
 
 dtypes = pytest.mark.parametrize("dtype, adapter_dtype", DTYPES, ids=lambda d: str(d).removeprefix("torch."))
@@ -25,7 +25,7 @@ def test_every_op_has_a_function_a_reference_and_a_cpu_kernel():
     public = {name for name in names if not name.startswith("_")}
     assert public == set(ops.__all__) - {"available", "draw_rng", "unavailable_reason"}
     assert public == set(reference.__all__) - {"philox4x32", "dropout_keep", "dropout_scale", "dropout_threshold"}
-    for name in names - {"_lora_linear"}:  # which is composed of the others
+    for name in names - set(COMPOSED):
         assert torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CPU"), name
 
 
@@ -216,6 +216,8 @@ def test_masks_match_reference_bitwise():
 # ---- autograd and dispatch -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long("differentiates numerically")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dropout_p", [0.0, 0.3])
 def test_gradcheck_and_gradgradcheck(dropout_p):
     case = Case((2, 3), 5, 4, (2, 1), dropout_p)
@@ -279,9 +281,10 @@ def test_scaling_that_requires_grad_is_rejected():
 OPCHECK = ("test_schema", "test_autograd_registration", "test_faketensor", "test_aot_dispatch_dynamic")
 
 
+@pytest.mark.long("runs torch's own checks")
 @pytest.mark.parametrize(
     "dtype",
-    [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.long("torch's own checks, in 16 bits"))],
+    [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.exhaustive)],
     ids=str,
 )
 def test_opcheck(dtype):

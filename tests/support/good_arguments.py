@@ -161,3 +161,7 @@ class _Family:
         values = {"sum": self.normal(numel), "rest": self.normal(numel), "numel": numel, "bits": bits}
         messages = [reference.wire_pack(self.normal(numel), values["rest"], bits)[0] for _ in range(3)]
         return {**values, "codes": torch.stack(messages[: self.dice.randint(1, 3)])}
+
+
+#: Operators that are composed of others, and have no kernel of their own.
+COMPOSED = ("_lora_linear", "_lora_linears", "_lora_linears_backward")

@@ -28,11 +28,27 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
-from . import autocast, autograd, experts, fakes, reference
+from . import autocast, autograd, experts, fakes, linears, reference
 
-__all__ = """available buffer_variance draw_rng lora_backward lora_delta lora_expand_ lora_experts lora_linear
-lora_shrink sideband_accumulate_ sideband_drain_ sideband_stats sparse_add_ sparse_pack unavailable_reason wire_pack
-wire_unpack""".split()
+__all__ = [
+    "available",
+    "buffer_variance",
+    "draw_rng",
+    "lora_backward",
+    "lora_delta",
+    "lora_expand_",
+    "lora_experts",
+    "lora_linear",
+    "lora_shrink",
+    "sideband_accumulate_",
+    "sideband_drain_",
+    "sideband_stats",
+    "sparse_add_",
+    "sparse_pack",
+    "unavailable_reason",
+    "wire_pack",
+    "wire_unpack",
+]
 
 OPERATIONS = sorted(set(__all__) - {"available", "draw_rng", "unavailable_reason"})
 #: Operators that are not differentiable.
@@ -365,6 +381,7 @@ def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
 def _register() -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
 
+    linears.define(library)
     # lora_linear for the backend, which alone may allow int8.
     arguments = str(torch.ops.tsugi.lora_linear.default._schema).partition("(")[2].replace(")", ', str int8="off")')
     library.impl(library.define(f"_lora_linear({arguments}"), autograd.lora_linear, "CompositeImplicitAutograd")
