@@ -41,7 +41,45 @@ _HOMES = {
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names.split()}
 _MODULES = {"ops": ".ops", "reference": ".ops.reference"}
-__all__ = sorted({*_HOME, *_MODULES} - {"_native"})
+__all__ = [
+    "AggregationDecision",
+    "BackendReport",
+    "BalancedBatchSampler",
+    "DataError",
+    "Exported",
+    "FinetuneConfig",
+    "FinetuneError",
+    "FinetuneResult",
+    "KPoolCallback",
+    "KPoolLoraConfig",
+    "LayerReport",
+    "NonFiniteError",
+    "Pool",
+    "Run",
+    "Sideband",
+    "SyncCallback",
+    "SyncConfig",
+    "SyncError",
+    "__version__",
+    "adapter_rows",
+    "apply_kpool_step",
+    "attach",
+    "export",
+    "finetune",
+    "get_runtime",
+    "keep_ddp_local",
+    "merge",
+    "open_run",
+    "ops",
+    "plesio_init",
+    "plesio_shutdown",
+    "post_backward_step",
+    "pre_forward_step",
+    "recommend_buffer_convergence_eps",
+    "reference",
+    "use_backend",
+    "whole_pool",
+]
 
 
 def __getattr__(name: str) -> object:

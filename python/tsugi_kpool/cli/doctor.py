@@ -89,9 +89,20 @@ def facts() -> Iterator[tuple[str, str]]:
         yield "features", " ".join(flag for flag in FLAGS if flag in flags) or "no relevant extensions"
     if ops.available():
         yield "CPU class", f"{info['cpu_class']}; int8: {info['int8']}"
+        yield "int16 GEMM", int16_gemm(info["kernels"])
         yield from ops.native.check_matmuls()
     yield "threads", threads()
     yield "GPU", gpus()
+
+
+def int16_gemm(kernels: dict[str, str]) -> str:
+    """Describe where the int16 GEMM is used, given the name of each dtype's kernel."""
+    dtypes = [dtype for dtype, kernel in kernels.items() if kernel.startswith("int16")]
+    if not dtypes:
+        return "not used: floating-point matmuls are at least as fast on this CPU, or it lacks the instructions"
+
+    where = ", ".join(dtypes).replace("float32", 'float32 with matmul precision "high"')
+    return f"{kernels[dtypes[0]]}; runs the frozen matmuls for {where}"
 
 
 @dataclass(frozen=True)

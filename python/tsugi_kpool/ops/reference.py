@@ -21,9 +21,26 @@ from .sparse import sparse_add_ as sparse_add_
 from .sparse import sparse_pack as sparse_pack
 from .statistics import BufferStatistics, BufferSums
 
-__all__ = """buffer_variance dropout_keep dropout_scale dropout_threshold lora_backward lora_delta lora_expand_
-lora_experts lora_linear lora_shrink philox4x32 sideband_accumulate_ sideband_drain_ sideband_stats sparse_add_
-sparse_pack wire_pack wire_unpack""".split()
+__all__ = [
+    "buffer_variance",
+    "dropout_keep",
+    "dropout_scale",
+    "dropout_threshold",
+    "lora_backward",
+    "lora_delta",
+    "lora_expand_",
+    "lora_experts",
+    "lora_linear",
+    "lora_shrink",
+    "philox4x32",
+    "sideband_accumulate_",
+    "sideband_drain_",
+    "sideband_stats",
+    "sparse_add_",
+    "sparse_pack",
+    "wire_pack",
+    "wire_unpack",
+]
 
 _U32 = 0xFFFFFFFF
 

@@ -26,8 +26,9 @@ from pathlib import Path
 import torch
 
 from . import kinds
-from .selftest_cases import Verdict, describe, inconclusive, run_selftest
-from .selftest_cases import dtype_name as dtype_name
+from .selftest_cases import Verdict, describe, dtype_name, inconclusive, run_selftest
+
+__all__ = ["dtype_name", "fault", "fault_when_compiled", "lasting_fault"]
 
 _WAIT_S = 5.0  # threads normally exit within 30 ms, even under heavy load
 _FIRST_BACKOFF_S = 1.0

@@ -21,6 +21,8 @@ from .rotating import RotatingPool
 from .watch import watch
 from .whole import config_of, end_evaluation
 
+__all__ = ["check_wrapping"]
+
 
 def attach_ordinary(model: nn.Module, config: Any, optimizer: Any, group: Any, address: Any) -> Pool:
     """Attach an ordinary adapter whose settings are given as ``KPoolLoraConfig(all_learn=True)``."""
