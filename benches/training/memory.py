@@ -17,7 +17,6 @@ import torch
 from benches import measure
 from benches.training import step
 from support.peak_memory import peak
-from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
 
 #: The model, whether it is loaded in NF4, the tokens of an example, the compute capability, and the GPU's GiB.
@@ -29,19 +28,19 @@ GPU_CASES = [
 
 def saved_activations() -> Iterator[dict[str, Any]]:
     """Count the bytes that SmolLM2-135M saves without its head, per token, layer and hidden unit."""
-    contender, batch = step.Contender.named("peft bfloat16", "full"), step.batch_for("full", step.text_tokens())
-    model, answers = contender.model, {}
-    weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
+    batch = step.batch_for("full", step.text_tokens())
+    names = ("peft float32", "peft bfloat16", "tsugi bfloat16")
+    contenders = {name: step.Contender.named(name, "full") for name in names}
+    step.check_gradients("full", contenders, batch)
     for backend in ("peft", "tsugi"):
+        model = contenders[f"{backend} bfloat16"].model
+        weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
         sizes = {}
 
         def pack(tensor: torch.Tensor) -> torch.Tensor:
             sizes[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
             return tensor.detach()
 
-        use_backend(model, backend)
-        answers[backend] = dict(zip(("loss", "gradient"), contender.answer(batch)))
-        measure.check(backend, answers[backend], answers["peft"], step.TOLERANCE[torch.bfloat16])
         with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
             hidden = model.get_base_model().model(batch["input_ids"]).last_hidden_state
         saved = sum(size for address, size in sizes.items() if address not in weights)

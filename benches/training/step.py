@@ -40,12 +40,26 @@ WORKLOADS = ("full", "long", "short", "padded", "1b", "nf4")
 #: The rows and tokens per row of the batches without padding, unless they are 2 and 256.
 SHAPES = {"long": (1, 1024), "short": (4, 48)}
 OPTIONAL = ("tsugi float32", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
-#: Largest relative error of the LoRA gradients against PEFT in float32. PEFT's own bfloat16 gradients are off by 0.1 to 0.3.
-TOLERANCE = {torch.float32: 1e-2, torch.bfloat16: 0.4}
+#: Largest relative error of float32 results against PEFT's.
+FLOAT32_TOLERANCE = 1e-2
 #: The same for quantized models, whose input gradients use int8 in float32 too.
 INT8_TOLERANCE = 5e-2
-#: The same with int8 in the forward pass, which changes the activations. Without VNNI, it is off by up to 0.45.
-INT8_FORWARD_TOLERANCE = 0.6
+
+
+def relative_error(found: Tensor, wanted: Tensor) -> float:
+    return float((found.double() - wanted.double()).norm() / wanted.double().norm())
+
+
+def tolerance(name: str, workload: str, peft_error: float) -> float:
+    """Return the largest relative error that a contender may have against PEFT in float32.
+
+    ``peft_error`` is the error of PEFT in bfloat16 on the same batch, which ranges from 1% to 24% for the gradients.
+    """
+    if "float32" in name:
+        return INT8_TOLERANCE if workload == "nf4" else FLOAT32_TOLERANCE
+    if "int8" in name:  # an int8 forward pass changes the activations, which gave up to 3.7 times PEFT's error
+        return min(4 * peft_error + 0.015, 0.6)
+    return 1.25 * peft_error + 0.015  # int8 input gradients add up to 0.013
 
 
 def text_tokens(model: str = MODEL) -> Tensor:
@@ -114,13 +128,18 @@ class Contender:
         torch.set_float32_matmul_precision(self.precision)
         return self.model(input_ids=batch["input_ids"][:1, :1]).logits
 
-    def answer(self, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
-        """Return the loss and the gradients, with the same nonzero adapter in every contender."""
+    def randomize_adapter(self) -> None:
+        """Give every contender the same nonzero adapter."""
         generator = torch.Generator().manual_seed(1)
-        trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
-        for name, p in trained.items():
-            p.data.normal_(0, 0.003 if "lora_B" in name else 0.02, generator=generator)
-        return self.step(batch), torch.cat([p.grad.flatten() for p in trained.values()])
+        for name, p in self.model.named_parameters():
+            if p.requires_grad:
+                p.data.normal_(0, 0.003 if "lora_B" in name else 0.02, generator=generator)
+
+    def answer(self, batch: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the loss and the gradients of that adapter."""
+        self.randomize_adapter()
+        loss = self.step(batch)
+        return loss, torch.cat([p.grad.flatten() for p in self.model.parameters() if p.requires_grad])
 
     def peak_mb(self, batch: dict[str, Tensor]) -> float:
         def kilobytes(field: str) -> int:
@@ -145,16 +164,41 @@ def speedups(times: dict[str, list[float]]) -> dict[str, dict[str, Any]]:
     return rows
 
 
+def peft_bfloat16(workload: str, contenders: dict[str, Contender]) -> Contender:
+    """Return the contender whose error sets the tolerance. It runs even where it is too slow to be timed."""
+    return contenders.get("peft bfloat16") or Contender.named("peft bfloat16", workload)
+
+
+def check_gradients(workload: str, contenders: dict[str, Contender], batch: dict[str, Tensor]) -> dict[str, float]:
+    """Raise if a loss or a gradient is too far from PEFT's in float32. Return the relative errors of the gradients."""
+    answers = {name: contender.answer(batch) for name, contender in contenders.items()}
+    if "peft bfloat16" not in answers:
+        answers["peft bfloat16"] = peft_bfloat16(workload, contenders).answer(batch)
+
+    loss, gradient = answers["peft float32"]
+    errors = {name: relative_error(own_gradient, gradient) for name, (_, own_gradient) in answers.items()}
+    for name, (own_loss, own_gradient) in answers.items():
+        limit = tolerance(name, workload, errors["peft bfloat16"])
+        measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
+        measure.check(name, {"gradient": own_gradient}, {"gradient": gradient}, limit)
+    return errors
+
+
+def check_decode(workload: str, contenders: dict[str, Contender], batch: dict[str, Tensor]) -> None:
+    """Raise if the logits of one token are too far from PEFT's in float32."""
+    peer = peft_bfloat16(workload, contenders)
+    peer.randomize_adapter()
+    logits = contenders["peft float32"].decode(batch)
+    peft_error = relative_error(peer.decode(batch), logits)
+
+    for name, contender in contenders.items():
+        limit = FLOAT32_TOLERANCE if "float32" in name else tolerance(name, workload, peft_error)
+        measure.check(name, {"logits": contender.decode(batch)}, {"logits": logits}, limit)
+
+
 def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> Iterator[dict[str, Any]]:
     batch, contenders = batch_for(workload, tokens), {name: Contender.named(name, workload) for name in names}
-    answers = {name: contender.answer(batch) for name, contender in contenders.items()}
-    (loss, gradient), errors = answers[names[0]], {}
-    for name, (own_loss, own) in answers.items():
-        errors[name] = float((own - gradient).norm() / gradient.norm())
-        measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
-        limit = max(TOLERANCE[getattr(torch, name.split()[1])], INT8_TOLERANCE * (workload == "nf4"))
-        limit = INT8_FORWARD_TOLERANCE if "int8" in name else limit
-        measure.check(name, {"gradient": own}, {"gradient": gradient}, limit)
+    errors = check_gradients(workload, contenders, batch)
 
     def timed(call: Callable[[Contender, Any], Tensor], among: list[str], **options: Any) -> dict[str, dict[str, Any]]:
         calls = {name: lambda name=name: call(contenders[name], batch) for name in among}
@@ -162,12 +206,11 @@ def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> It
 
     for name, row in timed(Contender.step, names, seconds=seconds, warm_up=False).items():
         extra = {"peak_mb": contenders[name].peak_mb(batch), "gradient_error": errors[name]}
+        extra["peft_bfloat16_gradient_error"] = errors["peft bfloat16"]
         yield {"workload": workload, "contender": name, **row, **extra}
     if workload == "nf4":
         eager = [name for name in names if len(name.split()) == 2]
-        for name in eager:
-            found, wanted = ({"logits": contenders[each].decode(batch)} for each in (name, names[0]))
-            measure.check(name, found, wanted, TOLERANCE[found["logits"].dtype])
+        check_decode(workload, {name: contenders[name] for name in eager}, batch)
         for name, row in timed(Contender.decode, eager, seconds=seconds / 5).items():
             yield {"workload": "nf4 decode", "contender": name, **row}
 
