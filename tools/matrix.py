@@ -162,7 +162,7 @@ def prepare(cell: Cell, wheel: Path) -> Path:
         say(f"{cell.name}: creating the environment")
         run(cell.python, "-m", "venv", folder)
         run(*pip, "--upgrade", "pip")
-        run(*pip, "--upgrade", cell.torch, "pytest", "parameterized", "scipy")
+        run(*pip, "--upgrade", cell.torch, "pytest", "pytest-timeout", "parameterized", "scipy")
     if facts.get("wheel") != digest([wheel]):
         run(*pip, wheel)  # with its dependencies; the installed torch satisfies them
         run(*pip, "--force-reinstall", "--no-deps", wheel)
