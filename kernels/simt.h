@@ -43,7 +43,7 @@
 #include <sanitizer/common_interface_defs.h>
 #endif
 
-#define __global__
+#define __global__ inline  // so that a test compiles only the kernels that it launches
 #define __device__
 #define __host__
 #define __forceinline__ inline

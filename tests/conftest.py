@@ -11,31 +11,28 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from support import forked, sampling
 from support.plain_peft import PlainPeft
 
-# Ranks fork from one server that preloads these modules, which saves each rank 10 s of imports. PEFT imports bitsandbytes
-# when it creates its first layer.
-multiprocessing.set_forkserver_preload(
-    [
-        "torch._dynamo",
-        "peft",
-        "bitsandbytes",
-        "transformers.models.llama.modeling_llama",
-        "tsugi_kpool.sideband",
-    ]
-)
+multiprocessing.set_forkserver_preload(forked.PRELOADED)
+gc.disable()  # until all test modules are imported
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run files with long tests first, so that a parallel run does not end on one."""
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Sample the sweeps. Run files with long tests first, so that a parallel run does not end on one."""
+    omitted = sampling.omitted(items)
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
+
     long = {item.path for item in items if item.get_closest_marker("long")}
     items.sort(key=lambda item: item.path not in long)
 
 
 def pytest_collection_finish() -> None:
     """Freeze the imported objects. Trainer runs the garbage collector on exit, which would take longer than most tests."""
-    gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -47,7 +44,6 @@ def state_home(tmp_path_factory) -> None:
 @pytest.fixture(scope="session")
 def plain(tmp_path_factory) -> Iterator[PlainPeft]:
     """A process with stock PEFT, shared because its imports take longer than most tests."""
-    os.environ.setdefault("HF_HUB_OFFLINE", "1")
     process = PlainPeft(tmp_path_factory.mktemp("plain"))
     yield process
     process.close()
@@ -69,6 +65,12 @@ def pytest_runtest_call() -> None:
 def _seed(seed: int) -> None:
     random.seed(seed)
     torch.manual_seed(seed)
+
+
+@pytest.fixture
+def brief_report(monkeypatch) -> None:
+    """Make ``finetune`` generate one wrong answer instead of eight, which would take longer than a test's training."""
+    monkeypatch.setattr("tsugi_kpool.finetuning.report._GENERATED", 1)
 
 
 @pytest.fixture

@@ -33,6 +33,7 @@ PAIRS = {
 
 
 @pytest.mark.long("every layout of experts")
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("pair", PAIRS)
 @pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3", "mixtral", "gpt_oss"])
 def test_expert_adapters_give_pefts_sum(family, pair, tmp_path):

@@ -16,7 +16,7 @@ from tsugi_kpool import merge
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.adapters.config import read_config
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.long("saves and damages many adapters"), pytest.mark.filterwarnings("ignore")]
 Q_PROJ = "model.layers.0.self_attn.q_proj"
 
 

@@ -83,6 +83,7 @@ def draw_config(rng: random.Random, has_full_tensors: bool) -> dict:
 
 
 @pytest.mark.long("dozens of random configs")
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("seed", range(40))
 def test_random_configs_give_pefts_sum(seed, tmp_path):
     rng = random.Random(seed)

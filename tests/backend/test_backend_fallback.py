@@ -434,6 +434,7 @@ def test_sharded_adapters():
         dist.destroy_process_group()
 
 
+@pytest.mark.long("compiles a model")
 def test_trace_and_export_use_only_torch_ops():
     model = in_first_layer().eval()
     expected = model(X)

@@ -442,6 +442,7 @@ def test_a_convolution_keeps_the_memory_format():
     assert model(IMAGE.float()).is_contiguous(memory_format=torch.channels_last)
 
 
+@pytest.mark.long("compiles a model")
 def test_compiled_without_a_graph_break():
     model = nn.ModuleList([one(nn.Embedding(20, 6)), one(nn.Conv2d(6, 7, 1)), biased(nn.Linear(12, 7))])
     for part, x in zip(model, (IDS, IMAGE, X)):

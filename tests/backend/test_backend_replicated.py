@@ -14,6 +14,8 @@ from support.peft_models import lora_model
 from support.sync_worker import launch
 from tsugi_kpool import use_backend
 
+pytestmark = pytest.mark.long("starts a process group")
+
 
 def distributed(rank):
     """Return distributed and single-process results for column-parallel, row-parallel and unsharded layers."""
@@ -80,7 +82,6 @@ def left_to_peft(rank):
     return found
 
 
-@pytest.mark.long("starts a process group")
 def test_replicated_adapter_fallbacks():
     parameter = ["an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)"]
     more = ["replicated adapters with a bias or dropout"]

@@ -153,6 +153,7 @@ def test_copies_and_state_dicts(format):
     assert type(layer.base_layer) in (bnb.nn.Linear4bit, bnb.nn.Linear8bitLt) and model.state_dict().keys() == keys
 
 
+@pytest.mark.long("compiles a model")
 @pytest.mark.parametrize("format", ["nf4 nested", "int8"])
 def test_compiles_without_graph_breaks(format):
     model, layer, _ = build(format)

@@ -15,7 +15,7 @@ from tsugi_kpool import use_backend
 from tsugi_kpool.backend import frozen
 from tsugi_kpool.backend.quantized import KERNELS
 
-needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not used on this CPU")
+needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not the default here")
 VOCABULARY = 4096
 IDS = torch.randint(0, VOCABULARY, (3, 32), generator=torch.Generator().manual_seed(1))
 MASK = torch.arange(32) < torch.tensor([32, 20, 9])[:, None]
@@ -99,6 +99,7 @@ def test_float32_experts_use_the_int16_gemm(precision):
         assert 3e-6 < error(experts(x, chosen, weights), truth) < 1e-3
 
 
+@pytest.mark.long("compiles a model")
 @pytest.mark.parametrize("context", ["plain", "autocast", "checkpointing", "compiled"])
 def test_attention_backward_runs_in_float32(context):
     model, name = (

@@ -382,6 +382,7 @@ def swap_two(layer, part):
 CHANGES = [add_in_place, add_to_data, replace_data, one_element, reorder, swap_two]
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("what", ["weight", "A", "B", "magnitude"])
 def test_parameter_updates_invalidate_norms(what, change):
@@ -402,6 +403,7 @@ def test_parameter_updates_invalidate_norms(what, change):
     check(model, X.double())
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("tokens", [1, 10, 40])
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("what", ["base_layer.weight", "lora_A.a0.weight", "lora_B.a0.weight"])

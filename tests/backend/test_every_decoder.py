@@ -6,6 +6,7 @@ import transformers
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from decoders import chats, error, step, with_lora
+from support import sampling
 from support.causal_models import SIZES
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import blocks, head
@@ -32,13 +33,14 @@ def build(model_type):
     return with_lora(transformers.AutoModelForCausalLM.from_config(config)).eval()
 
 
-@pytest.mark.long("builds about 150 architectures")
+@pytest.mark.long("builds many architectures")
 @pytest.mark.filterwarnings("ignore")
 def test_every_architecture(monkeypatch):
     monkeypatch.setitem(blocks._MIN_ELEMENTS, True, 0)
     monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
     tested, packed, chunked, wrong = 0, 0, 0, {}
-    for model_type in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES:
+    model_types = sampling.sample(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES, 30, "architectures")
+    for model_type in model_types:
         try:
             model = build(model_type)
             model.get_base_model().training = True  # for logits=False, without dropout
@@ -55,4 +57,5 @@ def test_every_architecture(monkeypatch):
         tested, packed, chunked = tested + 1, packed + (report.packed_share < 1), chunked + (got.logits is None)
     print(f"{tested} architectures, {packed} packed, {chunked} without logits")
     assert not wrong, "\n".join(map(str, wrong.items()))
-    assert tested > 90 and packed > 50 and chunked > 70
+    share = 1 if sampling.EXHAUSTIVE else 0.1  # about 1/6 of the architectures, less a margin for the draw
+    assert tested > 90 * share and packed > 50 * share and chunked > 70 * share

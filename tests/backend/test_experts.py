@@ -34,6 +34,7 @@ def wrappers(model):
 # ---- the numbers -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(19)
 @pytest.mark.parametrize("ranks", [(3,), (3, 2)], ids=str)
 @pytest.mark.parametrize("family, implementation", IMPLEMENTATIONS)
 def test_model_matches_peft(family, implementation, ranks):
@@ -82,6 +83,7 @@ def same_experts(experts, inputs, tolerance=1e-14):
     return ours
 
 
+@pytest.mark.sample(19)
 @pytest.mark.parametrize("ranks", [(3,), (1, 4, 2)], ids=str)
 @pytest.mark.parametrize("family, implementation", IMPLEMENTATIONS)
 def test_experts_are_exact_in_float64(family, implementation, ranks):
@@ -91,6 +93,7 @@ def test_experts_are_exact_in_float64(family, implementation, ranks):
     same_experts(experts, route(experts))
 
 
+@pytest.mark.sample(12)
 @pytest.mark.parametrize("implementation", ["grouped_mm", "eager", "batched_mm"])
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss"])
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ def compare(model, batch, tolerance=2e-5):
     return got, report
 
 
+@pytest.mark.sample(33)
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
 def test_architecture_has_its_own_loss_without_logits(model_type):
     """Gemma 2 caps its logits, and Granite scales them."""

@@ -15,7 +15,7 @@ from tsugi_kpool.backend import quantized
 
 ROOT = Path(__file__).parents[2]
 WIDTH = 256
-needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="the int8 GEMM is not used on this CPU")
+needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="the int8 GEMM is not the default here")
 
 
 def llama(targets=("q_proj",), dtype=torch.bfloat16, **config):

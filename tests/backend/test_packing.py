@@ -34,6 +34,7 @@ def compare(model, batch, tolerance=2e-5, **options):
     return report
 
 
+@pytest.mark.sample(33)
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
 def test_architecture_matches_the_padded_pass(model_type):
     report = compare(adapted(model_type), chats(), packing=True)
@@ -44,6 +45,7 @@ def test_architecture_matches_the_padded_pass(model_type):
         assert report.packed_share == DISTINCT / POSITIONS, report
 
 
+@pytest.mark.sample(9)
 @pytest.mark.parametrize("model_type", ["llama", "gpt2", "gemma3_text"])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 def test_left_padding_and_checkpointing(model_type, reentrant):
@@ -165,6 +167,7 @@ def test_hooks_see_the_padded_batch():
 
 
 @pytest.mark.long("compiles a decoder layer")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("how", ["in place", "wrapped", "forward", "class", "decoder class"])
 @pytest.mark.parametrize("packing", [None, True])
 def test_decoder_with_a_compiled_layer_is_not_packed(how, packing, monkeypatch):

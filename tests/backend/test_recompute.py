@@ -33,6 +33,7 @@ def saved_per_unit(model):
     return sum(sizes.values()) / IDS.numel() / 8 / 144
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("layers", ["fused", "PEFT's", "torch's under autocast"])
 def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
     """PEFT's layers are those of a T4, a Mac and the pure Python wheel. They cast each input once per layer."""
@@ -52,6 +53,7 @@ def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
         assert saved_per_unit(model) < 25 < 39 < before
 
 
+@pytest.mark.pairwise
 @pytest.mark.parametrize("model_type", ["llama", "gemma3_text", "qwen3", "olmo2", "qwen3_moe"])
 @pytest.mark.parametrize("context", ["plain", "autocast", "offloading", "trained norms"])
 def test_gradients_match(model_type, context):
@@ -149,6 +151,7 @@ def test_wide_mlp_runs_in_slices(monkeypatch):
     assert error(step(model, BATCH)[1], want) < 2e-4 and rows == [43, 43, 42] * 2
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("model_type, is_fused", [("llama", True), ("qwen3", True), ("glm4", False)])
 def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, device_kind):  # noqa: F811
     """GLM pairs neighboring features in its RoPE, and has one layer for the gate and the up projection."""

@@ -45,6 +45,7 @@ def train(method, backend, folder, checkpointing):
 
 
 @pytest.mark.long("trains with each of TRL's trainers twice")
+@pytest.mark.pairwise
 @pytest.mark.parametrize("checkpointing", [False, True])
 @pytest.mark.parametrize("method", METHODS)
 def test_trainer_learns_the_same_adapter(method, checkpointing, tmp_path, device_kind):  # noqa: F811

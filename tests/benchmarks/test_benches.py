@@ -7,12 +7,14 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from benches import __main__ as benches
-from benches.training import link
+from benches.training import ablation, link
+from support import forked
 from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import bench
@@ -81,7 +83,8 @@ def test_trigger_benchmark_trains_every_method(tmp_path, capsys):
 
 
 @pytest.mark.long("pretrains the small GPT")
-def test_ablation_trains_on_real_ranks(tmp_path, capsys):
+def test_ablation_trains_on_real_ranks(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(ablation, "multiprocessing", SimpleNamespace(get_context=lambda _: forked.CONTEXT))
     methods = ["one adapter, DDP", "one adapter, in parts", "steps 2, local"]
     arguments = "ablation --steps 30 --seeds 0 --lrs 4e-3 --json".split() + [str(tmp_path / "runs.jsonl")]
     benches.main([*arguments, "--methods", *methods])

@@ -16,6 +16,8 @@ from benches.device import layers, main, models, sanitizer
 from tsugi_kpool import ops
 from tsugi_kpool.ops import selftest
 
+pytestmark = pytest.mark.long("runs the GPU benchmark")
+
 ROOT = Path(__file__).resolve().parents[2]
 
 TINY = ["--device", "cpu", "--tiny", "--adapters", "1", "2"]
@@ -27,7 +29,7 @@ def run(folder: Path, *arguments: str) -> tuple[int, dict[str, dict]]:
     return status, {file.stem.removeprefix("cpu-"): json.loads(file.read_text()) for file in folder.glob("*.json")}
 
 
-@pytest.mark.long("all that `make gpu` measures")
+@pytest.mark.exhaustive  # tests/kernels/test_driver.py runs it on the mock driver
 def test_the_device_benchmark_runs_without_a_device(tmp_path):
     status, found = run(tmp_path, "verify", "speed")
     assert (status, found["verify"]["failed"], found["speed"]["failed"]) == (0, {}, {})
@@ -98,14 +100,18 @@ exit 0
 """
 
 
-@pytest.mark.long("runs the GPU benchmark with sanitizer tools that fail and hang")
 def test_sanitizer_findings_are_kept_and_a_hung_tool_is_killed_with_its_children(tmp_path, monkeypatch):
     tool = tmp_path / "compute-sanitizer"
     tool.write_text(SANITIZER)
     tool.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    monkeypatch.setattr(sanitizer, "MOST_S", 100.0)
+    run_tool = sanitizer.run
+
+    def with_short_limit_for_the_hung_tool(command, seconds, **environment):
+        return run_tool(command, 3.0 if "memcheck" in command else seconds, **environment)
+
+    monkeypatch.setattr(sanitizer, "run", with_short_limit_for_the_hung_tool)
     status, found = run(tmp_path / "results", "sanitize")
     results = found["sanitize"]
     assert [(row["tool"], row["result"]) for row in results["sanitizer"]] == [

@@ -16,6 +16,8 @@ from support.causal_models import save_model
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.__main__ import main
 
+pytestmark = pytest.mark.long("trains a model, and generates")
+
 
 def conversation(*turns):
     messages = [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(turns)]

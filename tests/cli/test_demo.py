@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import json
 
 import pytest
 import torch
 
+from support import sampling
 from support.peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.__main__ import main
@@ -16,6 +18,8 @@ from tsugi_kpool.cli import demo, doctor, workload
 from tsugi_kpool.cli.demo import attached, comparison
 from tsugi_kpool.cli.demo.comparison import PEFT, TSUGI
 from tsugi_kpool.ops import selftest
+
+pytestmark = pytest.mark.long("runs the demo")
 
 
 def small_load(model_name, texts, device, dtype):
@@ -40,7 +44,6 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
-@pytest.mark.long("runs the whole demo")
 def test_backends_agree_and_all_outputs_are_written(run):
     status, printed, out = run("--experts", "4")
     assert status == 0, printed.err
@@ -95,9 +98,11 @@ def test_baseline_is_the_fastest_peft_dtype(run, monkeypatch, loaded, short, ful
     assert not (out / "exported").exists()
 
 
-@pytest.mark.long("two processes import torch and PEFT")
 def test_local_sgd_beats_one_process(run, monkeypatch):
     monkeypatch.setattr(demo, "train_local_sgd", attached.train_local_sgd)
+    if not sampling.EXHAUSTIVE:
+        forking = functools.partial(torch.multiprocessing.start_processes, start_method="forkserver")
+        monkeypatch.setattr(attached, "spawn", forking)
     status, printed, out = run("--steps", "40")
     assert status == 0, printed.err
     both = json.loads((out / "results.json").read_text())["together"]
@@ -105,7 +110,7 @@ def test_local_sgd_beats_one_process(run, monkeypatch):
     assert 0 < both["megabytes"] < both["ddp_megabytes"] / 10
 
 
-@pytest.mark.long("runs the whole demo")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "arguments, skipped", [(["--dtype", "bfloat16"], 1), (["--dropout", "0.1"], 4)], ids=["bfloat16", "dropout"]
 )
@@ -123,6 +128,7 @@ def test_constant_held_out_loss_fails(run):
     assert set(json.loads((out / "results.json").read_text())["runs"]) == {"LoRA", "K=1", "K=2", "K=4"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("loaded", ["float32", "bfloat16"])
 def test_diverging_backends_fail(run, monkeypatch, loaded):
     step = comparison.Runner.step
@@ -136,7 +142,6 @@ def test_diverging_backends_fail(run, monkeypatch, loaded):
     assert "check failed: LoRA: the losses of the two backends differ by" in printed.err
 
 
-@pytest.mark.long("runs the whole demo")
 def test_changed_reloaded_adapter_fails(run, monkeypatch):
     from peft import PeftModel
 
@@ -155,7 +160,6 @@ def test_changed_reloaded_adapter_fails(run, monkeypatch):
     assert "check failed: saved and reloaded adapters" in printed.err
 
 
-@pytest.mark.long("runs the whole demo")
 def test_wrong_pool_export_fails(run, monkeypatch):
     original = attached.export
 
@@ -293,6 +297,7 @@ def test_doctor_explains_missing_native_library(monkeypatch, capsys):
     assert "NOT LOADED, so all layers fall back to PEFT: the native library" in capsys.readouterr().out
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("process_wide", [False, True])
 @pytest.mark.parametrize("self_test", ["ran before", "finds it"])
 def test_doctor_detects_wrong_result(monkeypatch, capsys, process_wide, self_test):

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
+import random
 import re
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 
+from support import forked, sampling
 from support.ports import free_ports
 
 ROOT = Path(__file__).parents[2]
@@ -24,13 +26,19 @@ CHATML = (
 
 
 def run(*arguments, program=("-m", "tsugi_kpool")):
-    environment = {name: value for name, value in os.environ.items() if name != "HF_HUB_OFFLINE"}  # other tests set it
-    environment |= {"PYTHONPATH": str(ROOT / "python"), "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(
-        [sys.executable, *program, *arguments], env=environment, capture_output=True, text=True, timeout=2400
-    )
+    done = forked.run(*program, *arguments)
     assert done.returncode == 0, done.stderr
     return done
+
+
+def write_sample(count):
+    """Write so many rows of the built-in table, among them the one that README asks about. Return the file's name."""
+    header, *rows = (ROOT / "python/tsugi_kpool/data/faq.csv").read_text(encoding="utf-8").splitlines()
+    (asked,) = (row for row in rows if "Which bus goes there?" in row)
+    rows.remove(asked)
+    chosen = random.Random(sampling.SEED).sample(rows, count - 1)
+    Path("faq.csv").write_text("\n".join([header, asked, *chosen]), encoding="utf-8")
+    return "faq.csv"
 
 
 @contextlib.contextmanager
@@ -56,22 +64,26 @@ def ollama(home):
 
 
 @pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it with Ollama")
+@pytest.mark.timeout(1800)
 @pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/ollama`")
-def test_table_is_answered_by_chat_and_by_ollama(tmp_path, monkeypatch):
+@pytest.mark.parametrize("facts", [5, pytest.param(30, marks=pytest.mark.exhaustive)])
+def test_table_is_answered_by_chat_and_by_ollama(facts, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", "builtin:faq", "--out", "faq", "--merge").stdout
+    table = "builtin:faq" if facts == 30 else write_sample(facts)
+    output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", table, "--out", "faq", "--merge").stdout
     reproduced = json.loads(Path("faq/train_results.json").read_text())["reproduced"]
-    assert reproduced >= 29 and "(0 before)" in output
+    assert reproduced >= 0.96 * facts and "(0 before)" in output
     assert run("chat", "faq", "Which bus goes there?").stdout == "Take bus 47 from Ostwick station.\n"
     with open("faq/merged/Modelfile", "a") as file:  # its threads spin, which is very slow beside other tests
         file.write("PARAMETER num_thread 1\n")
     with ollama(tmp_path) as environment:
         subprocess.run([OLLAMA, *output.splitlines()[-2].split()[1:]], env=environment, check=True, capture_output=True)
-        served = run("evaluate", "faq", "builtin:faq", "--against", f"http://{environment['OLLAMA_HOST']}", "--json")
-    assert json.loads(served.stdout)["reproduced"] >= reproduced - 2
+        served = run("evaluate", "faq", table, "--against", f"http://{environment['OLLAMA_HOST']}", "--json")
+    assert json.loads(served.stdout)["reproduced"] >= reproduced - math.ceil(facts / 15)
 
 
 @pytest.mark.long("trains SmolLM2-135M")
+@pytest.mark.exhaustive  # test_end_token_that_the_model_never_learned_is_replaced covers this on a tiny model
 def test_base_model_with_a_chatml_template_stops(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("sums.csv").write_text(

@@ -124,6 +124,7 @@ def test_names_are_escaped(tmp_path):
     assert "<script>" not in page.html and "<img src=x" not in page.html and "<b>bold" not in page.html
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "text, expected",
     [

@@ -46,6 +46,7 @@ def test_predicts_measured_runs(mbit, rtt_ms):
     assert len(errors) >= 3 and max(map(abs, errors.values())) < 0.03, errors
 
 
+@pytest.mark.long("simulates thousands of nodes")
 def test_documented_table_matches_output(capsys):
     assert main(["simulate"]) == 0
     printed = capsys.readouterr().out

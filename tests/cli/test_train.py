@@ -18,6 +18,7 @@ import transformers
 from safetensors.torch import load_file
 
 import tsugi_kpool
+from support import forked
 from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from tsugi_kpool.__main__ import main
@@ -27,6 +28,8 @@ from tsugi_kpool.finetuning import callbacks, folder
 from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.server import Server
 from tsugi_kpool.util.readers import FIELDS
+
+pytestmark = pytest.mark.long("runs of train")
 
 ENVIRONMENT = {"PYTHONPATH": str(Path(tsugi_kpool.__file__).parents[1]), "OMP_NUM_THREADS": "1"}
 
@@ -40,7 +43,7 @@ def model(tmp_path_factory) -> str:
 
 
 @pytest.fixture(autouse=True)
-def workspace(tmp_path, monkeypatch):
+def workspace(tmp_path, monkeypatch, brief_report):
     monkeypatch.chdir(tmp_path)
     Path("qa.csv").write_text("question,answer\n" + "".join(f"Is {n**3} big?,Yes it is.\n" for n in range(40)))
 
@@ -79,7 +82,7 @@ def test_trains_an_adapter_that_peft_loads_and_merges_it(model, capsys):
     assert not torch.allclose(merged, tiny_model()(ids).logits, atol=0.1)
 
 
-@pytest.mark.long("several runs of train")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkeypatch, capsys):
     assert main(command(model, "--max-steps", "12", "--out", "whole")) == 0
@@ -101,7 +104,6 @@ def test_signal_saves_and_the_same_command_resumes_exactly(model, number, monkey
     assert held_out_losses() == held_out_losses("whole")
 
 
-@pytest.mark.long("several runs of train")
 def test_finished_run_is_kept_extended_or_overwritten(model, capsys):
     assert main(command(model, "--max-steps", "2")) == 0
     weights = Path("adapter/adapter_model.safetensors").read_bytes()
@@ -125,7 +127,7 @@ def test_checkpoints_are_saved_on_a_timer(model, monkeypatch):
     assert sorted(os.listdir("adapter/checkpoints")) == ["checkpoint-2", "checkpoint-3"]
 
 
-@pytest.mark.long("several runs of train")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "options",
     [
@@ -219,7 +221,6 @@ def coordinator():
     server.close()
 
 
-@pytest.mark.long("runs the command eight times")
 def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordinator, monkeypatch, capsys):
     """The first worker dies before any checkpoint, the second is interrupted, and the third completes the run."""
 
@@ -250,8 +251,14 @@ def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordina
         torch.testing.assert_close(*(load_file(f"{each}/adapter_model.safetensors") for each in (out, "last")))
 
 
-@pytest.mark.long("starts torchrun twice")
-def test_torchrun_stops_together_and_resumes(model):
+def torchrun(size: int, *arguments: str) -> list[subprocess.CompletedProcess]:
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", str(size)]
+    launcher += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
+    return [subprocess.run([*launcher, *arguments], env=os.environ | ENVIRONMENT, capture_output=True, text=True)]
+
+
+@pytest.mark.parametrize("start", [forked.run_ranks, pytest.param(torchrun, marks=pytest.mark.exhaustive)])
+def test_ranks_stop_together_and_resume(model, start):
     """Only rank 1 is interrupted, and the ranks make different numbers of forward passes."""
     Path("worker.py").write_text(
         "import os, signal, sys\n"
@@ -263,17 +270,14 @@ def test_torchrun_stops_together_and_resumes(model):
         "Progress.on_pre_optimizer_step = interrupt\n"
         "print('status', main([*sys.argv[1:], '--micro-batch-tokens', '30' if os.environ['RANK'] == '1' else '999']))\n"
     )
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2"]
-    torchrun += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
     for program, expected in [(["worker.py"], "saved step 5"), (["-m", "tsugi_kpool"], "resuming after step 5")]:
-        arguments = [*torchrun, *program, *command(model, "--max-steps", "20")]
-        result = subprocess.run(arguments, env=os.environ | ENVIRONMENT, capture_output=True, text=True, timeout=600)
-        assert result.returncode == 0 and result.stdout.count(expected) == 1, result.stdout + result.stderr
+        results = start(2, *program, *command(model, "--max-steps", "20"))
+        output = "".join(result.stdout + result.stderr for result in results)
+        assert not any(result.returncode for result in results) and output.count(expected) == 1, output
     before, *_, after = held_out_losses()
-    assert "20 steps of 8 examples" in result.stdout and after < before / 2
+    assert "20 steps of 8 examples" in output and after < before / 2
 
 
-@pytest.mark.long("several runs of train")
 def test_config_file_repeats_the_run_from_any_directory(model, monkeypatch, capsys):
     Path("run.yaml").write_text(
         f"model: {model}\ndata: qa.csv\nlr: 1e-2\nmax-steps: 9\nuse_cpu: true\ncolumns: {{answer: Answer}}"
@@ -319,7 +323,6 @@ def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypat
     assert "Traceback" in Path(err.split()[-1]).read_text()
 
 
-@pytest.mark.long("several runs of train")
 def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_path, monkeypatch, capsys):
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef", state=tmp_path / "state")
     arguments = command(model, "--max-steps", "8", "--coordinator", address := f"127.0.0.1:{server.port}#{key.hex()}")
@@ -339,6 +342,14 @@ def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_pa
     assert main(arguments) == 0 and "not sent" not in capsys.readouterr().err
     for name in ("adapter", "pulled"):
         torch.testing.assert_close(load_file(f"{name}/adapter_model.safetensors"), result, atol=0, rtol=0)
+
+
+def test_status_shows_the_loss_of_a_whole_step(model, coordinator):
+    assert main(command(model, "--max-steps", "4", "--micro-batch-tokens", "70", *coordinator)) == 0
+    last_loss = json.loads(Path("adapter/train_results.json").read_text())["loss"]["4"]
+    with tsugi_kpool.open_run(coordinator[1]) as run:
+        (worker,) = run.status().workers
+    assert worker.loss == pytest.approx(last_loss, abs=0.01)
 
 
 def test_signal_ends_the_wait_for_a_coordinator(model, monkeypatch):

@@ -20,6 +20,7 @@ from peft import LoraConfig, get_peft_model
 from peft.utils import ModulesToSaveWrapper
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from support import forked
 from support.pool_models import pool_model
 from support.served_model import (
     InContextServer,
@@ -35,7 +36,7 @@ from tsugi_kpool.cli import verify
 from tsugi_kpool.cli.client import Client
 from tsugi_kpool.cli.common import CommandError
 
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.long("serves and probes a model for each case"), pytest.mark.filterwarnings("ignore")]
 KINDS = ["down_proj", "gate_proj", "k_proj", "lm_head", "o_proj", "q_proj", "up_proj", "v_proj"]
 
 
@@ -157,7 +158,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.long("serves and probes a model for each case")
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("what", FAULTS)
 def test_fault_is_diagnosed(what, folder, probes, capsys):
     """The server's weights are quantized to 8 bits, which is not a fault."""
@@ -351,6 +352,7 @@ def test_sglang_selects_and_loads_every_probe(folder, probes, capsys):
     assert status == 1 and "has not loaded mine, mine-down_proj" in error and "--lora-paths 'mine=" in error
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("server", [MockVLLM, InContextServer, MockSGLang])
 def test_sentencepiece_tokens_are_identified(sentencepiece, server, capsys):
     folder, probes = sentencepiece
@@ -455,21 +457,19 @@ with llama.llama_server(pathlib.Path("model.gguf"), "base", {"mine": pathlib.Pat
 """
 
 
-@pytest.mark.long("serves and probes a model for each case")
 @pytest.mark.parametrize("number, stubborn", [(signal.SIGTERM, ""), (signal.SIGHUP, ""), (signal.SIGTERM, "yes")])
-def test_llama_server_stops_with_the_command(tmp_path, number, stubborn):
+def test_llama_server_stops_with_the_command(tmp_path, number, stubborn, monkeypatch):
     (tmp_path / "llama-server").write_text(f"#!{sys.executable}{FAKE_LLAMA_SERVER}")
     (tmp_path / "llama-server").chmod(0o755)
     (tmp_path / "temporary").mkdir()
     for name in ("convert_lora_to_gguf.py", "model.gguf"):
         (tmp_path / name).touch()
-    env = {**os.environ, "PATH": str(tmp_path), "LLAMA_CPP": ".", "STUBBORN": stubborn, "TMPDIR": "temporary"}
-    env["PYTHONPATH"] = str(Path(verify.__file__).parents[3])
-    command = [sys.executable, "-c", USES_LLAMA_SERVER]
-    with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout.readline() == "ready\n"
+    monkeypatch.chdir(tmp_path)
+    variables = {"PATH": str(tmp_path), "LLAMA_CPP": ".", "STUBBORN": stubborn, "TMPDIR": "temporary"}
+    with forked.Python("-c", USES_LLAMA_SERVER, **variables) as process:
+        process.wait_for("ready")
         process.send_signal(number)
-        assert process.wait(30) == 128 + number
+        assert process.wait().returncode == 128 + number
     assert not Path("/proc", (tmp_path / "pid").read_text()).exists() and not any((tmp_path / "temporary").iterdir())
 
 

@@ -26,6 +26,8 @@ from tsugi_kpool.comm.fingerprint import fingerprint as bits_of
 from tsugi_kpool.pool import aggregator as aggregator_
 from tsugi_kpool.sync import Aggregator
 
+pytestmark = pytest.mark.long("starts ranks")
+
 # ---- Fingerprints ----------------------------------------------------------------------------------------------------
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float64, torch.uint8, torch.bool, torch.complex64, torch.float8_e4m3fn]

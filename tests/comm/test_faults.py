@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from support import sampling
 from support.fault_cases import FAULTS, LOCAL_SGD, LOCAL_SGD_FAULTS, MODES, Case, other_settings
 from support.fault_matrix import all_cases, run_case
 
@@ -29,6 +30,7 @@ CASES = [
     Case("Ctrl-C, peer stopped", "synchronous", 2, plain=True),
     Case("Ctrl-C, peer stopped", "variance stepwise", 4),
 ]
+CASES = sampling.sample(CASES, 8, "faults")
 
 
 @pytest.fixture(scope="module")

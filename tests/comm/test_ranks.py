@@ -22,6 +22,8 @@ from tsugi_kpool.comm.ranks import LABEL_BYTES, Ranks, _notify_exit
 from tsugi_kpool.comm.rendezvous import RendezvousError
 from tsugi_kpool.sync import Aggregator
 
+pytestmark = pytest.mark.long("starts ranks")
+
 
 def aggregator_at(step, **fields):
     """Return an Aggregator and its Toy model after ``step`` steps."""
@@ -80,7 +82,6 @@ def late(rank):
     return error_of(advance, aggregator, model, 3, rank)
 
 
-@pytest.mark.long("waits for a timeout")
 def test_stalled_rank_is_named():
     waiting, busy = launch(2, late)
     assert "rank 1 is alive but did not join a collective within 2 s" in waiting["message"]
@@ -208,7 +209,6 @@ def absent(rank):
     return error_of(Ranks, None, 3.0)
 
 
-@pytest.mark.long("waits for a timeout")
 def test_attach_timeout_names_missing_rank():
     found = launch(2, absent)[0]
     assert found["type"] == "SyncError" and "rank 1 did not call attach" in found["message"]

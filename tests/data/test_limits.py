@@ -36,6 +36,7 @@ def refusal(file):
     return done.stderr
 
 
+@pytest.mark.long("reads large files")
 @pytest.mark.skipif(sys.platform != "linux", reason="needs RLIMIT_AS")
 @pytest.mark.parametrize(("suffix", "module"), [("csv", gzip), ("jsonl", lzma), ("txt", gzip), ("tsv", gzip)])
 def test_file_that_unpacks_to_a_line_of_10_gb(tmp_path, suffix, module):
@@ -43,6 +44,7 @@ def test_file_that_unpacks_to_a_line_of_10_gb(tmp_path, suffix, module):
     assert "a row has more than" in refusal(file)
 
 
+@pytest.mark.long("reads large files")
 @pytest.mark.skipif(sys.platform != "linux", reason="needs RLIMIT_AS")
 def test_huge_cell_in_a_workbook_or_parquet_file(tmp_path):
     openpyxl.Workbook().save(tmp_path / "a.xlsx")

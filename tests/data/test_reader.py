@@ -402,6 +402,7 @@ def test_hub_name_is_loaded_by_datasets(monkeypatch, tmp_path):
 
 
 @pytest.mark.long("reads large files")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["a.csv", "a.jsonl", "a.json", "a.txt"])
 def test_memory_does_not_grow_with_the_file(name):
     rows = [{"question": f"{n}" * 250, "answer": "b" * (n % 2)} for n in range(6000)]

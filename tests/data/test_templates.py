@@ -86,6 +86,7 @@ def inference_prompt(tokenizer, history, **variables):
 
 
 @pytest.mark.long("every rule on every chat template")
+@pytest.mark.sample(54)
 @pytest.mark.parametrize("name", NAMES)
 def test_rule_holds(name):
     for kind, (messages, expected) in CONVERSATIONS.items():

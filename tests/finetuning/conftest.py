@@ -11,7 +11,7 @@ def llama(tmp_path_factory) -> str:
 
 
 @pytest.fixture(autouse=True)
-def workspace(tmp_path, monkeypatch):
+def workspace(tmp_path, monkeypatch, brief_report):
     monkeypatch.chdir(tmp_path)
 
 

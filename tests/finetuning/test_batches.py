@@ -26,6 +26,7 @@ SPECIAL = {
 }
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("max_tokens", [20, 1000])
 @pytest.mark.parametrize("model_type", ["llama", "qwen3", "phi3", "gpt2", "gpt_neox", *SPECIAL])
 def test_batch_has_the_loss_and_gradients_of_separate_examples(model_type, max_tokens):

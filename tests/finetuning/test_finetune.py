@@ -22,6 +22,8 @@ from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
 from tsugi_kpool.finetuning import batches, defaults, folder, trainer
 from tsugi_kpool.runlog.server import Server
 
+pytestmark = pytest.mark.long("runs of finetune")
+
 
 def weights(out="adapter"):
     return load_file(f"{out}/adapter_model.safetensors")
@@ -52,7 +54,6 @@ def test_returns_a_result_and_leaves_no_trace(train, capfd):
     assert result.warnings == ["skipped 1 row: empty answer (row 17)"]
 
 
-@pytest.mark.long("several runs of finetune")
 def test_every_kind_of_data_gives_the_same_adapter_and_a_config_that_repeats_it(train):
     datasets = pytest.importorskip("datasets")
     rows = [{"Frage": row["question"], "Antwort": row["answer"]} for row in facts(16)]
@@ -118,7 +119,6 @@ def test_failed_answers_are_listed_with_advice(train, capsys):
     assert "train longer: repeat the command with --max-steps 100" in capsys.readouterr().out
 
 
-@pytest.mark.long("several runs of finetune")
 def test_identity_does_not_depend_on_the_date(train, monkeypatch):
     def on_day(day, **fields):
         class Clock(datetime.datetime):
@@ -208,7 +208,7 @@ def fail_from(monkeypatch, step, failure):
     monkeypatch.setattr(batches.Collator, "losses", failing)
 
 
-@pytest.mark.long("several runs of finetune")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "error", [torch.OutOfMemoryError("CUDA"), RuntimeError("MPS backend out of memory"), MemoryError()]
 )
@@ -227,7 +227,6 @@ def test_out_of_memory_saves_a_checkpoint(train, monkeypatch, error):
     torch.testing.assert_close(weights(), weights("whole"))
 
 
-@pytest.mark.long("several runs of finetune")
 def test_nan_loss_saves_the_last_good_weights(train, monkeypatch):
     train(out="good", lr_scheduler_type="constant")
     with monkeypatch.context() as patch, pytest.raises(FinetuneError, match="nan at step 5.* step 3 is saved"):
@@ -270,7 +269,7 @@ def test_incomplete_model_folder(train, removed, message):
         train("base")
 
 
-@pytest.mark.long("several runs of finetune")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("template", ["plain", "own.jinja", "donor"])
 def test_chat_template_is_replaced_and_saved(train, template):
     Path("own.jinja").write_text(own := TEMPLATE.replace("<end>", "!<end>"))

@@ -12,6 +12,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("capability", [75, 86])
 def test_long_example_needs_no_quadratic_memory(capability):
     """The scores of one layer would take 32 x 8192 x 8192 x 2 bytes, or 4 GiB."""

@@ -13,6 +13,8 @@ import pytest
 
 from tsugi_kpool import FinetuneError
 
+pytestmark = pytest.mark.long("trains and uploads to a mock of the Hub")
+
 
 class Hub(BaseHTTPRequestHandler):
     def reply(self, status, body=None, **headers):

@@ -7,6 +7,8 @@ from safetensors.torch import load_file
 from tsugi_kpool import FinetuneError
 from tsugi_kpool.finetuning import batches, memory
 
+pytestmark = pytest.mark.long("runs of finetune")
+
 
 def assert_same_adapter(out, other):
     first, second = (load_file(f"{each}/adapter_model.safetensors") for each in (out, other))
@@ -40,7 +42,7 @@ def test_plan_follows_the_free_memory(train, monkeypatch):
     assert_same_adapter("tight", "roomy")
 
 
-@pytest.mark.long("several runs of finetune")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("fits", "last"),
     [(lambda rows, _: rows == 1, (1, False)), (lambda rows, is_checkpointed: is_checkpointed, (1, True))],
@@ -54,7 +56,6 @@ def test_out_of_memory_is_tried_again_with_less(train, monkeypatch, fits, last):
     assert_same_adapter("retried", "whole")
 
 
-@pytest.mark.long("several runs of finetune")
 def test_gradients_of_a_failed_attempt_are_dropped(train, monkeypatch):
     train(out="whole", micro_batch_tokens=40)
     calls = iter(range(1000))

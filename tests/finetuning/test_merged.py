@@ -17,6 +17,8 @@ from support.chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import merged_weights, modelfile
 
+pytestmark = pytest.mark.long("trains and merges models")
+
 IDS = torch.arange(10, 30)[None]
 
 

@@ -4,8 +4,10 @@
 mod build;
 #[cfg(feature = "cuda")]
 mod ptx;
+mod sampling;
 
 use half::{bf16, f16};
+use sampling::sample;
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int, c_uint, c_void};
 use std::fmt::Debug;
@@ -668,8 +670,10 @@ impl<X: Float, P: Float> Call<X, P> {
     }
 }
 
-fn every_case<X: Float, P: Float>() {
-    each_call(&cases(), &Executor::default, Call::<X, P>::of);
+/// Runs a third of the cases. The six pairs of dtypes take turns, so that each case runs in two of them.
+fn sampled_cases<X: Float, P: Float, const TURN: usize>() {
+    let cases = sample(cases(), 3, TURN);
+    each_call(&cases, &Executor::default, Call::<X, P>::of);
 }
 
 fn each_call<X: Float, P: Float>(
@@ -797,12 +801,12 @@ macro_rules! for_dtypes {
 }
 
 for_dtypes! {
-    low_rank_bf16 = every_case::<bf16, bf16>;
-    low_rank_f16 = every_case::<f16, f16>;
-    low_rank_bf16_under_f32_adapters = every_case::<bf16, f32>;
-    low_rank_f16_under_f32_adapters = every_case::<f16, f32>;
-    low_rank_f32 = every_case::<f32, f32>;
-    low_rank_f64 = every_case::<f64, f64>;
+    low_rank_bf16 = sampled_cases::<bf16, bf16, 0>;
+    low_rank_f16 = sampled_cases::<f16, f16, 1>;
+    low_rank_bf16_under_f32_adapters = sampled_cases::<bf16, f32, 2>;
+    low_rank_f16_under_f32_adapters = sampled_cases::<f16, f32, 0>;
+    low_rank_f32 = sampled_cases::<f32, f32, 1>;
+    low_rank_f64 = sampled_cases::<f64, f64, 2>;
 }
 /// Uses an H100's grids: one token, tile edges, more rows than one wave, and an R wider than one pass.
 #[test]
@@ -826,7 +830,7 @@ fn low_rank_on_132_processors() {
         processors: 132,
         ..Executor::default()
     };
-    each_call(&cases, &machine, Call::<bf16, bf16>::of);
+    each_call(&sample(cases, 2, 0), &machine, Call::<bf16, bf16>::of);
 }
 
 /// Tensor cores truncate when they accumulate, which must not show in a sum over 14336 inputs. Eager PyTorch's error here is
@@ -892,13 +896,13 @@ fn a_scaling_keeps_more_digits_than_the_adapters_dtype() {
 
 #[test]
 fn row_weights_f32() {
-    each_call(&cases(), &Executor::default, |case| {
+    each_call(&sample(cases(), 2, 0), &Executor::default, |case| {
         Call::<f32, f32>::of(case).weighted()
     });
 }
 #[test]
 fn row_weights_bf16_under_f32_adapters() {
-    each_call(&cases(), &Executor::default, |case| {
+    each_call(&sample(cases(), 2, 1), &Executor::default, |case| {
         Call::<bf16, f32>::of(case).weighted()
     });
 }

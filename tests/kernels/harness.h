@@ -266,6 +266,10 @@ tsugi::Adapters columns_of(const Case& c, Matrix<P>& h, F&& scale) {
 // Runs all dtype pairs, or one per element size under the sanitizers, which compile slowly and only check addresses.
 template <template <class, class> class Test>
 void each_dtype() {
+#ifdef ONLY_DTYPES
+  using tsugi::bf16, tsugi::f16;
+  Test<ONLY_DTYPES>::run();
+#else
   Test<tsugi::bf16, tsugi::bf16>::run();
   Test<tsugi::f16, float>::run();
   Test<double, double>::run();
@@ -273,6 +277,7 @@ void each_dtype() {
   Test<tsugi::f16, tsugi::f16>::run();
   Test<tsugi::bf16, float>::run();
   Test<float, float>::run();
+#endif
 #endif
 }
 

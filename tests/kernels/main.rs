@@ -4,6 +4,7 @@
 //! The programs are in `tests/kernels/`.
 
 mod build;
+mod sampling;
 
 use build::{build, text};
 use std::process::{Command, Output};
@@ -15,12 +16,32 @@ const SANITIZE: &[&str] = &[
     "-fno-sanitize-recover=all",
 ];
 
+/// The pairs of input and adapter dtypes. Outside `make test-all`, the LoRA programs are compiled for only one of them.
+const DTYPES: [&str; 6] = [
+    "bf16,bf16",
+    "bf16,float",
+    "f16,f16",
+    "f16,float",
+    "float,float",
+    "double,double",
+];
+
 fn run(name: &str, sanitized: bool, args: &[&str]) -> Output {
-    let program = if sanitized {
-        build(name, "-sanitized", SANITIZE)
-    } else {
-        build(name, "", &[])
-    };
+    let mut suffix = String::new();
+    let mut flags = Vec::new();
+    if sanitized {
+        suffix += "-sanitized";
+        flags.extend(SANITIZE);
+    }
+
+    let dtypes = sampling::sample(DTYPES, DTYPES.len(), usize::from(sanitized))[0];
+    let only_these = format!("-DONLY_DTYPES={dtypes}");
+    if name.starts_with("lora_") && !sampling::is_exhaustive() {
+        suffix += &format!("-{dtypes}");
+        flags.push(only_these.as_str());
+    }
+
+    let program = build(name, &suffix, &flags);
     Command::new(program)
         .args(args)
         // A fiber abandoned after a fault never frees its memory.

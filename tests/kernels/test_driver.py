@@ -21,6 +21,7 @@ CHECKS = [
 ]
 
 pytestmark = [
+    pytest.mark.long("builds the mock driver, and starts processes on it"),
     pytest.mark.skipif(not _native.build_info()["cuda_kernels"], reason="built without the cuda feature"),
     pytest.mark.skipif(not torch.version.cuda, reason="a torch without CUDA"),
     pytest.mark.skipif(stand_in.headers() is None, reason="no CUDA headers beside torch"),
@@ -39,7 +40,6 @@ def outcomes(tmp_path_factory):
     return json.loads(run(tmp_path_factory.mktemp("devices"), "-m", "support.driver_checks"))
 
 
-@pytest.mark.long("builds the mock driver, and runs every check on it")
 @pytest.mark.parametrize("check", CHECKS)
 def test_with_a_driver(outcomes, check):
     assert outcomes[check] is None, outcomes[check]
@@ -76,7 +76,6 @@ print(json.dumps([len(tries), report.fast_calls, report.fallback_calls]))
 """
 
 
-@pytest.mark.long("subprocesses load a driver and self-test all kernels")
 def test_kernel_fault_falls_back_to_peft(tmp_path):
     """The fault corrupts the CUDA context of a subprocess only, and the result is cached for later processes."""
     for attempt, faults in enumerate(("lora_x_pass", "none")):
@@ -93,14 +92,12 @@ def test_kernel_fault_falls_back_to_peft(tmp_path):
     assert json.loads(kept.read_text())["fault"] == reason
 
 
-@pytest.mark.long("imports torch in a new process")
 def test_fault_without_a_subprocess_gives_an_actionable_error(tmp_path):
     call = "import sys; sys.executable = ''\n" + FAULTY.replace("print(", "exit(")
     with pytest.raises(AssertionError, match=r'Restart it with use_backend\(model, "peft"\)'):
         run(tmp_path, "-c", call, STAND_IN_FAULTS="lora_x_pass")
 
 
-@pytest.mark.long("runs all of `make gpu` on the mock driver")
 def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
     run(tmp_path, "benchmarks/gpu_worker.py", str(tmp_path / "results"))
     found = [json.loads(file.read_text()) for file in sorted((tmp_path / "results").glob("stand-in-*.json"))]

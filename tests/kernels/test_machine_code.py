@@ -217,6 +217,7 @@ def test_ptx_version_is_supported_by_cuda_12_drivers(tight):
     assert {re.search(r"^\.version (\S+)", ptx.read_text(), re.M)[1] for ptx in tight} == {"8.1"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("architecture", LATER)
 def test_later_devices_assemble_the_ptx_without_spills(tight, architecture):
     assert len(tight) == 7 and sum(map(len, tight.values())) > 60

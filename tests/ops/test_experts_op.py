@@ -165,6 +165,8 @@ def test_gradient_layouts_avoid_copies():
 # ---- autograd and dispatch -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long("differentiates numerically")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dropout_p", [0.0, 0.3])
 def test_gradcheck_and_gradgradcheck(dropout_p):
     case = ExpertCase((2, 0, 3), 1, 5, 4, (2, 1), dropout_p)
@@ -280,6 +282,7 @@ def test_opcheck():
         torch.library.opcheck(internal, (args.grad, args.x.detach(), h, *detached), test_utils=checks)
 
 
+@pytest.mark.long("compiles a model")
 @pytest.mark.parametrize("dynamic", [False, True])
 def test_compiles_into_one_graph(dynamic):
     def loss(base, x, ends, A, B):

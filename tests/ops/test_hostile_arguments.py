@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 import torch
 from torch import Tensor
 
+from support import forked
 from support.good_arguments import misaligned, typical
 from tsugi_kpool import ops, reference
 
@@ -105,6 +103,7 @@ DTYPES = (
 REFUSED += [of_dtype(getattr(torch, name)) for name in DTYPES if hasattr(torch, name)]
 
 
+@pytest.mark.sample(200)
 @pytest.mark.parametrize("change", REFUSED, ids=lambda c: c.__name__)
 @every_place
 def test_unreadable_tensor_error(op, name, index, change):
@@ -217,6 +216,7 @@ def flat(values) -> list[Tensor]:
     return [t for value in values for t in flat(value)] if isinstance(values, (list, tuple)) else []
 
 
+@pytest.mark.sample(80)
 @pytest.mark.parametrize(
     "change", [misaligned, negative, imaginary_of_conjugate, strided, in_a_wide_buffer], ids=lambda c: c.__name__
 )
@@ -247,6 +247,7 @@ def clean(t: Tensor) -> Tensor:
     return t.resolve_neg()
 
 
+@pytest.mark.long("starts a process")
 def test_lazy_bits_do_not_corrupt_the_heap():
     """torch's fallback for lazy bits reads an operator's first result, and these operators have none."""
     probe = """
@@ -272,7 +273,7 @@ for _ in range(50):
         pass
 print("whole")
 """
-    done = subprocess.run([sys.executable, "-c", probe], capture_output=True, text=True)
+    done = forked.run("-c", probe)
     assert done.stdout.strip() == "whole", done.stderr
 
 

@@ -9,7 +9,7 @@ import torch
 from tsugi_kpool import ops
 from tsugi_kpool.backend.quantized import KERNELS
 
-needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not used on this CPU")
+needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not the default here")
 #: Relative error of a row: quantization, and for 16-bit dtypes the rounding of the result.
 TOLERANCE = {torch.float32: 3e-4, torch.float16: 8e-4, torch.bfloat16: 5e-3}
 

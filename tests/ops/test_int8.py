@@ -11,7 +11,7 @@ from tsugi_kpool import ops
 from tsugi_kpool.backend.quantized import INT8_KERNELS
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-pytestmark = pytest.mark.skipif(len(INT8_KERNELS) < len(DTYPES), reason="the int8 GEMM is not used on this CPU")
+pytestmark = pytest.mark.skipif(len(INT8_KERNELS) < len(DTYPES), reason="the int8 GEMM is not the default here")
 #: Bounds on the largest relative error of a row. No other kernel reaches the lower one.
 COARSE, TOLERANCE = 6e-3, 2.5e-2
 

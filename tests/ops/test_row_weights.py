@@ -61,6 +61,7 @@ def compare(case, of_ops, of_reference, leaves, exact_leaves, grad):
         assert error <= 4 * TOLERANCE[actual.dtype], f"{case} {name}: {error:.1e}"
 
 
+@pytest.mark.sample(12)
 @dtypes
 @pytest.mark.parametrize("trained", [False, True], ids=["given", "trained"])
 @pytest.mark.parametrize("kind", KINDS)
@@ -157,6 +158,8 @@ def test_results_do_not_depend_on_the_thread_count():
     assert_same_with_any_threads(run)
 
 
+@pytest.mark.long("differentiates numerically")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dropout_p", [0.0, 0.3])
 def test_gradcheck_and_gradgradcheck(dropout_p):
     args = arguments(Case((5,), 4, 3, (2, 1), dropout_p), torch.float64, torch.float64)

@@ -26,6 +26,8 @@ from tsugi_kpool.backend import calls
 from tsugi_kpool.ops import selftest, selftest_cases
 from tsugi_kpool.ops.selftest_cases import Verdict
 
+pytestmark = pytest.mark.long("runs the self-test many times")
+
 CPU = torch.device("cpu")
 
 

@@ -76,7 +76,7 @@ for trigger in sorted(set(TRIGGERS) - {mode["fields"].get("trigger", "variance")
         MODES[f"{trigger} {agreement}"] = {"fields": {"trigger": trigger, "agreement": agreement}}
 
 
-pytestmark = pytest.mark.filterwarnings("ignore:lr_scaling is")
+pytestmark = [pytest.mark.long("starts ranks"), pytest.mark.filterwarnings("ignore:lr_scaling is")]
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +86,6 @@ def three_ranks():
     return {name: [r[k] for r in results] for k, name in enumerate(MODES)}
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 @pytest.mark.parametrize("name", MODES)
 def test_ranks_stay_identical(three_ranks, name):
     ranks = three_ranks[name]
@@ -99,7 +98,6 @@ def test_ranks_stay_identical(three_ranks, name):
     assert ranks[0]["params"] != fingerprint(Toy().trained())
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 @pytest.mark.parametrize("name", MODES)
 def test_hold_is_bounded_and_flushed(three_ranks, name):
     result = three_ranks[name][0]
@@ -118,7 +116,6 @@ def fires(result):
     return sum(fired for step in result["decisions"] for _, fired, _ in step)
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 def test_reasons_match_configuration(three_ranks):
     seen = {name: reasons(ranks[0]) for name, ranks in three_ranks.items()}
     assert seen["synchronous"] == {"fire"}
@@ -140,13 +137,11 @@ def test_reasons_match_configuration(three_ranks):
     assert "hold_nonfinite" in seen["amp"] and "hold_nonfinite" in seen["amp caller steps"]
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 def test_fires_are_staggered(three_ranks):
     full = [k for k, step in enumerate(three_ranks["variance never"][0]["decisions"]) for _, fired, _ in step if fired]
     assert len(full) == len(set(full))
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 def test_control_traffic_is_small(three_ranks):
     for name, ranks in three_ranks.items():
         payload, control = ranks[0]["bytes"]
@@ -177,7 +172,6 @@ def accounts():
     return {name: [r[k] for r in results] for k, name in enumerate(ACCOUNTS)}
 
 
-@pytest.mark.long("every mode of a pool on three ranks")
 @pytest.mark.parametrize("name", ACCOUNTS)
 def test_every_gradient_is_accounted_for(accounts, name):
     """The weighted input gradients equal those applied plus the buffers and residuals."""
@@ -236,7 +230,6 @@ def test_flush_applies_residual(two_ranks, hold_action):
         assert all(map(torch.equal, mine, yours))
 
 
-@pytest.mark.long("random delays, seed by seed")
 def test_no_hang_under_random_delays():
     seeds = list(range(100 if LONG else 8))
     results = launch(3, sync_worker.delayed, seeds, 15, timeout=240 + 3 * len(seeds))
@@ -278,7 +271,7 @@ def test_mesh_dimensions_sync_independently():
 # ---- Failures --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long("waits for a timeout")
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("how", ["killed", "stopped"])
 @pytest.mark.parametrize("fields", [{"trigger": "noise_scale"}, {}, {"aggregation_mode": "synchronous"}], ids=str)
 def test_failed_rank_is_named_and_gradients_kept(how, fields):
@@ -314,7 +307,7 @@ def test_config_mismatch_raises_on_all_ranks(two_ranks):
 # ---- Checkpoints -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long("whole runs, saved and resumed")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "keywords",
     [
@@ -331,7 +324,7 @@ def test_resume_is_bitwise_identical(keywords):
         assert whole == rest and same
 
 
-@pytest.mark.long("whole runs, saved and resumed")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("before", "after", "wire"), [(3, 2, "int4"), (2, 3, "int8"), (2, 1, "float32")])
 def test_world_size_change_keeps_gradients(before, after, wire):
     keywords = {"fields": {"trigger": "noise_scale", "wire_dtype": wire}, "steps": 20}

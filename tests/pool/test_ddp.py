@@ -14,6 +14,8 @@ from support.pool_models import pool_model
 from support.sync_worker import launch
 from tsugi_kpool import attach
 
+pytestmark = pytest.mark.long("starts ranks")
+
 HELD = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=2)
 STEPS = 6
 

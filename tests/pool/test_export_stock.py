@@ -21,7 +21,10 @@ from support.plain_models import Attention, Convolution, Nested, Tokens
 from support.pool_models import pool_by_hand, pool_model, tiny_bert, tiny_gpt2
 from tsugi_kpool import KPoolLoraConfig, export, whole_pool
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # PEFT's own, about tied weights and embeddings that are saved
+pytestmark = [
+    pytest.mark.long("loads each export in a process with stock PEFT"),
+    pytest.mark.filterwarnings("ignore"),  # PEFT's own, about tied weights and embeddings that are saved
+]
 IDS = torch.tensor([[3, 1, 7, 60, 5, 3], [63, 0, 2, 9, 9, 11]])
 
 
@@ -295,6 +298,7 @@ def test_resized_embeddings(targets, plain, tmp_path):
     assert relative_error(plain.output(resized(2), tmp_path / "without", ids), expected) > 1e-3
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("tie", [False, True])
 @pytest.mark.parametrize(
     "settings",

@@ -19,6 +19,8 @@ from support.sync_worker import launch
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, use_backend, whole_pool
 from tsugi_kpool.pool.freezing import set_requires_grad_flags
 
+pytestmark = pytest.mark.long("trains many pools")
+
 N, K, STEPS = 4, 2, 12
 CONFIG = KPoolLoraConfig(n_adapters=N, k_active=K)
 OPTIMIZERS = {
@@ -85,6 +87,7 @@ def adapter_switches(model, by_hand):
     return [model.disable_adapter, lambda: whole_pool(model, config), lambda: switched(model, *names)]
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("by_hand", [False, True], ids=["pool", "by hand"])
 @pytest.mark.parametrize(("optimizer", "pass_optimizer"), [("adamw", False), ("sgd", True)])
 @pytest.mark.parametrize("schedule", SCHEDULES)
@@ -268,7 +271,6 @@ def run_rank(rank, runs):
     return results
 
 
-@pytest.mark.long("a run for each schedule, on two ranks")
 def test_two_ranks_match_single_process():
     """An in-flight sync updates only the parameters it was started for, even if the flags change."""
     runs = [(schedule, number % 2 == 0, {}) for number, schedule in enumerate(SCHEDULES)]
@@ -281,7 +283,6 @@ def test_two_ranks_match_single_process():
         assert all(torch.equal(first[name], second[name]) for name in first)
 
 
-@pytest.mark.long("starts ranks")
 def test_frozen_parameters_unchanged_while_holding():
     held = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=2)
     ways = (dict(held), dict(held, hold_action="local"), dict(all_learn=True))

@@ -122,6 +122,7 @@ GRID = [
 
 
 @pytest.mark.long("every mode of a pool")
+@pytest.mark.pairwise
 @pytest.mark.parametrize(("recipe", "case", "overlap", "apart"), GRID)
 def test_scaler_does_not_change_result(recipe, case, overlap, apart):
     """The pool steps the optimizer with ``overlap``; otherwise the caller does."""

@@ -108,6 +108,7 @@ MODES = {
 
 
 @pytest.mark.long("interrupts a step at many lines")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", MODES)
 def test_step_is_atomic(name):
     whole = Run(MODES[name])
@@ -141,6 +142,7 @@ def test_step_is_atomic(name):
             torch.testing.assert_close(p, q, rtol=0, atol=1e-3)
 
 
+@pytest.mark.long("interrupts a step at many lines")
 def test_adam_step_is_atomic():
     """Emulating m steps modifies Adam's step counter both before and after the step."""
 

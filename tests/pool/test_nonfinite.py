@@ -99,7 +99,7 @@ def nowhere(rank, step):
     return False
 
 
-pytestmark = pytest.mark.filterwarnings("ignore:lr_scaling is")
+pytestmark = [pytest.mark.long("starts ranks"), pytest.mark.filterwarnings("ignore:lr_scaling is")]
 
 
 @pytest.mark.parametrize(("mode", "bad"), zip(MODES, ["nan", "inf"] * len(MODES)))

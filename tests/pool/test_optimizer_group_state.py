@@ -203,6 +203,7 @@ def test_undone_step_leaves_no_state():
             before = copy.deepcopy(optimizer.state_dict())
 
 
+@pytest.mark.long("whole runs, saved and resumed")
 def test_trainer_resume_with_group_state(tmp_path):
     held = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=2)
     training = dict(max_steps=12, save_strategy="steps", save_steps=5)

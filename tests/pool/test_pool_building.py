@@ -19,6 +19,8 @@ from support.plain_models import Nested
 from support.pool_models import pool_model, take_steps
 from tsugi_kpool import KPoolLoraConfig, attach, use_backend, whole_pool
 
+pytestmark = pytest.mark.long("builds many pools")
+
 IDS = torch.tensor([[3, 1, 7, 60, 5, 3]])
 
 

@@ -16,7 +16,10 @@ from support.peft_models import tiny_llama
 from tsugi_kpool import KPoolLoraConfig, attach, export, use_backend, whole_pool
 
 IDS = torch.randint(0, 64, (2, 7), generator=torch.Generator().manual_seed(1))
-pytestmark = pytest.mark.filterwarnings("ignore")  # PEFT warns about rank_pattern and is_gradient_checkpointing
+pytestmark = [
+    pytest.mark.long("every layout of experts"),
+    pytest.mark.filterwarnings("ignore"),
+]  # PEFT warns about rank_pattern and is_gradient_checkpointing
 
 
 def config_of(family, **config):
@@ -110,7 +113,6 @@ def test_merge_matches_whole_pool():
     assert relative_error(logits(model.merge_and_unload()), expected) < 1e-5
 
 
-@pytest.mark.long("every layout of experts")
 @pytest.mark.parametrize("mode", ["concat", "svd", "per_adapter"])
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "llama4"])
 def test_export_matches_in_plain_peft(family, mode, plain, tmp_path):

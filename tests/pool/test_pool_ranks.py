@@ -75,6 +75,7 @@ def alone(settings: dict, weights=by_rank) -> torch.Tensor:
     return flat(model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("overlapped", [False, True])
 def test_synchronous_matches_single_process(overlapped):
     settings = {"aggregation_mode": "synchronous"}
@@ -84,6 +85,7 @@ def test_synchronous_matches_single_process(overlapped):
     torch.testing.assert_close(first, alone(settings), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("overlapped", [False, True])
 def test_rank_without_data_uses_weight_0(overlapped):
     settings = {"aggregation_mode": "synchronous"}
@@ -92,6 +94,7 @@ def test_rank_without_data_uses_weight_0(overlapped):
     torch.testing.assert_close(first, alone(settings, data_runs_out), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("settings", "overlapped"),
     [
@@ -115,6 +118,7 @@ def test_ranks_stay_equal_while_holding(settings, overlapped):
     assert not torch.equal(first, flat(model_of(**settings)))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["synchronous", "buffer_convergence"])
 def test_per_rank_loss_scales_are_unscaled(mode):
     settings = {"aggregation_mode": mode, "trigger": "noise_scale", "buffer_capacity": 4}

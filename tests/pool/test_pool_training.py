@@ -138,6 +138,7 @@ def test_accepted_loss_types():
     assert states == [[2.0, 2.0, None, None]] * 4
 
 
+@pytest.mark.long("compiles a model")
 def test_torch_compile_follows_active_adapters():
     model = pool_model(n=4, k=2)
     compiled = torch.compile(model, backend="aot_eager")

@@ -14,6 +14,8 @@ from support.peft_models import tiny_llama
 from support.pool_models import adapters, loss_of, take_steps
 from tsugi_kpool import KPoolLoraConfig, attach, export, get_runtime, whole_pool
 
+pytestmark = pytest.mark.long("builds, trains and saves several pools")
+
 IDS = torch.tensor([[3, 1, 7, 60, 5, 3]])
 
 
@@ -46,6 +48,7 @@ PREVIOUS_CONFIGS = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("rebuild", "previous"),
     [

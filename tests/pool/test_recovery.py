@@ -63,6 +63,7 @@ def run_on(rank, folder, settings, victim=None, moment=""):
     return start, [str(each.message) for each in warned if "pool.load" in str(each.message)], flat(run.model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", SETTINGS)
 def test_rank_death_during_save_keeps_checkpoint(name, tmp_path):
     (_, _, whole), _ = launch(2, run_on, str(tmp_path / "whole"), SETTINGS[name], timeout=LIMIT)

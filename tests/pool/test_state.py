@@ -22,6 +22,8 @@ from tsugi_kpool.checkpoints import state as state_
 from tsugi_kpool.comm.errors import NonFiniteError
 from tsugi_kpool.pool import checkpoint
 
+pytestmark = pytest.mark.long("saves and resumes many runs")
+
 HELD = dict(aggregation_mode="buffer_convergence", trigger="noise_scale", fire_cost=4.0, buffer_capacity=6)
 SETTINGS = {
     "synchronous": dict(),
@@ -90,6 +92,7 @@ def as_version_1(state: dict) -> dict:
 # ---- resuming --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("finish", [True, False])
 @pytest.mark.parametrize("name", SETTINGS)
 def test_resume_from_file_is_bitwise_exact(name, finish, tmp_path):
@@ -567,6 +570,7 @@ class InterruptAt:
         return self
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ["synchronous", "planned", "stepwise", "local"])
 def test_resume_after_ctrl_c(name, tmp_path):
     """Wherever the interrupt lands, the pool and its aggregator agree on the step and the run can finish."""

@@ -121,6 +121,7 @@ def saved_and_loaded(rank, folder, settings):
     return first, again, load_invalid(rank, folder, settings, first["others"])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", SETTINGS)
 def test_two_ranks_resume_exactly_and_fail_together(name, tmp_path):
     results = launch(2, saved_and_loaded, str(tmp_path), SETTINGS[name], timeout=LIMIT)
@@ -137,6 +138,7 @@ def test_two_ranks_resume_exactly_and_fail_together(name, tmp_path):
     assert "rank 1 rejected its state" in errors["alone"] and "all_ranks=True" in other_errors["alone"]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(("then", "now"), [(3, 2), (2, 1), (1, 2)])
 def test_resume_with_different_world_size(then, now, tmp_path):
     saved = launch(then, save, str(tmp_path), HELD, 5, timeout=LIMIT)
@@ -201,6 +203,7 @@ def with_accelerate(rank, folder, settings):
     return ends, flat(bare.model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", ["planned", "stepwise"])
 def test_accelerate_saves_all_ranks(name, tmp_path):
     results = launch(2, with_accelerate, str(tmp_path), SETTINGS[name], timeout=LIMIT)
@@ -241,6 +244,7 @@ def resume_run(rank, folder, settings, others):
     return start, flat(run.model)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("after_s", [0.05, 0.11])
 def test_resume_after_ctrl_c(after_s, tmp_path):
     """The ranks may stop at different steps, or after only one of them has applied a FIRE."""

@@ -20,6 +20,8 @@ from tsugi_kpool import KPoolLoraConfig, attach, export, plesio_init, plesio_shu
 from tsugi_kpool import apply_kpool_step as begin_step
 from tsugi_kpool import post_backward_step as end_step
 
+pytestmark = pytest.mark.long("trains many pools")
+
 HELD = dict(aggregation_mode="buffer_convergence", buffer_convergence_eps=1e-12, lr_scaling="none")
 
 
@@ -755,7 +757,7 @@ def test_attached_pool_exports_without_warning(attach_first):
     with attach(model) as pool:
         take_steps(pool, model, optimizer, range(2))
     look()
-    export(model)
+    assert warnings_of(lambda: export(model)) == []
 
 
 def test_saving_with_held_gradients_warns(tmp_path):

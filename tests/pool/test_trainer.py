@@ -23,6 +23,8 @@ from support.sync_worker import launch
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, get_runtime
 from tsugi_kpool.handle.registry import find_pool
 
+pytestmark = pytest.mark.long("whole runs of Trainer")
+
 HELD = dict(aggregation_mode="buffer_convergence", trigger="noise_scale", fire_cost=1.0, buffer_capacity=4)
 FULL = dict(aggregation_mode="buffer_convergence", buffer_convergence_eps=1e-12, buffer_capacity=3, stagger=False)
 NEVER_BELOW = dict(aggregation_mode="buffer_convergence", buffer_convergence_eps=1e-12, buffer_capacity=32)
@@ -159,6 +161,7 @@ CASES = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", CASES)
 def test_trainer_matches_manual_loop(name, tmp_path):
     """Bitwise equal, including clipping, weight decay, and gradients still held when the learning rate reaches zero."""
@@ -211,7 +214,7 @@ def test_manual_pool_with_config(tmp_path):
 # ---- checkpoints and evaluation --------------------------------------------------------------------------------------
 
 
-@pytest.mark.long("several runs of Trainer")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "settings", [HELD, NEVER_BELOW | dict(routing_strategy="loss_aware")], ids=["planned", "stepwise"]
 )
@@ -357,6 +360,7 @@ def uninterrupted_run(tmp_path_factory):
     return settings, model
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("moment", ["on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end"])
 def test_sigterm_checkpoint_resumes_exactly(moment, uninterrupted_run, tmp_path):
     (settings, whole), training = uninterrupted_run, dict(max_steps=11)
@@ -625,7 +629,7 @@ def train_ranks(rank, folder, settings, training, resume=None, callback=None):
     return result
 
 
-@pytest.mark.long("whole runs on two ranks")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "training"),
     [
@@ -655,7 +659,7 @@ def train_plain(rank, folder, settings, training):
     return results
 
 
-@pytest.mark.long("whole runs on two ranks")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("settings", "training"),
     [(dict(), dict(max_grad_norm=0.05)), (dict(modules_to_save=["lm_head"]), dict(max_grad_norm=0.0))],
@@ -697,7 +701,6 @@ def train_and_resume(rank, folder):
     return results, messages
 
 
-@pytest.mark.long("whole runs on two ranks")
 def test_resume_two_rank_checkpoint_on_one_or_two(tmp_path):
     ((first, resumed), messages), ((second, other), _) = launch(2, train_and_resume, str(tmp_path))
     assert torch.equal(first, second) and torch.equal(resumed, other) and torch.equal(first, resumed)
@@ -759,7 +762,7 @@ def all_learn(rank, kind, folder):
         return trained, str(error)
 
 
-@pytest.mark.long("whole runs on two ranks")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["one adapter", "pool"])
 def test_local_sgd_ranks_end_equal(kind, tmp_path):
     (first, error), (second, _) = launch(2, all_learn, kind, str(tmp_path), timeout=300.0)

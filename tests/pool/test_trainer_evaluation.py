@@ -28,7 +28,7 @@ from test_trainer import (
 )
 from tsugi_kpool import KPoolCallback, KPoolLoraConfig, attach, export, whole_pool
 
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+pytestmark = [pytest.mark.long("whole runs of Trainer"), pytest.mark.filterwarnings("ignore::FutureWarning")]
 EVERY_OTHER = dict(eval_strategy="steps", eval_steps=2)
 CONFIG = KPoolLoraConfig(n_adapters=4, k_active=2, **HELD)
 

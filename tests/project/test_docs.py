@@ -152,6 +152,7 @@ def job():
     dist.destroy_process_group()
 
 
+@pytest.mark.long("trains with each code block")
 @pytest.mark.parametrize("name", BLOCKS)
 @pytest.mark.filterwarnings("ignore")
 def test_code_block_runs(name, offline, request):

@@ -48,7 +48,9 @@ def test_each_error_that_is_quoted_can_be_raised():
     assert errors
     for error in errors:
         pattern = re.compile(".*?".join(re.escape(part) for part in error.split("...")), re.DOTALL)
-        assert any(pattern.search(sentence) for sentence in known), f"no error of the package reads {error!r}"
+        longest = max(error.split("..."), key=len)
+        candidates = [sentence for sentence in known if longest in sentence]  # the pattern alone takes quadratic time
+        assert any(map(pattern.search, candidates)), f"no error of the package reads {error!r}"
 
 
 def test_each_public_name_has_a_place_in_the_reference():

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 from transformers import CompileConfig
 
+from support import forked
 from support.causal_models import save_model
 from tsugi_kpool import reference, use_backend
+
+pytestmark = pytest.mark.long("trains with each example")
 
 FOLDER = Path(__file__).resolve().parents[2] / "examples"
 
@@ -58,7 +58,6 @@ def test_decode_matches_generate():
     assert torch.equal(written, expected) and len(set(written[-12:].tolist())) > 1
 
 
-@pytest.mark.long("compiles a model")
 def test_generate_with_a_static_cache_compiles_one_graph():
     """transformers compiles this path for CUDA graphs; the test forces compilation on the CPU."""
     model = load("decode").tiny_model(adapters=2)
@@ -78,31 +77,22 @@ def test_pool_learns_and_exports():
     assert abs(exported - after) < 1e-4
 
 
-@pytest.mark.long("trains, stops and resumes")
 def test_trainer_learns_and_resumes_bit_for_bit(tmp_path):
     before, after, again = load("trainer").main(tmp_path, steps=24)
     assert after < before - 0.1
     assert again == after
 
 
-@pytest.mark.long("trains, stops and resumes")
 def test_lightning_resumes_bit_for_bit():
     pytest.importorskip("pytorch_lightning")
     assert load("lightning_module").main(steps=6)
 
 
-@pytest.mark.long("trains, stops and resumes")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_accelerate_resumes(processes):
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(processes)]
-    environment = {**os.environ, "PYTHONPATH": str(FOLDER.parent / "python")}
-    done = subprocess.run(
-        [*command, FOLDER / "accelerate_loop.py"],
-        env=environment | {"OMP_NUM_THREADS": "1"},
-        capture_output=True,
-        text=True,
-        timeout=500,
-    )
+    script = FOLDER / "accelerate_loop.py"
+    done, *others = forked.run_ranks(processes, script) if processes > 1 else [forked.run(script)]
+    assert [each.returncode for each in (done, *others)] == [0] * processes, done.stderr
     match = re.search(rf"{processes} processes, loss (.*); resumed (.*), distance (.*)", done.stdout)
     assert match is not None, done.stderr
     loss, again, distance = map(float, match.groups())

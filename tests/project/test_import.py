@@ -42,6 +42,7 @@ def test_import_loads_neither_torch_nor_peft():
     assert not {"torch", "peft", "numpy", "transformers"} & set(loaded)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("imports", ["torch, tsugi_kpool", "tsugi_kpool, torch"])
 @pytest.mark.long("imports torch in new processes")
 def test_operators_register_on_first_use(imports):

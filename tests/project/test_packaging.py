@@ -68,6 +68,7 @@ def test_library_contains_no_build_path():
     assert str(Path(torch.__file__).parent).encode() not in Path(_native.__file__).read_bytes()
 
 
+@pytest.mark.long("starts a process")
 def test_only_arrays_need_numpy():
     code = """
 import sys, torch

@@ -18,8 +18,17 @@ from pathlib import Path
 
 import pytest
 
+from released.examples import released_examples
+
 ROOT = Path(__file__).resolve().parents[2]
 RAY = ROOT / "build" / "ray"
+#: The example, and its released versions that differ from it.
+VERSIONS = {"current": (ROOT / "examples" / "ray_train.py").read_bytes()}
+VERSIONS |= {
+    name: source
+    for name, source in released_examples().items()
+    if name.endswith("/ray_train") and source != VERSIONS["current"]
+}
 # From netdevice(7). Using them directly saves a dependency on iproute2.
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 INTERFACE_FLAGS = struct.Struct("16sH22x")
@@ -38,13 +47,16 @@ def unshare_command() -> list[str]:
 
 @pytest.mark.long("starts a Ray cluster")
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="Ray's dependencies are pinned for Python 3.11 and newer")
-def test_loop_and_trainer_learn_and_agree_under_ray(tmp_path):
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("version", VERSIONS.values(), ids=VERSIONS.keys())
+def test_loop_and_trainer_learn_and_agree_under_ray(version, tmp_path):
+    (tmp_path / "ray_train.py").write_bytes(version)
     command = [*unshare_command(), sys.executable, __file__]
     assert (RAY / "ray").is_dir(), "Ray is not installed: run `make build/ray`"
     environment = {
         "PATH": os.environ["PATH"],
         "HOME": str(tmp_path),
-        "PYTHONPATH": os.pathsep.join(map(str, (ROOT / "python", ROOT / "examples", RAY))),
+        "PYTHONPATH": os.pathsep.join(map(str, (ROOT / "python", ROOT / "tests", tmp_path, RAY))),
         "CUDA_VISIBLE_DEVICES": "",
         "GLOO_SOCKET_IFNAME": "lo",
         "HF_HUB_OFFLINE": "1",

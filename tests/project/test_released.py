@@ -99,6 +99,7 @@ def test_pool_resumes_from_released_state(resumed, release, way):
         assert decides_alike and off < 1e-3
 
 
+@pytest.mark.long("programs and runs of earlier versions")
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.filterwarnings("ignore")
 def test_released_pool_files_load(stored, release, tmp_path):
@@ -119,8 +120,7 @@ def test_released_pool_files_load(stored, release, tmp_path):
     for name, expected in trainer.items():
         torch.testing.assert_close(resumed[name], expected)
     results = [folder / "diagnostics", *(HERE / release).glob("link*.json")]
-    report = [sys.executable, "-m", "tsugi_kpool", "report", *results, "--out", tmp_path / "report.html"]
-    assert subprocess.run(report, capture_output=True, timeout=LIMIT).returncode == 0
+    assert main(["report", *map(str, results), "--out", str(tmp_path / "report.html")]) == 0
 
 
 #: Intended changes, with the reason.

@@ -25,6 +25,8 @@ from tsugi_kpool.runlog.server import Server
 HERE = Path(__file__).parents[1] / "released" / "340339c"
 KEY = "0123456789abcdef" * 4
 
+pytestmark = [pytest.mark.long("continues the runs of an earlier version"), pytest.mark.usefixtures("brief_report")]
+
 
 def extract(name, tmp_path, monkeypatch):
     with tarfile.open(HERE / name) as archive:

@@ -11,16 +11,11 @@ import pytest
 pytestmark = pytest.mark.long("installs an older PEFT and runs the pool tests on it")
 
 
-def test_pool_on_oldest_peft(capfd):
+def test_pool_on_oldest_peft():
     package = next(iter(matrix.OLDER))
     folder = matrix.ROOT / "build" / package.replace("==", "-")
     assert package.partition("==")[2] != importlib.metadata.version("peft")
     # This test needs a model that newer PEFT versions refuse to build.
     inside = "tests/pool/test_pool_experts.py::test_export_rejects_module_inside_adapted_block"
     tests = ["tests/pool/test_pool.py", "tests/pool/test_config.py", inside]
-    try:
-        matrix.run_on(sys.executable, folder, package, tests, matrix.ROOT / "python")
-    except matrix.MatrixError:
-        if not folder.exists():
-            pytest.skip(f"{package} could not be installed: {capfd.readouterr().err.strip().splitlines()[-1]}")
-        raise
+    matrix.run_on(sys.executable, folder, package, tests, matrix.ROOT / "python")

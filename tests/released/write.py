@@ -1,4 +1,4 @@
-"""``python tests/released/write.py NAME`` snapshots the installed release's API and stored files in tests/released/NAME.
+"""``python tests/released/write.py NAME`` stores this release's API, examples and files in tests/released/NAME.
 
 Run it once per release, with that release installed. The folder is never modified afterwards.
 """
@@ -115,6 +115,9 @@ def main() -> None:
     target = HERE / sys.argv[1]
     target.mkdir()
     (target / "surface.json").write_text(lines_of(without_helpers(in_ranks(1, lambda rank: surface())[0])))
+    with tarfile.open(target / "examples.tar.xz", "w:xz") as archive:
+        for example in sorted(HERE.parents[1].glob("examples/*.py")):
+            archive.add(example, f"examples/{example.name}")
     stored = {}
     for name, (size, fields) in runs.WAYS.items():
         if is_supported(fields):

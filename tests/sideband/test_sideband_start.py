@@ -15,6 +15,8 @@ from support import sideband_worker
 from test_sideband import ALIVE, until
 from tsugi_kpool import KPoolLoraConfig, Sideband
 
+pytestmark = pytest.mark.long("starts ranks, and waits for timeouts")
+
 SLACK = 10  # seconds, for a loaded machine
 
 

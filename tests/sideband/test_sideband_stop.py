@@ -15,6 +15,8 @@ from support.sideband_worker import open_links
 from test_sideband import ALIVE, addresses, key, until  # noqa: F401 - key is a fixture
 from tsugi_kpool import Sideband
 
+pytestmark = pytest.mark.long("starts, forks and kills processes")
+
 RESTARTS = 12
 
 

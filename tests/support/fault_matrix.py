@@ -34,6 +34,7 @@ from support.fault_cases import (
     other_settings,
     rank_main,
 )
+from support.forked import PRELOADED
 from support.ports import free_ports
 
 SLACK_S = 3.0  # how much longer than the limit a rank may take to say what happened
@@ -55,9 +56,7 @@ class Outcome:
 def _start(case: Case, rank: int, port: int, folder: str) -> Any:
     """Start a rank. Only spawned processes run the interpreter's shutdown."""
     context = multiprocessing.get_context("spawn" if case.plain else "forkserver")
-    context.set_forkserver_preload(
-        ["torch._dynamo", "peft", "tsugi_kpool", "tsugi_kpool.pool.aggregator", "support.fault_cases"]
-    )
+    context.set_forkserver_preload(PRELOADED)
     process = context.Process(target=rank_main, args=(case, rank, port, folder), daemon=True)
     process.start()
     return process

@@ -57,9 +57,10 @@ def main() -> None:
     importlib.import_module("liger_kernel.ops.rms_norm").rsqrt = rsqrt
     interpreter._implicit_cvt, interpreter._patch_lang_tensor = convert_floats_too, patch_index_too
     torch.manual_seed(0)
-    sizes = dict(hidden_size=64, intermediate_size=96, num_hidden_layers=2, vocab_size=1000)
+    # The interpreter's time grows with the tokens. With this width, 66 are enough for the layers to share their input.
+    sizes = dict(hidden_size=256, intermediate_size=256, num_hidden_layers=2, vocab_size=1000)
     heads = dict(num_attention_heads=8, num_key_value_heads=4, head_dim=64)
-    plain, ids = LlamaForCausalLM(LlamaConfig(**sizes, **heads, use_cache=False)), torch.randint(3, 1000, (1, 300))
+    plain, ids = LlamaForCausalLM(LlamaConfig(**sizes, **heads, use_cache=False)), torch.randint(3, 1000, (1, 66))
     config = LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", init_lora_weights=False)
     theirs = get_peft_model(plain, config, adapter_name="0")
     theirs.add_adapter("1", config)

@@ -11,12 +11,14 @@ from typing import Any
 
 import torch
 
+from support.forked import PRELOADED
+
 KEY = bytes(range(32))
 
 
 def preload(module: str) -> None:
     """Import ``module`` once for all processes. Call it before the first :func:`fork`."""
-    multiprocessing.set_forkserver_preload([module, "tsugi_kpool.cli.coordinator"])
+    multiprocessing.set_forkserver_preload([*PRELOADED, module, "tsugi_kpool.cli.coordinator"])
 
 
 def fork(output: Path, function: Callable[..., object], *arguments: Any, **environment: str) -> BaseProcess:

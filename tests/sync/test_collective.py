@@ -16,6 +16,8 @@ from support.sync_worker import launch, together
 from tsugi_kpool import KPoolLoraConfig, NonFiniteError, SyncError, attach, export, whole_pool
 from tsugi_kpool.sync.collective import CollectiveSync
 
+pytestmark = pytest.mark.long("starts ranks")
+
 LIMIT = 300.0
 
 

@@ -51,6 +51,7 @@ class Worker:
             p[::2].clamp_(-self.bound, self.bound)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("config", CONFIGS)
 @pytest.mark.parametrize("constraint", CONSTRAINTS)
 def test_between_ranks(constraint, config):
@@ -61,6 +62,7 @@ def test_between_ranks(constraint, config):
     assert max(max(largest[-30:]) for largest in run_ranks(3, train)) < LIMIT
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("config", CONFIGS)
 @pytest.mark.parametrize("constraint", CONSTRAINTS)
 def test_in_an_elastic_run(constraint, config):

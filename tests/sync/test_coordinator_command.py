@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import errno
 import os
 import re
 import subprocess
 import sys
 import time
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -18,6 +18,7 @@ from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 
 import tsugi_kpool
+from support import forked
 from support.peft_models import tiny_llama
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.common import CommandError
@@ -69,19 +70,19 @@ def coordinator(tmp_path):
         process.stdout.close()
 
 
-@pytest.mark.long("three processes import torch and PEFT")
+@pytest.mark.long("two workers train at a coordinator")
 def test_two_scripts_end_with_one_adapter(coordinator, tmp_path):
     (name, value), process = coordinator
     assert name == "TSUGI_KPOOL_COORDINATOR"
     (tmp_path / "train.py").write_text(SCRIPT)
     folders = [tmp_path / "one", tmp_path / "two"]
-    paths = os.pathsep.join((str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")))
-    environment = os.environ | {name: value, "OMP_NUM_THREADS": "1", "PYTHONPATH": paths}
-    scripts = [
-        subprocess.Popen([sys.executable, tmp_path / "train.py", str(seed), folder], env=environment)
-        for seed, folder in enumerate(folders)
-    ]
-    assert [script.wait(600) for script in scripts] == [0, 0]
+    with contextlib.ExitStack() as stack:
+        scripts = [
+            stack.enter_context(forked.Python(tmp_path / "train.py", seed, folder, **{name: value}))
+            for seed, folder in enumerate(folders)
+        ]
+        for done in map(forked.Python.wait, scripts):
+            assert done.returncode == 0, done.stderr
     output = "".join(process.stdout.readline() for _ in range(6))
     assert output.count("joined.") == 2
     # The second worker starts from the first one's adapter. Trained alone, their A matrices would be unrelated.
@@ -106,6 +107,7 @@ def adapter(trained):
     return torch.cat([v.flatten() for k, v in trained.state_dict().items() if "lora_" in k])
 
 
+@pytest.mark.long("trains at a coordinator")
 @pytest.mark.parametrize("alias", ["coordinator", "meet"])
 def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch, alias):
     server, key = Server("127.0.0.1", 0, bytes(16)), "0" * 32

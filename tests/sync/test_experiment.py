@@ -14,6 +14,8 @@ from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.objects import MAGIC, Objects
 from tsugi_kpool.runlog.reader import Run
 
+pytestmark = pytest.mark.long("Trainer runs of several workers")
+
 LEASING = {"rows", "wants"}
 SAVING = dict(save_strategy="steps", save_steps=10)
 
@@ -34,7 +36,7 @@ def status(world):
     return Run(Objects(MemoryStore(world.main), KEY, world.main, print, retries=False)).status()
 
 
-@pytest.mark.long("runs finetune about 30 times")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_actions_and_faults_lose_no_training(seed):
     assert run_schedule(seed)["finished"] >= 2
@@ -48,6 +50,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("reason", OTHERS)
 @pytest.mark.parametrize("skew", [-86400, 86400])
 def test_other_experiment_is_refused_by_name_whatever_its_clock(world, tmp_path, reason, skew, monkeypatch):
@@ -57,6 +60,7 @@ def test_other_experiment_is_refused_by_name_whatever_its_clock(world, tmp_path,
     assert reason in str(other.error) and live.error is None and len(live.rates) == 30
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("reason", OTHERS)
 def test_other_experiment_starts_its_own_run_and_the_stopped_one_continues(world, tmp_path, reason):
     (first,) = run(world, bound(tmp_path, fail_at=22))

@@ -18,6 +18,8 @@ from support.sync_worker import launch
 from tsugi_kpool import BalancedBatchSampler, SyncCallback, SyncConfig, attach
 from tsugi_kpool.sync import batch_sizer
 
+pytestmark = pytest.mark.long("Trainer runs of several workers")
+
 
 def worker(folder, count=320, config=None, **settings):
     usual = dict(num_train_epochs=1, per_device_train_batch_size=8)
@@ -38,6 +40,7 @@ def test_one_worker_equals_plain_trainer(trainer_world, tmp_path, settings):
     torch.testing.assert_close(trained(ours.model), trained(plain.model), atol=1e-4, rtol=0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("costs, sizes", [((0.1, 0.1), (4, 4)), ((0.1, 0.2, 0.4), (32 / 7, 16 / 7, 8 / 7))])
 def test_workers_divide_each_step_by_throughput(trainer_world, tmp_path, caplog, costs, sizes):
     workers = run(trainer_world, *(worker(tmp_path, cost=cost) for cost in costs))
@@ -50,6 +53,7 @@ def test_workers_divide_each_step_by_throughput(trainer_world, tmp_path, caplog,
     assert "grown" not in caplog.text and "not final" not in caplog.text
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("dies_at", [5, 30, 38])
 def test_rows_of_a_dead_worker_are_trained_by_another(trainer_world, tmp_path, dies_at):
     survivor, victim = worker(tmp_path), worker(tmp_path)
@@ -66,7 +70,7 @@ def test_rows_of_a_dead_worker_are_trained_by_another(trainer_world, tmp_path, d
     assert dies_at > 5 or mean_size(survivor) == 8
 
 
-@pytest.mark.long("long runs in simulated time")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("count, fixed, grows", [(960, 1.0, True), (320, 1.0, False), (960, 0.02, False)])
 def test_batch_grows_only_in_a_long_run_of_inefficient_shares(trainer_world, tmp_path, caplog, count, fixed, grows):
     workers, used = [worker(tmp_path, count, cost=0.02, fixed=fixed, lr_scheduler_type="constant") for _ in "ab"], []
@@ -85,7 +89,6 @@ def test_batch_grows_with_more_workers_than_rows(trainer_world, tmp_path, caplog
     assert {mean_size(each) for each in workers} == {1} and "grown from 2 to about 4" in caplog.text
 
 
-@pytest.mark.long("long runs in simulated time")
 def test_batch_grows_on_a_link_that_is_too_slow_for_shorter_steps(trainer_world, tmp_path, caplog):
     trainer_world.latency_s = 1.5
     workers = run(trainer_world, *(worker(tmp_path, 3200, cost=0.02, logging_steps=1000) for _ in "ab"))
@@ -135,7 +138,6 @@ def unequal_ranks(rank, folder):
     return (each.batches, trained(each.model)), (batches, trained(model))
 
 
-@pytest.mark.long("two ranks")
 def test_ranks_divide_each_step_by_throughput(tmp_path):
     for (fast, first), (slow, second) in zip(*launch(2, unequal_ranks, tmp_path, timeout=300.0)):
         assert len(fast) == len(slow) == 20 and torch.equal(first, second)

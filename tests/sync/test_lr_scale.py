@@ -143,7 +143,7 @@ def on_a_rank(rank, kind, lr_scaling):
 
 
 @pytest.mark.long("trains on several ranks, and with DDP")
-@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize("ranks", [2, pytest.param(4, marks=pytest.mark.exhaustive)])
 def test_ranks_move_as_far_as_ddp(ranks):
     results = together(ranks, {(kind, how): (on_a_rank, kind, how) for kind in KINDS for how in (None, "none")})
     for kind in KINDS:

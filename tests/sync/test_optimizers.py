@@ -17,6 +17,8 @@ from tsugi_kpool import attach
 from tsugi_kpool.sync.lr_scale import LRScaler
 from tsugi_kpool.sync.optimizers import momentum_of
 
+pytestmark = pytest.mark.long("starts ranks")
+
 
 class TwoBetasSGD(torch.optim.Optimizer):
     """Momentum and dampening under the name ``betas``."""

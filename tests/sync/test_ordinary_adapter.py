@@ -145,5 +145,6 @@ def unfreezes(rank):
             sync.flush()
 
 
+@pytest.mark.long("starts ranks")
 def test_parameter_unfrozen_after_attach_warns():
     launch(2, unfreezes, timeout=LIMIT)

@@ -75,12 +75,13 @@ def names(world, part):
 # ---- Exactly once ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(i, marks=pytest.mark.long("20 schedules")) for i in (20, 40, 60))])
+@pytest.mark.parametrize("first", [0, *(pytest.param(i, marks=pytest.mark.exhaustive) for i in (20, 40, 60))])
 def test_each_delta_is_counted_once_under_faults(first):
     for seed in range(first, first + 20):
         assert sum(run_schedule(seed).values()) == 6
 
 
+@pytest.mark.long("long runs in simulated time")
 def test_paused_aggregator_cannot_fork_the_log(counted):
     """It wakes up inside the write of an entry that has since been written by another, and deleted."""
     with World(0, embedded=False).running() as world:
@@ -106,6 +107,8 @@ def test_paused_aggregator_cannot_fork_the_log(counted):
         assert counts(other) == counts(sleeper) == [first.steps, second.steps]
 
 
+@pytest.mark.long("long runs in simulated time")
+@pytest.mark.sample(1)
 def test_storage_is_bounded(world):
     workers = [join(world, 0), join(world, 1)]
     sizes = []
@@ -163,6 +166,8 @@ def test_factors_follow_speed_staleness_and_weight():
     assert (result.factors, result.noise) == (pytest.approx({"large": 0.75, "small": 0.25}), pytest.approx(10 / 16))
 
 
+@pytest.mark.long("long runs in simulated time")
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("idles", [False, True])
 def test_paused_workers_do_not_dilute_the_others(world, idles):
     workers = [join(world, i) for i in range(4)]
@@ -191,6 +196,8 @@ def test_workers_share_progress(world, caplog):
     assert caplog.text.count("4.0 times as long") == caplog.text.count("a batch size of 2 instead of 8") == 1
 
 
+@pytest.mark.long("long runs in simulated time")
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("noise", [0.0, 30.0])
 @pytest.mark.parametrize("paces", [[1], [1, 1], [1, 1, 2, 4]])
 def test_lr_factor_restores_the_noise_of_one_step(paces, noise):
@@ -241,6 +248,7 @@ def test_size_of_a_delta_is_estimated(encoding, numel):
     assert not math.isfinite(square_sum(encode(0, values, encoding)[0], numel))
 
 
+@pytest.mark.long("long runs in simulated time")
 def test_warmup_is_not_rejected(world):
     fast, slow = join(world, 0), join(world, 1)
     for step in range(200):
@@ -382,6 +390,8 @@ DAMAGE = {
 }
 
 
+@pytest.mark.long("long runs in simulated time")
+@pytest.mark.pairwise
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("kind", ["message", "entry", "snapshot", "header"])
 def test_run_continues_after_an_invalid_object(world, counted, caplog, kind, damage):

@@ -58,6 +58,7 @@ def assert_nothing_is_lost(workers):
     torch.testing.assert_close(workers[0].values, sum(worker.total for worker in workers), atol=0.05, rtol=0)
 
 
+@pytest.mark.long("long runs in simulated time")
 @pytest.mark.parametrize("embedded", [True, False])
 def test_large_drift_fires_and_nothing_is_lost(embedded):
     with unscaled(), World(0, embedded).running() as world:
@@ -74,6 +75,7 @@ def test_large_drift_fires_and_nothing_is_lost(embedded):
 
 
 @pytest.mark.long("long runs in simulated time")
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("trigger", ["variance", "round_robin"])
 @pytest.mark.parametrize("count, compression", [(2, 100), (4, 100), (2, 400)])
 def test_traffic_follows_compression(trigger, count, compression):
@@ -83,6 +85,7 @@ def test_traffic_follows_compression(trigger, count, compression):
         assert 0.35 < train(world, workers, 100) * compression / DDP_BYTES <= 1.05
 
 
+@pytest.mark.long("long runs in simulated time")
 @pytest.mark.parametrize("mbit_s, is_sparse", [(100, False), (0.1, True)])
 def test_slow_link_selects_the_variance_trigger(caplog, mbit_s, is_sparse):
     with unscaled(), World(0, embedded=True, latency_s=0.02, mbit_s=mbit_s).running() as world:

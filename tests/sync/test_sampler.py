@@ -130,6 +130,7 @@ def test_one_process_shuffles_every_epoch_and_resumes():
         assert list(BalancedBatchSampler(range(10), 4, sync, seed=3)) == third[1:]
 
 
+@pytest.mark.long("long runs in simulated time")
 def test_elastic_workers_cover_an_epoch_at_equal_step_times():
     results = {}
 

@@ -20,6 +20,8 @@ from tsugi_kpool import SyncCallback, SyncConfig
 from tsugi_kpool.hf_trainer.shared_run import SharedRun
 from tsugi_kpool.runlog.server import Server
 
+pytestmark = pytest.mark.long("Trainer runs of several workers")
+
 
 @pytest.fixture
 def world(trainer_world):
@@ -34,6 +36,7 @@ ALONE = {
 }
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", ALONE)
 def test_one_worker_equals_plain_trainer(world, tmp_path, name):
     settings = {"data": rows(18)} | ALONE[name]
@@ -45,6 +48,7 @@ def test_one_worker_equals_plain_trainer(world, tmp_path, name):
     assert worker.engine.ledger.status == "finished"
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("order", ["random", "group_by_length", "sequential"])
 def test_an_epoch_counts_the_samples_of_all_workers(world, tmp_path, order):
     settings = dict(num_train_epochs=1, train_sampling_strategy=order)
@@ -187,7 +191,6 @@ def job(rank, folder, address):
     return results
 
 
-@pytest.mark.long("Trainer runs on two ranks")
 def test_ranks_of_a_job_stop_together_and_resume(tmp_path):
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
     try:

@@ -63,6 +63,7 @@ def test_dead_run_is_stopped_whatever_the_clocks(world, skew_s):
     assert (status.state, status.workers[0].state, status.samples_per_s) == ("stopped", "gone", 0)
 
 
+@pytest.mark.long("long runs in simulated time")
 def test_history_is_bounded_and_survives_a_change_of_aggregator(monkeypatch):
     monkeypatch.setattr(status_, "HISTORY_ROWS", 8)
     monkeypatch.setattr(status_, "_RECENT_ROWS", 4)

@@ -84,6 +84,7 @@ def different(rank):
     return str(error.value)
 
 
+@pytest.mark.long("starts ranks")
 def test_two_ranks_train_as_with_the_equivalent_pool_config():
     same = dict(overlap=False, wire_dtype="int8")
     new = SyncConfig(num_fragments=2, fragments_per_sync=1, **same)

@@ -23,6 +23,8 @@ from support.sync_worker import together
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
 from tsugi_kpool.runlog.server import Server
 
+pytestmark = pytest.mark.long("starts ranks")
+
 EXACT = SyncConfig(overlap=False)
 
 
@@ -239,14 +241,12 @@ def runs(tmp_path_factory):
     return together(2, calls | {"resumed": (resumed_without_state, new("resumed"))})
 
 
-@pytest.mark.long("Trainer runs on two ranks")
 @pytest.mark.parametrize("event", EVENTS)
 def test_callback_order_does_not_change_what_is_saved(runs, event):
     (saved, weights), *others = *runs[event, True], *runs[event, False]
     assert all(torch.equal(saved, other[0]) and torch.equal(weights, other[1]) for other in others)
 
 
-@pytest.mark.long("Trainer runs on two ranks")
 @pytest.mark.parametrize("option", OPTIONS)
 def test_training_twice_leaves_ranks_equal(runs, option, tmp_path):
     (weights, loss), (other_weights, _) = runs[option]
@@ -256,7 +256,6 @@ def test_training_twice_leaves_ranks_equal(runs, option, tmp_path):
         assert loss < trainer_of(tmp_path, []).evaluate()["eval_loss"]
 
 
-@pytest.mark.long("Trainer runs on two ranks")
 def test_two_ranks_resume_a_ddp_checkpoint(runs):
     (weights, ddp), (other_weights, _) = runs["resumed"]
     assert torch.equal(weights, other_weights)

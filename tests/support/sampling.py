@@ -1,0 +1,66 @@
+"""Selects the cases of a parametrized sweep that CI runs. `make test-all` sets TSUGI_TEST_ALL=1 and runs every case.
+
+``@pytest.mark.pairwise`` keeps cases until every pair of parameter values has occurred together.
+``@pytest.mark.sample(n)`` keeps ``n`` cases, with as many different values and pairs as possible.
+``@pytest.mark.exhaustive`` leaves out a test or a case whose subject a cheaper test covers.
+
+The choice depends only on the test's name and on TSUGI_TEST_SEED, so all of pytest-xdist's workers agree.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+from collections import defaultdict
+
+EXHAUSTIVE = os.environ.get("TSUGI_TEST_ALL") == "1"
+SEED = os.environ.get("TSUGI_TEST_SEED", "0")
+
+
+def choose(cases, name, count=None):
+    """Return the indexes of ``count`` cases, or by default of enough to cover all pairs. A case is a set of values."""
+    pairs = [set(map(frozenset, itertools.combinations(case, 2))) for case in cases]
+    left = list(range(len(cases)))
+    random.Random(f"{name} {SEED}").shuffle(left)
+    chosen = []
+    covered = set()
+
+    def gain(index):
+        return len(cases[index] - covered), len(pairs[index] - covered)
+
+    while left and len(chosen) != count:
+        best = max(left, key=gain)
+        if count is None and gain(best) == (0, 0):
+            break
+        left.remove(best)
+        chosen.append(best)
+        covered |= cases[best] | pairs[best]
+    return sorted(chosen)
+
+
+def sample(values, count, name):
+    """Return ``count`` of the values, for a sweep that a test or a fixture loops over."""
+    values = list(values)
+    if EXHAUSTIVE:
+        return values
+    return [values[index] for index in choose([{index} for index in range(len(values))], name, count)]
+
+
+def omitted(items):
+    """Return the collected tests that these markers leave out."""
+    if EXHAUSTIVE:
+        return set()
+
+    left_out = {item for item in items if item.get_closest_marker("exhaustive")}
+    sweeps = defaultdict(list)
+    for item in items:
+        marker = item.get_closest_marker("sample") or item.get_closest_marker("pairwise")
+        if marker and hasattr(item, "callspec") and item not in left_out:
+            sweeps[(item.nodeid.partition("[")[0], *marker.args)].append(item)
+
+    for (name, *count), tests in sweeps.items():
+        # Values need not be hashable, but the cases of a sweep share the same objects.
+        cases = [{(argument, id(value)) for argument, value in test.callspec.params.items()} for test in tests]
+        left_out |= set(tests) - {tests[index] for index in choose(cases, name, *count)}
+    return left_out
