@@ -6,6 +6,8 @@ ARGS ?=
 
 VENV_DIR := $(if $(filter /%,$(VENV)),$(VENV),$(CURDIR)/$(VENV))
 PY := "$(VENV_DIR)/bin/python"
+# $(STAGE) NAME COMMAND ... runs the command and prints its time.
+STAGE := tools/stage
 
 # Without a native library in this checkout, `make gpu` uses a wheel from the caller's path.
 CALLERS_PATH := $(PYTHONPATH)
@@ -25,9 +27,9 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
-	@echo "make test          lints, all but the long tests, and a sample of PEFT's LoRA suite"
-	@echo "make test-long     the remaining lints, the long tests, and all of PEFT's LoRA suite"
-	@echo "make test-all      both"
+	@echo "make test          lints and the short tests, in about 5 minutes once set up"
+	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, and a sample of PEFT's LoRA suite"
+	@echo "make test-all      both, with every case of the sweeps, and the fuzzers"
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
@@ -47,7 +49,7 @@ help:
 	@echo "VENV=DIR make ...  use or create the environment in DIR instead of .venv"
 
 setup:
-	@sh tools/python tools/setup.py --venv "$(VENV_DIR)"
+	@$(STAGE) setup sh tools/python tools/setup.py --venv "$(VENV_DIR)"
 
 # Like setup, but skips compiling the CUDA kernels if there is no NVIDIA GPU.
 ready:
@@ -62,50 +64,56 @@ demo doctor: ready
 run: ready
 	@$(PY) -m tsugi_kpool $(ARGS)
 
-# Skips long tests: #[ignore = "..."] in Rust, pytest.mark.long("...") in Python.
+# cargo has no time limit for a test. This one only detects a hang.
+CARGO_TEST := timeout --foreground 3600 cargo test --quiet
+FEATURES := --features executor,cuda
+EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
+PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
+# The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
+test test-long test-python test-peft: export OMP_NUM_THREADS ?= 1
+test test-long test-python test-peft: export OMP_WAIT_POLICY ?= passive
+test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
+SERVERS := build/seaweedfs build/ollama build/ray
+
 test: lint
-	cargo test --quiet --workspace --features executor,cuda
-	$(PYTEST) -m "not long"
-	$(PY) tests/peft_suite/run.py --every 13
+	$(STAGE) "Rust unit tests" $(CARGO_TEST) $(FEATURES) --workspace --lib
+	$(STAGE) "short Python tests" $(PYTEST) -n auto --maxprocesses 8 -m "not long"
 
-# What `make test` leaves out.
-test-long: lint-all build/seaweedfs build/ollama build/ray test-peft
-	cargo test --quiet --workspace --features executor,cuda --lib --tests -- --ignored
-	@FUZZ_SECONDS=60 tools/beside "tools/fuzz" $(PYTEST) -m long
+# What `make test` leaves out. Beside the tests that mostly wait, others compute at low priority.
+test-long: lint-all $(SERVERS)
+	tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,13)' \
+		$(STAGE) "sideband tests" $(CARGO_TEST) --package tsugi-kpool-sideband --test '*' -- --include-ignored
+	tools/beside '$(STAGE) "CUDA kernels, in the background" $(CARGO_TEST) $(FEATURES) --test "*" -- --include-ignored' \
+		$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long
 
-test-all: test test-long
+test-all:
+	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory test test-long fuzz
 
 lint: setup
 	@cargo fmt --version >/dev/null && cargo clippy --version >/dev/null || \
 		{ echo "cargo fmt or cargo clippy is missing: install both (rustup component add rustfmt clippy)." >&2; exit 1; }
 	cargo fmt --all --check
-	cargo clippy --quiet --release --features extension,cuda -- -D warnings
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check --quiet python tests benches tools examples
-	$(PY) -m mypy
+	$(STAGE) "clippy and mypy" tools/beside '$(PY) -m mypy' cargo clippy --quiet --release --features extension,cuda -- -D warnings
 
-# Also lints the Rust tests, benchmarks and doc links, which setup does not build.
-lint-all: lint
-	cargo clippy --quiet --workspace --all-targets --features executor,cuda -- -D warnings
-	RUSTDOCFLAGS="-D warnings" cargo doc --quiet --workspace --no-deps --document-private-items
+# Also lints C, C++ and CUDA, and the Rust tests, benchmarks and doc links, which setup does not build.
+lint-all: lint build/clang-format
+	find benches cpp kernels src tests tools -regex '.*\.\(c\|cpp\|cu\|cuh\|h\)' -exec build/clang-format/bin/clang-format --dry-run --Werror {} +
+	$(STAGE) "clippy on the Rust tests" cargo clippy --quiet --workspace --all-targets $(FEATURES) -- -D warnings
+	RUSTDOCFLAGS="-D warnings" $(STAGE) rustdoc cargo doc --quiet --workspace --no-deps --document-private-items
 
 # Includes the CUDA kernels, which run on the CPU under the host executor and sanitizers.
 test-rust: setup
-	cargo test --quiet --workspace --features executor,cuda -- --include-ignored
+	$(CARGO_TEST) $(FEATURES) --workspace -- --include-ignored
 
-PYTEST := $(PY) -m pytest -q -n 3 --dist loadfile --no-loadscope-reorder
-# The tests run many small layers in parallel processes, so idle OpenMP threads must not spin.
-test test-long test-python test-peft: export OMP_WAIT_POLICY ?= passive
+test-python: setup $(SERVERS)
+	$(PYTEST) -n 3
 
-# Runs each fuzz target for a minute in the background. In a new checkout, longer runs would outlast
-# the tests.
-test-python: setup build/seaweedfs build/ollama build/ray
-	@FUZZ_SECONDS=60 tools/beside "tools/fuzz" $(PYTEST)
-
-# The S3 store and the inference server of the long tests.
-build/seaweedfs build/ollama: tools/requirements-conda.txt
+# The S3 store and the inference server of the long tests, the formatter of `make lint-all`, and the interpreter of CI.
+build/seaweedfs build/ollama build/clang-format build/python: tools/requirements-conda.txt
 	@command -v micromamba >/dev/null || \
-		{ echo "micromamba is missing: the long tests need it on PATH to install $(@F) (https://mamba.readthedocs.io)." >&2; exit 1; }
+		{ echo "micromamba is missing: put it on PATH to install $(@F) (https://mamba.readthedocs.io)." >&2; exit 1; }
 	rm -rf $@ && mkdir -p build
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
@@ -122,7 +130,7 @@ bench: setup
 	for name in layer attention sparse; do $(PY) -m benches $$name || exit 1; done
 
 fuzz:
-	@tools/fuzz
+	@$(STAGE) fuzzers tools/fuzz
 
 mutants: setup
 	@cargo mutants --version >/dev/null 2>&1 || { echo "cargo-mutants is missing: cargo install cargo-mutants" >&2; exit 1; }
@@ -165,7 +173,7 @@ build/%-tools: tools/requirements-%.txt
 	@touch $@
 
 test-kernels: setup
-	cargo test --features executor,cuda --test executor --test kernels -- --include-ignored
+	TSUGI_TEST_ALL=1 cargo test $(FEATURES) --test executor --test kernels -- --include-ignored
 
 # maturin builds its own native library, so this needs only the packages.
 test-matrix: packages
