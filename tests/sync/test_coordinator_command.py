@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import errno
+import json
 import os
 import re
 import subprocess
@@ -129,6 +130,31 @@ def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch, alias):
             assert torch.equal(adapter(other), adapter(trained))
     server.close()
     assert not torch.equal(adapter(other), adapter(model()))
+
+
+@pytest.mark.parametrize("writes_diagnostics", [False, True])
+def test_loss_is_reported_for_a_model_without_logits(writes_diagnostics, tmp_path):
+    trained = get_peft_model(tiny_llama(), LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM")).train()
+    tsugi_kpool.use_backend(trained, logits=False)
+    optimizer = torch.optim.AdamW([p for p in trained.parameters() if p.requires_grad])
+    config = tsugi_kpool.SyncConfig(diagnostics_dir=tmp_path if writes_diagnostics else None)
+    batch = torch.randint(64, (2, 16))
+
+    with contextlib.closing(Server("127.0.0.1", 0, bytes(16))) as server:
+        address = f"127.0.0.1:{server.port}#{'0' * 32}"
+        with tsugi_kpool.attach(trained, optimizer=optimizer, config=config, coordinator=address) as sync:
+            with sync.step():
+                output = trained(input_ids=batch, labels=batch)
+                output.loss.backward()
+            optimizer.step()
+        with tsugi_kpool.open_run(address) as run:
+            (worker,) = run.status().workers
+
+    assert output.logits is None
+    assert worker.loss == pytest.approx(output.loss.item(), abs=1e-3)
+    if writes_diagnostics:
+        rows = [json.loads(line) for file in tmp_path.glob("*.jsonl") for line in file.read_text().splitlines()]
+        assert [row["loss"] for row in rows if "loss" in row] == [pytest.approx(output.loss.item(), abs=1e-3)]
 
 
 def test_invalid_coordinator_arguments_raise(monkeypatch):
