@@ -37,11 +37,15 @@ def adapted(base: nn.Module, k: int, r: int, targets: list[str] | str, **fields:
     return model
 
 
+def relative_error(found: Tensor, wanted: Tensor) -> float:
+    return float((found.double() - wanted.double()).norm() / wanted.double().norm())
+
+
 def check(who: str, found: Mapping[str, Tensor], wanted: Mapping[str, Tensor], limit: float) -> None:
     """Raise if the relative error of any tensor exceeds ``limit``."""
     assert found.keys() == wanted.keys()
     for name, value in wanted.items():
-        error = float((found[name].double() - value.double()).norm() / value.double().norm())
+        error = relative_error(found[name], value)
         if not error <= limit:
             raise AssertionError(f"{who}: {name} has relative error {error:.1e}, above the limit of {limit:.0e}")
 

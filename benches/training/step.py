@@ -46,10 +46,6 @@ FLOAT32_TOLERANCE = 1e-2
 INT8_TOLERANCE = 5e-2
 
 
-def relative_error(found: Tensor, wanted: Tensor) -> float:
-    return float((found.double() - wanted.double()).norm() / wanted.double().norm())
-
-
 def tolerance(name: str, workload: str, peft_error: float) -> float:
     """Return the largest relative error that a contender may have against PEFT in float32.
 
@@ -176,7 +172,7 @@ def check_gradients(workload: str, contenders: dict[str, Contender], batch: dict
         answers["peft bfloat16"] = peft_bfloat16(workload, contenders).answer(batch)
 
     loss, gradient = answers["peft float32"]
-    errors = {name: relative_error(own_gradient, gradient) for name, (_, own_gradient) in answers.items()}
+    errors = {name: measure.relative_error(own_gradient, gradient) for name, (_, own_gradient) in answers.items()}
     for name, (own_loss, own_gradient) in answers.items():
         limit = tolerance(name, workload, errors["peft bfloat16"])
         measure.check(name, {"loss": own_loss}, {"loss": loss}, 1e-2)
@@ -189,7 +185,7 @@ def check_decode(workload: str, contenders: dict[str, Contender], batch: dict[st
     peer = peft_bfloat16(workload, contenders)
     peer.randomize_adapter()
     logits = contenders["peft float32"].decode(batch)
-    peft_error = relative_error(peer.decode(batch), logits)
+    peft_error = measure.relative_error(peer.decode(batch), logits)
 
     for name, contender in contenders.items():
         limit = FLOAT32_TOLERANCE if "float32" in name else tolerance(name, workload, peft_error)
