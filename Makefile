@@ -67,6 +67,7 @@ run: ready
 # cargo has no time limit for a test. This one only detects a hang.
 CARGO_TEST := timeout --foreground 3600 cargo test --quiet
 FEATURES := --features executor,cuda
+KERNEL_TESTS := $(CARGO_TEST) $(FEATURES) --workspace --lib -- kernel_tests:: --include-ignored
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
@@ -76,14 +77,14 @@ test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 SERVERS := build/seaweedfs build/ollama build/ray
 
 test: lint
-	$(STAGE) "Rust unit tests" $(CARGO_TEST) $(FEATURES) --workspace --lib
+	$(STAGE) "Rust unit tests" $(CARGO_TEST) $(FEATURES) --workspace --lib -- --skip kernel_tests::
 	$(STAGE) "short Python tests" $(PYTEST) -n auto --maxprocesses 8 -m "not long"
 
 # What `make test` leaves out. Beside the tests that mostly wait, others compute at low priority.
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,13)' \
-		$(STAGE) "sideband tests" $(CARGO_TEST) --package tsugi-kpool-sideband --test '*' -- --include-ignored
-	tools/beside '$(STAGE) "CUDA kernels, in the background" $(CARGO_TEST) $(FEATURES) --test "*" -- --include-ignored' \
+		$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test '*' -- --include-ignored
+	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long
 
 test-all:
@@ -95,13 +96,13 @@ lint: setup
 	cargo fmt --all --check
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check --quiet python tests benches tools examples
-	$(STAGE) "clippy and mypy" tools/beside '$(PY) -m mypy' cargo clippy --quiet --release --features extension,cuda -- -D warnings
+	$(STAGE) "clippy and mypy" tools/beside '$(PY) -m mypy' \
+		cargo clippy --quiet --release --workspace --all-targets --all-features -- -D warnings
 
-# Also lints C, C++ and CUDA, and the Rust tests, benchmarks and doc links, which setup does not build.
+# Also checks the format of C, C++ and CUDA, and the links of the Rust documentation.
 lint-all: lint build/clang-format
 	find benches cpp kernels src tests tools -regex '.*\.\(c\|cpp\|cu\|cuh\|h\)' -exec build/clang-format/bin/clang-format --dry-run --Werror {} +
-	$(STAGE) "clippy on the Rust tests" cargo clippy --quiet --workspace --all-targets $(FEATURES) -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(STAGE) rustdoc cargo doc --quiet --workspace --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings" $(STAGE) rustdoc cargo doc --quiet --release --features extension,cuda --workspace --no-deps --document-private-items
 
 # Includes the CUDA kernels, which run on the CPU under the host executor and sanitizers.
 test-rust: setup
@@ -173,7 +174,7 @@ build/%-tools: tools/requirements-%.txt
 	@touch $@
 
 test-kernels: setup
-	TSUGI_TEST_ALL=1 cargo test $(FEATURES) --test executor --test kernels -- --include-ignored
+	TSUGI_TEST_ALL=1 $(KERNEL_TESTS)
 
 # maturin builds its own native library, so this needs only the packages.
 test-matrix: packages

@@ -61,3 +61,7 @@ mod bridge;
 mod python;
 #[cfg(feature = "extension")]
 mod torch;
+
+#[cfg(all(test, feature = "executor"))]
+#[path = "../tests/kernels/mod.rs"]
+mod kernel_tests;

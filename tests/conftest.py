@@ -15,6 +15,8 @@ from support import forked, sampling
 from support.plain_peft import PlainPeft
 
 multiprocessing.set_forkserver_preload(forked.PRELOADED)
+# Inductor would try each instruction set in a new process, which takes longer than the compilations of all tests.
+os.environ.setdefault("TORCHINDUCTOR_VEC_ISA_OK", "1")
 gc.disable()  # until all test modules are imported
 
 
@@ -68,9 +70,14 @@ def _seed(seed: int) -> None:
 
 
 @pytest.fixture
-def brief_report(monkeypatch) -> None:
-    """Make ``finetune`` generate one wrong answer instead of eight, which would take longer than a test's training."""
+def brief_report(request, monkeypatch) -> None:
+    """Shorten the parts of ``finetune``'s report that would take longer than a test's training.
+
+    It generates one wrong answer instead of eight, and its plot is empty unless the test is marked ``plots``.
+    """
     monkeypatch.setattr("tsugi_kpool.finetuning.report._GENERATED", 1)
+    if not request.node.get_closest_marker("plots"):
+        monkeypatch.setattr("tsugi_kpool.finetuning.report.plot_loss", lambda _history, _title, path: path.touch())
 
 
 @pytest.fixture

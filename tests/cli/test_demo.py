@@ -30,10 +30,13 @@ def small_load(model_name, texts, device, dtype):
 
 
 @pytest.fixture
-def run(tmp_path, monkeypatch, capsys):
+def run(request, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(demo, "load", small_load)
     # Spawning processes is slow; test_local_sgd_beats_one_process runs the real function.
     monkeypatch.setattr(demo, "train_local_sgd", lambda *_: attached.LocalSGDRun(4.0, 3.0, 2.0, 1.0, 30.0))
+    if not request.node.get_closest_marker("plots"):
+        monkeypatch.setattr(demo, "plot_comparisons", lambda *_: None)
+        monkeypatch.setattr(demo, "plot_pool", lambda *_: None)
 
     def run(*arguments):
         sizes = ["--steps", "6", "--short-steps", "3", "--length", "16", "--lr", "1e-2", "--out", str(tmp_path / "out")]
@@ -44,6 +47,7 @@ def run(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.plots
 def test_backends_agree_and_all_outputs_are_written(run):
     status, printed, out = run("--experts", "4")
     assert status == 0, printed.err
@@ -88,7 +92,6 @@ def test_baseline_is_the_fastest_peft_dtype(run, monkeypatch, loaded, short, ful
         return step(self, batch, active)[0], (short if len(batch) == 1 else full) if slow else 1.0
 
     monkeypatch.setattr(comparison.Runner, "step", timed)
-    monkeypatch.setattr(demo, "plot_comparisons", lambda *_: None)
     status, printed, out = run("--quick", "--model", loaded, "--batch", "2")
     assert status == 0, printed.err
     (single,) = json.loads((out / "results.json").read_text())["runs"].values()
@@ -120,6 +123,7 @@ def test_inapplicable_checks_are_skipped(run, arguments, skipped):
     assert printed.out.count("; not checked") == skipped
 
 
+@pytest.mark.sample(1, of="checks of the full demo")
 def test_constant_held_out_loss_fails(run):
     status, printed, out = run("--lr", "0")
     assert status == 1
@@ -142,6 +146,7 @@ def test_diverging_backends_fail(run, monkeypatch, loaded):
     assert "check failed: LoRA: the losses of the two backends differ by" in printed.err
 
 
+@pytest.mark.sample(1, of="checks of the full demo")
 def test_changed_reloaded_adapter_fails(run, monkeypatch):
     from peft import PeftModel
 
@@ -160,6 +165,7 @@ def test_changed_reloaded_adapter_fails(run, monkeypatch):
     assert "check failed: saved and reloaded adapters" in printed.err
 
 
+@pytest.mark.sample(1, of="checks of the full demo")
 def test_wrong_pool_export_fails(run, monkeypatch):
     original = attached.export
 

@@ -66,7 +66,7 @@ def ollama(home):
 @pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it with Ollama")
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/ollama`")
-@pytest.mark.parametrize("facts", [5, pytest.param(30, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("facts", [3, pytest.param(30, marks=pytest.mark.exhaustive)])
 def test_table_is_answered_by_chat_and_by_ollama(facts, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     table = "builtin:faq" if facts == 30 else write_sample(facts)

@@ -62,6 +62,7 @@ def held_out_losses(out: str = "adapter") -> list[float]:
     return list(json.loads(Path(out, "train_results.json").read_text())["held_out_loss"].values())
 
 
+@pytest.mark.plots
 def test_trains_an_adapter_that_peft_loads_and_merges_it(model, capsys):
     assert main(command(model, "--merge", "--max-steps", "30")) == 0
     before, *_, after = held_out_losses()

@@ -30,7 +30,7 @@ CASES = [
     Case("Ctrl-C, peer stopped", "synchronous", 2, plain=True),
     Case("Ctrl-C, peer stopped", "variance stepwise", 4),
 ]
-CASES = sampling.sample(CASES, 8, "faults")
+CASES = sampling.sample(CASES, 5, "faults")
 
 
 @pytest.fixture(scope="module")

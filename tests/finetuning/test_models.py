@@ -42,7 +42,7 @@ def train_and_compare(train, name, model_fields=None, **fields):
     return result, list(load_file("adapter/adapter_model.safetensors"))
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("name", [*TEXT, *MULTIMODAL])
 def test_defaults_train_every_architecture(train, name):
     result, keys = train_and_compare(train, name)

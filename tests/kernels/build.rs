@@ -27,7 +27,7 @@ fn newest_source(flags: &[&str]) -> SystemTime {
 
 /// Builds a program, or a variant with `extra` flags that `suffix` distinguishes.
 pub fn build(name: &str, suffix: &str, extra: &[&str]) -> PathBuf {
-    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("kernels-{name}{suffix}"));
+    let program = Path::new(env!("OUT_DIR")).join(format!("kernels-{name}{suffix}"));
     let built = std::fs::metadata(&program).and_then(|m| m.modified());
     if built.is_ok_and(|time| time > newest_source(extra)) {
         return program;

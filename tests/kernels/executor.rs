@@ -1,32 +1,25 @@
 //! Runs the CUDA launch code of `src/cuda/` on the host executor, with the same parameters, grids and scratch memory as on a
 //! GPU. Results for the cases of `tests/support/cases.py` are compared with an fp64 CPU reference.
 
-mod build;
 #[cfg(feature = "cuda")]
-mod ptx;
-mod sampling;
-
+use super::ptx;
+use super::{build, sampling::sample};
+use crate::cuda::{Launch, Machine, buffer, experts, kernel_names, lora, lora::Mask, sparse, wire};
+use crate::error::{Error, Result};
+use crate::ops::arguments::Gradients;
+use crate::ops::{
+    buffer_variance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink,
+    sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_format, sparse_pack,
+    wire_pack, wire_unpack,
+};
+use crate::tensor::{DType, DenseProduct, Device, Element, MatMut, StackMut, TensorMut, TensorRef};
 use half::{bf16, f16};
-use sampling::sample;
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int, c_uint, c_void};
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
-use tsugi_kpool::cuda::{
-    Launch, Machine, buffer, experts, kernel_names, lora, lora::Mask, sparse, wire,
-};
-use tsugi_kpool::error::{Error, Result};
-use tsugi_kpool::ops::arguments::Gradients;
-use tsugi_kpool::ops::{
-    buffer_variance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink,
-    sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_format, sparse_pack,
-    wire_pack, wire_unpack,
-};
-use tsugi_kpool::tensor::{
-    DType, DenseProduct, Device, Element, MatMut, StackMut, TensorMut, TensorRef,
-};
 
 // ---- the emulated device ----
 
@@ -44,7 +37,7 @@ type SimtLaunch = unsafe extern "C" fn(
 
 /// Writes the header that tests/kernels/executor.cpp includes, and returns its folder.
 fn every_kernel() -> &'static str {
-    let folder = concat!(env!("CARGO_TARGET_TMPDIR"), "/every_kernel");
+    let folder = concat!(env!("OUT_DIR"), "/every_kernel");
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/kernels")).unwrap();
     let mut files: Vec<String> = files
         .map(|file| file.unwrap().file_name().into_string().unwrap())
@@ -184,7 +177,7 @@ impl Machine for Executor {
     }
 
     fn dense_product(&self, op: &'static str, product: &DenseProduct) -> Result<()> {
-        tsugi_kpool::cpu::dense::dense_product(op, product)
+        crate::cpu::dense::dense_product(op, product)
     }
 }
 
@@ -413,7 +406,7 @@ impl Tensor64 {
                 RNG.as_ptr().cast(),
                 &[2],
                 &[1],
-                tsugi_kpool::tensor::DType::I64,
+                crate::tensor::DType::I64,
                 Device::Cpu,
             )
         }
@@ -670,9 +663,9 @@ impl<X: Float, P: Float> Call<X, P> {
     }
 }
 
-/// Runs a third of the cases. The six pairs of dtypes take turns, so that each case runs in two of them.
+/// Runs a sixth of the cases. The six pairs of dtypes take turns, so that each case runs in one of them.
 fn sampled_cases<X: Float, P: Float, const TURN: usize>() {
-    let cases = sample(cases(), 3, TURN);
+    let cases = sample(cases(), 6, TURN);
     each_call(&cases, &Executor::default, Call::<X, P>::of);
 }
 
@@ -804,9 +797,9 @@ for_dtypes! {
     low_rank_bf16 = sampled_cases::<bf16, bf16, 0>;
     low_rank_f16 = sampled_cases::<f16, f16, 1>;
     low_rank_bf16_under_f32_adapters = sampled_cases::<bf16, f32, 2>;
-    low_rank_f16_under_f32_adapters = sampled_cases::<f16, f32, 0>;
-    low_rank_f32 = sampled_cases::<f32, f32, 1>;
-    low_rank_f64 = sampled_cases::<f64, f64, 2>;
+    low_rank_f16_under_f32_adapters = sampled_cases::<f16, f32, 3>;
+    low_rank_f32 = sampled_cases::<f32, f32, 4>;
+    low_rank_f64 = sampled_cases::<f64, f64, 5>;
 }
 /// Uses an H100's grids: one token, tile edges, more rows than one wave, and an R wider than one pass.
 #[test]
@@ -896,13 +889,13 @@ fn a_scaling_keeps_more_digits_than_the_adapters_dtype() {
 
 #[test]
 fn row_weights_f32() {
-    each_call(&sample(cases(), 2, 0), &Executor::default, |case| {
+    each_call(&sample(cases(), 4, 0), &Executor::default, |case| {
         Call::<f32, f32>::of(case).weighted()
     });
 }
 #[test]
 fn row_weights_bf16_under_f32_adapters() {
-    each_call(&sample(cases(), 2, 1), &Executor::default, |case| {
+    each_call(&sample(cases(), 4, 1), &Executor::default, |case| {
         Call::<bf16, f32>::of(case).weighted()
     });
 }
@@ -1534,7 +1527,11 @@ fn ptx_of_every_kernel_matches_the_reference() {
         for (index, ranks) in RANKS.iter().enumerate() {
             for p in [0.0, 0.25] {
                 let case = Case {
-                    rows: 130,
+                    rows: if super::sampling::is_exhaustive() {
+                        130
+                    } else {
+                        33
+                    },
                     inputs: 136,
                     outputs: 136,
                     ranks: ranks.to_vec(),

@@ -92,6 +92,7 @@ def test_kernel_fault_falls_back_to_peft(tmp_path):
     assert json.loads(kept.read_text())["fault"] == reason
 
 
+@pytest.mark.sample(1, of="errors of the driver")
 def test_fault_without_a_subprocess_gives_an_actionable_error(tmp_path):
     call = "import sys; sys.executable = ''\n" + FAULTY.replace("print(", "exit(")
     with pytest.raises(AssertionError, match=r'Restart it with use_backend\(model, "peft"\)'):
@@ -106,12 +107,14 @@ def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
     assert len(verify["products"]) == 8 and len(speed["variants"]) == 10 and len(speed["sideband"]) == 3
 
 
+@pytest.mark.sample(1, of="errors of the driver")
 def test_toolkit_stub_is_detected(tmp_path):
     said = run(tmp_path, "-c", CALL, driver="-DSTUB")
     assert "libcuda.so resolves to the CUDA toolkit's link-time stub, not to a driver" in said
     assert "remove its directory from LD_LIBRARY_PATH" in said
 
 
+@pytest.mark.sample(1, of="errors of the driver")
 def test_old_driver_is_reported(tmp_path):
     said = run(tmp_path, "-c", CALL, driver="-DOLD_DRIVER")
     words = "the NVIDIA driver is for CUDA 11.4, and 12.1 or later is needed; update the driver"

@@ -75,7 +75,9 @@ def main() -> int:
         environment["TSUGI_COVERAGE"] = str(options.coverage.resolve())
     # -o addopts: PEFT's own options want pytest plugins that its tests do not need.
     command = [sys.executable, "-m", "pytest", "-q", "--no-header", "-p", "plugin", "-o", "addopts=", "-W", "ignore"]
-    command += ["-p", "no:cacheprovider", "--tb=short", "-n", "auto", "--maxprocesses", "4", *SELECTION, *more]
+    # Every process collects the whole suite, which takes as long as running a sample of it.
+    processes = "auto" if options.every == "1" else "0"
+    command += ["-p", "no:cacheprovider", "--tb=short", "-n", processes, "--maxprocesses", "4", *SELECTION, *more]
     return subprocess.run(command, cwd=source, env=environment).returncode
 
 

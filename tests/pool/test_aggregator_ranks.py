@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from support import sync_worker
+from support import sampling, sync_worker
 from support.sync_worker import (
     Toy,
     advance,
@@ -75,6 +75,13 @@ for trigger in sorted(set(TRIGGERS) - {mode["fields"].get("trigger", "variance")
     for agreement in ("planned", "stepwise"):
         MODES[f"{trigger} {agreement}"] = {"fields": {"trigger": trigger, "agreement": agreement}}
 
+#: The modes that a test names. CI runs these, and a sample of the others.
+NAMED = [
+    "synchronous", "synchronous bf16", "variance always", "variance never", "steps", "steps bf16", "noise scale",
+    "noise scale strict", "noise scale lax", "deadline", "drift",
+]  # fmt: skip
+OTHERS = sampling.sample([name for name in MODES if name not in NAMED], 7, "modes")
+MODES = {name: MODES[name] for name in NAMED + OTHERS}
 
 pytestmark = [pytest.mark.long("starts ranks"), pytest.mark.filterwarnings("ignore:lr_scaling is")]
 

@@ -47,3 +47,21 @@ def seen():
 def test_marker_limits_a_sweep(case, seen):
     seen.append(case)
     assert len(seen) <= (5 if sampling.EXHAUSTIVE else 2)
+
+
+@pytest.fixture(scope="module")
+def seen_together():
+    return []
+
+
+@pytest.mark.sample(1, of="one subject")
+def test_subject_limits_several_tests(seen_together):
+    seen_together.append("first")
+    assert sampling.EXHAUSTIVE or seen_together == ["first"]
+
+
+@pytest.mark.sample(1, of="one subject")
+@pytest.mark.parametrize("case", range(2))
+def test_subject_limits_several_sweeps(case, seen_together):
+    seen_together.append(case)
+    assert sampling.EXHAUSTIVE or seen_together == [case]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import gc
 import multiprocessing
 import os
 import runpy
@@ -113,6 +114,7 @@ def _adopt(environment):
     os.environ.update(environment)
     tempfile.tempdir = None
     torch.set_num_threads(1)
+    gc.freeze()  # a collection would copy every page of the imported modules
 
 
 def _run_program(arguments, environment, outputs):

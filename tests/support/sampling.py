@@ -2,6 +2,7 @@
 
 ``@pytest.mark.pairwise`` keeps cases until every pair of parameter values has occurred together.
 ``@pytest.mark.sample(n)`` keeps ``n`` cases, with as many different values and pairs as possible.
+``@pytest.mark.sample(n, of="subject")`` keeps ``n`` cases among all tests that name this subject.
 ``@pytest.mark.exhaustive`` leaves out a test or a case whose subject a cheaper test covers.
 
 The choice depends only on the test's name and on TSUGI_TEST_SEED, so all of pytest-xdist's workers agree.
@@ -56,11 +57,17 @@ def omitted(items):
     sweeps = defaultdict(list)
     for item in items:
         marker = item.get_closest_marker("sample") or item.get_closest_marker("pairwise")
-        if marker and hasattr(item, "callspec") and item not in left_out:
-            sweeps[(item.nodeid.partition("[")[0], *marker.args)].append(item)
+        if marker and item not in left_out:
+            subject = marker.kwargs.get("of", item.nodeid.partition("[")[0])
+            sweeps[(subject, *marker.args)].append(item)
 
     for (name, *count), tests in sweeps.items():
-        # Values need not be hashable, but the cases of a sweep share the same objects.
-        cases = [{(argument, id(value)) for argument, value in test.callspec.params.items()} for test in tests]
+        cases = [_values(test) for test in tests]
         left_out |= set(tests) - {tests[index] for index in choose(cases, name, *count)}
     return left_out
+
+
+def _values(test):
+    """Return what tells a case from the others. Values need not be hashable, but the cases share the same objects."""
+    parameters = test.callspec.params if hasattr(test, "callspec") else {}
+    return {(argument, id(value)) for argument, value in parameters.items()} or {test.name}

@@ -12,9 +12,9 @@ mod compute;
 mod read;
 mod warp;
 
+use crate::cuda::{Launch, driver};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use tsugi_kpool::cuda::{Launch, driver};
 use warp::{State, Warp};
 
 /// Bytes reserved for static shared memory. Dynamic shared memory follows.

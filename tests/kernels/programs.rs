@@ -3,10 +3,8 @@
 //!
 //! The programs are in `tests/kernels/`.
 
-mod build;
-mod sampling;
-
-use build::{build, text};
+use super::build::{build, text};
+use super::sampling;
 use std::process::{Command, Output};
 
 /// Omits the checks that AddressSanitizer already covers, which take 1/4 of the compile time.
@@ -135,7 +133,7 @@ fn wire_kernels_sanitized() {
 /// The CPU and CUDA dropout masks are bitwise identical.
 #[test]
 fn masks_match_the_cpu() {
-    use tsugi_kpool::philox::{Dropout, threshold};
+    use crate::philox::{Dropout, threshold};
     const ADAPTERS: usize = 3;
     const ROWS: usize = 17;
     const COLUMNS: usize = 203;
