@@ -13,6 +13,8 @@ PYTHON = {
     "step": "training.step",
     "precision": "training.precision",
     "sft": "training.sft",
+    "probe": "training.probe",
+    "regroup": "training.regroup",
     "memory": "training.memory",
     "layer": "kernels.layer",
     "attention": "kernels.attention",

@@ -3,7 +3,7 @@
 All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
-the first step. Plain PEFT in float32 then evaluates every saved adapter.
+the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands there, with TRL's defaults. Plain PEFT in float32 then evaluates every saved adapter.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ import transformers
 from torch import Tensor
 
 from benches import measure
+from support.manual import block_with
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transformers
 
@@ -46,7 +47,7 @@ BATCHING = {
     " compiled": "--train_sampling_strategy group_by_length --torch_compile",
 }
 #: The options of each contender. TRL needs --use_cpu to start without a GPU.
-CONTENDERS = {"train": "", "train float32": "--dtype float32", "trl defaults": ""}
+CONTENDERS = {"manual": "", "train": "", "train float32": "--dtype float32", "trl defaults": ""}
 CONTENDERS |= {
     f"trl {dtype}{name}": f"--dtype {dtype} {TUNED} {options}".strip()
     for dtype in ("float32", "bfloat16")
@@ -83,6 +84,8 @@ def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str =
 
 
 def command(name: str, method: str, folder: Path, steps: int | None) -> list[str]:
+    if name == "manual":
+        return [name, method, str(folder), str(steps or 0)]
     options = [*SHARED.split(), *CONTENDERS[name].split(), "--use_cpu", "--num_train_epochs", "1"]
     options += ["--output_dir", str(folder / name), *(["--max_steps", str(steps)] if steps else [])]
     if name.startswith("train"):
@@ -90,6 +93,26 @@ def command(name: str, method: str, folder: Path, steps: int | None) -> list[str
     inputs = ["--model_name_or_path", MODEL, "--dataset_name", str(folder / "data"), "--use_peft"]
     inputs += ["--remove_unused_columns", "false"] * (method == "dpo" and "grouped" in name)
     return [f"trl.scripts.{method}", *inputs, *options]
+
+
+def run_manual(method: str, folder: str, steps: str) -> None:
+    """Run the manual's recipe, and stop it after these steps, or after one epoch."""
+    import datasets
+
+    class Stop(transformers.TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop = state.global_step == int(steps) or state.epoch >= 1
+
+    transformers.trainer.DEFAULT_CALLBACKS.append(Stop)
+    os.chdir(folder)
+    rows = datasets.Dataset.from_json("data/train.jsonl")
+    names = {"texts": rows, "pairs": rows, "tokenizer": transformers.AutoTokenizer.from_pretrained(MODEL)}
+    names["base"] = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
+    exec(block_with("frameworks.md", f"{method.upper()}Trainer("), names)
+
+    report = use_backend(names["trainer"].model)
+    assert report.packed_share < 1 and not report.fallback_calls, report
+    names["trainer"].save_model("manual")
 
 
 def run_stepwise() -> None:
@@ -109,7 +132,10 @@ def run_stepwise() -> None:
         return train(trainer, *args, **kwargs)
 
     transformers.Trainer.train = stepwise_train
-    runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+    if sys.argv[1] == "manual":
+        run_manual(*sys.argv[2:])
+    else:
+        runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 
 
 def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[tuple[float, ...]]]:
@@ -187,7 +213,7 @@ def compare(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches sft", description=__doc__)
-    usual = ["trl float32 grouped", "trl bfloat16 grouped", "trl bfloat16 + tsugi", "trl defaults + tsugi"]
+    usual = ["trl float32 grouped", "trl bfloat16 grouped", "trl bfloat16 + tsugi", "manual"]
     parser.add_argument("--contenders", nargs="+", default=usual, choices=CONTENDERS, metavar="NAME")
     parser.add_argument("--method", choices=["sft", "dpo"], default="sft")
     parser.add_argument("--rows", type=int, default=1000, help="training rows")

@@ -2,6 +2,7 @@
 
 - ``finetune(FinetuneConfig(model, data))`` trains an adapter on a table or on conversations, like ``tsugi-kpool train``.
 - ``use_backend(model)`` runs a PEFT model's LoRA layers on the fused kernels in :mod:`tsugi_kpool.ops`.
+- ``check_backend(model, batch)`` compares a batch's loss and gradients with and without them.
 - ``attach`` and ``SyncCallback`` train an ordinary adapter on several processes with local SGD, configured by ``SyncConfig``.
 - ``open_run`` reads the status and the adapter of an elastic run.
 - ``merge`` combines saved adapters.
@@ -18,7 +19,7 @@ _HOMES = {
     "._version": "__version__",  # reads the package metadata
     ".adapters.exported": "Exported",
     ".adapters.merge": "merge",
-    ".backend": "BackendReport LayerReport adapter_rows use_backend",
+    ".backend": "BackendCheck BackendReport LayerReport adapter_rows check_backend use_backend",
     ".comm.errors": "NonFiniteError SyncError",
     ".handle.base": "AggregationDecision Pool",
     ".data.report": "DataError",
@@ -43,6 +44,7 @@ _HOME = {name: module for module, names in _HOMES.items() for name in names.spli
 _MODULES = {"ops": ".ops", "reference": ".ops.reference"}
 __all__ = [
     "AggregationDecision",
+    "BackendCheck",
     "BackendReport",
     "BalancedBatchSampler",
     "DataError",
@@ -64,6 +66,7 @@ __all__ = [
     "adapter_rows",
     "apply_kpool_step",
     "attach",
+    "check_backend",
     "export",
     "finetune",
     "get_runtime",

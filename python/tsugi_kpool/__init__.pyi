@@ -4,9 +4,11 @@ from .adapters.exported import Exported as Exported
 from .adapters.merge import merge as merge
 from .attachment import attach as attach
 from .attachment import keep_ddp_local as keep_ddp_local
+from .backend import BackendCheck as BackendCheck
 from .backend import BackendReport as BackendReport
 from .backend import LayerReport as LayerReport
 from .backend import adapter_rows as adapter_rows
+from .backend import check_backend as check_backend
 from .backend import use_backend as use_backend
 from .comm.errors import NonFiniteError as NonFiniteError
 from .comm.errors import SyncError as SyncError

@@ -7,16 +7,16 @@ import torch
 from peft import LoraConfig, get_peft_model
 
 from support.causal_models import tiny_model
-from tsugi_kpool.backend import attention, blocks, callers, loss, rope
+from tsugi_kpool.backend.rewrites import attention, grants, loss, mlp, norm, rope, trl_head
 
 
 @pytest.fixture(params=["kernels", "torch"])
 def device_kind(request, monkeypatch):
     """Runs a test on the CPU's kernels, and on the code that every other device uses. Tiny tensors take the same paths."""
-    monkeypatch.setitem(blocks._MIN_ELEMENTS, True, 0)
+    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     if request.param == "torch":
-        for module in (attention, blocks, callers, loss, rope):
+        for module in (attention, loss, mlp, norm, rope, trl_head):
             monkeypatch.setattr(module, "has_cpu_kernels", lambda *_: False)
         monkeypatch.setattr(attention, "has_kernel", lambda _: False)
     return request.param
@@ -27,6 +27,10 @@ def adapted(model_type="llama", dtype=torch.float32, lora=None, **fields):
 
 
 def with_lora(base, lora=None):
+    return get_peft_model(base, lora_config(base, **{"task_type": "CAUSAL_LM"} | (lora or {}))).train()
+
+
+def lora_config(base, **fields):
     layers = (name for name, layer in base.named_modules() if type(layer).__name__ in ("Linear", "Conv1D"))
     targets = [
         name
@@ -35,8 +39,7 @@ def with_lora(base, lora=None):
         and not re.search("expert|(mamba|mixer).out_proj", name)
     ]
     targets = "|".join(map(re.escape, targets))
-    settings = dict(r=4, target_modules=targets, init_lora_weights=False, task_type="CAUSAL_LM") | (lora or {})
-    return get_peft_model(base, LoraConfig(**settings)).train()
+    return LoraConfig(**dict(r=4, target_modules=targets, init_lora_weights=False) | fields)
 
 
 def chats(side="right", length=24):

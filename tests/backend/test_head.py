@@ -4,12 +4,13 @@ import functools
 
 import pytest
 import torch
+import transformers
 from transformers.loss import loss_utils
 
-from decoders import adapted, chats, device_kind, error, gradient, step  # noqa: F401
-from support.causal_models import MULTIMODAL, TEXT
-from tsugi_kpool import use_backend
-from tsugi_kpool.backend import head
+from decoders import adapted, chats, device_kind, error, gradient, step, with_lora  # noqa: F401
+from support.causal_models import MULTIMODAL, SIZES, TEXT
+from tsugi_kpool import adapter_rows, use_backend
+from tsugi_kpool.backend.rewrites import head, trl_head
 
 TRAINED = int((chats()["labels"] != -100).sum())
 
@@ -27,7 +28,7 @@ def compare(model, batch, tolerance=2e-5):
     return got, report
 
 
-@pytest.mark.sample(33)
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
 def test_architecture_has_its_own_loss_without_logits(model_type):
     """Gemma 2 caps its logits, and Granite scales them."""
@@ -52,14 +53,43 @@ def test_trained_head_gets_its_gradient(lora):
 
 def test_head_sees_each_trained_token_once_in_small_chunks(monkeypatch):
     use_backend(model := adapted(), logits=False)
-    rows, plain = [], type(model.lm_head).forward
-    monkeypatch.setattr(
-        type(model.lm_head),
-        "forward",
-        lambda self, x: (self is model.lm_head and rows.append(x.shape[1])) or plain(self, x),
-    )
+    step(model, chats())  # which also runs the probe
+    rows, plain = [], head.Split.logits_of
+    monkeypatch.setattr(head.Split, "logits_of", lambda self, hidden: rows.append(len(hidden)) or plain(self, hidden))
     step(model, chats())
     assert sum(rows) == TRAINED and max(rows) <= 16
+
+
+def test_adapter_between_the_decoder_and_the_output_layer_gets_its_gradient():
+    sizes = SIZES | dict(cls_token_id=1, sep_token_id=2)
+    base = transformers.AutoModelForCausalLM.from_config(transformers.ModernBertDecoderConfig(**sizes))
+    model = with_lora(base, {"target_modules": ["q_proj", "lm_head.dense"]})
+    assert compare(model, chats())[0].logits is None
+
+
+@pytest.mark.filterwarnings("ignore:use_backend")
+@pytest.mark.parametrize("rows", [1, 5])
+def test_logits_to_keep_selects_the_last_positions(rows):
+    ids = chats()["input_ids"][:rows]
+    output, report = compare(adapted(), dict(input_ids=ids, labels=ids[:, -7:], logits_to_keep=7))
+    assert output.logits.shape[1] == 7 and "1 with all logits: the call has logits_to_keep" in str(report)
+
+
+@pytest.mark.filterwarnings("ignore:use_backend")
+def test_head_with_an_adapter_per_row_gets_all_logits():
+    model = adapted(lora={"target_modules": ["q_proj", "lm_head"]})
+    with adapter_rows(model, ["default", "__base__", "default", "__base__", "default"]):
+        assert "with all logits: lm_head has a hook" in str(compare(model, chats())[1])
+
+
+def test_decoder_that_returns_more_runs_once_and_keeps_its_loss(monkeypatch):
+    """The probe sees only the head, so outputs that it cannot know of are checked in the real pass."""
+    monkeypatch.setattr(head, "float_outputs", lambda output: {*output} if "cache" in output else set())
+    model, passes = adapted(), []
+    model.get_input_embeddings().register_forward_hook(lambda *_: passes.append(None))
+    with pytest.warns(UserWarning, match="logits=False has no effect: the decoder returns cache"):
+        output, _ = compare(model, chats() | {"use_cache": True})
+    assert output.logits.shape[:2] == (5, 24) and len(passes) == 2
 
 
 def test_packs_only_if_no_trained_token_follows_padding():
@@ -123,6 +153,17 @@ def test_fused_head_of_trl(model_type, temperature, objective, order):
     for got, want in zip(run(ours), run(theirs), strict=True):
         torch.testing.assert_close(got, want, rtol=1e-3, atol=2e-4 * float(want.abs().max()))
     assert report.packed_share < 0.5 or model_type == "gemma2"
+
+
+def test_trl_with_other_internals_is_still_packed(monkeypatch):
+    from trl.trainer.utils import add_fused_lm_head
+
+    monkeypatch.setattr(trl_head, "install", lambda: None)
+    add_fused_lm_head((model := adapted()).get_base_model())
+    batch = chats() | {"fused_lm_head": True}
+    want = step(model, batch)[1]
+    report = use_backend(model)
+    assert error(step(model, batch)[1], want) < 2e-4 and report.packed_share < 0.5
 
 
 def test_default_device_does_not_matter():

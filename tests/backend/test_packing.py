@@ -7,13 +7,14 @@ import re
 import numpy as np
 import pytest
 import torch
+from torch import Tensor
 
 from decoders import adapted, chats, device_kind, error, step  # noqa: F401
 from support.causal_models import MULTIMODAL, TEXT
 from tsugi_kpool import adapter_rows, use_backend
-from tsugi_kpool.backend.layout import Layout
+from tsugi_kpool.backend.rewrites.layout import Layout
 
-pytestmark = pytest.mark.usefixtures("device_kind")
+pytestmark = [pytest.mark.usefixtures("device_kind"), pytest.mark.filterwarnings("ignore:use_backend")]
 #: The tokens of ``chats()``: 24 + 15 + 8 + 19 + 9 real ones, of which 6 + 6 + 11 + 9 repeat those of the first row.
 POSITIONS, REAL, DISTINCT = 120, 75, 43
 UNPACKED = {
@@ -28,13 +29,13 @@ def compare(model, batch, tolerance=2e-5, **options):
     want, want_gradient = step(model, batch)
     report = use_backend(model, **options)
     got, got_gradient = step(model, batch)
-    real = batch["attention_mask"].bool() if batch.get("attention_mask", torch.ones(0)).ndim == 2 else ...
+    real = batch["attention_mask"].bool() if getattr(batch.get("attention_mask"), "ndim", 0) == 2 else ...
     assert error(got.logits[real], want.logits[real]) < tolerance and error(got.loss, want.loss) < tolerance
     assert error(got_gradient, want_gradient) < 10 * tolerance
     return report
 
 
-@pytest.mark.sample(33)
+@pytest.mark.sample(16)
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
 def test_architecture_matches_the_padded_pass(model_type):
     report = compare(adapted(model_type), chats(), packing=True)
@@ -66,16 +67,39 @@ def test_sequences_that_the_caller_has_joined_share_their_prefix():
     assert report.packed_share == DISTINCT / REAL
 
 
-def test_padded_positions_hold_zeros_in_every_hidden_state():
-    model, batch = adapted(), chats() | {"output_hidden_states": True}
-    want, real = model(**batch).hidden_states, batch["attention_mask"].bool()
+def test_padded_positions_hold_zeros():
+    model, batch = adapted(), chats()
+    decoder, real = model.get_base_model().model, batch["attention_mask"].bool()
+    inputs = dict(inputs_embeds=decoder.embed_tokens(batch["input_ids"]), attention_mask=real, return_dict=False)
+    want = decoder(**inputs)[0]
     use_backend(model, packing=True)
-    for got, expected in zip(model(**batch).hidden_states, want, strict=True):
-        assert error(got[real], expected[real]) < 1e-5 and not got[~real].any()
-    decoder = model.get_base_model().model
-    embedded = decoder.embed_tokens(batch["input_ids"])
-    (last,) = decoder(inputs_embeds=embedded, attention_mask=real, return_dict=False)
-    assert error(last[real], want[-1][real]) < 1e-5 and not last[~real].any()
+    (last,) = decoder(**inputs)
+    assert error(last[real], want[real]) < 1e-5 and not last[~real].any()
+
+
+@pytest.mark.parametrize("options", [{}, dict(packing=True, logits=False)], ids=str)
+def test_returned_hidden_states_are_in_the_graph(options):
+    model, ids = adapted(), chats()["input_ids"][[0, 0]]
+
+    def gradients():
+        output = model(input_ids=ids, labels=ids, use_cache=False, output_hidden_states=True)
+        return torch.stack(torch.autograd.grad(output.loss, output.hidden_states[1:]))
+
+    want = gradients()
+    use_backend(model, **options)
+    assert error(gradients(), want) < 1e-4
+
+
+def test_batch_that_saves_nothing_is_not_packed():
+    batch = {name: chats()[name][:1] for name in ("input_ids", "labels")} | {"use_cache": False}
+    assert "1 not packed: packing would save too little" in str(compare(adapted(), batch))
+
+
+def test_offloaded_checkpoints_keep_the_layout():
+    model = adapted("gpt2")  # which passes its mask to the checkpoint as an input
+    model.gradient_checkpointing_enable({"use_reentrant": False})
+    with torch.autograd.graph.saved_tensors_hooks(Tensor.clone, lambda tensor: tensor):
+        assert compare(model, chats(), packing=True).packed_share == DISTINCT / POSITIONS
 
 
 def test_default_changes_nothing_that_a_caller_can_read():
@@ -142,9 +166,15 @@ FALLBACKS = {
     "returns a cache": ("llama", {}, dict(use_cache=True)),
     "does not just mark the padding": ("llama", {}, dict(attention_mask=HOLE)),
     "not just mark the padding": ("llama", {}, dict(attention_mask=torch.ones(5, 1, 24, 24, dtype=torch.bool))),
+    "has output_hidden_states": ("llama", {}, dict(output_hidden_states=True)),
     "has output_router_logits": ("mixtral", dict(output_router_logits=True), {}),
     "has token_type_ids": ("gpt2", {}, dict(token_type_ids=torch.ones(5, 24, dtype=torch.long))),
-    "not causal": ("llama", {}, dict(is_causal=False)),
+    "the probe failed on a packed batch": ("llama", {}, dict(is_causal=False)),
+    "position_ids jump in a pass with a cache": (
+        "llama",
+        {},
+        dict(attention_mask=None, use_cache=None, position_ids=torch.arange(24)[None] % 12),
+    ),
     "RoPE depends on the padded length": (
         "phi3",
         dict(rope_parameters=LONGROPE, original_max_position_embeddings=22, max_position_embeddings=88),

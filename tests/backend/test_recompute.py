@@ -8,8 +8,9 @@ import torch
 
 from decoders import adapted, chats, device_kind, error, gradient, step  # noqa: F401
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import blocks, frozen, linear
+from tsugi_kpool.backend import frozen, linear
 from tsugi_kpool.backend.plan import DEVICE_TYPES
+from tsugi_kpool.backend.rewrites import mlp
 
 pytestmark = pytest.mark.usefixtures("device_kind")
 IDS = torch.randint(6, 200, (2, 128), generator=torch.Generator().manual_seed(0))
@@ -145,9 +146,10 @@ def test_replaced_forward_is_respected(monkeypatch):
 def test_wide_mlp_runs_in_slices(monkeypatch):
     model, rows = adapted(lora={"target_modules": "all-linear"}), []
     want = step(model, BATCH)[1]
-    monkeypatch.setattr(blocks, "_MAX_ELEMENTS", 2 * 50 * 64)
-    monkeypatch.setattr(blocks, "_gated", lambda mlp, x, plain=blocks._gated: rows.append(x.shape[1]) or plain(mlp, x))
+    monkeypatch.setattr(mlp, "MAX_ELEMENTS", 2 * 50 * 64)
     use_backend(model, packing=False)
+    step(model, BATCH)  # which also runs the probe
+    monkeypatch.setattr(mlp, "_gated", lambda *args, plain=mlp._gated: rows.append(args[2].shape[1]) or plain(*args))
     assert error(step(model, BATCH)[1], want) < 2e-4 and rows == [43, 43, 42] * 2
 
 

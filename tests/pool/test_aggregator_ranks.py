@@ -78,9 +78,9 @@ for trigger in sorted(set(TRIGGERS) - {mode["fields"].get("trigger", "variance")
 #: The modes that a test names. CI runs these, and a sample of the others.
 NAMED = [
     "synchronous", "synchronous bf16", "variance always", "variance never", "steps", "steps bf16", "noise scale",
-    "noise scale strict", "noise scale lax", "deadline", "drift",
+    "noise scale strict", "noise scale lax", "deadline", "drift", "drift planned", "amp", "amp caller steps",
 ]  # fmt: skip
-OTHERS = sampling.sample([name for name in MODES if name not in NAMED], 7, "modes")
+OTHERS = sampling.sample([name for name in MODES if name not in NAMED], 5, "modes")
 MODES = {name: MODES[name] for name in NAMED + OTHERS}
 
 pytestmark = [pytest.mark.long("starts ranks"), pytest.mark.filterwarnings("ignore:lr_scaling is")]

@@ -21,6 +21,7 @@ from torch.utils.data import Dataset
 
 import tsugi_kpool
 from support.causal_models import save_model
+from support.manual import blocks_of
 from support.peft_models import tiny_llama
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,13 +32,6 @@ GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURIT
 EXTERNAL_FILES = {"adapter_config.json", "convert_lora_to_gguf.py", "train_results.json"}
 
 
-def blocks_of(page: Path) -> list[tuple[int, str]]:
-    """Return (first line number, code) for each Python block."""
-    text = page.read_text()
-    found = re.finditer(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [(text.count("\n", 0, match.start(1)) + 1, match.group(1)) for match in found]
-
-
 BLOCKS = {f"{page.name}:{line}": (page, line, block) for page in PAGES for line, block in blocks_of(page)}
 
 
@@ -46,7 +40,7 @@ class Sentences(Dataset):
         return 8
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
-        ids = (torch.arange(6) * (index + 1)) % 64
+        ids = (torch.arange(6) * (index + 1)) % 64  # all begin with the same token
         return {"input_ids": ids, "labels": ids}
 
 
@@ -72,9 +66,10 @@ def make_names(page: Path, block: str) -> dict[str, object]:
     if page.name in ("pool.md", "migrating.md"):
         handle, kind = "pool", functools.partial(tsugi_kpool.KPoolLoraConfig, n_adapters=4, k_active=2)
     config = kind(r=4, target_modules="all-linear")
-    model = peft.get_peft_model(tiny_llama(), config)
+    model = peft.get_peft_model(tiny_llama(), config).eval()  # as from_pretrained returns it
     opt = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3)
     names |= {"config": config, "model": model, "opt": opt, "folder": "saved", "train": lambda: None}
+    names["batch"] = next(iter(names["loader"]))
     if "trl" in block or "tokenizer" in block:
         names |= text_data()
     if "folder" in block or (f"{handle}." in block and handle not in assigned):
@@ -136,8 +131,7 @@ def offline(tmp_path, monkeypatch, request):
         # TRL imports lazily, so import the trainers before their argument classes are replaced.
         assert trl.SFTTrainer and trl.DPOTrainer
         for name in ("SFTConfig", "DPOConfig"):
-            given = {"per_device_train_batch_size": 2, "use_cpu": not torch.cuda.is_available()}  # as the page says
-            kinds.append((trl, name, functools.partial(getattr(trl, name), **given)))
+            kinds.append((trl, name, getattr(trl, name)))
     for module, name, kind in kinds:
         monkeypatch.setattr(module, name, functools.partial(few, kind))
     yield
@@ -160,7 +154,13 @@ def test_code_block_runs(name, offline, request):
     if "Sideband" in block:
         request.getfixturevalue("job")
     code = compile("\n" * (line - 1) + block, str(page), "exec")  # errors point at the page's line
-    exec(code, make_names(page, block) | {"__name__": "__main__"})
+    names = make_names(page, block) | {"__name__": "__main__"}
+    exec(code, names)
+
+    if "use_backend(trainer.model" in block or "packing=True" in block:
+        report = tsugi_kpool.use_backend(names["trainer"].model if "trainer" in names else names["model"])
+        assert report.packed_share < 1 and report.fast_calls and not report.fallback_calls, report
+        assert "not packed" not in str(report) and "with all logits" not in str(report), report
 
 
 def test_code_blocks_are_found():

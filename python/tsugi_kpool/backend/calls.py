@@ -52,16 +52,33 @@ class Calls:
 
 
 class DecoderCalls(Calls):
-    """A decoder's options of ``use_backend``, and its passes. ``fast`` counts the packed ones, and ``fallback`` the others."""
+    """A decoder's options of ``use_backend``, and its passes. ``fast`` counts the packed ones, and ``fallback`` the others.
+
+    ``is_quiet`` drops the warnings about these options, for callers that have chosen them in the user's place.
+    """
 
     def __init__(self, packing: bool | None = None, logits: bool | None = None, shared: bool = False):
         super().__init__(shared=shared)
         self.packing, self.logits = packing, logits
+        self.is_quiet = False
         self.positions = self.computed = 0
+        self.without_logits = 0
         self.with_logits: Counter[str] = Counter()  # the passes that ignored logits=False, by reason
+        self.rewrites: dict[str, str] = {}  # why a kind of layer was not rewritten in the latest pass, if so
+        self._warned: set[str] = set()
 
     def __deepcopy__(self, memo: dict) -> Calls:
         return self if self.shared else DecoderCalls(self.packing, self.logits)
+
+    @property
+    def head_passes(self) -> int:
+        return self.without_logits + self.with_logits.total()
+
+    def warn(self, message: str) -> None:
+        """Warn once."""
+        if message not in self._warned and not self.is_quiet:
+            self._warned.add(message)
+            warn_user(message)
 
     def count(self, outcome: int | str, positions: int) -> None:
         """Count a pass that has packed its positions into ``outcome`` tokens, or has not for this reason."""

@@ -23,7 +23,7 @@ from ..ops.selftest import dtype_name
 from .calls import CALLS
 from .frozen import FastMatmulMode, fast, gains_now, is_grouped_fallback
 from .plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
-from .recompute import other_hooks
+from .rewrites.recompute import other_hooks
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
 _KNOWN_FORWARDS = ("transformers.models.", "torch.nn.modules.")

@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import sys
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -12,17 +11,15 @@ from peft.tuners.lora import LoraLayer, LoraModel
 from peft.tuners.mixed import MixedModel
 from peft.tuners.tuners_utils import BaseTuner, BaseTunerLayer
 from torch import nn
+from transformers import PreTrainedModel
 
 from .. import ops
 from ..util.warn import warn_user
-from . import attention, callers, loss
-from .blocks import block_forward
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers
 from .inspection import inspect_model, unsupported_reason
-from .packing import find_decoders
-from .plan import original_class
 from .report import BackendReport
+from .rewrites import installation
 from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
 
 
@@ -129,15 +126,12 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
     for _, layer in frozen_layers(model) if ops.available() else ():
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
     with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
-        modeling: Any = sys.modules["transformers.modeling_utils"]
-        attention.install(modeling.ALL_ATTENTION_FUNCTIONS)
-        loss.install(modeling.PreTrainedModel, modeling.LOSS_MAPPING["ForCausalLM"])
-        _patch_resizing(modeling.PreTrainedModel)
-        callers.install(BaseTuner)
-        for decoder in find_decoders(model):
+        _patch_resizing(PreTrainedModel)
+        decoders, others = installation.prepare(model)
+        for decoder in decoders:
             swap(decoder, default.decoder_calls if default else DecoderCalls())
-            for block in (module for module in decoder.modules() if block_forward(original_class(module))):
-                swap(block, default.frozen_calls[0] if default else Calls())
+        for module in others:
+            swap(module, default.frozen_calls[0] if default else Calls())
 
 
 def _heads(model: Any) -> set[nn.Module]:

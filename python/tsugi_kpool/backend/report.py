@@ -134,6 +134,12 @@ class BackendReport:
         self._refresh()
         return self._decoder.computed / self._decoder.positions if self._decoder and self._decoder.positions else 1.0
 
+    @property
+    def rewrites(self) -> dict[str, str]:
+        """For each kind of the decoder's layers, why the latest pass did not rewrite it, or an empty string."""
+        self._refresh()
+        return {} if self._decoder is None else dict(self._decoder.rewrites)
+
     def __enter__(self) -> "BackendReport":
         return self
 
@@ -182,11 +188,22 @@ class BackendReport:
             counted = (seen for seen in self._snapshots if seen.calls and not (seen.calls.fast or seen.calls.fallback))
             if idle := [seen.layer.name.removeprefix("base_model.model.") for seen in counted]:
                 lines.append(f"never called, so not faster: {idle[0]}" + f" and {len(idle) - 1} more" * (len(idle) > 1))
-        if (decoder := self._decoder) is not None and decoder.positions:
-            lines.append(f"packing: {decoder.computed:,} of {decoder.positions:,} positions computed")
-            lines += [f"  {count:,} not packed: {reason}" for reason, count in decoder.fallback.most_common()]
-            lines += [f"  {count:,} with all logits: {reason}" for reason, count in decoder.with_logits.most_common()]
-        return lines
+        return lines + ([] if self._decoder is None else _decoder_lines(self._decoder))
+
+
+def _decoder_lines(decoder: DecoderCalls) -> list[str]:
+    lines = []
+    if active := [kind for kind, reason in decoder.rewrites.items() if not reason]:
+        lines.append(f"rewritten: {', '.join(sorted(active, key=str.lower))}")
+    lines += [f"not rewritten: {kind}: {reason}" for kind, reason in decoder.rewrites.items() if reason]
+
+    if decoder.positions:
+        lines.append(f"packing: {decoder.computed:,} of {decoder.positions:,} positions computed")
+        lines += [f"  {count:,} not packed: {reason}" for reason, count in decoder.fallback.most_common()]
+    if decoder.head_passes:
+        lines.append(f"logits: {decoder.without_logits:,} of {decoder.head_passes:,} passes without them")
+        lines += [f"  {count:,} with all logits: {reason}" for reason, count in decoder.with_logits.most_common()]
+    return lines
 
 
 _HEAD = ("layers", "", "kind", "in -> out", "active", "computed by")

@@ -8,19 +8,18 @@ import copy
 import types
 import weakref
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from .blocks import block_forward
 from .calls import CALLS, Calls
 from .frozen import experts_forward, is_experts
 from .inspection import replaced_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
-from .packing import decoder_forward, is_decoder
 from .plan import LINEAR, class_name, original_class
+from .rewrites import installation
 from .rows import XLORA, xlora_of
 from .siblings import link_copy, link_siblings
 
@@ -51,8 +50,9 @@ def _accelerated_forward(peft_class: Any, kind: Kind) -> Callable[..., Tensor]:
     return forward
 
 
-def _accelerated_class(peft_class: Any) -> Any:
-    """Return the cached subclass of a layer class whose forward calls the operators."""
+def _accelerated_class(layer: nn.Module) -> Any:
+    """Return the cached subclass of a layer's class whose forward calls the operators."""
+    peft_class: Any = type(layer)
     if peft_class in SUBCLASSES:
         return SUBCLASSES[peft_class]
 
@@ -72,15 +72,16 @@ def _accelerated_class(peft_class: Any) -> Any:
             link_copy(self, new, memo)
         return new
 
+    members: dict[str, Any]
     if is_experts(peft_class):
-        forward = experts_forward(peft_class)
+        members = {"forward": experts_forward(peft_class)}
     elif class_name(peft_class) not in KINDS:
-        forward = decoder_forward(peft_class) if is_decoder(peft_class) else cast(Any, block_forward(peft_class))
+        members = installation.methods_for(layer)
     else:
         fast = _accelerated_forward(peft_class, KINDS[class_name(peft_class)])
         # nn.Linear also takes its argument by the name "input".
-        forward = (lambda self, input: fast(self, input)) if class_name(peft_class) == LINEAR else fast
-    members = {"forward": forward, "__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
+        members = {"forward": (lambda self, input: fast(self, input)) if class_name(peft_class) == LINEAR else fast}
+    members |= {"__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
     # Keep the name and module: PEFT, transformers and users print them and match on them.
     members |= {"__module__": peft_class.__module__, "__qualname__": peft_class.__qualname__}
     members["__doc__"] = f"{class_name(peft_class)} with the forward of torch.ops.tsugi."
@@ -105,7 +106,7 @@ def _set_class(layer: nn.Module, cls: Any) -> None:
 
 def swap_layer(layer: nn.Module, calls: Calls) -> None:
     if not hasattr(type(layer), "_tsugi_peft_class"):
-        _set_class(layer, _accelerated_class(type(layer)))
+        _set_class(layer, _accelerated_class(layer))
     layer.__dict__[CALLS] = calls
     if "forward" in layer.__dict__ and xlora_of(layer) is not None:
         layer.__dict__[XLORA] = layer.__dict__.pop("forward")

@@ -14,9 +14,10 @@ from . import injection, inspection
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers, frozen_weights, is_slow_in_torch
 from .inspection import TunerLayer, inspect_model, unsupported_reason
-from .packing import find_decoders
 from .plan import IDLE
 from .report import BackendReport
+from .rewrites.decoder import find_decoders
+from .rewrites.model import find_heads
 from .subclasses import link_children, restore_layer, swap_layer, swapped_layers
 
 BACKENDS = ("auto", "tsugi", "peft")
@@ -36,6 +37,7 @@ def use_backend(
 
     On every device, a transformers decoder saves less for the backward pass, and can pack its batches. On the CPU, its
     attention, norms and loss are accelerated too, as are frozen layers (``lm_head``, MoE experts, bitsandbytes layers).
+    Code of transformers is replaced only where it is unpatched, and where a numerical probe finds the two equal.
     Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4) and their input gradients, except
     the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32 needs
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
@@ -45,11 +47,11 @@ def use_backend(
             If None, sets the default for every LoRA layer that PEFT creates from now on in this process.
         backend: ``"auto"`` falls back to PEFT where necessary and warns once per reason. ``"tsugi"`` raises instead.
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.
-        packing: If True, the decoder skips padding and computes common prefixes once. The hidden states of padding are
-            then zero, and training passes return no cache unless they ask for one. By default it packs only where the
-            caller cannot tell, as under TRL. False turns it off.
+        packing: If True, the decoder skips padding and computes common prefixes once. The hidden states of padding
+            that no label or pooler reads are then zero, and training passes return no cache unless they ask for one.
+            By default it packs only where the caller cannot tell, as under TRL. False turns it off.
         logits: If False, a training pass with ``labels`` returns ``logits=None``, and computes the loss in chunks. Like
-            ``packing``, it stays in effect until it is given again.
+            ``packing``, it stays in effect until it is given again, and warns once if it has no effect.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.
@@ -118,14 +120,26 @@ def use_backend(
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if layers or options:
         injection.swap_other_layers(model)
-    for decoder in filter(lambda decoder: CALLS in decoder.__dict__, find_decoders(model)) if options else ():
-        before = decoder.__dict__[CALLS]
-        swap_layer(decoder, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
+    if options:
+        _set_options(model, options)
     if accelerated and (slow := _slow_training_warning(model)) is not None and slow not in warned:
         warned.add(slow)
         warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
+
+
+def _set_options(model: nn.Module, options: dict[str, bool]) -> None:
+    decoders = [decoder for decoder in find_decoders(model) if CALLS in decoder.__dict__]
+    for decoder in decoders:
+        before = decoder.__dict__[CALLS]
+        swap_layer(decoder, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
+
+    name = type(model).__name__
+    if options.get("packing") and not decoders:
+        warn_user(f"use_backend: packing=True has no effect: this {name} has no causal decoder of transformers")
+    if options.get("logits") is False and not find_heads(model, decoders):
+        warn_user(f"use_backend: logits=False has no effect: this {name} has no causal LM with a known decoder")
 
 
 _LARGE = 2**22  # weight elements from which a slow matmul dominates the step

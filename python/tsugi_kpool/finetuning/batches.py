@@ -7,8 +7,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..backend import head, packing
-from ..backend.layout import upload
+from ..backend.rewrites import head
+from ..backend.rewrites.decisions import refuse_head
+from ..backend.rewrites.decoder import can_pack, find_decoders
+from ..backend.rewrites.layout import upload
 from ..data.tokens import Tokens
 
 
@@ -18,7 +20,7 @@ class Collator:
     def __init__(self, model: Any, max_tokens: int):
         self.model, self.max_tokens = model, max_tokens
         self._base = model.get_base_model() if hasattr(model, "get_base_model") else model
-        self.packs = any(not packing.refuse_model(decoder) for decoder in packing.find_decoders(self._base))
+        self.packs = any(map(can_pack, find_decoders(self._base)))
         rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
         #: LongRoPE rotates a whole forward pass differently once one position exceeds this length.
         self._short = rope.get("original_max_position_embeddings", 0) if rope.get("rope_type") == "longrope" else 0
@@ -35,9 +37,10 @@ class Collator:
         total, likeliest = 0.0, dict[int, Tensor]()
         self.model.eval()
         for group in self._groups(examples):
-            output, hidden, targets, logits_of = head.split(self._base, self._pad(group))
-            size, found = head.chunk_rows(output.logits.shape[-1], hidden.device), []
-            for logits, wanted in zip(map(logits_of, hidden.split(size)), targets.split(size)):
+            split = head.Split(self._base, self._pad(group))
+            hidden, targets = split.trained()
+            size, found = head.chunk_rows(split.output.logits.shape[-1], hidden.device), []
+            for logits, wanted in zip(map(split.logits_of, hidden.split(size)), targets.split(size)):
                 total += nn.functional.cross_entropy(logits.float(), wanted, reduction="sum").item()
                 found.append(logits.argmax(-1))
             counts = [int(example.trained.sum()) for example in group]
@@ -65,7 +68,7 @@ class Collator:
         trained = padded(example.trained for example in examples)
         real = padded(np.ones_like(example.trained) for example in examples).long()
         inputs = {"input_ids": ids, "attention_mask": real, "labels": ids.masked_fill(~trained, -100)}
-        if not self.packs or head.refuse(self._base, inputs):  # otherwise the batch is read on the host first
+        if not self.packs or refuse_head(self._base, inputs):  # otherwise the batch is read on the host first
             inputs = {name: upload(value, self.model.device) for name, value in inputs.items()}
         return inputs | {"use_cache": False}
 

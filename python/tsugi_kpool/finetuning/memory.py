@@ -12,7 +12,7 @@ import psutil
 import torch
 from torch import Tensor
 
-from ..backend import head
+from ..backend.rewrites import head
 from .batches import Collator
 from .config import FinetuneConfig
 

@@ -13,6 +13,8 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 
 from .. import ops
 from ..backend import quantized, use_backend
+from ..backend.calls import CALLS
+from ..backend.rewrites.decoder import find_decoders
 from ..data.report import counted
 from ..ops.selftest import dtype_name
 from ..util.warn import warn_user
@@ -132,6 +134,9 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
         report = use_backend(model, packing=True, logits=False)
+    for decoder in find_decoders(model):
+        if calls := vars(decoder).get(CALLS):
+            calls.is_quiet = True
     kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
     reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"

@@ -1,7 +1,7 @@
 """The causal language modeling loss of transformers on the CPU, without float32 copies of the logits.
 
-transformers allocates up to four float32 tensors of the logits' size per step. Here one kernel computes the loss and its
-gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models only.
+transformers allocates up to four float32 tensors of the logits' size per step. Here one kernel computes the loss and
+its gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models only.
 """
 
 import functools
@@ -14,10 +14,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from .. import ops
-from ..ops import autograd
-from .calls import has_swapped_child
-from .plan import has_cpu_kernels
+from ... import ops
+from ...ops import autograd
+from ..calls import has_swapped_child
+from ..plan import has_cpu_kernels
+from . import provenance
+from .probe import Mismatch, functions_agree, noise, run_probe
 
 #: The parameters of the function that this module reimplements. If they differ, it is left alone.
 _PARAMETERS = ["logits", "labels", "vocab_size", "num_items_in_batch", "ignore_index", "shift_labels", "kwargs"]
@@ -40,9 +42,10 @@ class _Loss(functools.partial[Tensor]):
 
 
 def install(model_class: Any, original: Callable) -> None:
-    """Wrap the ``loss_function`` property of transformers' ``PreTrainedModel``, once. ``original`` is ``ForCausalLMLoss``.
+    """Wrap the ``loss_function`` property of transformers' ``PreTrainedModel``, once.
 
-    ``LOSS_MAPPING`` stays as it is: ``Trainer`` compares its entries by identity to decide how to count tokens.
+    ``original`` is ``ForCausalLMLoss``. ``LOSS_MAPPING`` stays as it is: ``Trainer`` compares its entries by identity
+    to decide how to count tokens.
     """
     getter = model_class.loss_function.fget
     is_known = original.__module__.startswith("transformers.") and [*signature(original).parameters] == _PARAMETERS
@@ -58,11 +61,32 @@ def install(model_class: Any, original: Callable) -> None:
     model_class.loss_function = model_class.loss_function.getter(loss_function)
 
 
-def is_usual(function: Any) -> bool:
-    """Return whether this is ``ForCausalLMLoss`` with the usual helpers. Liger and others replace them under their names."""
-    helpers = function.func.__globals__ if isinstance(function, _Loss) else {}
-    is_own = getattr(helpers.get("fixed_cross_entropy"), "__globals__", None) is helpers
-    return is_own and getattr(F.cross_entropy, "__globals__", None) is vars(F)
+def is_usual(function: object) -> bool:
+    """Return whether this is ``ForCausalLMLoss``, and computes what this module does. Liger and others replace it."""
+    if not isinstance(function, _Loss):
+        return False
+    helpers = provenance.functions_of(function.func.__module__)
+    return _is_equal(function.func, (*helpers, ("cross_entropy", F.cross_entropy)))
+
+
+@functools.lru_cache(maxsize=8)
+def _is_equal(original: Callable[..., Tensor], helpers: tuple[tuple[str, object], ...]) -> bool:
+    if provenance.foreign_function((("loss_function", original), *helpers)):
+        return False
+    return run_probe(lambda: _verify(original)) is None
+
+
+def _verify(original: Callable[..., Tensor]) -> None:
+    logits = 3 * noise(2, 4, 16)
+    labels = torch.tensor([[1, 2, -100, 3], [4, 5, 6, 7]])
+
+    def losses(function: Callable[..., Any], logits: Tensor) -> Tensor:
+        with_count = function(logits, labels, 16, num_items_in_batch=3, shift_labels=labels)
+        return torch.stack([function(logits, labels, 16), with_count])
+
+    both = functools.partial(losses, _causal_lm_loss), functools.partial(losses, original)
+    if has_cpu_kernels(logits) and not functions_agree(*both, [logits]):
+        raise Mismatch
 
 
 def _causal_lm_loss(

@@ -1,7 +1,7 @@
-"""Cheap functions whose results are computed again in the backward pass instead of being saved. This works on every device.
+"""Cheap functions whose results are computed again in the backward pass instead of being saved, on every device.
 
-:func:`recomputed` saves only a function's inputs. Inside :func:`dropping_results`, the layers that read its result do not
-save that either, nor their own casts of it. They get it from one more call of the function.
+:func:`recomputed` saves only a function's inputs. Inside :func:`dropping_results`, the layers that read its result do
+not save that either, nor their own casts of it. They get it from one more call of the function.
 """
 
 import functools
@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..ops import autograd
+from ...ops import autograd
 
 #: Autograd nodes that keep the values of their input and the order of those.
 _COPIES = frozenset({"ToCopyBackward0", "ViewBackward0", "UnsafeViewBackward0"})
@@ -23,7 +23,7 @@ Kernels = tuple[Callable[..., Tensor], Callable[..., tuple[Tensor | None, ...]]]
 
 
 def recomputed(function: Callable[..., Tensor], inputs: tuple[Tensor, ...], kernels: Kernels | None) -> Tensor:
-    """Return ``function(*inputs)``, which must be deterministic. ``kernels`` replace it, except for higher derivatives."""
+    """Return ``function(*inputs)``, which must be deterministic. ``kernels`` compute it and its gradient."""
     if autograd.wants_grad(*inputs):
         return _Recomputed.apply(function, kernels, *inputs)
     return (function if kernels is None else kernels[0])(*inputs)
@@ -59,7 +59,7 @@ def _differentiable_call(node: Any, inputs: tuple[Tensor, ...]) -> tuple[tuple[T
 
 
 def dropping_results() -> torch.autograd.graph.saved_tensors_hooks:
-    """Return a context in which no result of :func:`recomputed` is saved. Other tensors go to any hooks outside of it."""
+    """Return a context in which no result of :func:`recomputed` is saved. Other tensors go to any outer hooks."""
     outer = other_hooks()
 
     def pack(tensor: Tensor) -> Callable[[], Tensor]:
@@ -103,7 +103,8 @@ def _unchanged(tensor: Tensor, version: int) -> Tensor:
     """Make the check that autograd leaves out under hooks."""
     if tensor._version != version:
         raise RuntimeError(
-            "one of the variables needed for gradient computation has been modified by an inplace operation: a tensor of "
-            f"shape {list(tensor.shape)} is at version {tensor._version}; expected version {version} instead"
+            "one of the variables needed for gradient computation has been modified by an inplace operation: "
+            f"a tensor of shape {list(tensor.shape)} is at version {tensor._version}; "
+            f"expected version {version} instead"
         )
     return tensor

@@ -1,0 +1,260 @@
+"""The output layer and the loss in chunks, for trained tokens only, so that the logits never exist at once.
+
+A model may scale or cap its logits in its own way. So each chunk goes through the model's forward again, with a decoder
+that only returns that chunk of its hidden states.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.autograd.function import FunctionCtx
+from torch.utils.checkpoint import checkpoint
+from transformers import PreTrainedModel
+from transformers.utils import ModelOutput
+
+from ..plan import original_class
+from . import loss
+from .callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
+from .layout import upload
+from .packing import CallForm, Inputs, float_outputs, probe_batch
+from .probe import Mismatch, agree, noise
+from .twin import TwinBuilder
+
+#: The gradient is computed for the loss times this, so that small probabilities do not underflow in float16.
+_SCALE = 2**10
+#: Maps rows of hidden states and their targets to a differentiable sum, its term for each row, and more values per row.
+PerRow = Callable[[Tensor, Tensor], Sequence[Tensor]]
+#: Maps all hidden states to the values of a :data:`PerRow` function, without the sum.
+Whole = Callable[[Tensor], Sequence[Tensor | None]]
+
+
+def chunk_rows(vocabulary: int, device: torch.device) -> int:
+    """Return the tokens whose logits exist at once. Fewer than 256 would slow the matmul down."""
+    return max(2 ** (24 if device.type == "cpu" else 26) // vocabulary, 256)
+
+
+class Split:
+    """A pass of a causal LM that has stopped before its head.
+
+    Args:
+        model: The causal LM.
+        inputs: The arguments of its call, with labels.
+        call: Calls the model with its hooks, if the caller is outside of those. By default, its class's forward runs.
+
+    Attributes:
+        output: The model's output, with logits for no token.
+        decoded: The decoder's output. None if the model has not called an accelerated decoder, and has all logits.
+    """
+
+    def __init__(self, model: PreTrainedModel, inputs: Inputs, call: Callable[..., ModelOutput] | None = None):
+        self._model = model
+        self._forward = model.forward if call else functools.partial(original_class(model).forward, model)
+        self._targets = targets_of(inputs)
+        self._inputs = {name: value for name, value in inputs.items() if name not in ("labels", "shift_labels")}
+
+        self.decoded: ModelOutput | None = None
+        with self._intercepting(self._decode):
+            self.output = (call or self._forward)(**self._inputs)
+
+    def _intercepting(self, intercept: Intercept) -> AbstractContextManager[None]:
+        return calling(Caller(self._model.base_model, self._targets != IGNORED, True, intercept))
+
+    def _decode(self, run: Callable[[], ModelOutput]) -> ModelOutput:
+        self.decoded = run()
+        return self._with_hidden(self.decoded.last_hidden_state[0, :0].detach())
+
+    def _with_hidden(self, hidden: Tensor) -> ModelOutput:
+        assert self.decoded is not None
+        return type(self.decoded)(**{**self.decoded, "last_hidden_state": hidden[None]})
+
+    def trained(self) -> tuple[Tensor, Tensor]:
+        """Return the hidden states [n, width] and the targets [n] of the trained positions."""
+        states = (self.output.logits if self.decoded is None else self.decoded.last_hidden_state).flatten(0, 1)
+        targets = self._targets.flatten()
+        rows = (targets != IGNORED).nonzero()[:, 0]
+        return states.index_select(0, upload(rows, states.device)), upload(targets[rows], states.device)
+
+    def logits_of(self, hidden: Tensor) -> Tensor:
+        if self.decoded is None:
+            return hidden
+        with self._intercepting(lambda _: self._with_hidden(hidden)):
+            return self._forward(**self._inputs).logits[0]
+
+    def refuse(self) -> str | None:
+        """Return why the loss may depend on more than the hidden states of the trained positions, or None."""
+        if self.decoded is None:
+            return BYPASSED
+        if self.decoded.last_hidden_state.shape[:2] != self._targets.shape:
+            return "the labels are not as long as the hidden states"
+        config = self._model.config.get_text_config()
+        for name in sorted(float_outputs(self.decoded) - {"last_hidden_state"}):
+            is_requested = self._inputs.get(f"output_{name}") or getattr(config, f"output_{name}", False)
+            if not (is_requested and name in ("hidden_states", "attentions")):
+                return f"the decoder returns {name}, which the loss may use"
+        return None
+
+    def finish_with_logits(self, inputs: Inputs) -> ModelOutput:
+        """Run the model's own head and loss, without running the decoder again."""
+        with self._intercepting(lambda run: self.decoded or run()):
+            return self._forward(**inputs)
+
+    def finish_without_logits(self, count: Tensor | int | None) -> ModelOutput:
+        """Return the model's output with ``logits=None``, and with its summed loss divided by ``count``."""
+        hidden, targets = self.trained()
+        count = len(targets) if count is None else count
+        size = chunk_rows(self.output.logits.shape[-1], hidden.device)
+
+        if len(targets) <= size:  # the loss kernel runs only once if it knows the divisor
+            total = self._losses(hidden, targets, count)[0]
+        else:
+            recomputing = functools.partial(self._recomputing, targets, size)
+            # The logits of no token need a gradient only if a parameter after the decoder does.
+            if self.output.logits.requires_grad:
+                (each,) = recomputing(hidden)
+            else:
+                (each,) = ByChunks.apply(hidden, targets, size, self._losses, recomputing)
+            total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)
+        return type(self.output)(**{**self.output, "loss": total, "logits": None})
+
+    def _losses(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> list[Tensor]:
+        logits, targets = self.logits_of(hidden), targets.contiguous()
+        total = self._model.loss_function(
+            logits, targets, logits.shape[-1], num_items_in_batch=divisor, shift_labels=targets
+        )
+        return [total, (total / len(hidden)).expand(len(hidden))]
+
+    def _recomputing(self, targets: Tensor, size: int, hidden: Tensor) -> list[Tensor]:
+        chunks = zip(hidden.split(size), targets.split(size))
+        return [torch.cat([checkpoint(self._losses, *chunk, use_reentrant=False)[1] for chunk in chunks])]
+
+
+def refuse_call(model: PreTrainedModel, inputs: Inputs) -> str | None:
+    """Return why the arguments of this call need all logits, or None."""
+    if not loss.is_usual(model.loss_function) or inputs.get("ignore_index", IGNORED) != IGNORED:
+        return "the loss is not the usual cross entropy of a causal LM"
+    config = model.config.get_text_config()
+    if inputs.get("output_router_logits") or getattr(config, "output_router_logits", False):
+        return "the loss includes that of the MoE routers"
+    if inputs.get("return_dict") is False or not (config.return_dict and model.config.return_dict):
+        return "the call has return_dict=False"
+    if isinstance(kept := inputs.get("logits_to_keep"), Tensor) or kept:
+        return "the call has logits_to_keep"
+    if not isinstance(inputs.get("labels"), Tensor):
+        return "the call has no labels"
+    return None
+
+
+# ---- the probe -------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class LossForm:
+    """The optional arguments that a call has for its loss."""
+
+    has_mask: bool
+    has_count: bool
+    has_shifted_labels: bool
+
+    @classmethod
+    def of(cls, inputs: Inputs) -> "LossForm":
+        return cls(*(inputs.get(name) is not None for name in ("attention_mask", "num_items_in_batch", "shift_labels")))
+
+
+class _DecoderOutput(dict[str, Tensor]):
+    """Stands for any decoder's output that has only hidden states."""
+
+    def __getattr__(self, name: str) -> Tensor | None:
+        return self.get(name)
+
+    def __missing__(self, index: object) -> Tensor:
+        return [*self.values()][index]  # type: ignore[call-overload]
+
+
+def verify(model: PreTrainedModel, form: LossForm) -> None:
+    """Raise :class:`Mismatch` unless the model's twin has the same loss with and without logits."""
+    inputs = probe_batch(model, CallForm(has_mask=form.has_mask))
+    labels = inputs["input_ids"].flip(1)  # also on padding, which some models leave out of their loss
+    inputs["labels"] = labels.masked_fill(torch.arange(8) % 3 == 2, IGNORED)
+    if form.has_count:
+        inputs["num_items_in_batch"] = torch.tensor(7)
+    if form.has_shifted_labels:
+        inputs["shift_labels"] = labels.masked_fill(torch.arange(8) % 2 == 0, IGNORED)
+
+    decoded = _DecoderOutput(last_hidden_state=noise(*labels.shape, model.config.get_text_config().hidden_size))
+
+    def decode(*args: object, **kwargs: object) -> object:
+        caller = caller_of(twin.base_model)
+        return caller.intercept(lambda: decoded) if caller and caller.intercept else decoded
+
+    twin: PreTrainedModel = TwinBuilder(stubs={model.base_model: decode}).twin_of(model)
+    with torch.no_grad():
+        try:
+            want = twin.forward(**inputs).loss
+        except AttributeError as error:  # the decoder's twin has no layers
+            raise Mismatch(BYPASSED) from error
+        split = Split(twin, inputs)
+        if reason := split.refuse():
+            raise Mismatch(reason)
+        got = split.finish_without_logits(inputs.get("num_items_in_batch")).loss
+    if not agree(got[None], want[None], 2e-6):
+        raise Mismatch("the probe gave a different result: the model computes its loss in its own way")
+
+
+# ---- gradients of chunks ---------------------------------------------------------------------------------------------
+
+
+class _Context(FunctionCtx):
+    saved_tensors: tuple[Tensor, Tensor]
+    needs_input_grad: tuple[bool, ...]
+    whole: Whole
+    autocast: tuple[str, torch.dtype, bool]
+
+
+class ByChunks(torch.autograd.Function):
+    """Applies a :data:`PerRow` function with frozen weights, and at once computes each row's gradient.
+
+    That takes one matmul less than recomputing the logits would. ``whole`` computes the same values from all hidden
+    states, and serves for the gradients of the other values and for higher derivatives.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: _Context, hidden: Tensor, targets: Tensor, size: int, function: PerRow, whole: Whole
+    ) -> tuple[Tensor, ...]:
+        needs_gradient = ctx.needs_input_grad[0]
+        count = math.ceil(len(hidden) / size)  # of equal chunks, so that none is too small for the kernels
+        values = []
+        gradients: list[Tensor] = []
+
+        # The hooks of checkpointing and offloading must not see what is saved here.
+        with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
+            for rows, labels in zip(hidden.detach().tensor_split(count), targets.tensor_split(count)):
+                total, *found = function(rows.requires_grad_(needs_gradient), labels)
+                gradients += torch.autograd.grad(total * _SCALE, rows) if needs_gradient else [rows]
+                values.append([value.detach() for value in found])
+
+        device = hidden.device.type
+        ctx.save_for_backward(hidden, torch.cat(gradients))
+        ctx.set_materialize_grads(False)
+        ctx.whole = whole
+        ctx.autocast = device, torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
+        return tuple(map(torch.cat, zip(*values)))
+
+    @staticmethod
+    def backward(ctx: _Context, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
+        hidden, gradient = ctx.saved_tensors
+        is_twice = torch.is_grad_enabled()
+        if grads[0] is not None and not is_twice and all(grad is None for grad in grads[1:]):
+            weights = (grads[0] / _SCALE).to(hidden.device)
+            return (gradient * weights[:, None]).to(hidden.dtype), None, None, None, None
+
+        with torch.enable_grad(), torch.autocast(*ctx.autocast):
+            hidden = hidden.view_as(hidden)
+            values = ctx.whole(hidden)
+        outputs, given = zip(*((value, grad) for value, grad in zip(values, grads) if grad is not None))
+        return *torch.autograd.grad(outputs, hidden, given, create_graph=is_twice), None, None, None, None

@@ -1,0 +1,105 @@
+"""Rotary position embeddings on a CPU kernel, whose results are bitwise those of transformers' function.
+
+``apply_rotary_pos_emb`` is shared by all models of a family. An accelerated model marks its cosines, which reach every
+layer.
+"""
+
+import functools
+import sys
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.function import FunctionCtx
+
+from ...ops.autograd import below_autograd, must_be_composed, overload
+from ..calls import CALLS
+from ..plan import has_cpu_kernels, is_ordinary_call, original_class
+from .grants import granted
+from .probe import Mismatch, functions_agree, noise
+
+_FUNCTION, _MARK = "apply_rotary_pos_emb", "_tsugi_rope"
+Rotate = Callable[..., tuple[Tensor, Tensor]]
+
+
+def is_rotary(cls: type) -> bool:
+    return cls.__name__.endswith("RotaryEmbedding")
+
+
+def rotary_forward(plain: type[nn.Module]) -> Callable[..., object]:
+    """Return the forward that replaces that of a rotary embedding."""
+
+    @functools.wraps(plain.forward)
+    def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
+        angles = plain.forward(self, *args, **kwargs)
+        if CALLS in self.__dict__ and is_ordinary_call() and isinstance(angles, tuple) and self in granted:
+            setattr(angles[0], _MARK, True)
+        return angles
+
+    return forward
+
+
+def install(plain: type[nn.Module]) -> None:
+    """Wrap the function of this class's model family, unless it is wrapped or replaced already."""
+    names = vars(sys.modules[plain.__module__])
+    original = names.get(_FUNCTION)
+    if original is None or getattr(original, "__module__", None) != plain.__module__:
+        return
+    if not isinstance(original, nn.Module):
+        names[_FUNCTION] = functools.partial(_apply, original)
+    elif "forward" not in vars(original):  # the kernels package has wrapped it, and finds it by name when unpickling
+        vars(original)["forward"] = functools.partial(_apply, original.forward)
+
+
+def verify(module: nn.Module) -> None:
+    """Raise :class:`Mismatch` unless the model's family rotates as the kernel does. Some pair neighboring features."""
+    function = vars(sys.modules[original_class(module).__module__]).get(_FUNCTION)
+    if function is None:
+        raise Mismatch(f"the model has no {_FUNCTION}")
+    q, k, cos, sin = noise(4, 2, 3, 5, 8)
+    cos, sin = cos[:, 0], sin[:, 0]
+
+    def ours(q: Tensor, k: Tensor) -> Tensor:
+        return torch.cat(_rotate(q, k, cos, sin), 1)
+
+    def theirs(q: Tensor, k: Tensor) -> Tensor:
+        return torch.cat(function(q, k, cos, sin), 1)
+
+    try:
+        is_equal = functions_agree(ours, theirs, [q, k])
+    except (TypeError, RuntimeError, IndexError):  # it takes other arguments, or another layout
+        is_equal = False
+    if not is_equal:
+        raise Mismatch
+
+
+def _apply(original: Rotate, *args: Tensor, **kwargs: object) -> tuple[Tensor, Tensor]:
+    if is_ordinary_call() and len(args) == 4 and not kwargs and hasattr(args[2], _MARK) and has_cpu_kernels(*args):
+        q, k, cos, sin = args
+        fits = q.ndim == 4 and cos.shape[1:] == q.shape[2:] == k.shape[2:]
+        if fits and not (cos.requires_grad or sin.requires_grad):
+            return _rotate(q, k, cos, sin)
+    return original(*args, **kwargs)
+
+
+def _rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
+    return _Rotation.apply(q, cos, sin), _Rotation.apply(k, cos, sin)
+
+
+class _Context(FunctionCtx):
+    angles: tuple[Tensor, Tensor]
+
+
+class _Rotation(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: _Context, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+        ctx.angles = cos, sin
+        return below_autograd(overload("_rope"), x, cos, sin, False)
+
+    @staticmethod
+    def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor, None, None]:
+        cos, sin = ctx.angles
+        if not must_be_composed(grad, None):
+            return below_autograd(overload("_rope"), grad, cos, sin, True), None, None
+        first, second = (grad * sin[:, None]).chunk(2, -1)
+        return grad * cos[:, None] + torch.cat((second, -first), -1), None, None

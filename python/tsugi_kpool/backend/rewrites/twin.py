@@ -1,0 +1,169 @@
+"""A twin of a model for probes: the same modules, settings and code, with synthetic float32 weights on the CPU.
+
+Whether a rewrite is equal depends on the code, not on the weights. Without the real ones, a probe is decisive for
+16-bit and quantized models, needs no GPU, and gathers no shards. It takes little time even for a large model, because a
+linear layer becomes a map of low rank. The twin has no hooks and its own buffers, so it leaves the model as it was.
+"""
+
+import copy
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from types import MethodType
+from typing import cast
+
+import torch
+import torch.nn.functional as F
+from peft.tuners.tuners_utils import BaseTunerLayer
+from peft.utils.other import AuxiliaryTrainingWrapper
+from torch import Tensor, nn
+from transformers import PreTrainedConfig
+
+from ..calls import CALLS
+from ..plan import is_linear, original_class
+from .probe import noise
+from .provenance import QUANTIZERS, package_of
+
+#: The attributes of configs and modules that limit how far attention reaches.
+WINDOWS = ("sliding_window", "attention_chunk_size")
+_RANK = 8
+#: The number of offsets at which synthetic tensors begin in one run of random values.
+_OFFSETS = 2**12
+#: The most elements of a tensor that a twin may compute with. A larger one is left without data, so using it fails.
+_MAX_ELEMENTS = 2**24
+_LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl"}
+
+
+class _LowRankLinear(nn.Module):
+    """Stands for a linear layer and its adapters. Every output depends on every input, and keeps about its scale."""
+
+    def __init__(self, weight: Tensor, down: Tensor, up: Tensor):
+        super().__init__()
+        self.out_features, self.in_features = weight.shape
+        vars(self).update(weight=weight, bias=None, factors=(down, up))  # some models read the weight's dtype
+
+    def forward(self, x: Tensor) -> Tensor:
+        down, up = vars(self)["factors"]
+        return F.linear(F.linear(x.float(), down), up)
+
+
+def _experts(hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+    """Stands for transformers' usual experts, which treat each token alone. Their routers may not."""
+    return hidden_states.tanh() * top_k_weights.square().sum(-1, keepdim=True)
+
+
+class TwinBuilder:
+    """Builds the twin of one model.
+
+    Args:
+        windows: Replaces the values of :data:`WINDOWS`, so that a short batch reaches them.
+        stubs: Modules whose twins have no children, and this function for their forward.
+    """
+
+    def __init__(
+        self, windows: dict[int, int] | None = None, stubs: dict[nn.Module, Callable[..., object]] | None = None
+    ):
+        self._windows, self._stubs = windows or {}, stubs or {}
+        self._twins: dict[int, object] = {}  # of the modules and configs, by id
+        self._values: dict[int, Tensor] = {}  # by the length of the rows that they are scaled for
+        self._offset = 0
+
+    def twin_of(self, module: nn.Module) -> nn.Module:
+        if id(module) not in self._twins:
+            self._twins[id(module)] = self._build(module)
+        return cast(nn.Module, self._twins[id(module)])
+
+    def _build(self, module: nn.Module) -> nn.Module:
+        if isinstance(module, BaseTunerLayer):
+            return self.twin_of(module.get_base_layer())
+        if isinstance(module, AuxiliaryTrainingWrapper):
+            return self.twin_of(module.original_module)
+        if features := _features_of(module):
+            return self.linear(*features)
+
+        twin = self.copy_without_children(module)
+        if module in self._stubs:
+            vars(twin)["forward"] = self._stubs[module]
+        elif hasattr(module, "_apply_gate"):
+            vars(twin)["forward"] = _experts
+        else:
+            children = module._modules.items()
+            twin._modules.update({name: None if child is None else self.twin_of(child) for name, child in children})
+        return twin
+
+    def linear(self, in_features: int, out_features: int) -> nn.Module:
+        down = self._draw(_RANK * in_features, in_features).view(_RANK, in_features)
+        up = self._draw(out_features * _RANK, _RANK).view(out_features, _RANK)
+        return _LowRankLinear(self._synthetic(out_features, in_features), down, up)
+
+    def copy_without_children(self, module: nn.Module) -> nn.Module:
+        twin: nn.Module = object.__new__(original_class(module))
+        self._twins[id(module)] = twin
+        own = vars(twin)
+        for name, value in vars(module).items():
+            if name in _LEFT_OUT:
+                continue
+            if name == "_modules" or (isinstance(value, dict) and "hooks" in name):
+                own[name] = OrderedDict()
+            elif name == "_kernel_funcs":  # the Hub's kernels may need a GPU
+                own[name] = {key: type(function)() for key, function in value.items()}
+            elif isinstance(value, MethodType) and value.__self__ is module:
+                own[name] = MethodType(value.__func__, twin)
+            else:
+                own[name] = self._copy(name, value)
+
+        if isinstance(module, nn.Embedding):  # which reads only the rows that it needs
+            own["_parameters"]["weight"] = self._synthetic(module.num_embeddings, module.embedding_dim)
+        return twin
+
+    def _copy(self, name: str, value: object) -> object:
+        if isinstance(value, Tensor):
+            return self._copy_tensor(value)
+        if type(value) is int and name in WINDOWS:
+            return self._windows.get(value, value)
+        if type(value) in (dict, OrderedDict) and isinstance(value, dict):
+            return {key: self._copy(key, item) for key, item in value.items()}
+        if isinstance(value, PreTrainedConfig):
+            return self._copy_config(value)
+        return copy.copy(value) if type(value) in (list, set) else value
+
+    def _copy_config(self, config: PreTrainedConfig) -> object:
+        if id(config) not in self._twins:
+            twin = self._twins[id(config)] = object.__new__(type(config))
+            vars(twin).update({name: self._copy(name, value) for name, value in vars(config).items()})
+        return self._twins[id(config)]
+
+    def _copy_tensor(self, tensor: Tensor) -> Tensor:
+        """Buffers keep their values, because masks and the frequencies of RoPE are part of a model's definition."""
+        if tensor.numel() > _MAX_ELEMENTS:
+            return torch.empty(tensor.shape, dtype=torch.float32, device="meta")
+        if not tensor.is_floating_point():
+            return tensor.detach().to("cpu", copy=True)
+        if not (isinstance(tensor, nn.Parameter) or tensor.is_meta):
+            return tensor.detach().to("cpu", torch.float32, copy=True)
+        if tensor.ndim > 1:
+            return self._synthetic(*tensor.shape)
+        return 1 + self._draw(tensor.numel(), 16).view(tensor.shape)
+
+    def _synthetic(self, *shape: int) -> Tensor:
+        """Return a random weight of any shape. Its rows overlap in memory."""
+        return self._draw(sum(shape), shape[-1]).as_strided(shape, [1] * len(shape))
+
+    def _draw(self, count: int, fan_in: int) -> Tensor:
+        """Return random values for a product over ``fan_in`` inputs that keeps their scale."""
+        if len(self._values.get(fan_in, ())) < count + _OFFSETS:
+            self._values[fan_in] = noise(count + _OFFSETS, seed=fan_in) / math.sqrt(max(fan_in, 1))
+        self._offset = (self._offset + 997) % _OFFSETS
+        return self._values[fan_in][self._offset : self._offset + count]
+
+
+def _features_of(module: nn.Module) -> tuple[int, int] | None:
+    """Return the input and output features of a linear layer, or None for any other module."""
+    cls = original_class(module)
+    own = vars(module)
+    if is_linear(module) or cls.forward is nn.Linear.forward or package_of(cls.__module__) in QUANTIZERS:
+        if "in_features" in own:
+            return own["in_features"], own["out_features"]
+        if "nf" in own:  # GPT-2's Conv1D
+            return own["nx"], own["nf"]
+    return None

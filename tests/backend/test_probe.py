@@ -1,0 +1,250 @@
+"""The probe is decisive, leaves no trace, and runs again only when the model changes."""
+
+import copy
+import gc
+import inspect
+import textwrap
+import types
+import weakref
+
+import pytest
+import torch
+import transformers
+from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
+from transformers.integrations import sdpa_attention
+from transformers.loss import loss_utils
+
+from customizations import code_of, last_layer
+from decoders import adapted, chats, error, step, with_lora
+from support.causal_models import SIZES, tiny_model
+from support.sync_worker import launch
+from tsugi_kpool import use_backend
+from tsugi_kpool.backend.plan import original_class
+from tsugi_kpool.backend.rewrites import decisions, grants, loss, probe
+
+pytestmark = pytest.mark.filterwarnings("ignore:use_backend")
+LEAN = dict(packing=True, logits=False)
+ALL_REWRITES = dict.fromkeys(("RMSNorm", "gated MLP", "RoPE", "attention"), "")
+
+
+@pytest.fixture(autouse=True)
+def small_tensors_are_rewritten(monkeypatch):
+    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """The results of the probes that have run."""
+    results = []
+    monkeypatch.setattr(decisions, "run_probe", lambda each: results.append(probe.run_probe(each)) or results[-1])
+    return results
+
+
+def compare(model, batch):
+    want, want_gradient = step(model, batch)
+    report = use_backend(model, **LEAN)
+    got, got_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < 2e-5 and error(got_gradient, want_gradient) < 2e-4
+    return report
+
+
+def later_release(function, old, new):
+    """Return an edited function of transformers that still looks like the library's own."""
+    source = textwrap.dedent(inspect.getsource(function))
+    assert old in source
+    names = {}
+    exec(compile(source.replace(old, new), function.__code__.co_filename, "exec"), function.__globals__, names)
+    return names[function.__name__]
+
+
+# ---- decisive --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_verdicts_do_not_depend_on_the_dtype_or_the_weights(dtype):
+    good = adapted(dtype=dtype)
+    fields = dict(is_decoder=True, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    bad = with_lora(transformers.RobertaForCausalLM(transformers.RobertaConfig(**SIZES, **fields)).to(dtype))
+    nn.init.zeros_(bad.get_base_model().roberta.embeddings.position_embeddings.weight)  # until it is trained
+
+    reports = [use_backend(model, **LEAN) for model in (good, bad)]
+    with torch.autocast("cpu", dtype):
+        step(good, chats()), step(bad, chats())
+    assert reports[0].packed_share < 0.5 and reports[0].rewrites == ALL_REWRITES
+    assert "1 not packed: the probe gave a different result" in str(reports[1])
+
+
+@pytest.mark.parametrize(
+    "path, old, new, kind",
+    [
+        ("LlamaRMSNorm.forward", "variance + self", "2 * variance + self", None),
+        ("LlamaMLP.forward", "self.up_proj(x)", "self.up_proj(x).clamp(-7, 7) * 2", "gated MLP"),
+        ("LlamaMLP.forward", "self.up_proj(x)", "self.up_proj(x).clamp(-50, 50)", "gated MLP"),
+        ("rotate_half", "(-x2, x1)", "(x2, -x1)", "RoPE"),
+    ],
+)
+def test_changed_formula_of_a_later_release_is_kept(path, old, new, kind, monkeypatch):
+    """A norm that no kernel equals is still recomputed, with its own code."""
+    model, (*owner, name) = adapted(), path.split(".")
+    holder = code_of(model.get_base_model())
+    holder = getattr(holder, owner[0]) if owner else holder
+    monkeypatch.setattr(holder, name, later_release(getattr(holder, name), old, new))
+
+    report = compare(model, chats())
+    assert report.packed_share < 0.5
+    assert report.rewrites == ALL_REWRITES | ({kind: "the probe gave a different result"} if kind else {})
+
+
+def test_changed_attention_and_loss_of_a_later_release_are_kept(monkeypatch):
+    attention = sdpa_attention.sdpa_attention_forward
+    monkeypatch.setattr(attention, "__code__", later_release(attention, "scale=scaling", "scale=1.0").__code__)
+    changed = later_release(
+        loss_utils.fixed_cross_entropy, "reduction=reduction", "reduction=reduction, label_smoothing=0.1"
+    )
+    monkeypatch.setattr(loss_utils, "fixed_cross_entropy", changed)
+
+    report = compare(adapted(), chats())
+    assert report.rewrites["attention"] == "the probe gave a different result" and report.packed_share < 0.5
+
+
+def test_effect_that_begins_after_many_tokens_is_found(monkeypatch):
+    """Llama 4 scales its queries by their index, but only beyond 8,192."""
+    model = adapted()
+    cls = original_class(last_layer(model.get_base_model()).mlp)
+    scaled = "return down_proj * (1 + torch.arange(x.shape[1]) // 30)[:, None]"
+    monkeypatch.setattr(cls, "forward", later_release(cls.forward, "return down_proj", scaled))
+    assert compare(model, chats()).packed_share == 1
+
+
+@pytest.mark.parametrize("window, is_packed", [(12, False), (24, True)])
+def test_window_that_is_only_in_the_mask_matters_once_a_batch_reaches_it(window, is_packed):
+    model = adapted("gemma3_text", sliding_window=window)
+    last_layer(model.get_base_model()).self_attn.sliding_window = None
+    assert (compare(model, chats()).packed_share < 1) == is_packed
+
+
+def test_kernels_of_the_hub_are_accepted():
+    """kernelize() needs a built kernel, so this calls its last step. The probe must not run the kernel on the CPU."""
+    from kernels._internals.layer.layer import _replace_forward
+
+    model, calls = adapted(), []
+    norm = last_layer(model.get_base_model()).input_layernorm
+    plain = type(norm).forward
+
+    def forward(self, x):
+        calls.append(self)
+        return plain(self, x)
+
+    forward.__qualname__ = "RMSNorm.forward"
+    _replace_forward(norm, type("RMSNorm", (), {"forward": forward}), repo=types.SimpleNamespace(layer_name="RMSNorm"))
+    assert compare(model, chats()).packed_share < 0.5 and calls == [norm] * 2
+
+
+# ---- no trace --------------------------------------------------------------------------------------------------------
+
+
+class Recorder(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.operators = []
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        self.operators.append(operator)
+        return operator(*args, **(kwargs or {}))
+
+
+def test_first_pass_is_like_any_other(probes):
+    """The model draws random numbers, and its RoPE keeps the longest length in a buffer."""
+    rope = dict(rope_type="dynamic", factor=2.0, rope_theta=1e4)
+    model = adapted("mixtral", rope_parameters=rope, max_position_embeddings=16, attention_dropout=0.1)
+    use_backend(model, **LEAN)
+    step(copy.deepcopy(model), chats())  # for the self-test, and other work that a process does once
+    probes.clear()
+
+    def observe():
+        torch.manual_seed(0)
+        with Recorder() as recorder:
+            output, gradient = step(model, chats())
+        return recorder.operators, output.loss, gradient, torch.get_rng_state(), *map(torch.clone, model.buffers())
+
+    with torch.no_grad():  # the frequencies grow before the probe runs
+        model.get_base_model().model.rotary_emb(torch.ones(1), torch.arange(40)[None])
+    first, count = observe(), len(probes)
+    second = observe()
+    assert 0 < count == len(probes)
+    assert first[0] == second[0] and all(map(torch.equal, first[1:], second[1:]))
+
+
+def test_hooks_of_the_user_see_only_real_passes():
+    model, seen = adapted(), []
+    for module in model.modules():
+        module.register_forward_pre_hook(lambda module, inputs: seen.append(module))
+    step(model, chats())
+    want = [*seen]
+    seen.clear()
+
+    use_backend(model, **LEAN)
+    step(model, chats())
+    assert seen == want
+
+
+def sharded_step(rank):
+    from torch.distributed.fsdp import fully_shard
+
+    model = adapted()
+    want = model(**chats()).loss
+    report = use_backend(model, **LEAN)
+    for layer in model.get_base_model().model.layers:
+        fully_shard(layer)
+    fully_shard(model)
+
+    # Only rank 0 has a batch that is worth a probe, so a collective in it would hang.
+    batch = chats() if rank == 0 else {name: chats()[name][:1] for name in ("input_ids", "labels")}
+    output = model(**batch)
+    output.loss.backward()
+    return error(output.loss, want), report.packed_share, output.logits is None, str(report)
+
+
+@pytest.mark.long("starts ranks")
+def test_probe_starts_no_collective():
+    (difference, share, drops_logits, text), other = launch(2, sharded_step, timeout=240)
+    assert difference < 1e-5 and share < 0.5 and drops_logits and other[1:3] == (1, True), text
+
+
+def test_model_is_freed_without_the_garbage_collector():
+    use_backend(model := tiny_model().train(), **LEAN)
+    model(**chats())
+    reference = weakref.ref(model.model.layers[0].mlp)
+    gc.collect()
+    gc.disable()
+    try:
+        del model
+        assert reference() is None
+    finally:
+        gc.enable()
+
+
+# ---- repeated --------------------------------------------------------------------------------------------------------
+
+
+def test_probes_run_once_for_each_state(probes):
+    use_backend(model := adapted(), **LEAN)
+
+    def count_new():
+        probes.clear()
+        step(model, chats())
+        return len(probes)
+
+    assert count_new() == 6 and count_new() == 0  # norm, MLP, RoPE, attention, packing and the head
+    model.eval()
+    assert count_new() > 0
+
+    model.train()
+    use_backend(model, "peft")
+    use_backend(model, **LEAN)
+    assert count_new() == 0
+
+    model.config.attention_dropout = 0.5
+    assert count_new() > 0

@@ -1,0 +1,76 @@
+"""Shrinks the default config of any architecture, and turns on the features that a rewrite could miss."""
+
+import copy
+import re
+
+import torch
+import transformers
+
+_SIZES = {
+    64: """hidden_size d_model n_embd embedding_size word_embed_proj_dim emb_dim embed_dim lru_width
+        input_embedding_size output_embedding_size attention_hidden_size out_hidden_size embedding_dim""",
+    128: """intermediate_size ffn_dim decoder_ffn_dim encoder_ffn_dim n_inner d_inner dff dim_ff ffn_hidden_size
+        intermediate_size_mlp dense_intermediate_size prefix_dense_intermediate_size mamba_d_ssm""",
+    32: """moe_intermediate_size shared_expert_intermediate_size shared_intermediate_size expert_ffn_hidden_size
+        kv_lora_rank q_lora_rank moe_shared_expert_intermediate_size o_lora_rank mamba_d_head mamba_head_dim
+        global_head_dim max_position_embeddings n_positions max_target_positions""",
+    16: """head_dim v_head_dim qk_head_dim d_head dim_head kv_channels swa_head_dim index_head_dim linear_head_dim
+        linear_key_head_dim linear_value_head_dim index_topk""",
+    8: """qk_rope_head_dim qk_nope_head_dim rotary_dim mamba_d_state ssm_state_size state_size mamba_chunk_size
+        chunk_size hidden_size_per_layer_input""",
+    4: """num_attention_heads n_head n_heads num_heads attention_heads decoder_attention_heads encoder_attention_heads
+        num_experts num_local_experts n_routed_experts moe_num_experts mamba_n_heads mamba_num_heads
+        linear_num_value_heads linear_num_heads swa_num_attention_heads index_n_heads num_hidden_layers""",
+    2: """n_layer n_layers num_layers decoder_layers encoder_layers num_key_value_heads num_experts_per_tok moe_topk
+        moe_k depth linear_num_key_heads swa_num_key_value_heads zero_expert_num num_layers_per_stack o_groups
+        eos_token_id""",
+    1: "n_group topk_group n_groups mamba_n_groups first_k_dense_replace bos_token_id decoder_start_token_id",
+    0: "pad_token_id num_kv_shared_layers",
+    256: "vocab_size vocab_size_per_layer_input",
+    0.1: "initializer_range init_std",
+}
+#: Each limit is longer than the probe's batch, and shorter than that of the tests.
+_FEATURES = dict(
+    sliding_window=11, use_sliding_window=True, max_window_layers=2, attention_chunk_size=16, local_attention=22,
+    floor_scale=26, attention_bias=True, mlp_bias=True, use_qk_norm=True, qk_layernorm=True, rms_norm_eps=1e-2,
+    clip_qkv=1.0, final_logit_softcapping=3.0, attn_logit_softcapping=None, logit_scale=0.5, logits_scaling=2.0,
+    residual_multiplier=0.7, embedding_multiplier=1.5, attention_multiplier=0.2, query_pre_attn_scalar=9,
+    scale_attn_by_inverse_layer_idx=True, scale_embedding=True, hidden_act="gelu_pytorch_tanh", norm_topk_prob=True,
+    use_parallel_residual=False,
+)  # fmt: skip
+
+
+def shrunk_model(model_type, with_features):
+    """Return a causal LM without dropout. Some architectures raise, because these sizes do not suit them."""
+    changes = {name: size for size, names in _SIZES.items() for name in names.split()} | {"is_decoder": True}
+    fields = _shrink(
+        transformers.AutoConfig.for_model(model_type).to_dict(), changes | _FEATURES if with_features else changes
+    )
+    config = transformers.AutoConfig.for_model(model_type, **fields)
+    with torch.device("meta"):
+        assert transformers.AutoModelForCausalLM.from_config(copy.deepcopy(config)).num_parameters() < 2e7
+
+    torch.manual_seed(0)
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    for parameter in model.parameters():  # constant norms, biases and gates would hide errors
+        if parameter.is_floating_point() and parameter.numel() and parameter.min() == parameter.max():
+            parameter.data += torch.randn_like(parameter) * (0.2 if parameter.ndim < 2 else 0.05)
+    return model
+
+
+def _shrink(fields, changes):
+    found = {}
+    for name, value in fields.items():
+        if isinstance(value, dict) and name.endswith("config"):
+            found[name] = _shrink(value, changes) | {key: value[key] for key in ["model_type"] if value.get(key)}
+        elif name in changes:
+            found[name] = changes[name]
+        elif re.search("drop|jitter", name) and isinstance(value, float):
+            found[name] = 0.0
+        elif isinstance(value, list) and len(value) == fields.get("num_hidden_layers"):
+            if other := next((each for each in value if each != value[0]), None):
+                found[name] = [value[0], other] * 2
+
+    if "kv_lora_rank" in found:  # latent attention has no grouped queries
+        found |= {"num_key_value_heads": 4} | ({"head_dim": 8} if "head_dim" in found else {})
+    return found
