@@ -74,11 +74,13 @@ def compare(prompts: int, tokens: int) -> Iterator[dict[str, object]]:
     rows = sample(exact, prompts, tokens)
     in_order, shuffled = torch.arange(prompts * GENERATIONS), torch.randperm(prompts * GENERATIONS)
 
-    for name, packing in (("use_backend, regrouped", None), ("packing=False, regrouped", False)):
-        with use_backend(model, packing=packing) as report:
-            yield describe(name, log_probs(model, rows, shuffled), log_probs(model, rows, in_order))
-        assert (report.packed_share < 1) == (packing is None), report
-    yield describe("PEFT, bfloat16 over float32", log_probs(model, rows, in_order), log_probs(exact, rows, in_order))
+    with use_backend(model) as report:
+        yield describe("use_backend, regrouped", log_probs(model, rows, shuffled), log_probs(model, rows, in_order))
+    assert report.packed_share < 1, report
+
+    plain = log_probs(model, rows, in_order)
+    yield describe("PEFT, regrouped", log_probs(model, rows, shuffled), plain)
+    yield describe("PEFT, bfloat16 over float32", plain, log_probs(exact, rows, in_order))
 
 
 def main(arguments: list[str] | None = None) -> None:

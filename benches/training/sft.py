@@ -111,7 +111,7 @@ def run_manual(method: str, folder: str, steps: str) -> None:
     exec(block_with("frameworks.md", f"{method.upper()}Trainer("), names)
 
     report = use_backend(names["trainer"].model)
-    assert report.packed_share < 1 and not report.fallback_calls, report
+    assert report.packed_share < 1 and not report.left_to_peft, report
     names["trainer"].save_model("manual")
 
 

@@ -4,8 +4,10 @@ import pytest
 import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
+from transformers import OPTConfig, OPTForCausalLM
 
-from decoders import adapted, chats, gradient, step
+from decoders import adapted, chats, gradient, step, with_lora
+from support.causal_models import SIZES
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.rewrites import attention
 
@@ -16,7 +18,7 @@ def with_batch_norm():
     return get_peft_model(nn.Sequential(*layers), config)
 
 
-@pytest.mark.parametrize("dtype, low, high", [(torch.float32, 1e-8, 1e-5), (torch.bfloat16, 1e-3, 0.3)])
+@pytest.mark.parametrize("dtype, low, high", [(torch.float32, 1e-8, 1e-4), (torch.bfloat16, 1e-3, 0.3)])
 def test_reports_differences_beside_the_rounding(dtype, low, high, capsys):
     use_backend(model := adapted(dtype=dtype, lora={"lora_dropout": 0.1}), packing=True, logits=False)
     check = check_backend(model, chats())
@@ -52,6 +54,14 @@ def test_model_is_left_as_it_was(backend):
     before = state()
     assert check_backend(model, x).agrees
     assert state()[0] == before[0] and all(map(torch.equal, state()[1], before[1]))
+
+
+def test_dropout_is_off_or_named():
+    check = check_backend(adapted("gpt2", attn_pdrop=0.3, resid_pdrop=0.3), chats())
+    assert check.agrees and check.gradient_rounding < 1e-4 and not check.is_random
+
+    model = with_lora(OPTForCausalLM(OPTConfig(**SIZES, ffn_dim=32, layerdrop=0.01)))
+    assert "The rounding includes the model's dropout" in str(check_backend(model, chats()))
 
 
 def test_batch_without_labels_ignores_its_padding():

@@ -228,3 +228,18 @@ def test_graph_capture_reads_no_tensor_on_the_host(monkeypatch):
         monkeypatch.delattr(f"tsugi_kpool.backend.rewrites.{name}")
     messages = messages_of(lambda: step(model, chats()))
     assert [message.endswith("captured in a CUDA graph") for message in messages] == [True] * 2
+
+
+@pytest.mark.long("traces a whole model")
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("tool", ["compile", "export"])
+def test_traced_model_has_one_graph(tool):
+    model, batch = causal_lm_of(adapted(num_hidden_layers=1)), chats()
+    want = model(**batch).loss
+    use_backend(model, **LEAN)
+    if tool == "compile":
+        traced = torch.compile(model, backend="eager", fullgraph=True)
+    else:
+        traced = torch.export.export(model, (), batch).module()
+    assert error(traced(**batch).loss, want) < 1e-5
+    torch.compiler.reset()

@@ -200,8 +200,8 @@ def sharded_step(rank):
         fully_shard(layer)
     fully_shard(model)
 
-    # Only rank 0 has a batch that is worth a probe, so a collective in it would hang.
-    batch = chats() if rank == 0 else {name: chats()[name][:1] for name in ("input_ids", "labels")}
+    # Only rank 0 probes packing, so a collective in that probe would hang.
+    batch = chats() if rank == 0 else chats() | {"output_hidden_states": True}
     output = model(**batch)
     output.loss.backward()
     return error(output.loss, want), report.packed_share, output.logits is None, str(report)

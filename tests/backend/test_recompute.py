@@ -168,3 +168,5 @@ def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, devic
     expected = {"attention", "rms_norm", "softmax_gradient", *(("rope", "gated") if is_fused else ())}
     assert kernels(model) & {*expected, "rope", "gated"} == (expected if device_kind == "kernels" else set())
     assert not kernels(adapted(model_type))
+    use_backend(model, "peft")
+    assert not kernels(model)

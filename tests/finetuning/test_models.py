@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import peft
@@ -13,7 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from support.causal_models import MULTIMODAL, TEXT, load_own_class, save_model, tiny_model
 from support.chat_models import TEMPLATE, VOCABULARY, byte_tokenizer
-from tsugi_kpool import FinetuneError
+from tsugi_kpool import FinetuneError, use_backend
 from tsugi_kpool.__main__ import main
 
 pytestmark = pytest.mark.long("runs of finetune")
@@ -161,3 +162,13 @@ def test_default_adapter_starts_as_plain_pefts(train, name):
     torch.manual_seed(42)
     plain = peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
     torch.testing.assert_close(load_file("adapter/adapter_model.safetensors"), peft.get_peft_model_state_dict(plain))
+
+
+def test_multimodal_checkpoint_is_packed_and_has_no_logits(train, monkeypatch):
+    reports = []
+    monkeypatch.setattr(
+        "tsugi_kpool.finetuning.model.use_backend",
+        lambda *args, **options: reports.append(use_backend(*args, **options)) or reports[-1],
+    )
+    train_and_compare(train, "gemma3")
+    assert reports[0].packed_share < 1 and re.search(r"logits: (\d+) of \1 passes without them", str(reports[0]))

@@ -23,6 +23,7 @@ import tsugi_kpool
 from support.causal_models import save_model
 from support.manual import blocks_of
 from support.peft_models import tiny_llama
+from tsugi_kpool.backend.plan import IDLE
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -114,7 +115,7 @@ def few(kind, folder, **given):
 
 
 @pytest.fixture
-def offline(tmp_path, monkeypatch, request):
+def offline(tmp_path, monkeypatch, request, precision):
     """Run in a temporary folder with a tiny model and tokenizer, and cap the number of training steps."""
     import transformers
 
@@ -159,7 +160,7 @@ def test_code_block_runs(name, offline, request):
 
     if "use_backend(trainer.model" in block or "packing=True" in block:
         report = tsugi_kpool.use_backend(names["trainer"].model if "trainer" in names else names["model"])
-        assert report.packed_share < 1 and report.fast_calls and not report.fallback_calls, report
+        assert report.packed_share < 1 and report.fast_calls and {*report.fallback_calls} <= IDLE, report
         assert "not packed" not in str(report) and "with all logits" not in str(report), report
 
 

@@ -9,14 +9,19 @@ from dataclasses import dataclass
 import torch
 from peft.tuners.lora import LoraLayer
 from torch import Tensor, nn
+from transformers import PreTrainedModel
 
 from .calls import CALLS, DecoderCalls
 from .report import BackendReport, aligned
 from .rewrites.probe import noise
 from .swap import use_backend
 
-#: A difference agrees up to this multiple of the rounding. One batch measures the rounding only roughly.
-_MARGIN = 4
+#: A difference agrees up to this multiple of the rounding, which one batch measures only roughly.
+_MARGIN = 2
+#: Smaller differences always agree. torch's cross entropy in float32 alone moves GPT-2's gradient by 2e-4.
+_NEGLIGIBLE = 1e-3
+#: The same with the int8 GEMM, whose error exceeds the rounding of float16.
+_NEGLIGIBLE_WITH_INT8 = 0.02
 #: The rounding that ``torch.set_float32_matmul_precision`` allows: that of TF32 and of bfloat16.
 _FLOAT32_EPS = {"tf32": 2**-10, "bf16": 2**-7}
 
@@ -34,6 +39,7 @@ class BackendCheck:
         gradient_rounding: The same for its gradient.
         seconds: The time of a forward and backward pass with this package, after one such pass.
         peft_seconds: The same without it.
+        is_random: Whether the model drew random numbers all the same. The rounding then includes their effect.
         report: What was accelerated in these passes, and why anything else was not.
     """
 
@@ -45,14 +51,17 @@ class BackendCheck:
     gradient_rounding: float
     seconds: float
     peft_seconds: float
+    is_random: bool
     report: BackendReport
 
     @property
     def agrees(self) -> bool:
         """Whether both differences are of the size of the rounding."""
+        uses_int8 = any("int8 GEMM" in layer.kernel for layer in self.report.layers)
+        negligible = _NEGLIGIBLE_WITH_INT8 if uses_int8 else _NEGLIGIBLE
         # Rounding errors can cancel in the loss, which is one number, so the gradient's rounding bounds it too.
-        loss_bound = _MARGIN * max(self.loss_rounding, self.gradient_rounding)
-        return self.loss_difference <= loss_bound and self.gradient_difference <= _MARGIN * self.gradient_rounding
+        bound = _MARGIN * max(self.loss_rounding, self.gradient_rounding) + negligible
+        return self.loss_difference <= bound and self.gradient_difference <= bound
 
     def __str__(self) -> str:
         verdict = "agrees with PEFT up to rounding" if self.agrees else "DIFFERS from PEFT by more than rounding"
@@ -64,7 +73,10 @@ class BackendCheck:
             ("gradient", "", "", f"{self.gradient_difference:.1e}", f"{self.gradient_rounding:.1e}"),
             ("seconds", f"{self.peft_seconds:.3g}", f"{self.seconds:.3g}", f"{speedup:.1f}x speed", ""),
         ]
-        return "\n".join([f"check_backend: tsugi-kpool {verdict}", *aligned([*rows]), str(self.report)])
+        lines = [f"check_backend: tsugi-kpool {verdict}", *aligned([*rows])]
+        if self.is_random:
+            lines.append("  The rounding includes the model's dropout. Call model.eval() for a sharper check.")
+        return "\n".join([*lines, str(self.report)])
 
 
 @dataclass(frozen=True)
@@ -78,14 +90,14 @@ def check_backend(model: nn.Module, batch: Mapping[str, object] | Tensor) -> Bac
     """Run a batch with and without this package, and print how much the loss and the gradients differ.
 
     It uses the options that ``use_backend`` has set on the model, or else the defaults, and takes four forward and
-    backward passes. Dropout layers are off during those. The model's backend, gradients, buffers and modes, and the
-    state of the random generators, stay as they were. Call it before wrapping the model in DDP or passing it to
-    ``attach``, whose hooks would see these passes.
+    backward passes. The layers run in evaluation mode, without dropout. The model's backend, gradients, buffers and
+    modes, and the state of the random generators, stay as they were. Call it before wrapping the model in DDP or
+    passing it to ``attach``, whose hooks would see these passes.
 
     Args:
         model: A module with trainable PEFT LoRA layers.
         batch: The keyword arguments of a call of the model, or its one input tensor, on the model's device. If the
-            model returns no ``loss``, a fixed random weighting of its first output takes that place.
+            model returns no ``loss``, the distance of its first output from a fixed target takes that place.
 
     Returns:
         A :class:`BackendCheck`.
@@ -115,7 +127,10 @@ def check_backend(model: nn.Module, batch: Mapping[str, object] | Tensor) -> Bac
     with _restoring(model), use_backend(model, "peft"):
         with _rounding_differently(model):
             other = _step(model, batch)
+        state = _random_state()
         peft = _step(model, batch)
+        is_random = not all(map(torch.equal, state, _random_state()))
+
         with use_backend(model, packing=options.packing, logits=options.logits) as report:
             _step(model, batch)  # which runs the self-test and the probes
             ours = _step(model, batch)
@@ -131,6 +146,7 @@ def check_backend(model: nn.Module, batch: Mapping[str, object] | Tensor) -> Bac
         gradient_rounding=_gradient_difference(other, peft),
         seconds=ours.seconds,
         peft_seconds=peft.seconds,
+        is_random=is_random,
         report=report,
     )
     print(check)
@@ -169,6 +185,10 @@ def _loss_of(output: object, mask: object) -> Tensor:
     return (first.float() - noise(first.shape[-1]).to(first.device)).square().mean()
 
 
+def _random_state() -> list[Tensor]:
+    return [torch.get_rng_state(), *(torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else ())]
+
+
 def _synchronize() -> None:
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
@@ -189,23 +209,25 @@ def _gradient_difference(step: _Step, peft: _Step) -> float:
 
 @contextlib.contextmanager
 def _restoring(model: nn.Module) -> Iterator[None]:
-    """Turn dropout layers off, and afterwards undo what the passes have changed."""
+    """Turn dropout off, and afterwards undo what the passes have changed."""
     gradients = {parameter: parameter.grad for parameter in model.parameters()}
     # Some modules replace a buffer instead of writing to it, together with a number that describes it.
     buffers = {module: dict(module._buffers) for module in model.modules() if module._buffers}
     attributes = {module: {k: v for k, v in vars(module).items() if type(v) in (int, float)} for module in buffers}
     values = {buffer: buffer.clone() for buffer in model.buffers()}
-    dropouts = [each for each in model.modules() if isinstance(each, nn.modules.dropout._DropoutNd) and each.training]
+    # packing=True, logits=False and gradient checkpointing depend on the modes of these modules.
+    keeps_mode = (each for each in model.modules() if isinstance(each, PreTrainedModel) or _is_checkpointed(each))
+    evaluated = {each for each in model.modules() if each.training}.difference(keeps_mode)
     devices = sorted({parameter.device.index for parameter in gradients if parameter.is_cuda})
 
     try:
-        for dropout in dropouts:
-            dropout.eval()
+        for module in evaluated:
+            module.training = False
         with torch.random.fork_rng(devices):
             yield
     finally:
-        for dropout in dropouts:
-            dropout.train()
+        for module in evaluated:
+            module.training = True
         for parameter, gradient in gradients.items():
             parameter.grad = gradient
         for module, own in buffers.items():
@@ -213,6 +235,10 @@ def _restoring(model: nn.Module) -> Iterator[None]:
             vars(module).update(attributes[module])
         for buffer, value in values.items():
             buffer.data.copy_(value)
+
+
+def _is_checkpointed(module: nn.Module) -> bool:
+    return bool(vars(module).get("gradient_checkpointing"))
 
 
 @contextlib.contextmanager
@@ -227,7 +253,7 @@ def _rounding_differently(model: nn.Module) -> Iterator[None]:
         if values.dtype is torch.float32:
             backend = "mkldnn" if values.is_cpu else "cuda"
             eps = _FLOAT32_EPS.get(torch._C._get_fp32_precision_getter(backend, "matmul"), eps)
-        return values + values.detach() * torch.empty_like(values).uniform_(-eps, eps)
+        return values + values.detach() * torch.empty_like(values).uniform_(-eps / 2, eps / 2)
 
     def hook(module: nn.Module, inputs: object, output: object) -> object:
         if not (isinstance(output, Tensor) and output.is_floating_point()):

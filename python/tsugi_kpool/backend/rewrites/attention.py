@@ -79,7 +79,8 @@ def install() -> None:
 
         states = query, key, value
         is_causal = getattr(module, "is_causal", True) if options.get("is_causal") is None else options["is_causal"]
-        uses_kernel = is_causal and module in granted and _fits_kernel(*states, options)
+        is_accelerated = layout is not None or has_swapped_child(module)  # a grant outlives a switch back to PEFT
+        uses_kernel = is_causal and is_accelerated and module in granted and _fits_kernel(*states, options)
         if layout is not None:
             if not is_causal:  # which ends the probe, so that no real pass gets here
                 raise RuntimeError("a packed batch needs causal attention")

@@ -38,10 +38,7 @@ _OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
 #: The share of the positions from which packing pays for the copies that torch's attention then needs.
 _MIN_SAVING = 0.1
 
-_DISABLED = "packing is False"
-_SAVES_LITTLE = "packing would save too little"
 _GENERATES = "the pass generates with a cache"
-_MAY_READ_PADDING = "the caller may read the outputs of padding; pass packing=True to use_backend"
 REPLICA = "the model is a replica of DataParallel"
 
 
@@ -103,6 +100,8 @@ def decoder_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
 def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: Caller | None) -> ModelOutput:
     forward = functools.partial(original_class(decoder).forward, decoder)
     tokens = tokens_of(inputs)
+    if tokens is None and not vars(decoder).get("_is_replica"):  # a model of images or sound
+        calls.rewrites = decide_decoder(decoder, decoder.device).outcomes
     if type(tokens) is not Tensor or tokens.ndim < 2 or tokens.shape[1] < 2:  # such as a step of generation
         return forward(**inputs)
 
@@ -132,7 +131,7 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
 
 def count_fallback(calls: DecoderCalls, reason: str, positions: int) -> None:
     calls.count(reason, positions)
-    if calls.packing and reason not in (_SAVES_LITTLE, _GENERATES):
+    if calls.packing and reason != _GENERATES:
         calls.warn(f"use_backend: packing=True has no effect: {reason}")
 
 
@@ -142,7 +141,7 @@ def _option(decoder: PreTrainedModel, inputs: Inputs, name: str) -> Any:
 
 def _refuse_call(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> str | None:
     if calls.packing is False:
-        return _DISABLED
+        return "packing is False"
     if is_capturing():
         return "the pass is captured in a CUDA graph"
     if any(inputs.get(name) is not None for name in ("cache", "past_key_values")) and not torch.is_grad_enabled():
@@ -190,8 +189,8 @@ def _plan(
 
     windows = tuple(window for window in decisions.windows if window < batch.real.shape[1])
     layout = batch.layout(device, not decisions.has_dropout, isolated)
-    if not _pays_off(layout, bool(windows), bool(calls.packing)):
-        return _SAVES_LITTLE
+    if not (calls.packing or _pays_off(layout, bool(windows))):
+        return "packing would save too little"
 
     verdict = decisions.packing(decoder, _form_of(decoder, inputs, windows))
     if isinstance(verdict, str):
@@ -207,7 +206,7 @@ def _padding_read(batch: Batch, calls: DecoderCalls, caller: Caller | None) -> n
     if not padding.any():
         return padding
     if not (calls.packing or (caller and caller.hides_the_rest)):
-        return _MAY_READ_PADDING
+        return "the caller may read the outputs of padding; pass packing=True to use_backend"
     if caller is None:
         return np.zeros_like(padding)
 
@@ -231,14 +230,15 @@ def _refuse_batch(decoder: PreTrainedModel, inputs: Inputs, batch: Batch) -> str
     return None
 
 
-def _pays_off(layout: Layout, has_window: bool, is_explicit: bool) -> bool:
-    """A packed pass needs no mask, which joined sequences need, and on the CPU a window as well."""
-    has_kernel = attention.has_kernel(layout.device)
-    if len(layout.sequences) > len(layout.source) or (has_window and has_kernel):
+def _pays_off(layout: Layout, has_window: bool) -> bool:
+    """A packed pass also gains where the padded one needs a mask: for joined sequences, padding or a window."""
+    if len(layout.sequences) > len(layout.source):
         return True
     saving = 1 - len(layout.kept) / layout.source.size
+    if not attention.has_kernel(layout.device):
+        return saving >= _MIN_SAVING
     has_padding = sum(map(len, layout.sequences)) < layout.source.size
-    return (saving > 0 or has_padding) if has_kernel or is_explicit else saving >= _MIN_SAVING
+    return saving > 0 or has_padding or has_window
 
 
 def _form_of(decoder: PreTrainedModel, inputs: Inputs, windows: tuple[int, ...]) -> CallForm:
