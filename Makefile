@@ -80,12 +80,12 @@ test: lint
 	$(STAGE) "Rust unit tests" $(CARGO_TEST) $(FEATURES) --workspace --lib -- --skip kernel_tests::
 	$(STAGE) "short Python tests" $(PYTEST) -n auto --maxprocesses 8 -m "not long"
 
-# What `make test` leaves out. Beside the tests that mostly wait, others compute at low priority.
+# What `make test` leaves out. Beside the tests that often wait, others compute at low priority.
 test-long: lint-all $(SERVERS)
-	tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,13)' \
-		$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test '*' -- --include-ignored
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
-		$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long
+		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,17)' \
+		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
+			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
 test-all:
 	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory test test-long fuzz

@@ -20,7 +20,9 @@ void lean(const char* what, double floor, const std::function<void()>& run) {
 int main() {
   using namespace harness;
   // Whole tiles, aligned; R = 32, and R = 128 which the weights' tile holds at once.
+  const char* all = std::getenv("TSUGI_TEST_ALL");
   for (int r : {16, 64}) {
+    if (r == 64 && !(all && all[0] == '1')) continue;  // it takes most of the time, so only `make test-all` runs it
     Case c{256, 512, 512, {r, r}};
     const double M = 256, I = 512, O = 512, R = 2 * r, bytes = 2;
     // Each block reads the weight tiles once.

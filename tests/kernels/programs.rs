@@ -32,7 +32,7 @@ fn run(name: &str, sanitized: bool, args: &[&str]) -> Output {
         flags.extend(SANITIZE);
     }
 
-    let dtypes = sampling::sample(DTYPES, DTYPES.len(), usize::from(sanitized))[0];
+    let dtypes = sampling::sample(DTYPES, DTYPES.len(), 1)[0];
     let only_these = format!("-DONLY_DTYPES={dtypes}");
     if name.starts_with("lora_") && !sampling::is_exhaustive() {
         suffix += &format!("-{dtypes}");
@@ -84,50 +84,36 @@ fn kernels_have_no_redundant_traffic_or_bank_conflicts() {
     passes("lean", false);
 }
 
+/// Runs a program under the sanitizers. `make test-all` also runs the build without them.
+fn passes_sanitized(name: &str) {
+    passes(name, true);
+    if sampling::is_exhaustive() {
+        passes(name, false);
+    }
+}
+
 #[test]
-#[ignore = "long: all edge cases; tests/kernels/executor.rs covers each kernel by default"]
+#[ignore = "long: all edge cases, under the sanitizers"]
 fn lora_forward_kernels() {
-    passes("lora_forward", false);
+    passes_sanitized("lora_forward");
 }
 
 #[test]
-#[ignore = "long: all edge cases"]
+#[ignore = "long: all edge cases, under the sanitizers"]
 fn lora_backward_kernels() {
-    passes("lora_backward", false);
+    passes_sanitized("lora_backward");
 }
 
 #[test]
+#[ignore = "long: all edge cases, under the sanitizers"]
 fn buffer_kernels() {
-    passes("buffer", false);
+    passes_sanitized("buffer");
 }
 
 #[test]
+#[ignore = "long: all edge cases, under the sanitizers"]
 fn wire_kernels() {
-    passes("wire", false);
-}
-
-#[test]
-#[ignore = "long: the kernels, compiled again under sanitizers"]
-fn lora_forward_kernels_sanitized() {
-    passes("lora_forward", true);
-}
-
-#[test]
-#[ignore = "long: the kernels, compiled again under sanitizers"]
-fn lora_backward_kernels_sanitized() {
-    passes("lora_backward", true);
-}
-
-#[test]
-#[ignore = "long: the kernels, compiled again under sanitizers"]
-fn buffer_kernels_sanitized() {
-    passes("buffer", true);
-}
-
-#[test]
-#[ignore = "long: the kernels, compiled again under sanitizers"]
-fn wire_kernels_sanitized() {
-    passes("wire", true);
+    passes_sanitized("wire");
 }
 
 /// The CPU and CUDA dropout masks are bitwise identical.

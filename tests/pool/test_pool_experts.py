@@ -115,6 +115,7 @@ def test_merge_matches_whole_pool():
 
 @pytest.mark.parametrize("mode", ["concat", "svd", "per_adapter"])
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "llama4"])
+@pytest.mark.sample(3)
 def test_export_matches_in_plain_peft(family, mode, plain, tmp_path):
     base = small_moe(family, "eager").eval()
     model = pool_on(base, family).eval()

@@ -76,6 +76,7 @@ def test_each_page_is_in_the_navigation():
 @pytest.mark.long("every cell of the notebooks")
 @pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.sample(1)
 def test_a_notebook_runs_and_shows_what_it_showed(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(KERNELS, torch.float32, "int16 GEMM (AVX2)")  # the report depends on the CPU

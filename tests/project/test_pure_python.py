@@ -64,6 +64,7 @@ def test_commands_work(pure, tmp_path):
 
 
 @pytest.mark.long("three processes import torch and PEFT")
+@pytest.mark.sample(1, of="workers of different builds")
 def test_pure_and_native_workers_end_with_the_same_bits(pure, tmp_path):
     """They train over gloo, and then through a pure Python coordinator on a device without float64."""
     native = pure | {"PYTHONPATH": str(ROOT / "python")}

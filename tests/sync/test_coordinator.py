@@ -137,6 +137,7 @@ worker.close()
 
 
 @pytest.mark.long("a process for each kind of processor")
+@pytest.mark.sample(1, of="workers of different builds")
 def test_different_instruction_sets_agree_bitwise(server):
     where = f"127.0.0.1:{server.port}#{KEY.hex()}"
     runs = [

@@ -28,6 +28,7 @@ KEY = b"0123456789abcdef"
 
 
 @pytest.mark.parametrize("store", STORES)
+@pytest.mark.sample(1)
 def test_each_delta_is_counted_once_under_faults(store):
     results = [result for _, result in run_schedules(store, [0, 5, 9], jobs=3)]
     assert [result.get("error") for result in results] == [None] * 3

@@ -123,6 +123,7 @@ print(json.dumps(modules))
 
 
 @pytest.mark.long("a new process imports transformers")
+@pytest.mark.exhaustive  # tests/project/test_structure.py checks the same imports in the source
 def test_ordinary_adapter_imports_neither_pools_nor_the_run_log(tmp_path):
     done = subprocess.run([sys.executable, "-c", TRAINING, tmp_path], capture_output=True, text=True, timeout=600)
     assert done.returncode == 0, done.stderr
