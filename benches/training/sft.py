@@ -3,7 +3,8 @@
 All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
-the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands there, with TRL's defaults. Plain PEFT in float32 then evaluates every saved adapter.
+the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, with TRL's learning rate.
+Plain PEFT in float32 then evaluates every saved adapter.
 """
 
 from __future__ import annotations

@@ -1,22 +1,28 @@
 """Which modules of a model may be rewritten, and the methods that their swapped classes get."""
 
+import sys
 from collections.abc import Callable
 
 from torch import nn
 from transformers import PreTrainedModel
-from transformers.loss.loss_utils import LOSS_MAPPING
 
 from ..plan import original_class
 from . import attention, loss, mlp, norm, rope
 from .decoder import decoder_forward, find_decoders
 from .grants import block_forward
 from .model import find_heads, install_on_tuner, model_methods
+from .survey import registered_functions
 
 
 def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
-    """Wrap the libraries' functions, once. Return the model's decoders, and its other modules whose class to swap."""
+    """Wrap the libraries' functions, once. Return the model's decoders, and its other modules whose class to swap.
+
+    Raises:
+        AttributeError, KeyError: If this version of transformers lacks one of those functions.
+    """
+    registered_functions()
     attention.install()
-    loss.install(PreTrainedModel, LOSS_MAPPING["ForCausalLM"])
+    loss.install(PreTrainedModel, sys.modules["transformers.modeling_utils"].LOSS_MAPPING["ForCausalLM"])
     install_on_tuner()
 
     decoders = find_decoders(model)

@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils.other import AuxiliaryTrainingWrapper
 from torch import Tensor, nn
-from transformers import PreTrainedConfig
+from transformers import PretrainedConfig
 
 from ..calls import CALLS
 from ..plan import is_linear, original_class
@@ -123,11 +123,11 @@ class TwinBuilder:
             return self._windows.get(value, value)
         if type(value) in (dict, OrderedDict) and isinstance(value, dict):
             return {key: self._copy(key, item) for key, item in value.items()}
-        if isinstance(value, PreTrainedConfig):
+        if isinstance(value, PretrainedConfig):
             return self._copy_config(value)
         return copy.copy(value) if type(value) in (list, set) else value
 
-    def _copy_config(self, config: PreTrainedConfig) -> object:
+    def _copy_config(self, config: PretrainedConfig) -> object:
         if id(config) not in self._twins:
             twin = self._twins[id(config)] = object.__new__(type(config))
             vars(twin).update({name: self._copy(name, value) for name, value in vars(config).items()})
