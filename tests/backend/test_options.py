@@ -12,7 +12,7 @@ from torch import nn
 from decoders import adapted, chats, device_kind, error, gradient, lora_config, step, with_lora  # noqa: F401
 from loading import WAYS, causal_lm_of
 from support.causal_models import SIZES, tiny_model
-from tsugi_kpool import use_backend
+from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, attach, use_backend
 
 pytestmark = pytest.mark.usefixtures("device_kind")
 LEAN = dict(packing=True, logits=False)
@@ -55,6 +55,27 @@ def test_every_way_to_load_an_adapter_gets_the_fast_path(way, model_type, tmp_pa
     use_backend(model, "peft")
     add_fused_lm_head(causal_lm_of(model))
     assert compare(model, chats() | {"fused_lm_head": True})[1].packed_share < 0.5
+
+
+@pytest.mark.filterwarnings("error:use_backend")
+@pytest.mark.parametrize("kind", ["pool", "attach", "callback"])
+def test_hooks_of_this_package_keep_the_fast_path(kind, tmp_path):
+    config = KPoolLoraConfig(r=2, n_adapters=2, target_modules=["q_proj"])
+    model = get_peft_model(tiny_model(), config).train() if kind == "pool" else adapted()
+    report = use_backend(model, **LEAN)
+
+    if kind == "callback":
+        arguments = transformers.TrainingArguments(tmp_path, max_steps=1, use_cpu=True, save_strategy="no")
+        rows = [{name: chats()[name][row] for name in ("input_ids", "attention_mask", "labels")} for row in range(5)]
+        transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[SyncCallback()]).train()
+    else:
+        optimizer = torch.optim.AdamW(model.parameters())
+        settings = {} if kind == "pool" else {"config": SyncConfig(diagnostics_dir=tmp_path)}
+        with attach(model, optimizer=optimizer, **settings) as sync:
+            with sync.step():
+                model(**chats()).loss.backward()
+            optimizer.step()
+    assert report.packed_share < 0.5 and "logits: 1 of 1 passes without them" in str(report)
 
 
 @pytest.mark.pairwise

@@ -22,7 +22,7 @@ def watched_module(model: nn.Module) -> nn.Module:
 
 
 def loss_modules(model: nn.Module) -> list[nn.Module]:
-    """Return the :func:`watched_module` and PEFT's tuner. With ``logits=False``, only the tuner's output has a loss."""
+    """Return the :func:`watched_module` and PEFT's tuner. With ``logits=False``, only the tuner may see a loss."""
     tuner = next((module for module in model.modules() if isinstance(module, BaseTuner)), None)
     return [model] if tuner is None else [tuner.model, tuner]
 

@@ -27,6 +27,8 @@ _TORCH_LAYERS = (
 )
 #: Hooks of the libraries that treat all tokens alike, by a part of their qualified name.
 _HARMLESS_HOOKS = ("make_inputs_require_grad", "output_capturing_hook", "FSDPState", "_register_group_forward_hooks")
+#: The parts of this package whose hooks only count passes, and read their losses.
+_OBSERVERS = ("tsugi_kpool.handle.", "tsugi_kpool.hf_trainer.", "tsugi_kpool.pool.", "tsugi_kpool.sync.")
 HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 #: Functions on an instance that call its layers, and change no result.
 _WRAPPERS = ("forward", "_old_forward", "_gradient_checkpointing_func")
@@ -66,6 +68,8 @@ def _unwrapped(function: object) -> Iterator[object]:
 
 
 def _origin_of(function: object) -> str:
+    if isinstance(function, MethodType):
+        return _origin_of(function.__func__)
     if isinstance(function, FunctionType):
         name = function.__globals__.get("__name__", "")
         # Some packages edit the source of a function, and execute it in the namespace of its module.
@@ -122,7 +126,8 @@ def patch_of(module: nn.Module) -> str | None:
 
     for hook in hooks_of(module):
         name = getattr(hook, "__qualname__", None) or type(hook).__name__
-        if foreign_origin(hook) or not any(part in name for part in _HARMLESS_HOOKS):
+        is_harmless = _origin_of(hook).startswith(_OBSERVERS) or any(part in name for part in _HARMLESS_HOOKS)
+        if foreign_origin(hook) or not is_harmless:
             return f"has a hook ({name})"
 
     if "forward" in own and not _has_usual_forward(module):
