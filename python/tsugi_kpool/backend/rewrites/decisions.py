@@ -57,6 +57,7 @@ class DecoderDecisions(Decisions):
         outcomes: For each kind of layer that the decoder has, why some are not rewritten, or an empty string.
         windows: The lengths beyond which a layer attends to only a part of a sequence.
         recomputes: Whether the results of norms and activations may be dropped. A hook could edit them unnoticed.
+        no_packing: Why no call can be packed, or None.
         has_dropout: Whether a dropout layer is active. The probe finds the dropout that needs no layer.
     """
 
@@ -69,7 +70,7 @@ class DecoderDecisions(Decisions):
 
         self._no_attention = _refuse_attention(modules[0])
         no_masks = provenance.foreign_function(registered_functions())
-        self._no_packing = (
+        self.no_packing = (
             _refuse_layers(modules[0]) or self._no_attention or no_masks or self._first_foreign(*SHARED_CODE)
         )
         self._grants: dict[int, Grant] = {}
@@ -79,8 +80,8 @@ class DecoderDecisions(Decisions):
 
     def packing(self, decoder: nn.Module, form: CallForm) -> Packing | str:
         """Return how calls of this form can be packed, or why they cannot."""
-        if self._no_packing:
-            return self._no_packing
+        if self.no_packing:
+            return self.no_packing
         return self._probe(form, functools.partial(packing.verify, decoder, form))
 
     def apply(self, modules: list[nn.Module]) -> None:

@@ -180,6 +180,9 @@ def _plan(
     device: torch.device,
 ) -> Layout | str:
     """Return the layout of a batch, or the reason to leave it padded."""
+    if decisions.no_packing:  # before the batch is read, which waits for a GPU
+        return decisions.no_packing
+
     batch = Batch(inputs)
     isolated = _padding_read(batch, calls, caller)
     if isinstance(isolated, str):
