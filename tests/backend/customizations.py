@@ -173,6 +173,7 @@ def checkpointing(model, monkeypatch):
 
 
 #: What the report says about packing after each change. None means that the model is still packed.
+#: Several changes can be combined in this order.
 REASONS = {
     soft_prompt: "SoftPrompt is not a class of transformers, PEFT or torch",
     neftune_forward: "embed_tokens has a forward of its own",
@@ -188,7 +189,6 @@ REASONS = {
     other_activation: None,
     patched_rotation: "rotate_half is replaced by customizations",
     other_epsilon: None,
-    inserted_normalization: "the probe gave a different result",
     mixing_hook: "layers.1.mlp has a hook",
     hook_on_an_adapter: "o_proj.lora_B.default has a hook",
     hook_on_the_decoder: "Model has a hook",
@@ -198,4 +198,5 @@ REASONS = {
     split_over_devices: None,
     trained_norms: None,
     checkpointing: None,
+    inserted_normalization: "the probe gave a different result",
 }
