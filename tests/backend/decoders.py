@@ -7,6 +7,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 
 from support.causal_models import tiny_model
+from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites import attention, grants, loss, mlp, norm, rope, trl_head
 
 
@@ -70,3 +71,13 @@ def step(model, batch):
 
 def error(got, want):
     return float((got.detach().double() - want.detach().double()).norm() / want.detach().double().norm())
+
+
+def compare_step(model, batch, tolerance=2e-5, **options):
+    """Check the loss and the gradient of a step against PEFT's. Return both outputs, PEFT's last, and the report."""
+    want, want_gradient = step(model, batch)
+    report = use_backend(model, **options)
+    got, got_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < tolerance
+    assert error(got_gradient, want_gradient) < 10 * tolerance
+    return got, want, report

@@ -7,7 +7,7 @@ import torch
 import transformers
 from transformers.loss import loss_utils
 
-from decoders import adapted, chats, device_kind, error, gradient, step, with_lora  # noqa: F401
+from decoders import adapted, chats, compare_step, device_kind, error, gradient, step, with_lora  # noqa: F401
 from support.causal_models import MULTIMODAL, SIZES, TEXT
 from tsugi_kpool import adapter_rows, use_backend
 from tsugi_kpool.backend.rewrites import head, trl_head
@@ -21,10 +21,7 @@ def small_chunks(monkeypatch, device_kind):  # noqa: F811
 
 
 def compare(model, batch, tolerance=2e-5):
-    want, want_gradient = step(model, batch)
-    report = use_backend(model, logits=False)
-    got, got_gradient = step(model, batch)
-    assert error(got.loss, want.loss) < tolerance and error(got_gradient, want_gradient) < 10 * tolerance
+    got, _, report = compare_step(model, batch, tolerance, logits=False)
     return got, report
 
 

@@ -9,7 +9,7 @@ from accelerate import Accelerator
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from decoders import adapted, chats, device_kind, error, gradient, lora_config, step, with_lora  # noqa: F401
+from decoders import adapted, chats, compare_step, device_kind, error, gradient, lora_config, step, with_lora  # noqa: F401
 from loading import WAYS, causal_lm_of
 from support.causal_models import SIZES, tiny_model
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, attach, use_backend
@@ -19,10 +19,7 @@ LEAN = dict(packing=True, logits=False)
 
 
 def compare(model, batch, **options):
-    want, want_gradient = step(model, batch)
-    report = use_backend(model, **options)
-    got, got_gradient = step(model, batch)
-    assert error(got.loss, want.loss) < 2e-5 and error(got_gradient, want_gradient) < 2e-4
+    got, _, report = compare_step(model, batch, **options)
     return got, report
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decoders import adapted, chats, device_kind, error, step  # noqa: F401
+from decoders import adapted, chats, compare_step, device_kind, error, step  # noqa: F401
 from support.causal_models import MULTIMODAL, TEXT
 from tsugi_kpool import adapter_rows, use_backend
 from tsugi_kpool.backend.rewrites.layout import Layout
@@ -26,12 +26,9 @@ UNPACKED = {
 
 def compare(model, batch, tolerance=2e-5, **options):
     """Check a step against PEFT's at all real positions, and return the report."""
-    want, want_gradient = step(model, batch)
-    report = use_backend(model, **options)
-    got, got_gradient = step(model, batch)
+    got, want, report = compare_step(model, batch, tolerance, **options)
     real = batch["attention_mask"].bool() if getattr(batch.get("attention_mask"), "ndim", 0) == 2 else ...
-    assert error(got.logits[real], want.logits[real]) < tolerance and error(got.loss, want.loss) < tolerance
-    assert error(got_gradient, want_gradient) < 10 * tolerance
+    assert error(got.logits[real], want.logits[real]) < tolerance
     return report
 
 

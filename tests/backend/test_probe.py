@@ -3,7 +3,10 @@
 import copy
 import gc
 import inspect
+import signal
 import textwrap
+import threading
+import time
 import types
 import weakref
 
@@ -16,12 +19,13 @@ from transformers.integrations import sdpa_attention
 from transformers.loss import loss_utils
 
 from customizations import code_of, last_layer
-from decoders import adapted, chats, error, step, with_lora
+from decoders import adapted, chats, compare_step, error, step, with_lora
 from support.causal_models import SIZES, tiny_model
 from support.sync_worker import launch
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.plan import original_class
 from tsugi_kpool.backend.rewrites import decisions, grants, loss, probe
+from tsugi_kpool.backend.rewrites.probe import run_probe
 
 pytestmark = pytest.mark.filterwarnings("ignore:use_backend")
 LEAN = dict(packing=True, logits=False)
@@ -43,11 +47,7 @@ def probes(monkeypatch):
 
 
 def compare(model, batch):
-    want, want_gradient = step(model, batch)
-    report = use_backend(model, **LEAN)
-    got, got_gradient = step(model, batch)
-    assert error(got.loss, want.loss) < 2e-5 and error(got_gradient, want_gradient) < 2e-4
-    return report
+    return compare_step(model, batch, **LEAN)[2]
 
 
 def later_release(function, old, new):
@@ -248,3 +248,26 @@ def test_probes_run_once_for_each_state(probes):
 
     model.config.attention_dropout = 0.5
     assert count_new() > 0
+
+
+def test_an_interrupt_during_a_probe_leaves_the_random_state_and_the_settings():
+    interrupted = threading.Event()
+
+    def interrupt(*_):
+        interrupted.set()
+        raise KeyboardInterrupt
+
+    def probe():
+        time.sleep(0.1)  # until the caller waits
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        interrupted.wait()
+        time.sleep(0.1)
+        torch.rand(4)
+
+    state, previous = torch.get_rng_state(), signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            run_probe(probe)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert torch.equal(torch.get_rng_state(), state) and torch.backends.mkldnn.enabled

@@ -28,7 +28,8 @@ def run_probe(probe: Callable[[], T]) -> T | str:
 
     A new thread has none of the caller's autocast, grad mode, default device, dispatch modes or saved-tensor hooks.
     """
-    with ThreadPoolExecutor(1, "tsugi-probe") as thread, _exact_kernels(), torch.random.fork_rng(devices=[]):
+    # After an interrupt, the thread ends before the settings and the random state are restored.
+    with _exact_kernels(), torch.random.fork_rng(devices=[]), ThreadPoolExecutor(1, "tsugi-probe") as thread:
         try:
             return thread.submit(probe).result()
         except Mismatch as mismatch:
