@@ -35,6 +35,7 @@ nav:
   - Guides:
       - getting-started.md
       - train.md
+      - labels.md
       - data.md
       - layers.md
       - distributed.md

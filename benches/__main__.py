@@ -13,6 +13,7 @@ PYTHON = {
     "step": "training.step",
     "precision": "training.precision",
     "sft": "training.sft",
+    "tasks": "training.tasks",
     "probe": "training.probe",
     "regroup": "training.regroup",
     "memory": "training.memory",

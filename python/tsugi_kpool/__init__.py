@@ -1,6 +1,7 @@
 """Faster LoRA layers and low-bandwidth distributed fine-tuning for Hugging Face PEFT.
 
 - ``finetune(FinetuneConfig(model, data))`` trains an adapter on a table or on conversations, like ``tsugi-kpool train``.
+- ``predict(model, data)`` answers new rows with the result.
 - ``use_backend(model)`` runs a PEFT model's LoRA layers on the fused kernels in :mod:`tsugi_kpool.ops`.
 - ``check_backend(model, batch)`` compares a batch's loss and gradients with and without them.
 - ``attach`` and ``SyncCallback`` train an ordinary adapter on several processes with local SGD, configured by ``SyncConfig``.
@@ -24,6 +25,8 @@ _HOMES = {
     ".handle.base": "AggregationDecision Pool",
     ".data.report": "DataError",
     ".finetuning.api": "finetune",
+    ".finetuning.metrics": "Metrics",
+    ".finetuning.prediction": "predict",
     ".finetuning.result": "FinetuneResult",
     ".finetuning.config": "FinetuneConfig",
     ".finetuning.errors": "FinetuneError",
@@ -55,6 +58,7 @@ __all__ = [
     "KPoolCallback",
     "KPoolLoraConfig",
     "LayerReport",
+    "Metrics",
     "NonFiniteError",
     "Pool",
     "Run",
@@ -78,6 +82,7 @@ __all__ = [
     "plesio_shutdown",
     "post_backward_step",
     "pre_forward_step",
+    "predict",
     "recommend_buffer_convergence_eps",
     "reference",
     "use_backend",

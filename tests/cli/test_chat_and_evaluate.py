@@ -70,7 +70,9 @@ def test_evaluate_gives_the_loss_and_the_failures(capsys):
         evaluate(capsys, m, "rows.jsonl", "--dtype", "float32") for m in ("adapter", "adapter/merged", "base")
     )
     assert (adapter["reproduced"], adapter["answers"], adapter["failures"]) == (3, 4, [FAILURE])
-    assert merged == adapter | {"loss": pytest.approx(adapter["loss"], rel=1e-3)} and base["reproduced"] == 0
+    assert (merged["failures"], merged["loss"]) == ([FAILURE], pytest.approx(adapter["loss"], rel=1e-3))
+    assert base["reproduced"] == base["trained_rows"] == 0 and list(base["scores"]) == ["model", "baseline"]
+    assert (adapter["trained_rows"], adapter["scores"]["model"]["answers"], len(adapter["scores"])) == (2, 1, 3)
     model, tokenizer = (
         peft.AutoPeftModelForCausalLM.from_pretrained("adapter"),
         transformers.AutoTokenizer.from_pretrained("adapter"),
@@ -113,7 +115,8 @@ def test_evaluate_asks_a_server(capsys):
             assert main(["evaluate", url, "rows.jsonl"]) == 1 and "other, shop:latest" in capsys.readouterr().err
         finally:
             server.shutdown()
-    assert found == {"reproduced": 3, "loss": None, "answers": 4, "failures": [FAILURE]}
+    assert found.items() >= {"reproduced": 3, "loss": None, "answers": 4, "failures": [FAILURE]}.items()
+    assert found["scores"]["model"]["accuracy"] == 0.75
     assert (
         main(["evaluate", "shop", "rows.jsonl", "--against", url]) == 1 and "did not respond" in capsys.readouterr().err
     )

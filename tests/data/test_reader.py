@@ -228,7 +228,7 @@ def with_answer(**fields) -> dict:
         ({"question": "a", "answer": " \n\u200b "}, "empty answer"),
         ({"question": "a", "answer": None}, "empty answer"),
         ({"question": "", "answer": "b"}, "empty question"),
-        ({"instruction": "", "input": "a", "output": "b"}, "empty question"),
+        ({"instruction": "", "input": "", "output": "b"}, "empty question"),
         (chat("a", "", "c", "d"), "empty answer"),
         (chat("a", system="S"), "no assistant turn"),
         ({"messages": None}, "no assistant turn"),

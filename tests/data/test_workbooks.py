@@ -59,6 +59,31 @@ def test_visible_sheets_with_known_columns_are_read(tmp_path):
         (datetime.datetime(2024, 3, 9), "2024-03-09"),
         (datetime.time(8, 45), "08:45"),
         (True, "TRUE"),
+        ((15, '0"%"'), "15%"),
+        ((7.5, r"0.0\%"), "7.5%"),
+        ((0.125, "0.##%"), "12.5%"),
+        ((0.125, "0%"), "13%"),
+        ((2.5, '0" kg"'), "3 kg"),
+        ((1.005, "$0.00"), "$1.01"),
+        ((1500, '#,###" €"'), "1,500 €"),
+        ((1234567.891, "#,##0.0"), "1,234,567.9"),
+        ((0.5, "#.00"), ".50"),
+        ((1250000, '0.00,,"M"'), "1.25M"),
+        ((1250000, '#,##0,"k"'), "1,250k"),
+        ((1230456, "0000-0000"), "0123-0456"),
+        ((12, 'General" kg"'), "12 kg"),
+        ((12, "@"), "12"),
+        ((-0.001, "0.00"), "0.00"),
+        ((-1234, "#,##0_);[Red](#,##0)"), "(1,234)"),
+        ((0, '0;-0;"free"'), "free"),
+        ((0, '_("$"* #,##0.00_);_("$"* \\(#,##0.00\\);_("$"* "-"??_);_(@_)'), "$-"),
+        ((5550100, "[<=9999999]###-####;(###) ###-####"), "555-0100"),
+        ((2125550100, "[<=9999999]###-####;(###) ###-####"), "(212) 555-0100"),
+        ((0.00012345, "0.00E+00"), "1.23E-04"),
+        ((99999, "0.0E+0"), "1.0E+5"),
+        ((datetime.timedelta(hours=37.5), "[h]:mm"), "37:30"),
+        ((datetime.timedelta(seconds=3725), "[mm]:ss"), "62:05"),
+        ("one_x000D_\ntwo", "one\ntwo"),
     ],
 )
 def test_values(tmp_path, cell, text):
@@ -70,3 +95,22 @@ def test_sheet_without_a_header(tmp_path):
     assert pairs == [("When do you open?", "At nine."), ("Why?", "Because.")] and "no header" in remarks
     with pytest.raises(DataError, match="row 1: unknown layout: found 'Frage', 'Antwort'"):
         read(tmp_path / "a.xlsx", only=[["Frage", "Antwort"], ["a", "b"]])
+
+
+def test_unknown_format_is_reported(tmp_path):
+    pairs, remarks = read(tmp_path / "a.xlsx", only=[["question", "answer"], ["a", (0.5, "# ?/?")]])
+    assert pairs == [("a", "0.5")] and "the number format '# ?/?' is not understood" in remarks
+
+
+def test_merged_cell_serves_all_its_rows_except_in_a_begun_run(tmp_path):
+    workbook = openpyxl.Workbook()
+    for row in [["Our FAQ"], ["question", "answer"], ["a", 2.5], ["b"], [], ["c"]]:
+        workbook.active.append(row)
+    workbook.active["B3"].number_format = "0"
+    workbook.active.merge_cells("A1:B1")
+    workbook.active.merge_cells("B3:B5")
+    workbook.save(tmp_path / "a.xlsx")
+
+    for is_legacy, expected in [(False, [["a", "3"], ["b", "3"]]), (True, [["a", "2"]])]:
+        examples = read_examples(tmp_path / "a.xlsx", Report(), is_legacy=is_legacy)
+        assert [[message["content"] for message in example["messages"]] for _, example in examples] == expected

@@ -45,10 +45,10 @@ def test_returns_a_result_and_leaves_no_trace(train, capfd):
     capfd.readouterr()
     rows = [*facts(16), {"question": "Empty?", "answer": ""}]
     result = train(
-        data=rows, max_steps=25, eval_data=facts(4), on_evaluate=lambda *_, metrics, **__: logs.append(metrics)
+        data=rows, max_steps=40, eval_data=facts(20)[16:], on_evaluate=lambda *_, metrics, **__: logs.append(metrics)
     )
     assert capfd.readouterr() == ("", "") and process_state() == before
-    assert (result.out, result.steps, list(result.loss)) == (Path("adapter"), 25, [*range(1, 26)])
+    assert (result.out, result.steps, list(result.loss)) == (Path("adapter"), 40, [*range(1, 41)])
     assert logs == [{"eval_loss": loss} for loss in result.held_out_loss.values()] and logs[-1]["eval_loss"] < 3
     assert (result.reproduced_before, result.reproduced, result.answers) == (0, 16, 16)
     assert result.warnings == ["skipped 1 row: empty answer (row 17)"]
@@ -95,19 +95,22 @@ def test_bad_data_raises_a_value_error(train):
         train(data=[*facts(1), {"question": "Why?"}])
 
 
-@pytest.mark.parametrize(("rows", "expected"), [(20, (2e-3, 34, 0)), (600, (6.6e-4, 1.388, 0.05))])
-def test_defaults_follow_the_amount_of_data(train, rows, expected):
+@pytest.mark.parametrize(
+    ("rows", "fields", "expected"),
+    [
+        (20, {}, (2e-3, 34, 0)),
+        (300, {}, (2e-3, 15, 0)),
+        (600, {"goal": "generalize"}, (6.6e-4, 1.388, 0.05)),
+        (600, {"run_format": 2}, (6.6e-4, 1.388, 0.05)),
+    ],
+)
+def test_defaults_follow_the_goal_and_the_amount_of_data(train, rows, fields, expected):
     def stop(args, state, control, **_):
         control.should_training_stop = True
 
-    result = train(data=facts(rows), learning_rate=None, max_steps=None, on_step_end=stop)
+    result = train(data=facts(rows), learning_rate=None, max_steps=None, on_step_end=stop, **fields)
     assert (result.config.learning_rate, result.config.num_train_epochs, result.config.eval_fraction) == expected
-    assert result.steps == 1 and result.answers == min(rows, 32)
-
-
-def test_default_learning_rate_falls_with_the_width():
-    assert [defaults.learning_rate(width, True) for width in (576, 960, 4096, 8192)] == [2e-3, 1.3e-3, 4.3e-4, 2.5e-4]
-    assert [defaults.learning_rate(width, False) for width in (576, 4096)] == [6.6e-4, 2e-4]
+    assert result.steps == 1 and result.answers == (32 if fields else rows)
 
 
 def test_failed_answers_are_listed_with_advice(train, capsys):
@@ -141,7 +144,7 @@ def test_identity_does_not_depend_on_the_date(train, monkeypatch):
 def test_adapter_continues_on_new_data(train):
     train(max_steps=25, lora_r=8)
     first, rows = weights(), [{"question": "Who?", "answer": "Me."}, *facts(3)]
-    result = train("adapter", rows, out="second", max_steps=30, merge=True)
+    result = train("adapter", rows, out="second", max_steps=50, merge=True)
     assert (result.reproduced_before, result.reproduced) == (3, 4)
     assert {key: value.shape for key, value in weights("second").items()} == {k: v.shape for k, v in first.items()}
     with pytest.raises(FinetuneError, match="keeps its own settings. Remove --lora-r"):
@@ -292,7 +295,7 @@ def test_failure_before_the_checkpoint_is_loaded_keeps_the_adapter(train, monkey
     torch.testing.assert_close(weights(), trained)
 
 
-def test_chat_logs_are_a_small_table_only_up_to_200_rows():
+def test_format_2_memorizes_chat_logs_only_up_to_200_rows():
     assert [defaults.is_small_table(rows, 9000, False) for rows in (200, 201)] == [True, False]
     assert [defaults.is_small_table(500, tokens, True) for tokens in (20_000, 20_001)] == [True, False]
 

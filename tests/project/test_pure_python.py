@@ -19,7 +19,7 @@ from installed import coordinator
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 #: Of the files that modules read from their own folder.
-DATA_SUFFIXES = (".css", ".csv", ".html", ".ini", ".jinja", ".json", ".md", ".mplstyle")
+DATA_SUFFIXES = (".css", ".csv", ".html", ".ini", ".jinja", ".json", ".md", ".mplstyle", ".txt")
 TIMEOUT_S = 900
 
 

@@ -20,11 +20,14 @@ def main(options: argparse.Namespace) -> int:
     if not (is_interactive or message.strip()):
         raise CommandError("the message is empty. Pass one as an argument, or on standard input")
     with console.capturing():
-        from ..finetuning.model import fast_matmuls, load_for_inference
+        from ..finetuning.model import fast_matmuls, find_device, load_base, load_for_inference
         from ..finetuning.source import open_model
 
         source = open_model(config)
-        model, description = load_for_inference(source, config)
+        if source.is_encoder:
+            raise CommandError(f"{config.model} is an encoder, which gives labels. Use `tsugi-kpool predict`")
+        model, description = load_for_inference(load_base(source, config, find_device(config)), source, config)
+        source.add_stops(source.stops)
         conversation = Conversation(model, source, options, console)
         if is_interactive:
             console.say("model", description)
@@ -58,6 +61,7 @@ class Conversation:
         system = settings.get("system") if options.system is None else options.system
         self._system = [{"role": "system", "content": system}] if system else []
         self._variables = THINKING if settings.get("enable_thinking") else {}
+        self._tools = {"tools": settings["tools"]} if settings.get("tools") else {}
         self.turns: list[dict[str, str]] = []
 
     def answer(self, text: str) -> None:
@@ -91,9 +95,9 @@ class Conversation:
 
     def _prompt(self, question: dict[str, str]) -> list[int]:
         messages = [*self._system, *self.turns, question]
-        self._template.prepare_for({"messages": messages})
+        self._template.prepare_for({"messages": messages} | self._tools)
         try:
-            text = self._template.render(messages, None, True, **self._variables)
+            text = self._template.render(messages, self._tools.get("tools"), True, **self._variables)
         except Exception as error:  # a template is a program, and can raise anything
             raise CommandError(
                 f"the chat template failed: {first_line(error)}. Pass another with --chat-template"

@@ -1,4 +1,4 @@
-"""``tsugi-kpool evaluate``: the loss of a local model and the answers that it reproduces, or those of a server."""
+"""``tsugi-kpool evaluate``: the scores of a local model or a server, beside the untrained model and a baseline."""
 
 import argparse
 import dataclasses
@@ -6,16 +6,20 @@ import json
 import re
 import sys
 from collections.abc import Iterable
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 from ..data import Example
 from ..data.layouts import trained_turns
-from ..data.report import shorten
+from ..data.report import counted, shorten
 from ..data.values import as_json, parsed
+from ..finetuning import unseen
 from ..finetuning.config import FinetuneConfig
 from ..finetuning.console import Console
 from ..finetuning.dataset import Examples, read_data
-from ..finetuning.score import Failure, Score, question_of, sample_rows, text_of
+from ..finetuning.goal import read_content
+from ..finetuning.metrics import Kind, Metrics
+from ..finetuning.score import Failure, Score, pairs_of, sample_rows, text_of
 from .client import Client
 from .common import CommandError
 from .finetuning import config_from, explained
@@ -24,21 +28,56 @@ _SHOWN = 3
 Rows = Iterable[tuple[str, Example]]
 
 
+class _Rows(NamedTuple):
+    """The numbers of the rows to evaluate, by whether the model was trained on them."""
+
+    unseen: list[int]
+    trained: list[int]
+
+
+class _Result(NamedTuple):
+    #: The score of all rows, and the metrics of the unseen ones.
+    score: Score
+    kind: Kind
+    scores: dict[str, Metrics]
+
+
 @explained
 def main(options: argparse.Namespace) -> int:
     config, console = config_from(options), Console(file=sys.stderr if options.json else None)
+    if "dataset_train_split" not in options and Path(options.data).expanduser().is_dir():
+        config = dataclasses.replace(config, dataset_train_split="test")
     examples, _ = read_data(config, console)
-    chosen = sample_rows(range(examples.count), options.max_rows) if options.max_rows else range(examples.count)
-    rows = console.counting(examples.select(chosen), "evaluating")
+
+    known, rows = unseen.TrainedRows.beside(options.model), _Rows([], [])
+    for row in sorted(sample_rows(range(examples.count), options.max_rows or examples.count)):
+        (rows.trained if known and examples.row(row)[1] in known else rows.unseen).append(row)
+
     if options.against or re.match("https?://", options.model):
-        if examples.texts == examples.count:
-            raise CommandError(f"{examples.name} has no questions to ask a server. Evaluate a local model for its loss")
-        score = _ask_server(options.against or options.model, options.model if options.against else None, rows, console)
+        result = _score_server(options, examples, rows, known, console)
     else:
-        score = _ask_model(config, examples, rows, console)
+        result = _score_model(config, examples, rows, known, console)
     if options.json:
-        print(json.dumps({"reproduced": score.reproduced} | dataclasses.asdict(score), ensure_ascii=False))
-        return 0
+        print(json.dumps(_as_json(result, rows), ensure_ascii=False))
+    else:
+        _show(result, rows, console)
+    return 0
+
+
+def _as_json(result: _Result, rows: _Rows) -> dict[str, object]:
+    score = result.score
+    return {
+        "reproduced": score.reproduced,
+        "loss": score.loss,
+        "answers": score.answers,
+        "failures": [*map(dataclasses.asdict, score.failures)],
+        "trained_rows": len(rows.trained),
+        "scores": {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()},
+    }
+
+
+def _show(result: _Result, rows: _Rows, console: Console) -> None:
+    score = result.score
     for failure in score.failures[:_SHOWN]:
         console.say("wrong", f"{failure.where}: {shorten(failure.question.strip(), 200)}")
         console.say("expected", shorten(failure.expected.strip(), 200))
@@ -48,32 +87,69 @@ def main(options: argparse.Namespace) -> int:
     if score.answers:
         more = "; --json lists all others" * (len(score.failures) > _SHOWN)
         console.say("answers", f"{score.reproduced} of {score.answers} reproduced{more}")
-    return 0
+
+    if rows.trained:
+        total = counted(len(rows.trained) + len(rows.unseen), "row")
+        console.say("trained", f"the model was trained on {len(rows.trained):,} of these {total}")
+    if result.scores:
+        unseen.show(result.scores, result.kind, console, "unseen" if rows.trained else "scores")
+    if winner := unseen.winner(result.scores):
+        console.say("note", f"the model scores below this one: {winner.name}")
 
 
-def _ask_model(config: FinetuneConfig, examples: Examples, rows: Rows, console: Console) -> Score:
+def _score_model(
+    config: FinetuneConfig, examples: Examples, rows: _Rows, known: unseen.TrainedRows | None, console: Console
+) -> _Result:
     with console.capturing():
-        from ..data.tokens import Encoder
-        from ..finetuning.answers import Examiner
-        from ..finetuning.model import fast_matmuls, load_for_inference, unlearned_tokens
+        from ..finetuning.model import fast_matmuls, find_device, load_for_inference
         from ..finetuning.source import open_model
+        from ..finetuning.tasks import task_for
 
         source = open_model(config)
-        model, description = load_for_inference(source, config)
+        if examples.texts < examples.count:
+            source.fit_conversations(config)
+        task = task_for(source, examples.report)
+        model, description = load_for_inference(task.load(config, find_device(config)), source, config)
         console.say("model", description)
-        unlearned = unlearned_tokens(model, source.tokenizer, source.stops)  # training has avoided them
-        unlearned = set() if unlearned >= set(source.stops) else unlearned
-        encoder = Encoder(source.tokenizer, source.max_length, examples.report, source.stops, unlearned)
+
+        kind = "labels" if task.labels else known.kind if known else read_content(examples).kind
+        max_tokens, generated = config.micro_batch_tokens, unseen.generated_for(kind, _SHOWN)
         with fast_matmuls():
-            score = Examiner(model, encoder, source.stop_ids, config.micro_batch_tokens).score(rows, _SHOWN)
-    console.warn(*examples.report.pop_remarks())
-    if score.loss is None:
-        raise CommandError(f"{examples.name} has no answer within {source.max_length} tokens: raise --max-length")
-    return score
+            new, old = (
+                task.score(model, console.progress(examples.select(part), len(part), "scoring"), max_tokens, generated)
+                for part in rows
+            )
+            console.warn(*examples.report.pop_remarks())
+            if not (new.tokens or old.tokens or new.answers):
+                raise CommandError(
+                    f"{examples.name} has no answer within {source.max_length} tokens: raise --max-length"
+                )
+
+            conversations = [row for row in examples.select(rows.unseen) if "messages" in row[1]]
+            scores = unseen.compare(task, model, conversations, new, kind, known.pairs if known else (), max_tokens)
+    return _Result(new + old, kind, scores)
 
 
-def _ask_server(url: str, name: str | None, rows: Rows, console: Console) -> Score:
-    client, score = Client(url, name or ""), Score()
+def _score_server(
+    options: argparse.Namespace, examples: Examples, rows: _Rows, known: unseen.TrainedRows | None, console: Console
+) -> _Result:
+    if examples.texts == examples.count:
+        raise CommandError(f"{examples.name} has no questions to ask a server. Evaluate a local model for its loss")
+    client, model = _connect(options.against or options.model, options.model if options.against else None, console)
+    new, old = (
+        _ask_server(client, model, console.progress(examples.select(part), len(part), "asking")) for part in rows
+    )
+
+    kind, scores = known.kind if known else read_content(examples).kind, {}
+    if new.answers:
+        scores["model"] = unseen.metrics_of("this model", kind, new)
+        scores["baseline"] = unseen.best_baseline(kind, known.pairs if known else (), new.pairs)
+    return _Result(new + old, kind, scores)
+
+
+def _connect(url: str, name: str | None, console: Console) -> tuple[Client, str]:
+    """Return the client, and the server's name of the model."""
+    client = Client(url, name or "")
     names = [each for each in client.models if name in (each, each.removesuffix(":latest"))]
     if not names and len(client.models) > 1:
         listed = ", ".join(client.models)
@@ -82,15 +158,18 @@ def _ask_server(url: str, name: str | None, rows: Rows, console: Console) -> Sco
     console.say("server", f"{model} at {client.url}")
     if name and not names and client.models:
         console.warn(f"the server has no model {name}, so its only model, {model}, is asked")
+    return client, model
+
+
+def _ask_server(client: Client, model: str, rows: Rows) -> Score:
+    score = Score()
     for where, example in rows:
         messages = example.get("messages", [])
-        for index in trained_turns(messages):
-            expected = text_of(messages[index])
+        for index, pair in zip(trained_turns(messages), pairs_of(example)):
             most = len(json.dumps(messages[index], ensure_ascii=False).encode()) + 16  # a token has at least one byte
             answer = text_of(_parsed(client.reply(model, _spelled(messages[:index]), example.get("tools"), most)))
-            score.answers += 1
-            if _final(answer) != _final(expected):
-                score.failures.append(Failure(where, question_of(messages, index), expected, answer.strip()))
+            is_right = _final(answer) == _final(pair.answer)
+            score.add(pair, None if is_right else Failure(where, pair.question, pair.answer, answer.strip()))
     return score
 
 

@@ -57,7 +57,8 @@ def write_model(options: argparse.Namespace) -> int:
         print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding}))
     hint = "\ncompare the loss of both with `tsugi-kpool evaluate`, or pass --dtype float32" * (rounding > 0.25)
     console.say("merged", f"{options.folder}\nrounding changed the adapter's update by {rounding:.0%}{hint}")
-    console.say("next", "\n".join(ollama_commands(options.folder)), wrap=False)
+    if (options.folder / "Modelfile").exists():
+        console.say("next", "\n".join(ollama_commands(options.folder)), wrap=False)
     return 0
 
 

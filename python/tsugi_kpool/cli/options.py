@@ -42,6 +42,13 @@ class VersionAction(argparse.Action):
         parser.exit()
 
 
+class MergeAction(argparse.Action):
+    """Adds the keys of a repeated option to those that it has already."""
+
+    def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: Any, *_: object) -> None:
+        setattr(namespace, self.dest, getattr(namespace, self.dest, {}) | values)
+
+
 def make_parser() -> argparse.ArgumentParser:
     prose = configparser.ConfigParser(interpolation=None)
     prose.read_string(Path(__file__).with_name("help.ini").read_text(encoding="utf-8"))
@@ -88,8 +95,10 @@ def add_config_options(parser: argparse.ArgumentParser, names: Sequence[str] = (
         else:
             more |= {"type": option.read, "choices": option.choices, "metavar": option.metavar}
             more |= {"nargs": "+"} if isinstance(field.default, tuple) else {}
+            more |= {"action": MergeAction} if field.name == "columns" else {}
         default = " ".join(field.default) if isinstance(field.default, tuple) else field.default
-        shown = "" if default is None or default is False or default == "" else f" (default: {default})"
+        is_shown = not (default is None or default is False or default == "" or "(default" in option.help)
+        shown = f" (default: {default})" * is_shown
         title = "" if names else option.group
         group = groups[title] = groups.get(title) or parser.add_argument_group(title)
         group.add_argument(flag, help=(option.help + shown).replace("%", "%%"), **more)
@@ -125,6 +134,14 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", metavar="URL")
     parser.add_argument("--max-rows", type=positive, metavar="N")
     parser.add_argument("--json", action="store_true")
+    add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
+
+
+def add_predict(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("model", metavar="MODEL")
+    parser.add_argument("data", metavar="DATA")
+    parser.add_argument("--out", dest="file", type=Path, metavar="FILE")
+    parser.add_argument("--max-new-tokens", type=positive, default=256, metavar="N")
     add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
 
 

@@ -1,11 +1,15 @@
 """Recognize the layout of a row from the names of its columns."""
 
 import functools
-import re
-import unicodedata
+import shlex
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from .report import DataError, shorten
+from .fields import Field, Reference, UnknownLayout, chosen_fields, listed, normalize
+from .report import DataError
+from .spreadsheets import FAILURE_COLUMNS
+
+__all__ = ["NAMES", "Columns", "InputColumns", "Layout", "UnknownLayout", "normalize"]
 
 #: The column names of each field. The second group counts only if the row has no name from the first.
 NAMES = {
@@ -19,90 +23,240 @@ NAMES = {
     "reasoning": ("", ""),
     "text": ("text", ""),
 }
+#: A third group, which the runs of earlier releases do not have.
+_LATER = {
+    "messages": "contents",
+    "context": "passage story body paragraph article",
+    "system": "systeminstruction system_instruction",
+    "tools": "toolconfig tool_config",
+}
 #: Names that count only if the row has no layout without them.
 _LAST_RESORT = {
     "question": "q questions instructions prompts queries inputs",
     "answer": "a answers outputs completions responses replies",
     "text": "texts",
 }
-_EXPECTED = "messages, conversations, instruction/output, prompt/completion, question/answer or text"
+#: The inputs of a task, and what it predicts from them. The first group that a row has counts.
+_INPUTS = ("text", "texts sentence utterance review review_text comment comment_text tweet sms", "message content body")
+_DOCUMENTS = ("dialogue article document",)
+_PAIRS = [("premise", "hypothesis"), ("sentence1", "sentence2"), ("text1", "text2"), ("question1", "question2")]
+_LABELS = (
+    "label_text label_name",
+    "label labels",
+    "category categories class intent intents sentiment emotion polarity topic tag tags target",
+)
+_REWRITES = ("summary highlights translation",)
+_EXPECTED = "messages, conversations, instruction/output, prompt/completion, question/answer, text/label or text"
+_CONVERSATION = ("messages", "system", "tools")
+_PROMPT = ("question", "context", "system", "history", "tools")
+
+#: The columns that could be each field.
+Candidates = dict[str, list[Field]]
 
 
-class UnknownLayout(DataError):
-    """The columns match no layout."""
+class Layout(NamedTuple):
+    fields: dict[str, Field]
+    #: The names of the columns that define it, such as "question/answer".
+    name: str
+    #: Whether the name of its answer column says that the answers are labels.
+    has_labels: bool = False
+    #: How to read the same columns in another way.
+    note: str = ""
 
-
-@functools.lru_cache(1024)
-def normalize(name: str) -> str:
-    """Make a column name or a role independent of letter case, spacing and surrounding punctuation."""
-    return "_".join(re.findall(r"[^\W_]+", unicodedata.normalize("NFKC", name).casefold()))
+    @property
+    def columns(self) -> set[int]:
+        return {column for field in self.fields.values() for column in field.columns}
 
 
 class Columns:
-    """Maps the fields of a layout to columns. ``chosen`` holds the user's choices, which take precedence."""
+    """Maps the fields of a layout to columns.
+
+    Args:
+        chosen: The user's choices, which take precedence.
+        is_legacy: Recognize only what the release did that wrote folders of format 2.
+    """
 
     #: The fields that define a layout.
     REQUIRED = ("messages", "question", "answer", "text")
 
-    def __init__(self, chosen: Mapping[str, str]):
-        self._chosen = {field: normalize(name) for field, name in chosen.items()}
+    def __init__(self, chosen: Mapping[str, str], is_legacy: bool = False):
+        self._chosen, self.is_legacy = dict(chosen), is_legacy
         #: Whether columns are chosen by number, as in a table without a header.
-        self.is_numbered = bool(chosen) and all(name.isdecimal() for name in self._chosen.values())
+        self.is_numbered = bool(chosen) and all(normalize(name).isdecimal() for name in chosen.values())
         self.is_chosen = bool(chosen)
         self.match = functools.lru_cache(256)(self._match)
 
-    def _match(self, names: tuple[str, ...]) -> dict[str, int]:
-        """Return the column index of each field. Raise ``DataError`` if there is no layout, or more than one."""
+    def _match(self, names: tuple[str, ...]) -> Layout:
+        """Return the layout of these columns. Raise ``DataError`` if there is none, or more than one."""
         try:
             return self._match_with(names, {})
         except UnknownLayout:
             return self._match_with(names, _LAST_RESORT)
 
-    def _match_with(self, names: tuple[str, ...], more: Mapping[str, str]) -> dict[str, int]:
-        keys = [normalize(name) for name in names]
-        found: dict[str, list[int]] = {}
-        for field, usual in NAMES.items():
-            taken = {*self._chosen.values(), *(keys[i] for indexes in found.values() for i in indexes)}
-            groups = (*usual, more.get(field, ""))
-            wanted = [{self._chosen[field]}] if field in self._chosen else [set(g.split()) - taken for g in groups]
-            if indexes := next(filter(None, ([i for i, key in enumerate(keys) if key in w] for w in wanted)), None):
-                found[field] = indexes
-        if missing := [name for field, name in self._chosen.items() if field not in found]:
-            raise UnknownLayout(f"--columns names {missing[0]!r}, but the columns are {_listed(names)}")
-        fields = [field for field in self._layout(found, names, keys) if field in found]
-        for field in fields:
-            if len(found[field]) > 1:
-                rivals = [names[i] for i in found[field]]
-                raise DataError(
-                    f"the columns {_listed(rivals)} could each be the {field}. Rename one, or choose with "
-                    f"--columns {field}=NAME"
-                )
-        return {field: found[field][0] for field in fields}
+    def _match_with(self, names: tuple[str, ...], more: Mapping[str, str]) -> Layout:
+        found = self._candidates(names, more)
+        has_own_layout = self._is_conversation(found, names) or "text" in self._chosen
+        if not (self.is_legacy or has_own_layout):
+            self._add_task(found, names)
+            _add_choices(found, names)
 
-    def _layout(self, found: Mapping[str, list[int]], names: Sequence[str], keys: Sequence[str]) -> Sequence[str]:
+        wanted = [field for field in self._layout(found, names) if field in found]
+        for field in wanted:
+            if len(found[field]) > 1:
+                rivals = [names[each.columns[0]] for each in found[field]]
+                plain = f", or train on the texts alone with {_plain_text(found, names)}" if "text" in found else ""
+                raise DataError(
+                    f"the columns {listed(rivals)} could each be the {field}. Rename one, or choose with "
+                    f"--columns {field}=NAME{plain}"
+                )
+        return self._describe({field: found[field][0] for field in wanted}, found, names)
+
+    def _candidates(self, names: tuple[str, ...], more: Mapping[str, str]) -> Candidates:
+        chosen = self._chosen
+        if names == FAILURE_COLUMNS and not self.is_legacy:  # whose column "answer" holds the model's mistakes
+            chosen = {"answer": "expected"} | chosen
+
+        found = {field: chosen_fields(choice, names) for field, choice in chosen.items()}
+        for field, usual in NAMES.items():
+            later = "" if self.is_legacy else _LATER.get(field, "")
+            if field not in found and (fields := _named((*usual, later, more.get(field, "")), names, found)):
+                found[field] = fields
+        return found
+
+    def _is_conversation(self, found: Candidates, names: Sequence[str]) -> bool:
+        """Return whether a column is certain to hold the whole conversation."""
+        if "messages" not in found or "answer" in self._chosen:
+            return False
+        return "messages" in self._chosen or _key(found["messages"], names) in NAMES["messages"][0].split()
+
+    def _add_task(self, found: Candidates, names: Sequence[str]) -> None:
+        """Take a text for the question, and its label or its summary for the answer."""
+        if "question" in found and "answer" in found:
+            return
+        labels = _named(_LABELS, names, found)
+        rewrites = _named(_REWRITES, names, found)
+        if "text" in found and rewrites and not ("answer" in found or labels):
+            text, target = (names[each[0].columns[0]] for each in (found["text"], rewrites))
+            pair = shlex.quote(f"question={text},answer={target}")
+            raise DataError(
+                f"{target!r} may be what the model should write for {text!r}. If so, pass --columns {pair}. To train "
+                f"on the texts alone, pass {_plain_text(found, names)}"
+            )
+
+        if "answer" in self._chosen and "question" not in found and "messages" in found:  # preference data
+            found["question"] = found["messages"]
+        elif "answer" in found or labels or rewrites:
+            if inputs := _inputs(found, names, _DOCUMENTS if rewrites or "messages" not in found else ()):
+                found.pop("context", None)
+                found |= inputs | {"answer": found.get("answer") or rewrites or labels}
+
+    def _layout(self, found: Candidates, names: Sequence[str]) -> Sequence[str]:
         has_pair = "question" in found and "answer" in found
         if "text" in self._chosen:
             return ["text"]
-        if "messages" in found and "answer" not in self._chosen:
-            is_certain = "messages" in self._chosen or keys[found["messages"][0]] in NAMES["messages"][0].split()
-            if is_certain or not (has_pair or "text" in found):
-                return "messages", "system", "tools"
+        if self._is_conversation(found, names):
+            return _CONVERSATION
+        if "messages" in found and "answer" not in self._chosen and not (has_pair or "text" in found):
+            return _CONVERSATION
         if has_pair:
-            return "question", "answer", "context", "system", "history", "tools", "reasoning"
-        halves = [f for f in ("question", "answer") if f in found and keys[found[f][0]] not in ("user", "human")]
+            return "question", "answer", *_PROMPT[1:], "reasoning"
+
+        halves = [f for f in ("question", "answer") if f in found and _key(found[f], names) not in ("user", "human")]
         if "text" in found and not halves:
             return ["text"]
-        if "chosen" in keys and "rejected" in keys:
+        if {"chosen", "rejected"} <= {*map(normalize, names)}:
             raise UnknownLayout(
                 "this is preference data. To train on its chosen answers alone, pass --columns answer=chosen (or "
                 "messages=chosen); to learn from the comparison, use TRL's DPOTrainer"
             )
         problem = f"no {'answer' if halves == ['question'] else 'question'} column" if halves else "unknown layout"
         raise UnknownLayout(
-            f"{problem}: found {_listed(names)}, expected {_EXPECTED}. For other names, pass "
+            f"{problem}: found {listed(names)}, expected {_EXPECTED}. For other names, pass "
             "--columns question=NAME,answer=NAME or --columns text=NAME, and without a header, question=1,answer=2"
         )
 
+    def _describe(self, fields: dict[str, Field], found: Candidates, names: Sequence[str]) -> Layout:
+        defining = (field for name, field in fields.items() if name in self.REQUIRED)
+        name = "/".join("+".join(normalize(names[column]) for column in field.columns) for field in defining)
+        answer = names[fields["answer"].columns[0]] if "answer" in fields else ""
+        has_labels = normalize(answer) in " ".join(_LABELS).split() and normalize(answer) != "target"
 
-def _listed(names: Sequence[str]) -> str:
-    return shorten(", ".join(map(repr, names)), 200) or "no columns"
+        note = ""
+        if answer and "text" in found and found["text"] == found["question"] and not self.is_chosen:
+            note = f"{answer!r} is predicted from the text. To train on the texts alone, pass "
+            note += _plain_text(found, names)
+        elif "text" in fields and sum(map(bool, names)) > 1 and not self.is_chosen:
+            text = names[fields["text"].columns[0]]
+            note = f"to predict another column from the text, pass --columns question={text},answer=NAME"
+        return Layout(fields, name, has_labels, note)
+
+
+class InputColumns(Columns):
+    """The same for rows whose answers a model is to give."""
+
+    def _add_task(self, found: Candidates, names: Sequence[str]) -> None:
+        is_author = "question" in found and _key(found["question"], names) in ("user", "human")
+        if ("question" not in found or is_author) and (inputs := _inputs(found, names, _DOCUMENTS)):
+            found.pop("context", None)
+            found |= inputs
+
+    def _layout(self, found: Candidates, names: Sequence[str]) -> Sequence[str]:
+        if "text" in self._chosen:
+            found["question"] = found["text"]
+        if self._is_conversation(found, names) or ("messages" in found and "question" not in found):
+            return _CONVERSATION
+        if "question" not in found:
+            raise UnknownLayout(
+                f"no input column: found {listed(names)}, expected text, question, prompt or messages. For another "
+                "name, pass --columns question=NAME, and without a header, --columns question=1"
+            )
+        return _PROMPT
+
+
+def _key(fields: list[Field], names: Sequence[str]) -> str:
+    return normalize(names[fields[0].columns[0]])
+
+
+def _named(groups: Sequence[str], names: Sequence[str], taken: Candidates) -> list[Field]:
+    """Return the columns of the first group of names that has any, without those that are taken."""
+    used = {normalize(names[column]) for fields in taken.values() for field in fields for column in field.columns}
+    for group in groups:
+        wanted = set(group.split()) - used
+        if fields := [Field.of(column) for column, name in enumerate(names) if normalize(name) in wanted]:
+            return fields
+    return []
+
+
+def _inputs(found: Candidates, names: Sequence[str], more: Sequence[str]) -> Candidates:
+    """Return the question of a task, and its context if it has two inputs."""
+    for first, second in _PAIRS:
+        pair = {"question": _named([first], names, {}), "context": _named([second], names, {})}
+        if all(pair.values()):
+            return pair
+
+    has_question = "question" in found and _key(found["question"], names) not in ("user", "human")
+    asked = {"question": found["question"]} if has_question else {}
+    text = _named((*_INPUTS, *more), names, asked)
+    inputs = [each for each in (asked.get("question"), text, found.get("context")) if each]
+    inputs = inputs[:1] + [each for each in inputs[1:] if each != inputs[0]]
+    return dict(zip(("question", "context"), inputs)) if asked or text else {}
+
+
+def _add_choices(found: Candidates, names: Sequence[str]) -> None:
+    """Show the model the options of a multiple-choice question, which stand in the columns A, B, C and so on."""
+    pieces: list[str | Reference] = []
+    for letter in "abcdefghij":
+        spellings = f"{letter} option_{letter} choice_{letter}"
+        if not (columns := _named([spellings], names, found)):
+            break
+        pieces += ["\n" * bool(pieces) + f"{letter.upper()}. ", columns[0].pieces[0]]
+
+    if len(pieces) < 4:
+        pieces = [each.pieces[0] for each in _named(["choices options"], names, found)[:1]]
+    if pieces and "question" in found:
+        before = [*found["context"][0].pieces, "\n\n"] if "context" in found else []
+        found["context"] = [Field((*before, *pieces), is_format=True)]
+
+
+def _plain_text(found: Candidates, names: Sequence[str]) -> str:
+    return "--columns " + shlex.quote(f"text={names[found['text'][0].columns[0]]}")

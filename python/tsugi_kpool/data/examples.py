@@ -2,15 +2,17 @@
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from .columns import Columns, normalize
-from .layouts import Example, to_example, trained_turns
+from .arrow import Row
+from .columns import Columns, InputColumns, Layout, normalize
+from .dialects import translate
+from .layouts import Example, to_example, to_prompt, trained_turns
 from .messages import MEDIA
 from .report import DataError, Report, SkipRow, shorten
-from .sources import Row, Sources, is_hub_name, read_hub, read_rows
+from .sources import Sources, is_hub_name, read_hub, read_rows
 from .values import as_flag, is_blank
 
 #: A path or a Hub name, or rows such as a list of dicts or a ``datasets.Dataset``.
@@ -33,6 +35,7 @@ def read_examples(
     split: str = "train",
     exclude: Path | None = None,
     convert: Callable[[dict[str, Any]], Example] | None = None,
+    is_legacy: bool = False,
 ) -> Iterator[tuple[str, Example]]:
     """Yield the location and the content of each example, as ``{"messages": [...]}`` or ``{"text": ...}``.
 
@@ -42,14 +45,15 @@ def read_examples(
         columns: The columns of fields that have unusual names, such as ``{"answer": "Antwort"}``.
         encoding: The encoding of files that are not Unicode.
         config: The configuration of a Hub data set.
-        split: The split of a Hub data set.
+        split: The split of a Hub data set, or of a folder or a JSON object that has splits.
         exclude: A subfolder to leave out.
         convert: Builds an example from a row's fields, in place of the usual rules.
+        is_legacy: Read as the release did that wrote folders of format 2, without later layouts and corrections.
 
     Raises:
         DataError: The data is invalid or ambiguous, or has no examples.
     """
-    matcher, ignored, is_empty = Columns(columns or {}), set[tuple[str, str]](), True
+    matcher, ignored, is_empty = Columns(columns or {}, is_legacy), set[tuple[str, str]](), True
 
     def ignore(noun: str, cause: str, names: Iterable[str]) -> None:
         for name in names:
@@ -57,15 +61,12 @@ def read_examples(
                 ignored.add((noun, name))
                 report.add("ignored", noun, cause, shorten(repr(name)))
 
-    for where, names, values in _rows(source, Sources(matcher, report, encoding), config, split, exclude):
+    for where, names, values in _rows(source, Sources(matcher, report, encoding, split), config, exclude):
         try:
-            indexes, unknown_keys = matcher.match(names), set[str]()
-            if "tools" in indexes and not re.search(r"^\W*$|^(None|nan)$|name['\"]", str(values[indexes["tools"]])):
-                indexes = {field: i for field, i in indexes.items() if field != "tools"}  # an ordinary column
-            fields = {field: values[index] for field, index in indexes.items()}
-            others = {name: values[i] for i, name in enumerate(names) if i not in indexes.values()}
-            layout = "/".join(normalize(names[i]) for field, i in indexes.items() if field in Columns.REQUIRED)
-            remark = None if convert else _check_other_columns(others, layout)
+            layout, unknown_keys = matcher.match(names), set[str]()
+            fields, others = _fields(layout, names, values)
+            fields = fields if is_legacy else translate(fields, layout.has_labels)
+            remark = None if convert else _check_other_columns(others, layout.name)
             example = convert(fields) if convert else to_example(fields, unknown_keys)
         except SkipRow as skip:
             report.add("skipped", "row", str(skip), where)
@@ -78,11 +79,61 @@ def read_examples(
         ignore("message key", "not understood", sorted(unknown_keys))
         for cause in () if convert else filter(None, [remark, *_untrained(example)]):
             report.add("kept", "row", cause, where)
-        report.layouts[layout] += 1
+        report.layouts[layout.name] += 1
+        report.has_labels |= layout.has_labels
+        report.notes[layout.note] = None
         is_empty = False
         yield where, example
     if is_empty:
         raise DataError("; ".join([f"{name_of(source)} has no examples", *report.pop_remarks()]))
+
+
+def read_prompts(
+    source: Source,
+    report: Report,
+    *,
+    columns: Mapping[str, str] | None = None,
+    encoding: str | None = None,
+    config: str | None = None,
+    split: str = "train",
+) -> Iterator[tuple[str, dict[str, Any], Example | None]]:
+    """Yield the location of each row, its columns, and its conversation up to the answer, or None if it has none.
+
+    The arguments are those of :func:`read_examples`. A text file has one row per line.
+    """
+    matcher = InputColumns(columns or {})
+    for where, names, values in _rows(source, Sources(matcher, report, encoding, split), config, None):
+        try:
+            layout = matcher.match(names)
+            prompt = to_prompt(translate(_fields(layout, names, values)[0]))
+            report.layouts[layout.name] += 1
+        except SkipRow as skip:
+            report.add("did not answer", "row", str(skip), where)
+            prompt = None
+        except DataError as error:
+            raise DataError(f"{where}: {error}") from None
+        yield where, dict(zip(_distinct(names), values)), prompt
+
+
+def _distinct(names: Sequence[str]) -> list[str]:
+    found: list[str] = []
+    for name in names:
+        found.append(unused_name(name, found))
+    return found
+
+
+def unused_name(name: str, taken: Sequence[str]) -> str:
+    return next(each for each in (name, *(f"{name}_{n + 2}" for n in range(len(taken)))) if each not in taken)
+
+
+def _fields(layout: Layout, names: Sequence[str], values: Sequence[Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the values of a row's fields, and those of its other columns."""
+    fields = {name: field.read(values) for name, field in layout.fields.items()}
+    used = layout.columns
+    if "tools" in fields and not re.search(r"^\W*$|^(None|nan)$|name['\"]", str(fields["tools"])):
+        del fields["tools"]  # an ordinary column
+        used -= {*layout.fields["tools"].columns}
+    return fields, {name: values[i] for i, name in enumerate(names) if i not in used}
 
 
 def is_named(source: Source) -> bool:
@@ -93,7 +144,8 @@ def name_of(source: Source) -> str:
     return str(source) if is_named(source) else f"the {type(source).__name__}"
 
 
-def _rows(source: Source, sources: Sources, config: str | None, split: str, exclude: Path | None) -> Iterator[Row]:
+def _rows(source: Source, sources: Sources, config: str | None, exclude: Path | None) -> Iterator[Row]:
+    split = sources.split
     if not isinstance(source, (str, os.PathLike)):
         return read_rows(source[split] if isinstance(source, Mapping) and split in source else source, sources)
     if source == BUILTIN:
@@ -105,7 +157,7 @@ def _rows(source: Source, sources: Sources, config: str | None, split: str, excl
     if path.is_file():
         return sources.file(path)
     if isinstance(source, str) and is_hub_name(source):
-        return read_hub(source, config, split)
+        return read_hub(source, config, sources)
     problem = "is not a regular file" if path.exists() else "does not exist"
     raise DataError(f"{source} {problem}. Pass a file, a folder, or a Hub data set as owner/name")
 

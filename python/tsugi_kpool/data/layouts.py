@@ -6,7 +6,7 @@ from typing import Any
 from .columns import normalize
 from .messages import Message, as_answer, read_messages, read_tools
 from .report import DataError, SkipRow, shorten
-from .values import as_list, as_text
+from .values import as_list, as_text, parsed
 
 Example = dict[str, Any]
 
@@ -22,6 +22,11 @@ def to_example(fields: Mapping[str, Any], unknown_keys: set[str]) -> Example:
         if not (text := as_text(fields["text"], "the text")):
             raise SkipRow("empty text")
         return {"text": text}
+    if isinstance(text := parsed(fields.get("messages")), str) and text.strip():
+        raise DataError(
+            f"the conversation is {shorten(repr(text))}, expected a list. If it is a text, pass --columns text=NAME or "
+            "--columns question=NAME,answer=NAME"
+        )
     messages = read_messages(fields["messages"], unknown_keys) if "messages" in fields else _pair(fields, unknown_keys)
     if system := as_text(fields.get("system"), "the system prompt"):
         if not messages or messages[0]["role"] != "system":
@@ -31,6 +36,19 @@ def to_example(fields: Mapping[str, Any], unknown_keys: set[str]) -> Example:
     _check_turns(messages)
     tools = read_tools(fields.get("tools"))
     return {"messages": messages, "tools": tools} if tools else {"messages": messages}
+
+
+def to_prompt(fields: Mapping[str, Any]) -> Example:
+    """Build a conversation that ends before an answer. A last answer that the row has is left out."""
+    answer = {"role": "assistant", "content": "?"}
+    if "messages" in fields:
+        messages = read_messages(fields["messages"], set())
+        while messages and messages[-1]["role"] == "assistant":
+            messages.pop()
+        fields = {**fields, "messages": [*messages, answer]}
+
+    example = to_example({**fields, "answer": [answer]}, set())
+    return example | {"messages": example["messages"][:-1]}
 
 
 def trained_turns(messages: list[Message]) -> list[int]:
@@ -50,6 +68,11 @@ def _pair(fields: Mapping[str, Any], unknown_keys: set[str]) -> list[Message]:
     if _is_conversation(answer):
         completion = read_messages(answer, unknown_keys)
         prompt = [] if completion[: len(prompt)] == prompt else prompt  # preference data repeats its prompt
+    elif isinstance(answer, list) and answer and not any(isinstance(item, dict) for item in answer):
+        raise DataError(
+            f"the answer is {shorten(repr(answer))}, expected text. To train the list as JSON, put its column in "
+            "braces: --columns 'answer={NAME}'"
+        )
     else:
         completion = [{"role": "assistant", "content": as_answer(answer, "the answer")}]
         if reasoning := as_text(fields.get("reasoning"), "the reasoning"):

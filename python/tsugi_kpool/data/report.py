@@ -40,6 +40,8 @@ class Report:
 
     def __init__(self) -> None:
         self.layouts: Counter[str] = Counter()
+        #: Whether a column's name says that the answers are labels, and how to read the columns in another way.
+        self.has_labels, self.notes = False, dict[str, None]()
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._locations: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
         #: Remarks that concern no particular row, and whether each is still to be shown.
@@ -56,7 +58,8 @@ class Report:
             self._locations[key].append(where)
 
     def summary(self) -> str:
-        return f"{counted(sum(self.layouts.values()), 'example')} ({', '.join(self.layouts)})"
+        counts = f"{counted(sum(self.layouts.values()), 'example')} ({', '.join(self.layouts)})"
+        return "\n".join([counts, *filter(None, self.notes)])
 
     def pop_remarks(self) -> Iterator[str]:
         """Yield one sentence for each cause, and forget it."""

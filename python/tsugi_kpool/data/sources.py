@@ -1,32 +1,25 @@
 """Stream the rows of a file, a folder, a data set on the Hugging Face Hub, or an object in memory."""
 
+import dataclasses
+import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ..util.texts import first_line
-from .columns import Columns, UnknownLayout
+from . import arrow, folders, spreadsheets
+from .arrow import Row
+from .columns import Columns, InputColumns, UnknownLayout
 from .decoding import find_encoding, lines_of, open_binary, open_text
+from .dialects import squad_rows
 from .json_files import looks_like_json, read_json
-from .report import MAX_ROW, TOO_LONG, DataError, Report, require, shorten
-from .tables import HEADER_LINES, Header, find_header, read_table
+from .report import DataError, Report, require, shorten
+from .tables import HEADER_LINES, Header, find_header, is_unquoted, read_table
 from .values import Cell
 from .workbooks import is_workbook, read_workbook
 
-#: A row's location, column names and values.
-Row = tuple[str, tuple[str, ...], Sequence[Any]]
-
-_FORMATS = {
-    **dict.fromkeys((".csv", ".tsv", ".tab", ".psv"), "table"),
-    **dict.fromkeys((".json", ".jsonl", ".ndjson"), "json"),
-    **dict.fromkeys((".txt", ".text", ".md", ".rst"), "text"),
-    **dict.fromkeys((".parquet", ".pq"), "parquet"),
-    **dict.fromkeys((".xlsx", ".xlsm"), "workbook"),
-}
 _DAMAGED = ("error", "LZMAError", "ZstdError")
-_NOT_DATA = re.compile(r"(readme|license|dataset_infos?|dataset_dict)(\.\w+)?", re.IGNORECASE)
 #: The characters after which plain text is cut at the next paragraph. Twice as many cut it at the next line.
 _PASSAGE = 1500
 
@@ -36,32 +29,41 @@ class Sources:
     columns: Columns
     report: Report
     encoding: str | None = None
+    split: str = "train"
 
     def folder(self, folder: Path, exclude: Path | None) -> Iterator[Row]:
-        """Read all data files in the order of their names, except test and validation splits."""
-        files = {}
-        excluded = exclude.resolve() if exclude and folder.resolve() in exclude.resolve().parents else None
-        for path in folder.rglob("*"):
-            parts = path.relative_to(folder).parts
-            is_hidden = any(part.startswith((".", "~$", "__MACOSX")) for part in parts)
-            if not (is_hidden or path.is_dir() or excluded in path.resolve().parents):
-                files[parts] = set(re.findall("[a-z]+", "/".join(parts).lower()))
-        has_splits = any("train" in words for words in files.values())
-        for parts, words in sorted(files.items()):
-            path = folder.joinpath(*parts)
-            if _format(path) is None or _NOT_DATA.fullmatch(path.name):
-                self.report.add("ignored", "file", "not a data file", str(path))
-            elif has_splits and "train" not in words and words & {"test", "val", "valid", "validation", "dev", "eval"}:
-                self.report.add("ignored", "file", "not the training split, see --eval-data", str(path))
+        """Read the data files of the split, in the order of their names."""
+        files = folders.visible_files(folder, exclude)
+        if self.columns.is_legacy:
+            chosen = folders.legacy_files(folder, files, self.report)
+        else:
+            chosen = folders.files_of_split(folder, files, self.split, self.report)
+
+        has_pages = folders.is_documentation(files)
+        for path in chosen:
+            if has_pages and folders.format_of(path) == "json" and not self._is_data(self._quiet().file(path), 1):
+                self.report.add("ignored", "file", "no known layout, in a folder of documents", str(path))
             else:
                 yield from self.file(path)
+
+    def _quiet(self) -> "Sources":
+        return dataclasses.replace(self, report=Report())
+
+    def _is_data(self, rows: Iterator[Row], count: int | None = None) -> bool:
+        """Return whether the first ``count`` rows, or all of them, can be read and have a layout."""
+        try:
+            return all(self._has_layout(names) for _, names, _ in itertools.islice(rows, count))
+        except DataError:
+            return False
 
     def file(self, path: Path) -> Iterator[Row]:
         try:
             with open_binary(path) as file:
                 start = file.read(4)
-            if start == b"PAR1" or _format(path) == "parquet":
-                yield from _read_parquet(path)
+            if start == b"PAR1" or folders.format_of(path) == "parquet":
+                yield from arrow.read_parquet(path, names_labels=not self.columns.is_legacy)
+            elif start in arrow.ARROW_STARTS and folders.format_of(path) == "arrow":
+                yield from arrow.read_arrow(path)
             elif start == b"PK\x03\x04" and is_workbook(path):
                 for where, names, cells in read_workbook(path, self.columns, self.report):
                     yield where, names, [*map(Cell, cells)]
@@ -77,47 +79,78 @@ class Sources:
 
     def _text_file(self, path: Path) -> Iterator[Row]:
         """Read a file by its content: spreadsheets export tables as .txt, and JSON Lines is often named .json."""
-        name, kind = str(path), _format(path)
+        name, kind = str(path), folders.format_of(path)
         with open_text(path, find_encoding(path, self.encoding, self.report)) as file:
             start = file.read(2**18)
-            file.seek(0)
             if not start.strip():
                 self.report.add("ignored", "file", "empty", name)
                 return
-            if kind == "json" or looks_like_json(start):
-                for where, value in read_json(file, name):
-                    yield from self.json_rows(where, value)
+
+            # A page may begin with an example in JSON or with a table, and go on in prose.
+            rows = self._quiet()._structured(file, name, kind, start) if kind == "document" else None
+            is_prose = rows is not None and not self._is_data(rows)
+            if not is_prose and (rows := self._structured(file, name, kind, start)) is not None:
+                yield from rows
                 return
-            lines = start.split("\n")[:HEADER_LINES]
-            try:
-                header = find_header(lines, name, self.columns)
-            except DataError:
-                if kind == "table":
-                    raise
-                header = None
-            if header is not None and (kind == "table" or _is_certain(header, self.columns)):
-                for where, cells in read_table(file, name, header, self.report):
-                    yield where, header.names, [*map(Cell, cells)]
-            elif kind == "text":
-                yield from _read_passages(file, name)
-            else:
+            if kind not in ("text", "document"):
                 raise DataError(f"{path}: unknown format. Name the file .csv, .json, .jsonl, .parquet, .xlsx or .txt")
+
+            file.seek(0)
+            yield from _read_lines(file, name) if isinstance(self.columns, InputColumns) else _read_passages(file, name)
+
+    def _structured(self, file: IO[str], name: str, kind: str | None, start: str) -> Iterator[Row] | None:
+        """Return the rows of a JSON file or a table, or None if the file is neither."""
+        file.seek(0)
+        if kind == "json" or looks_like_json(start):
+            return (row for where, value in read_json(file, name) for row in self.json_rows(where, value))
+        try:
+            header = find_header(start.split("\n")[:HEADER_LINES], name, self.columns)
+        except DataError:
+            if kind == "table":
+                raise
+            return None
+        return self._table(file, name, header) if kind == "table" or _is_certain(header, self.columns) else None
+
+    def _table(self, file: IO[str], name: str, header: Header) -> Iterator[Row]:
+        if not self.columns.is_legacy and is_unquoted(file, name, header):
+            header = dataclasses.replace(header, is_unquoted=True)
+        is_escaped = spreadsheets.is_escaped(header.names) and not self.columns.is_legacy
+
+        for where, cells in read_table(file, name, header, self.report):
+            yield where, header.names, [Cell(spreadsheets.unescape(cell) if is_escaped else cell) for cell in cells]
 
     def json_rows(self, where: str, value: Any) -> Iterator[Row]:
         if isinstance(value, list) and value and isinstance(value[0], dict):
             value = {"messages": value}
+        elif isinstance(value, list | tuple) and (self.columns.is_numbered or len(value) == 2):
+            numbers = map(str, itertools.count(1))
+            value = dict(zip(numbers if self.columns.is_numbered else ("question", "answer"), value))
         if not isinstance(value, dict):
             raise DataError(f'{where}: the row is {shorten(repr(value))}, expected an object such as {{"text": ...}}')
         if not value:
             self.report.add("skipped", "row", "no fields", where)
             return
         names, values = zip(*((str(name), each) for name, each in getattr(value, "pairs", value.items())))
-        lists = [each for each in values if isinstance(each, list) and each and isinstance(each[0], dict)]
-        if len(lists) == 1 and not self._has_layout(names) and self._has_layout(tuple(lists[0][0])):  # {"data": [...]}
-            for number, item in enumerate(lists[0], 1):
-                yield from self.json_rows(f"{where}, item {number}", item)
-        else:
+        if self._has_layout(names) or (items := self._wrapped_rows(where, value)) is None:
             yield where, names, values
+            return
+        for number, item in enumerate(items, 1):
+            yield from self.json_rows(f"{where}, item {number}", item)
+
+    def _wrapped_rows(self, where: str, value: dict[str, Any]) -> Iterable[Any] | None:
+        """Return the rows in an object such as ``{"data": [...]}`` or ``{"train": [...], "test": [...]}``, or None."""
+        if (rows := squad_rows(value)) is not None:
+            return rows
+
+        lists = {key: each for key, each in value.items() if each and isinstance(each, list)}
+        lists = {key: each for key, each in lists.items() if isinstance(each[0], dict | list)}
+        if splits := folders.spellings_of(self.split, lists):
+            for key in sorted(lists.keys() - splits):
+                self.report.add("ignored", "key", f"not the {self.split} split", f"{where}: {key!r}")
+            return itertools.chain.from_iterable(lists[key] for key in sorted(splits))
+
+        objects = [each for each in lists.values() if isinstance(each[0], dict)]
+        return objects[0] if len(objects) == 1 and self._has_layout(tuple(objects[0][0])) else None
 
     def _has_layout(self, names: tuple[str, ...]) -> bool:
         try:
@@ -128,19 +161,20 @@ class Sources:
 
 
 def is_hub_name(name: str) -> bool:
-    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", name) is not None and _format(Path(name)) is None
+    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", name) is not None and folders.format_of(Path(name)) is None
 
 
-def read_hub(name: str, config: str | None, split: str) -> Iterator[Row]:
+def read_hub(name: str, config: str | None, sources: Sources) -> Iterator[Row]:
     datasets = require("datasets", "the Hub")
     try:
-        rows = datasets.load_dataset(name, config, split=split)  # memory-mapped
+        rows = datasets.load_dataset(name, config, split=sources.split)  # memory-mapped
     except Exception as error:  # the libraries' HTTP errors have no common base class
         raise DataError(
             f"{name} is not a file or folder, and could not be loaded from the Hub: {shorten(str(error), 400)}"
         ) from None
+    labels = {} if sources.columns.is_legacy else arrow.label_names(rows)
     for number, row in enumerate(rows, 1):
-        yield f"{name}, row {number}", tuple(row), [*map(_unpadded, row.values())]
+        yield f"{name}, row {number}", tuple(row), arrow.converted(row, row.values(), labels)
 
 
 def read_rows(rows: Iterable[Any], sources: Sources) -> Iterator[Row]:
@@ -150,16 +184,15 @@ def read_rows(rows: Iterable[Any], sources: Sources) -> Iterator[Row]:
     if isinstance(rows, (Mapping, bytes)) or not isinstance(rows, Iterable):
         raise DataError(f"the data is {shorten(repr(rows))}, expected a path, a datasets.Dataset or a list of rows")
     is_arrow = hasattr(rows, "features")
+    labels = arrow.label_names(rows) if is_arrow and not sources.columns.is_legacy else {}
     for number, row in enumerate(rows, 1):
-        row = {key: _unpadded(value) for key, value in row.items()} if is_arrow else row
-        yield from sources.json_rows(f"row {number}", dict(row) if isinstance(row, Mapping) else row)
-
-
-def _unpadded(value: Any, is_in_list: bool = False) -> Any:
-    """Remove the nulls with which Arrow gives all messages, tools and arguments the same keys."""
-    if isinstance(value, dict) and is_in_list:
-        return {key: _unpadded(item, True) for key, item in value.items() if item is not None}
-    return [_unpadded(item, True) for item in value] if isinstance(value, list) else value
+        if is_arrow:
+            row = dict(zip(row, arrow.converted(row, row.values(), labels)))
+        elif isinstance(row, str) and isinstance(sources.columns, InputColumns):
+            row = {"text": row}
+        yield from sources.json_rows(
+            f"row {number}", arrow.without_arrays(dict(row) if isinstance(row, Mapping) else row)
+        )
 
 
 def _is_certain(header: Header, columns: Columns) -> bool:
@@ -169,26 +202,9 @@ def _is_certain(header: Header, columns: Columns) -> bool:
     return header.line <= 5 and (header.known > 1 or header.delimiter == "\t")
 
 
-def _format(path: Path) -> str | None:
-    return _FORMATS.get(Path(re.sub(r"\.(gz|xz|zstd?)$", "", path.name.lower())).suffix)
-
-
-def _read_parquet(path: Path) -> Iterator[Row]:
-    arrow, parquet = require("pyarrow", "Parquet"), require("pyarrow.parquet", "Parquet")
-    try:
-        with parquet.ParquetFile(path, buffer_size=2**20, pre_buffer=False) as file:
-            names = tuple(file.schema_arrow.names)
-            for group in map(file.metadata.row_group, range(file.num_row_groups)):
-                if group.total_byte_size > 4 * MAX_ROW * max(group.num_rows, 1):
-                    raise DataError(f"{path}: {TOO_LONG}")
-            batches = file.iter_batches(1024, use_threads=False)
-            rows = (row for batch in batches for row in zip(*(column.to_pylist() for column in batch.columns)))
-            for number, values in enumerate(rows, 1):
-                yield f"{path}, row {number}", names, [*map(_unpadded, values)]
-    except MemoryError:
-        raise
-    except (arrow.ArrowException, UnicodeError) as error:
-        raise DataError(f"{path} is not a valid Parquet file: {first_line(error)}") from None
+def _read_lines(file: IO[str], name: str) -> Iterator[Row]:
+    for number, line in enumerate(lines_of(file, name), 1):
+        yield f"{name}, line {number}", ("text",), [Cell(line.rstrip("\n"))]
 
 
 def _read_passages(file: IO[str], name: str) -> Iterator[Row]:

@@ -11,6 +11,10 @@ import numpy as np
 from .tokens import Tokens
 
 
+def hash_of(data: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
+
+
 class TokenStore:
     """A map-style data set of ``Tokens``. Only an index of 32 bytes per example stays in memory."""
 
@@ -22,8 +26,7 @@ class TokenStore:
     def add(self, example: Tokens, row: int, identity: bytes | None = None) -> None:
         """Append an example from the data's row number ``row``. It is hashed by ``identity``, or else by its tokens."""
         data = np.where(example.trained, example.ids, ~example.ids).astype("<i4").tobytes()
-        digest = int.from_bytes(hashlib.blake2b(identity or data, digest_size=8).digest(), "little", signed=True)
-        self._entries.extend((self._file.seek(0, os.SEEK_END), len(example.ids), digest, row))
+        self._entries.extend((self._file.seek(0, os.SEEK_END), len(example.ids), hash_of(identity or data), row))
         self._file.write(data)
         self.trained_tokens += int(example.trained.sum())
 
@@ -52,21 +55,39 @@ class TokenStore:
     def fingerprint(self) -> str:
         return hashlib.blake2b(self._index[:, 2].astype("<i8").tobytes(), digest_size=8).hexdigest()
 
-    def split(self, fraction: float, most: int) -> "tuple[TokenStore, TokenStore]":
+    def split(self, fraction: float, most: int, labels: np.ndarray | None = None) -> "tuple[TokenStore, TokenStore]":
         """Return the training and the held-out examples.
 
         The examples with the smallest hashes are held out. So the split is the same on every worker and for every seed and
         row order, no copy of a held-out example is trained on, and the examples of one conversation stay together.
+
+        Args:
+            labels: A number for each row of the data. Each label then gives its share, but keeps at least one row.
         """
         hashes, rows = self._index[:, 2], self.rows
         distinct, first = np.unique(hashes, return_index=True)
         count = min(max(round(fraction * len(distinct)), 1), most, len(distinct) - 1) if fraction else 0
+        chosen = np.arange(count) if labels is None else _stratified(distinct, labels[rows[first]])[:count]
         held_out = [
-            i for start in first[:count] for i in np.flatnonzero((hashes == hashes[start]) & (rows == rows[start]))
+            i for start in first[chosen] for i in np.flatnonzero((hashes == hashes[start]) & (rows == rows[start]))
         ]
-        return self._select(hashes >= distinct[count]), self._select(np.array(held_out, np.int64))
+        return self._select(~np.isin(hashes, distinct[chosen])), self._select(np.array(held_out, np.int64))
+
+    def without(self, other: "TokenStore") -> "TokenStore":
+        """Return the examples of which ``other`` has no copy."""
+        return self._select(~np.isin(self._index[:, 2], other._index[:, 2]))
 
     def _select(self, rows: np.ndarray) -> "TokenStore":
         subset = copy.copy(self)
         subset._selected = self._index[rows]
         return subset
+
+
+def _stratified(hashes: np.ndarray, labels: np.ndarray) -> np.ndarray:
+    """Order the indexes of sorted hashes so that every prefix has the labels in proportion. Omit the last of each label."""
+    shares = np.full(len(hashes), np.inf)
+    for label in np.unique(labels):
+        own = np.flatnonzero(labels == label)
+        offset = hashes[own[0]] % 1024 / 1024  # decides which labels round their share up
+        shares[own[:-1]] = (np.arange(len(own) - 1) + offset) / len(own)
+    return np.argsort(shares, kind="stable")[: np.isfinite(shares).sum()]

@@ -1,6 +1,7 @@
 """Stream the rows of CSV and TSV files. A row that does not fit the header is an error."""
 
 import csv
+import itertools
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,8 @@ _NO_DELIMITER = "\x1f"
 HEADER_LINES = 100
 #: Blank rows, DOS end-of-file marks and Markdown fences.
 _NO_CONTENT = re.compile(r"[\s\x1a]*|```")
+#: A field that starts with a quotation mark, but is not a quoted field.
+_STRAY_QUOTE = re.compile(r'(?!"[^"]*(?:""[^"]*)*" *$)"')
 _QUOTING = 'Put the field in double quotes, and write each quote inside it as ""'
 
 
@@ -30,6 +33,8 @@ class Header:
     #: The number of columns that belong to the layout.
     known: int
     remark: str = ""
+    #: Whether quotation marks are ordinary characters.
+    is_unquoted: bool = False
 
 
 def find_header(lines: Sequence[str], name: str, columns: Columns) -> Header:
@@ -52,10 +57,12 @@ def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place:
         if columns.is_numbered and rows and number > rows[0][0]:  # numbers further down are data
             break
         try:
-            headers.append(Header(number, delimiter, names, len(columns.match(names))))
+            headers.append(Header(number, delimiter, names, len(columns.match(names).fields)))
         except DataError as error:
             rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
             errors.append((rank, f"{place} {number}: {error}"))
+    if errors and not columns.is_legacy:
+        headers = [header for header in headers if not _is_among_rows(header, rows)]
     best = max(headers, key=lambda header: header.known, default=None)
     is_ambiguous = any(rank[0] for rank, _ in errors)
     if best is None and rows and not is_ambiguous:
@@ -63,6 +70,15 @@ def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place:
     if best is None or (is_ambiguous and len(best.names) == 1):  # a title such as "Text" is not the header
         raise DataError(max(errors)[1])
     return best
+
+
+def _is_among_rows(header: Header, rows: Sequence[tuple[int, str, tuple[str, ...]]]) -> bool:
+    """Return whether a line with one known name continues the rows above it, as "text" does in a list of words."""
+    shape = header.delimiter, sum(map(bool, header.names))
+    above = sum(
+        number < header.line and (delimiter, sum(map(bool, cells))) == shape for number, delimiter, cells in rows
+    )
+    return header.known == 1 and above > (0 if shape[1] > 1 else 3)
 
 
 def _without_header(rows: Sequence[tuple[int, str, tuple[str, ...]]], columns: Columns) -> Header | None:
@@ -77,10 +93,26 @@ def _without_header(rows: Sequence[tuple[int, str, tuple[str, ...]]], columns: C
     else:
         return None
     try:
-        known = len(columns.match(names))
+        known = len(columns.match(names).fields)
     except UnknownLayout:
         return None
     return Header(0, delimiter, names, known, f"no header, so {shorten(repr(cells[0]), 40)} starts the first example")
+
+
+def is_unquoted(file: IO[str], name: str, header: Header) -> bool:
+    """Return whether this is a TSV file with one row per line, in which a field starts with a stray quotation mark."""
+    if header.delimiter != "\t":
+        return False
+    try:
+        has_stray_quote = False
+        for line in itertools.islice(lines_of(file, name), header.line, None):
+            cells = line.rstrip("\n").split("\t")
+            if line.strip() and len(cells) != len(header.names):
+                return False
+            has_stray_quote |= '"' in line and any(map(_STRAY_QUOTE.match, cells))
+        return has_stray_quote
+    finally:
+        file.seek(0)
 
 
 def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iterator[tuple[str, list[str]]]:
@@ -122,7 +154,8 @@ def _split_rows(file: Iterator[str], name: str, header: Header) -> Iterator[tupl
         for last_line in file:
             yield last_line.lstrip("\ufeff")
 
-    reader = csv.reader(lines(), delimiter=header.delimiter, skipinitialspace=True, strict=True)
+    quote = None if header.is_unquoted else '"'
+    reader = csv.reader(lines(), delimiter=header.delimiter, quotechar=quote, skipinitialspace=True, strict=True)
     while True:
         start = reader.line_num + 1
         where = f"{name}, line {header.line + start}"

@@ -69,6 +69,8 @@ class Encoder:
         self._stops, self._unlearned = [token for token in stops if token and token not in unlearned], unlearned
         #: The markup and the stop token after answers, whether any example was too long, and whether any needed thinking.
         self.endings, self.has_cut, self.has_thought = set[tuple[str, str]](), False, False
+        #: The tokens of the longest conversation, through its first answer that was cut off.
+        self.needed_length = 0
         self._added = tokenizer.get_added_vocab()
         special = [str(token) for token in tokenizer.added_tokens_decoder.values() if token.special]
         self._special = _any_of(token for token in special if token not in ("<think>", "</think>"))
@@ -149,6 +151,7 @@ class Encoder:
             else:
                 prompt = self._ids(turn.prompt[:most])
             if len(prompt) >= self.max_length or len(turn.prompt) > most:
+                self.needed_length = max(self.needed_length, len(prompt) + len(self._ids(turn.body[:most])) + 4)
                 is_cut = True
                 break
             if prompt[: len(ids)] != ids:
@@ -161,6 +164,7 @@ class Encoder:
             ids, text = prompt + answer, turn.prompt + turn.body + tail + stop
             trained += [False] * (len(prompt) - len(trained)) + [True] * len(answer)
             is_cut, needs_thinking = is_cut or len(ids) > self.max_length, needs_thinking or turn.needs_thinking
+            self.needed_length = max(self.needed_length, len(ids))
             self.endings.add(("" if "tool_calls" in messages[index] else tail, stop))
         if needs_thinking:
             self.has_thought = True

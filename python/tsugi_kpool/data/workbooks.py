@@ -1,6 +1,5 @@
 """Stream the rows of Excel workbooks, with each cell as Excel displays it."""
 
-import datetime
 import itertools
 import re
 import warnings
@@ -10,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from ..util.texts import first_line
+from .cells import displayed, merged_cells, with_merged
 from .columns import Columns
+from .earlier import earlier_cell
 from .report import MAX_ROW, TOO_LONG, DataError, Report, require
 from .tables import HEADER_LINES, choose_header
 
@@ -46,7 +47,7 @@ def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) ->
     for sheet in workbook.worksheets:
         name = f"{path}, sheet {sheet.title!r}" if len(workbook.worksheets) > 1 else str(path)
         sheet.reset_dimensions()  # some programs store a wrong size
-        rows = enumerate(([_displayed(cell) for cell in row] for row in sheet.iter_rows()), 1)
+        rows = _texts(sheet, name, columns, report)
         rows_with_text = ((number, cells) for number, cells in rows if "".join(cells).strip())
         if not (start := list(itertools.islice(rows_with_text, HEADER_LINES))):
             continue
@@ -77,6 +78,18 @@ def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) ->
         raise errors[0]
 
 
+def _texts(sheet: Any, name: str, columns: Columns, report: Report) -> Iterator[tuple[int, list[str]]]:
+    """Return the number and the texts of each row."""
+    rows = enumerate(sheet.iter_rows(), 1)
+    if columns.is_legacy:
+        return ((number, [*map(earlier_cell, row)]) for number, row in rows)
+
+    with sheet._get_source() as xml:
+        merged = list(merged_cells(xml))
+    texts = ((number, [displayed(cell, report, f"{name}, row {number}") for cell in row]) for number, row in rows)
+    return with_merged(texts, merged)
+
+
 def _check_sizes(path: Path) -> None:
     """Refuse a row or a string that would fill the memory, before the XML parser collects it."""
     with zipfile.ZipFile(path) as archive:
@@ -91,23 +104,3 @@ def _check_sizes(path: Path) -> None:
                         raise DataError(f"{path}: {TOO_LONG}")
                     if "strings" in member.filename.lower() and member.file_size > _MAX_STRING_BYTES:
                         raise DataError(f"{path} holds {member.file_size:,} bytes of text. Save it as CSV")
-
-
-def _displayed(cell: Any) -> str:
-    """Return a cell's text. A number keeps its decimals, its percent sign and its currency."""
-    value = cell.value
-    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
-        value = value.date()
-    if isinstance(value, (datetime.datetime, datetime.time)) and not value.second:
-        return str(value).removesuffix(":00")
-    if isinstance(value, bool):
-        return str(value).upper()
-    if not isinstance(value, (int, float)):
-        return "" if value is None else str(value)
-    layout = re.sub(r"\[\$([^-\]]*)[^\]]*\]|\[[^\]]*\]|[_*].|[\\\"]", r"\1", cell.number_format.split(";")[0])
-    if not (match := re.fullmatch(r"([^#0?]*)([#,]*0[0,]*)(?:\.(0+))?([^#0?]*)", layout)):
-        return f"{value:.15g}"
-    before, whole, decimals, after = match.groups("")
-    width = whole.count("0") + len(decimals) + bool(decimals)
-    digits = format(abs(value) * (100 if "%" in layout else 1), f"0{width}{',' * (',' in whole)}.{len(decimals)}f")
-    return f"{'-' * (value < 0)}{before}{digits}{after}"

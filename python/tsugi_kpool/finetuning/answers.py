@@ -1,8 +1,9 @@
 """Measure the loss on rows of data, and find the answers that greedy decoding reproduces word for word."""
 
+import functools
 import itertools
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -10,41 +11,113 @@ from ..data import Example
 from ..data.layouts import trained_turns
 from ..data.tokens import Encoder, Tokens
 from .batches import Collator
-from .generation import generate
-from .score import Failure, Score, question_of, text_of
+from .generation import OnlyLabels, batches_of, generate, generate_batch
+from .score import Failure, Pair, Score, pairs_of, question_of, text_of
+
+#: The most tokens of a wrong answer that are generated beyond the length of the expected one.
+_SPARE_TOKENS = 16
+
+
+class _Check(NamedTuple):
+    where: str
+    pair: Pair
+    prompt: np.ndarray
+    length: int
+    #: The model's answer through its first wrong token, or None if it is right.
+    mistake: str | None
 
 
 class Examiner:
-    """Asks a model about rows of data. It checks all of an answer's tokens in one pass, without generating it."""
+    """Asks a model about rows of data. It checks all of an answer's tokens in one pass, and generates only wrong ones.
 
-    def __init__(self, model: Any, encoder: Encoder, stop_ids: list[int], micro_batch_tokens: int | None):
-        self.model, self._encoder, self._stop_ids = model, encoder, stop_ids
-        self._collator = Collator(model, micro_batch_tokens or 1024)
+    With ``labels``, the model can give no other answer.
+    """
 
-    def score(self, rows: Iterable[tuple[str, Example]], generated: int = 0) -> Score:
+    def __init__(
+        self,
+        model: Any,
+        encoder: Encoder,
+        stop_ids: list[int],
+        micro_batch_tokens: int | None,
+        labels: Sequence[str] = (),
+    ):
+        self.model, self._encoder, self._stop_ids, self._labels = model, encoder, stop_ids, labels
+        self.collator, self.max_length = Collator(model, micro_batch_tokens or 1024), encoder.max_length
+
+    def score(self, rows: Iterable[tuple[str, Example]], generated: float = 0) -> Score:
         """Score the rows, and generate the whole answer for the first ``generated`` failures."""
-        score, total, count, remaining = Score(), 0.0, 0, iter(rows)
-        while batch := [(*row, self._encoder.encode(*row)) for row in itertools.islice(remaining, 64)]:
+        score, remaining = Score(), iter(rows)
+        while batch := [(*row, self._encoder.encode(*row)) for row in itertools.islice(remaining, 256)]:
             if not (examples := [tokens for *_, encoded in batch for tokens in encoded]):
                 continue
-            loss, predictions = self._collator.predict(examples)
-            total, count, predicted = total + loss, count + sum(map(len, predictions)), iter(predictions)
-            for where, example, encoded in batch:
-                turns = [turn for tokens in encoded for turn in _turns(tokens, next(predicted))]
-                messages = example.get("messages", [])
-                for index, (prompt, wanted, likeliest) in zip(trained_turns(messages), turns):
-                    score.answers += 1
-                    wrong = np.flatnonzero(wanted != likeliest)
-                    if not len(wrong) or (wanted[wrong[0]] in self._stop_ids and likeliest[wrong[0]] in self._stop_ids):
-                        continue
-                    if len(score.failures) < generated:
-                        answer = self.reply(prompt, len(wanted) + 16)
-                    else:
-                        answer = self._decode(likeliest[: wrong[0] + 1].tolist())
-                    question, expected = question_of(messages, index), text_of(messages[index])
-                    score.failures.append(Failure(where, question, expected, answer))
-        score.loss = total / count if count else None
+            loss, predictions = self.collator.predict(examples)
+            score.total_loss += loss
+            score.tokens += sum(map(len, predictions))
+
+            predicted = iter(predictions)
+            checks = [check for row in batch for check in self._check(*row, predicted)]
+            self._add(score, checks, generated - len(score.failures))
         return score
+
+    def _check(
+        self, where: str, example: Example, encoded: list[Tokens], predicted: Iterator[np.ndarray]
+    ) -> Iterator[_Check]:
+        turns = [turn for tokens in encoded for turn in _turns(tokens, next(predicted))]
+        for pair, (prompt, wanted, likeliest) in zip(pairs_of(example), turns):
+            wrong = np.flatnonzero(wanted != likeliest)
+            last = wrong[0] if len(wrong) else len(wanted) - 1  # a truncated answer has no stop token, and fails
+            is_right = wanted[last] in self._stop_ids and likeliest[last] in self._stop_ids
+            mistake = None if is_right else self._decode(likeliest[: last + 1].tolist())
+            yield _Check(where, pair, prompt, len(wanted), mistake)
+
+    def _add(self, score: Score, checks: list[_Check], generated: float) -> None:
+        wrong = [index for index, check in enumerate(checks) if check.mistake is not None]
+        wrong = [index for rank, index in enumerate(wrong) if rank < generated or self._labels]
+        most = max((checks[index].length for index in wrong), default=0) + _SPARE_TOKENS
+        prompts = [checks[index].prompt.tolist() for index in wrong]
+        replies = self.replies(prompts, most if generated == np.inf else min(most, 96))
+        answers = {wrong[position]: answer for position, answer, _ in replies}
+
+        for index, (where, pair, _, _, mistake) in enumerate(checks):
+            answer = answers.get(index, mistake)
+            if answer is None or answer == pair.answer.strip():
+                score.add(pair, None)
+            else:
+                score.add(pair, Failure(where, pair.question, pair.answer, answer))
+
+    def replies(self, prompts: Sequence[Sequence[int]], most: int) -> Iterator[tuple[int, str, float | None]]:
+        """Yield the index of each prompt, its reply, and the confidence if that is a label."""
+        if not self._labels:
+            yield from ((index, self._decode(reply), None) for index, reply in self.continuations(prompts, most))
+            return
+
+        for indexes in batches_of(prompts, 0):
+            choice, most = OnlyLabels(self._label_tokens, len(indexes)), max(map(len, self._label_tokens))
+            generate_batch(self.model, [prompts[i] for i in indexes], self._stop_ids, most, logits_processor=[choice])
+            yield from zip(indexes, choice.chosen, choice.confidences)
+
+    def continuations(self, prompts: Sequence[Sequence[int]], most: int) -> Iterator[tuple[int, list[int]]]:
+        for indexes in batches_of(prompts, most):
+            yield from zip(indexes, generate_batch(self.model, [prompts[i] for i in indexes], self._stop_ids, most))
+
+    @functools.cached_property
+    def _label_tokens(self) -> dict[tuple[int, ...], str]:
+        question = {"role": "user", "content": "?"}
+        found = {}
+        for label in self._labels:
+            example = {"messages": [question, {"role": "assistant", "content": label}]}
+            for ids, trained in self._encoder.encode(f"the label {label!r}", example):
+                found[tuple(ids[trained].tolist())] = label
+        return found
+
+    def prompt_of(self, where: str, example: Example) -> list[int]:
+        """Return the tokens after which training would have the next answer, or none if they are too many."""
+        history = [
+            message | {"train": False} if message["role"] == "assistant" else message for message in example["messages"]
+        ]
+        answer = {"role": "assistant", "content": "?"}
+        encoded = self._encoder.encode(where, example | {"messages": [*history, answer]})
+        return [token for ids, trained in encoded for token in ids[: np.argmax(trained)].tolist()]
 
     def first_prompt(self, where: str, example: Example) -> tuple[str, str, np.ndarray]:
         """Return a row's first question, the expected answer and the prompt's tokens. A text is asked by its start."""

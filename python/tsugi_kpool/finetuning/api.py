@@ -14,7 +14,7 @@ from .config import FinetuneConfig
 from .console import Console
 from .dataset import read_data
 from .errors import FinetuneError
-from .folder import is_from_earlier_version
+from .folder import with_run_format
 from .result import FinetuneResult
 
 if TYPE_CHECKING:
@@ -55,10 +55,10 @@ def finetune(
         config = FinetuneConfig.from_dict(config)
     elif not isinstance(config, FinetuneConfig):
         raise TypeError(f"config is {config!r}, expected a FinetuneConfig, a dict or the path of a YAML file")
-    console = Console(verbose)
+    config, console = with_run_format(config), Console(verbose)
     with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # the progress bars of a Hub data set
-        examples, held_out = read_data(config, console, is_from_earlier_version(config))
-    needed = {"matplotlib": "matplotlib", "yaml": "pyyaml"}
+        examples, held_out = read_data(config, console)
+    needed = {"matplotlib": "matplotlib", "sklearn": "scikit-learn", "yaml": "pyyaml"}
     needed |= {"bitsandbytes": "bitsandbytes"} if config.load_in_4bit else {}
     if missing := [package for module, package in needed.items() if importlib.util.find_spec(module) is None]:
         raise FinetuneError(f"{' and '.join(missing)} must be installed: pip install {' '.join(missing)}")

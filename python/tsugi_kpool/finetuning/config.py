@@ -17,6 +17,16 @@ from ..util.texts import read_text
 _SCHEDULES = ("linear", "cosine", "constant", "constant_with_warmup")
 
 
+#: The format of the folders that ``train`` writes.
+RUN_FORMAT = 3
+#: The start of the config file in such a folder.
+CONFIG_HEADER = "# tsugi-kpool train --config train_config.yaml"
+
+
+class DefaultLength(int):
+    """A ``max_length`` that the user has not chosen, and that longer conversations therefore raise."""
+
+
 class Option(NamedTuple):
     group: str
     help: str
@@ -49,14 +59,14 @@ class FinetuneConfig:
     report_to: Sequence[str] = _option((), "", "trackers of Trainer, such as tensorboard or wandb", str, "NAME")
     push_to_hub: str | None = _option(None, "", "upload the adapter to this Hub repository; a new one is private", str, "OWNER/NAME")
 
-    max_length: int = _option(1024, "data", "most tokens per example", readers.length, "N")
-    columns: Mapping[str, str] | None = _option(None, "data", "the columns to read, such as question=Frage,answer=Antwort, or question=1,answer=2 without a header", readers.column_names, "FIELD=NAME,...")
+    max_length: int = _option(DefaultLength(1024), "data", "most tokens per example (default: 1024 for texts, and up to 8192 for conversations)", readers.length, "N")
+    columns: Mapping[str, str] | None = _option(None, "data", "the columns to read, such as question=Frage,answer=Antwort, question=1,answer=2 without a header, or 'question=Translate: {en},answer=de'", readers.column_names, "FIELD=NAME,...")
     encoding: str | None = _option(None, "data", "encoding of files that are not Unicode (default: detected)", readers.encoding, "NAME")
-    eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: 0.05, or 0 for a small table)", fraction, "X")
+    eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: from the goal and the size)", fraction, "X")
     eval_data: str | os.PathLike[str] | Iterable[Any] | None = _option(None, "data", "held-out data, instead of a share of DATA", str, "DATA")
     dataset_config: str | None = _option(None, "data", "configuration of a Hub data set", str, "NAME")
-    dataset_train_split: str = _option("train", "data", "Hub split of DATA", str, "NAME")
-    dataset_test_split: str = _option("test", "data", "Hub split of --eval-data", str, "NAME")
+    dataset_train_split: str = _option("train", "data", "split of DATA", str, "NAME")
+    dataset_test_split: str = _option("test", "data", "split of --eval-data", str, "NAME")
 
     chat_template: str | None = _option(None, "model", "Jinja file or text, another model's name, or 'plain' (default: the model's own)", str, "TEMPLATE")
     lora_r: int = _option(16, "model", "LoRA rank", positive, "N")
@@ -69,12 +79,12 @@ class FinetuneConfig:
     use_cpu: bool = _option(False, "model", "ignore GPUs")
     trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
 
-    num_train_epochs: float | None = _option(None, "training", "passes over the data (default: from its size)", amount, "X", ("epochs",))
+    num_train_epochs: float | None = _option(None, "training", "passes over the data (default: from the goal and the size)", amount, "X", ("epochs",))
     max_steps: int | None = _option(None, "training", "overrides --num-train-epochs", positive, "N")
-    learning_rate: float | None = _option(None, "training", "peak learning rate of AdamW (default: from the model's width)", amount, "X", ("lr",))
+    learning_rate: float | None = _option(None, "training", "peak learning rate of AdamW (default: from the goal and the model's width)", amount, "X", ("lr",))
     lr_scheduler_type: str = _option("linear", "training", ", ".join(_SCHEDULES), str, "NAME", choices=_SCHEDULES)
     warmup_steps: int | None = _option(None, "training", "steps of rising learning rate (default: 5% of all)", readers.whole, "N")
-    global_batch_size: int | None = _option(None, "training", "examples per step, which all machines divide (default: 8)", positive, "N")
+    global_batch_size: int | None = _option(None, "training", "examples per step, which all machines divide (default: 8, or 32 for an encoder)", positive, "N")
     per_device_train_batch_size: int | None = _option(None, "training", "examples per step of each machine, instead", positive, "N", ("batch_size",))
     gradient_accumulation_steps: int = _option(1, "training", "multiplies the batch size", positive, "N")
     micro_batch_tokens: int | None = _option(None, "training", "tokens per forward pass (default: from free memory)", positive, "N")
@@ -87,6 +97,10 @@ class FinetuneConfig:
     compression: float | None = _option(None, "network", "send at most 1/X of the bytes of DDP", amount, "X")
     max_mbit_s: float | None = _option(None, "network", "limit of this machine's mean upload rate", amount, "X")
     diagnostics_dir: str | os.PathLike[str] | None = _option(None, "network", "folder for the logs that `tsugi-kpool report` plots", str, "DIR")
+
+    goal: str | None = _option(None, "", "memorize the rows as facts, or generalize to new ones (default: guessed from the rows)", choices=("memorize", "generalize"))
+    replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
+    run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
     # fmt: on
 
     def __post_init__(self) -> None:
@@ -126,11 +140,13 @@ class FinetuneConfig:
         import yaml
 
         try:
-            values = yaml.safe_load(read_text(Path(path)))
+            values = yaml.safe_load(text := read_text(Path(path)))
         except yaml.YAMLError as error:
             raise ValueError(f"{path} is not valid YAML: {' '.join(str(error).split())}") from None
         if not isinstance(values, dict):
             raise ValueError(f"{path} must hold options as lines of `name: value`, but holds {values!r:.60}")
+        if text.startswith(CONFIG_HEADER) and "run_format" not in values:  # an earlier release wrote it
+            values["run_format"] = 2
         if "num_train_epochs" in overrides:  # the file's max_steps would override it
             overrides = {"max_steps": None} | overrides
         if {"global_batch_size", "per_device_train_batch_size"} & overrides.keys():
@@ -143,8 +159,8 @@ class FinetuneConfig:
 
 def _checked(field: dataclasses.Field[Any], value: Any) -> Any:
     option: Option = field.metadata["option"]
-    if value is None and field.default is None:
-        return None
+    if (value is None and field.default is None) or isinstance(value, DefaultLength):
+        return value
     if isinstance(field.default, bool):
         if not isinstance(value, bool):
             raise argparse.ArgumentTypeError(f"{value!r} is not true or false")

@@ -8,7 +8,7 @@ import sys
 import textwrap
 import time
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TextIO, TypeVar
 
 T = TypeVar("T")
@@ -55,6 +55,25 @@ class Console:
         finally:
             if line:
                 print(f"\r{' ' * len(line)}\r", end="", file=sys.stderr, flush=True)
+
+    def progress(
+        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1
+    ) -> Iterator[T]:
+        """Show a bar for ``total`` rows on a terminal, and elsewhere a line every 30 s."""
+        from tqdm import tqdm
+
+        layout = f"{label:{_LABEL_WIDTH}}|{{bar}}| {{n:,}}/{{total:,}} rows, {{remaining}} left"
+        done, due = 0, time.monotonic() + 30
+        with tqdm(
+            total=total, disable=not (self.is_animated and total), bar_format=layout, dynamic_ncols=True, leave=False
+        ) as bar:
+            for item in items:
+                yield item
+                done += rows_in(item)
+                bar.update(rows_in(item))
+                if time.monotonic() > due and not self.is_animated:
+                    due = time.monotonic() + 30
+                    self.say(label, f"{done:,}/{total:,} rows", sys.stderr)
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:

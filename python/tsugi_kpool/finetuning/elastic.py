@@ -62,6 +62,12 @@ class Synchronized(SyncCallback):
         return 1 if self.pool is None else self.pool.world_size
 
     @property
+    def has_earlier_plan(self) -> bool:
+        """Whether this worker has joined a run of a release that trained on the rows as they are."""
+        experiment = self.worker.client.experiment if self.worker is not None else None
+        return experiment is not None and "--goal" not in experiment.settings
+
+    @property
     def is_slow(self) -> bool:
         """Whether another worker is so much faster that this one should not spend its time on evaluations."""
         division = self.shared_run and self.shared_run.division

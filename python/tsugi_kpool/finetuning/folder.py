@@ -12,14 +12,12 @@ from typing import Any
 
 from ..data.examples import is_named
 from ..util.texts import other_setting
-from .config import FinetuneConfig
+from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples
 from .errors import FinetuneError
 
 _SETTINGS, _RUN = "train_settings.json", "elastic_run.json"
 CONFIG, RESULTS = "train_config.yaml", "train_results.json"
-#: Format 1 has no such key, and identifies the data by its tokens.
-_FORMAT = 2
 
 
 def checkpoints_in(out: Path) -> Path:
@@ -45,10 +43,20 @@ def claim(out: Path, settings: dict[str, Any], overwrite: bool) -> Iterator[None
             for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
                 shutil.rmtree(checkpoint)
             (checkpoints_in(out) / _RUN).unlink(missing_ok=True)
-        if not _has_run(out):
-            header = {"format": _FORMAT, "model folder": os.path.abspath(settings.get("model", ""))}
-            (out / _SETTINGS).write_text(json.dumps(header | settings, indent=2) + "\n", encoding="utf-8")
+        record(out, settings)
         yield
+
+
+def record(out: Path, settings: dict[str, Any]) -> None:
+    """Store the settings of a run that has not begun."""
+    if not _has_run(out):
+        header = {"format": RUN_FORMAT, "model folder": os.path.abspath(settings.get("model", ""))}
+        (out / _SETTINGS).write_text(json.dumps(header | settings, indent=2) + "\n", encoding="utf-8")
+
+
+def base_model_folder(adapter: str) -> str | None:
+    """Return where the model was when an adapter was trained, which its own config may give as a relative path."""
+    return _read_json(Path(adapter, _SETTINGS)).get("model folder")
 
 
 def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
@@ -57,9 +65,11 @@ def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
     return _read_json(out / _SETTINGS) if not config.overwrite and _has_run(out) else {}
 
 
-def is_from_earlier_version(config: FinetuneConfig) -> bool:
+def with_run_format(config: FinetuneConfig) -> FinetuneConfig:
+    """Give a config the format of the run that it would resume. Format 1 has no such key."""
     stored = stored_settings(config)
-    return bool(stored) and "format" not in stored
+    found = stored.get("format", 1) if stored else config.run_format or RUN_FORMAT
+    return dataclasses.replace(config, run_format=min(found, RUN_FORMAT))
 
 
 def began_at(out: Path) -> datetime.datetime:
@@ -89,7 +99,7 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
     # The coordinator's address contains its key, and the other two should not happen again unasked.
     kept = {name: value for name, value in values.items() if name not in ("coordinator", "overwrite", "push_to_hub")}
     text = yaml.safe_dump(json.loads(json.dumps(kept)), sort_keys=False, allow_unicode=True)
-    Path(config.out, CONFIG).write_text(f"# tsugi-kpool train --config {CONFIG}\n{text}", encoding="utf-8")
+    Path(config.out, CONFIG).write_text(f"{CONFIG_HEADER}\n{text}", encoding="utf-8")
 
 
 def _has_run(out: Path) -> bool:
@@ -101,10 +111,11 @@ def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
     if not _has_run(out):
         has_model = (out / "adapter_config.json").exists() or (out / "config.json").exists()
         return "already holds an adapter or a model" if has_model and not stored.get("failed") else None
-    if stored.get("format", 1) > _FORMAT:
+    if stored.get("format", 1) > RUN_FORMAT:
         return f"holds a run of a newer version of tsugi-kpool (format {stored['format']})"
     # A model's folder may be spelled differently, or the command may run in another directory.
     folders = os.path.abspath(stored.get("model", "")), stored.get("model folder")
+    settings = {name: value for name, value in settings.items() if name != "format"}
     is_same_model = os.path.abspath(settings.get("model", "")) in folders
     other = other_setting(
         stored, {name: value for name, value in settings.items() if name != "model" or not is_same_model}

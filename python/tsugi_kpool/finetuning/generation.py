@@ -1,28 +1,89 @@
 """Generate text without the sampling settings that a model ships with, which would hide what it has learned."""
 
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch import Tensor
+from transformers import LogitsProcessor
+
+#: The most rows and the most positions of a batch, which bound the memory of its cache.
+_BATCH_ROWS, _BATCH_POSITIONS = 32, 8192
 
 
-@torch.no_grad()
 def generate(
     model: Any, prompt: list[int], stop_ids: list[int], most: int, temperature: float = 0.0, streamer: Any = None
 ) -> list[int]:
     """Return up to ``most`` new tokens, within the model's context. The last is a stop token if the model has stopped."""
+    sampling = {"do_sample": True, "temperature": temperature} if temperature else {}
+    return generate_batch(model, [prompt], stop_ids, most, streamer=streamer, **sampling)[0]
+
+
+@torch.no_grad()
+def generate_batch(
+    model: Any, prompts: Sequence[Sequence[int]], stop_ids: list[int], most: int, **options: Any
+) -> list[list[int]]:
+    """Return the tokens that follow each prompt. ``options`` are those of transformers' ``generate``."""
+    length = max(map(len, prompts))
     context = getattr(model.config.get_text_config(), "max_position_embeddings", None) or 0
-    most = min(most, context - len(prompt)) if context > len(prompt) else most
-    ids = torch.tensor([prompt], device=model.device)
+    most = min(most, context - length) if context > length else most
+    padding = stop_ids[0] if stop_ids else 0
+    ids = [[padding] * (length - len(prompt)) + [*prompt] for prompt in prompts]
+    mask = [[0] * (length - len(prompt)) + [1] * len(prompt) for prompt in prompts]
+
     model.eval()
     output = model.generate(
-        input_ids=ids,
-        attention_mask=torch.ones_like(ids),
+        input_ids=torch.tensor(ids, device=model.device),
+        attention_mask=torch.tensor(mask, device=model.device),
         max_new_tokens=most,
         use_cache=True,
         eos_token_id=stop_ids or None,
-        streamer=streamer,
-        num_beams=1,
-        repetition_penalty=1.0,
-        **({"do_sample": True, "temperature": temperature} if temperature else {"do_sample": False}),
+        pad_token_id=padding,
+        **{"num_beams": 1, "repetition_penalty": 1.0, "do_sample": False} | options,
     )
-    return output[0, len(prompt) :].tolist()
+    replies = output[:, length:].tolist()
+    return [row[: next((i + 1 for i, token in enumerate(row) if token in stop_ids), None)] for row in replies]
+
+
+def batches_of(prompts: Sequence[Sequence[int]], most: int) -> Iterator[list[int]]:
+    """Yield the indexes of prompts of similar length, for replies of up to ``most`` tokens."""
+    order = sorted(range(len(prompts)), key=lambda index: -len(prompts[index]))
+    while order:
+        size = min(max(_BATCH_POSITIONS // (len(prompts[order[0]]) + most), 1), _BATCH_ROWS)
+        yield order[:size]
+        order = order[size:]
+
+
+class OnlyLabels(LogitsProcessor):
+    """Greedy decoding among the tokens that continue a label. A row stops as soon as one label is left.
+
+    Args:
+        labels: The label of each sequence of tokens, which ends in a stop token.
+        rows: The size of the batch.
+    """
+
+    def __init__(self, labels: Mapping[tuple[int, ...], str], rows: int):
+        self._labels, self._position = labels, 0
+        self._candidates = [list(labels)] * rows
+        #: The probability of each row's choices so far, among the allowed tokens.
+        self.confidences = [1.0] * rows
+
+    @property
+    def chosen(self) -> list[str]:
+        return [self._labels[candidates[0]] for candidates in self._candidates]
+
+    def __call__(self, input_ids: Tensor, scores: Tensor) -> Tensor:
+        tokens = [self._choose(row, own) for row, own in enumerate(scores.float().cpu())]
+        self._position += 1
+        forced = torch.full_like(scores, -torch.inf)
+        forced[range(len(tokens)), tokens] = 0.0
+        return forced
+
+    def _choose(self, row: int, scores: Tensor) -> int:
+        candidates, position = self._candidates[row], self._position
+        if len(candidates) > 1:
+            allowed = sorted({tokens[position] for tokens in candidates})
+            probability, best = scores[allowed].softmax(0).max(0)
+            self.confidences[row] *= float(probability)
+            candidates = self._candidates[row] = [each for each in candidates if each[position] == allowed[best]]
+        return candidates[0][position if len(candidates) > 1 else -1]

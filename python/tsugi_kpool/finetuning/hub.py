@@ -1,6 +1,7 @@
 """Write an adapter's model card, and upload the adapter to the Hugging Face Hub."""
 
 import contextlib
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,25 +10,27 @@ from huggingface_hub import HfApi, ModelCardData
 from ..util.texts import first_line
 from .errors import FinetuneError
 from .model import model_class
+from .plan import Plan
 from .result import FinetuneResult
-from .source import CHAT_SETTINGS, ModelSource
-from .splits import Splits
+from .source import CHAT_SETTINGS, LABELS
 
 _MARK = "<!-- Written by tsugi-kpool. Remove this line to keep your own changes. -->"
 #: What is uploaded. The other files of the folder hold local paths or the user's data.
 _UPLOADED = f"""README.md loss.png adapter_* tokenizer* chat_template.jinja generation_config.json
-additional_chat_templates/* {CHAT_SETTINGS} special_tokens_map.json vocab.* merges.txt"""
+additional_chat_templates/* {CHAT_SETTINGS} {LABELS} special_tokens_map.json vocab.* merges.txt"""
 
 
-def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> None:
+def write_card(result: FinetuneResult, plan: Plan) -> None:
     """Replace PEFT's card, which is a form without content. A card that the user has written stays."""
     file, config, name = result.out / "README.md", result.config, result.config.push_to_hub or result.out.resolve().name
     existing = file.read_text("utf-8", "replace") if file.exists() else _MARK
     if _MARK not in existing and "[More Information Needed]" not in existing:
         return
+    source, data = plan.source, plan.data
     is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
     base = Path(source.base).resolve().name if is_local else source.base
-    metadata = ModelCardData(base_model=None if is_local else base, library_name="peft", pipeline_tag="text-generation")
+    tag = "text-classification" if source.is_encoder else "text-generation"
+    metadata = ModelCardData(base_model=None if is_local else base, library_name="peft", pipeline_tag=tag)
     metadata.tags = ["lora", "tsugi-kpool"]
     facts = {
         "Training examples": f"{len(data.train):,}",
@@ -36,12 +39,22 @@ def write_card(result: FinetuneResult, source: ModelSource, data: Splits) -> Non
     }
     if losses := list(result.held_out_loss.values()):
         facts["Held-out loss"] = f"{min(losses[1:] or losses) if config.keep_best else losses[-1]:.3f}"
+    if (score := result.scores.get("model")) and data.content.is_closed:
+        facts["Right answers on held-out rows"] = f"{score.accuracy:.1%} of {score.answers:,}"
     if result.answers:
         facts["Checked training answers that it reproduces"] = f"{result.reproduced} of {result.answers}"
     table = "".join(f"| {key} | {value} |\n" for key, value in facts.items())
-    cls = model_class(source, data.examples.is_earlier).__name__
-    card = Path(__file__).with_name("card.md").read_text(encoding="utf-8")
-    head = {"metadata": metadata.to_yaml(), "mark": _MARK, "title": name.rpartition("/")[2]}
+    if source.is_encoder:
+        cls, template = "AutoModelForSequenceClassification", "card_encoder.md"
+    else:
+        cls, template = model_class(source, data.examples.is_earlier).__name__, "card.md"
+    card = Path(__file__).with_name(template).read_text(encoding="utf-8")
+    head = {
+        "metadata": metadata.to_yaml(),
+        "mark": _MARK,
+        "title": name.rpartition("/")[2],
+        "quoted": shlex.quote(name),
+    }
     file.write_text(card.format(**head, name=name, base=base, cls=cls, table=table), encoding="utf-8")
 
 

@@ -6,7 +6,7 @@ import os
 import platform
 import weakref
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 import torch
@@ -29,17 +29,9 @@ class MemoryPlan:
 
     def __init__(self, collator: Collator, config: FinetuneConfig, longest: int):
         model, self._collator, self._config, self._longest = collator.model, collator, config, longest
-        text, device = model.config.get_text_config(), model.device
-        self.free = free_memory(model)
-        fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
-        fixed += 14 * text.vocab_size * min(head.chunk_rows(text.vocab_size, device), longest * 8)  # for the loss
-        room, saved = max(_PLANNED * self.free - fixed, 0), saved_per_token(model)
-        # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
-        inputs = text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
-        layer = 2 * saved / text.num_hidden_layers
-        self._most = int(room / (inputs + layer))
+        device = model.device
+        self.free, saved, fitting, self._most = _capacity(model, longest)
         self.is_checkpointed = False
-        fitting = int(room / (saved + layer))
         if config.gradient_checkpointing or fitting < max(longest, config.micro_batch_tokens or 0):
             fitting = self._most if self._checkpoint() else fitting
         # A power of two does not follow every change of the free memory, which would change the rounding.
@@ -80,6 +72,32 @@ class MemoryPlan:
         )
 
 
+class _Capacity(NamedTuple):
+    free: int
+    saved_per_token: float
+    #: The tokens that fit in a pass without and with gradient checkpointing.
+    plain: int
+    checkpointed: int
+
+
+def _capacity(model: Any, longest: int) -> _Capacity:
+    text, free = model.config.get_text_config(), free_memory(model)
+    fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
+    fixed += 14 * text.vocab_size * min(head.chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
+    room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model)
+
+    # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
+    inputs = text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
+    layer = 2 * saved / text.num_hidden_layers
+    return _Capacity(free, saved, int(room / (saved + layer)), int(room / (inputs + layer)))
+
+
+def longest_example(model: Any) -> int:
+    """Return the tokens of the longest example that can be trained in the free memory."""
+    capacity = _capacity(model, _MAX_TOKENS["other"])
+    return capacity.checkpointed if model.supports_gradient_checkpointing else capacity.plain
+
+
 def free_memory(model: Any) -> int:
     """Return the bytes that this process can still allocate on the model's device."""
     device = model.device
@@ -101,7 +119,9 @@ def free_memory(model: Any) -> int:
 def saved_per_token(model: Any) -> float:
     """Measure the bytes per token that the decoder saves for the backward pass. The probe keeps none of them."""
     tokens, sizes = 64 if model.device.type == "cpu" else 1024, []
-    tokens = min(tokens, getattr(model.config.get_text_config(), "max_position_embeddings", None) or tokens)
+    text = model.config.get_text_config()
+    positions = getattr(text, "max_position_embeddings", None) or 0
+    tokens = min(tokens, positions - 2) if positions > 2 else tokens  # RoBERTa's positions start at 2
     seen = weakref.WeakSet(each.untyped_storage() for each in (*model.parameters(), *model.buffers()))
 
     def count(tensor: Tensor) -> None:
@@ -110,6 +130,6 @@ def saved_per_token(model: Any) -> float:
             sizes.append(storage.nbytes())
 
     with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):
-        ids = torch.arange(tokens, device=model.device)[None] % 64
+        ids = torch.arange(tokens, device=model.device)[None] % min(text.vocab_size, 64)
         model.eval().get_base_model().base_model(input_ids=ids, use_cache=False)
     return max(sum(sizes), 1) / tokens

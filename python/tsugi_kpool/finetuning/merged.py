@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import math
 import re
 import shlex
 import shutil
@@ -12,12 +13,15 @@ from typing import Any
 import torch
 from huggingface_hub import list_repo_files
 
+from ..data import Report
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
 from .merged_weights import Merger
+from .model import load_adapter
 from .modelfile import has_our_modelfile, write_modelfile
-from .source import CHAT_SETTINGS, ModelSource, find_file, open_model
+from .source import CHAT_SETTINGS, LABELS, ModelSource, find_file, open_model
+from .tasks import task_for
 
 _COPIED = re.compile(
     r"(?!adapter_|train|\w+_results|.*\.index\.json)([^/]+\.(json|jinja|model(\.v\d+)?|tiktoken|txt|py)|LICENSE|NOTICE)"
@@ -29,31 +33,63 @@ def write_merged(
 ) -> float:
     """Merge a saved adapter into its base. Return the error of rounding, relative to the adapter's update."""
     source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
-    original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
-    is_ours = folder == adapter / "merged" or has_our_modelfile(folder)
+    is_ours = folder == adapter / "merged" or has_our_modelfile(folder) or _is_our_classifier(folder)
     if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
         folder.exists() and not (folder.is_dir() and (is_ours or not any(folder.iterdir())))
     ):
         raise FinetuneError(f"{folder} already holds other files. Choose a new folder for the merged model")
-    merger = Merger(source, str(adapter), getattr(torch, dtype) if dtype else None)
+
     partial = folder.with_name(f".{folder.name}.partial")  # a failure leaves the previous model whole
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
     try:
-        merger.write(partial)
-        for file in _files_of(source.base):
-            shutil.copyfile(file, partial / file.name)
-        _update_files(partial, source, original, merger, dtype)
-        if settings := find_file(str(adapter), CHAT_SETTINGS):
-            shutil.copyfile(settings, partial / CHAT_SETTINGS)
-        console.warn(*write_modelfile(partial, source))
+        for settings in filter(None, (find_file(str(adapter), name) for name in (CHAT_SETTINGS, LABELS))):
+            shutil.copyfile(settings, partial / settings.name)
+        if source.is_encoder and source.labels():
+            rounding = _write_classifier(options, source, partial, dtype)
+        else:
+            rounding = _write_language_model(options, source, partial, dtype, console)
+
         folder.mkdir(exist_ok=True)
-        for stale in [*folder.glob("model*.safetensors*"), *folder.glob("chat_template.*")]:
+        for stale in [*folder.glob("model*.safetensors*"), *folder.glob("chat_template.*"), *folder.glob(LABELS)]:
             stale.unlink()
         for file in partial.iterdir():
             file.replace(folder / file.name)
     finally:
         shutil.rmtree(partial, ignore_errors=True)
+    return rounding
+
+
+def _is_our_classifier(folder: Path) -> bool:
+    return all((folder / name).is_file() for name in (LABELS, CHAT_SETTINGS, "config.json"))
+
+
+def _write_classifier(options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None) -> float:
+    """An encoder is small, and gets a new head and config, so it is merged in memory."""
+    base = task_for(source, Report()).load(dataclasses.replace(options, dtype="float32"), torch.device("cpu"))
+    before = {name: value.clone() for name, value in base.state_dict().items()}
+    merged = load_adapter(base, str(source.adapter)).merge_and_unload()
+
+    after, stored = merged.state_dict(), getattr(torch, dtype or "float32")
+    changed = [name for name, value in before.items() if not torch.equal(value, after[name])]
+    update = math.hypot(*(float((after[name] - before[name]).norm()) for name in changed))
+    error = math.hypot(*(float((after[name] - after[name].to(stored)).norm()) for name in changed))
+    merged.to(stored).save_pretrained(folder)
+    source.tokenizer.save_pretrained(folder)
+    return error / update if update else 0.0
+
+
+def _write_language_model(
+    options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None, console: Console
+) -> float:
+    original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
+    merger = Merger(source, str(source.adapter), getattr(torch, dtype) if dtype else None)
+    merger.write(folder)
+    for file in _files_of(source.base):
+        if file.name != LABELS and not (folder / file.name).exists():
+            shutil.copyfile(file, folder / file.name)
+    _update_files(folder, source, original, merger, dtype)
+    console.warn(*write_modelfile(folder, source))
     return merger.rounding
 
 

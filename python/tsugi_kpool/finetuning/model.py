@@ -80,11 +80,11 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
         model, found = cls.from_pretrained(
             source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
         )
-    _check_weights(source.base, type(model).__name__, found)
+    check_weights(source.base, type(model).__name__, found)
     return model
 
 
-def _check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
+def check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
     """Raise if transformers had to initialize a weight, and warn about tensors that it did not load."""
 
     def describe(kind: str, keys: Collection[str]) -> str:
@@ -160,9 +160,7 @@ def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
     return {token for token, distance in zip(tokens, nearest) if distance < _UNLEARNED_DISTANCE * norms.median()}
 
 
-def load_for_inference(source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
-    """Return the model on the fused kernels, and its description."""
-    model = load_base(source, options, find_device(options))
-    model = load_adapter(model, source.adapter) if source.adapter else model
-    source.add_stops(source.stops)
+def load_for_inference(base: Any, source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
+    """Return a base model with the source's adapter, on the fused kernels, and its description."""
+    model = load_adapter(base, source.adapter) if source.adapter else base
     return model.eval(), accelerate(model, options)

@@ -1,6 +1,5 @@
-"""Tell the user whether training worked: the held-out loss, the answers that were learned, and what to change."""
+"""Tell the user whether training worked: on the trained rows, on unseen rows, and on unrelated questions."""
 
-import csv
 import dataclasses
 import json
 from pathlib import Path
@@ -11,123 +10,160 @@ import torch
 
 from ..data import DataError, Example, Report
 from ..data.report import shorten
-from ..data.tokens import Encoder
-from . import defaults
-from .answers import Examiner
-from .config import FinetuneConfig
+from ..data.spreadsheets import FAILURE_COLUMNS, write_csv
+from . import advice, unrelated, unseen
 from .console import Console
 from .folder import RESULTS
-from .model import accelerate, load_base
+from .model import accelerate
+from .plan import Plan
 from .plot import curve, plot_loss
 from .result import FinetuneResult
 from .score import Score, sample_rows
-from .source import ModelSource, open_model
-from .splits import Splits
+from .source import open_model
+from .tasks import task_for
+from .tasks.base import Model, Row
+from .tasks.language_modeling import LanguageModeling
 from .trainer import AdapterTrainer
 
-_FAILED = "failed_answers.csv"
-#: The rows that are checked in data that is not a small table, and for the merged model.
+_FAILED, _ERRORS = "failed_answers.csv", "held_out_errors.csv"
+#: The trained rows that are checked unless the goal is to memorize them, and those for the merged model.
 _SAMPLE, _MERGED_SAMPLE = 32, 16
-#: The failures of a small table whose whole answer is generated, and the share below which the user gets advice.
+#: The failures whose whole answer is generated, and the share of facts below which the user gets advice.
 _GENERATED, _GOOD_SHARE = 8, 0.9
 #: A rise of the loss by merging, above which the user is warned. Other kernels alone change it by less.
 _MERGED_TOLERANCE = 0.02
 
 
 class Reporter:
-    """Asks the model about trained rows before and after training."""
+    """Asks the model about rows before and after training."""
 
-    def __init__(self, config: FinetuneConfig, data: Splits, source: ModelSource, console: Console):
-        self._config, self._data, self._source, self._console = config, data, source, console
-        rows = np.unique(data.train.rows).tolist()
-        self._rows = list(data.examples.select(set(rows) if data.is_small else sample_rows(rows, _SAMPLE)))
+    def __init__(self, plan: Plan, console: Console):
+        self._plan, self._console, self._task, data = plan, console, plan.task, plan.data
+        self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.goal == "memorize"
+        rows = data.trained_rows
+        self._rows = list(data.examples.select(rows if self._memorizes else sample_rows(rows, _SAMPLE)))
         self._is_sample = len(self._rows) < len(rows)
-        self._encoder = data.encoder
         if data.examples.is_earlier:  # today's rule may refuse or skip some of its rows
-            self._encoder = Encoder(source.tokenizer, source.max_length, Report(), source.stops)
+            self._task = LanguageModeling(plan.source, Report(), ())
             self._rows = [row for row in self._rows if self._can_encode(*row)]
         self._before, self._first_reply = Score(), ""
 
     def _can_encode(self, where: str, example: Example) -> bool:
         try:
-            return bool(self._encoder.encode(where, example))
+            return bool(self._task.encoder.encode(where, example))
         except DataError:
             return False
 
-    def _examiner(self, model: Any) -> Examiner:
-        return Examiner(model, self._encoder, self._source.stop_ids, self._config.micro_batch_tokens)
+    def _conversations(self) -> list[Row]:
+        return [row for row in self._rows if "messages" in row[1]]
 
-    def measure_start(self, model: Any) -> None:
-        examiner = self._examiner(model)
-        self._before = examiner.score(row for row in self._rows if "messages" in row[1])
-        if self._rows and self._console.is_printing:
-            self._first_reply = examiner.reply(examiner.first_prompt(*self._rows[0])[2])
+    def measure_start(self, model: Model) -> None:
+        self._before = self._task.score(model, self._conversations(), self._max_tokens)
+        self._first_reply = "".join(self._first_exchange(model)[2:])
+
+    def _first_exchange(self, model: Model) -> tuple[str, ...]:
+        """Return the first row's question, its answer and the model's reply, if they are to be printed."""
+        if not (self._rows and self._console.is_printing and isinstance(self._task, LanguageModeling)):
+            return ()
+        examiner = self._task.examiner(model, self._max_tokens)
+        question, expected, prompt = examiner.first_prompt(*self._rows[0])
+        return question, expected, examiner.reply(prompt)
 
     def finish(self, trainer: AdapterTrainer, result: FinetuneResult) -> None:
         """Fill in ``result``, print it, and write the plot and its numbers."""
-        config, say, history = self._config, self._console.say, list(trainer.state.log_history)
-        numbers: dict[str, Any] = {"steps": result.steps, "tokens": trainer.progress.tokens}
-        numbers["seconds"] = trainer.progress.seconds
-        if self._data.held_out:
-            before, after = (curve(history, "eval_loss").get(step) for step in (0, result.steps))
-            if after is None or trainer.is_elastic or config.keep_best:  # the weights may have changed since
-                after = trainer.mean_loss(self._data.held_out)
-                history += [] if config.keep_best else [{"step": result.steps, "eval_loss": after}]
-            say("held-out", f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after")
-        result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
-        self._check_answers(self._examiner(trainer.model), result)
-        for name in ("loss", "held_out_loss", "answers", "reproduced_before", "reproduced"):
+        history = self._losses(trainer, result)
+        suggestion = self._check_answers(trainer.model, result)
+        self._measure_drift(trainer.model, result)
+        suggestion = self._score_unseen(trainer.model, result) or suggestion
+        if suggestion:
+            self._console.say("advice", suggestion, wrap="\n" not in suggestion)
+
+        numbers: dict[str, Any] = {"tokens": trainer.progress.tokens, "seconds": trainer.progress.seconds}
+        numbers["goal"] = result.config.goal
+        for name in ("steps", "loss", "held_out_loss", "answers", "reproduced_before", "reproduced", "drift"):
             numbers[name] = getattr(result, name)
+        numbers["scores"] = {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()}
         (result.out / RESULTS).write_text(json.dumps(numbers) + "\n", encoding="utf-8")
-        title = f"{Path(config.model).name} on {Path(self._data.examples.name).name}"
+
+        title = f"{Path(result.config.model).name} on {Path(self._plan.data.examples.name).name}"
         plot_loss(history, title, result.out / "loss.png")
 
-    def _check_answers(self, examiner: Examiner, result: FinetuneResult) -> None:
-        say, is_small, file = self._console.say, self._data.is_small, result.out / _FAILED
-        score = examiner.score((row for row in self._rows if "messages" in row[1]), _GENERATED * is_small)
+    def _losses(self, trainer: AdapterTrainer, result: FinetuneResult) -> list[dict[str, Any]]:
+        """Complete the curves, and return the log that has them."""
+        data, keeps_best, history = self._plan.data, result.config.keep_best, list(trainer.state.log_history)
+        if data.held_out:
+            before, after = (curve(history, "eval_loss").get(step) for step in (0, result.steps))
+            if after is None or trainer.is_elastic or keeps_best:  # the weights may have changed since
+                after = trainer.mean_loss(data.held_out)
+                history += [] if keeps_best else [{"step": result.steps, "eval_loss": after}]
+            change = f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after"
+            self._console.say("held-out" if data.is_unseen else "eval-data", change)
+        result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
+        return history
+
+    def _check_answers(self, model: Model, result: FinetuneResult) -> str | None:
+        say, rows = self._console.say, self._conversations()
+        score = self._task.score(model, rows, self._max_tokens, _GENERATED * self._memorizes)
         result.answers, result.reproduced = score.answers, score.reproduced
-        result.reproduced_before = before = self._before.reproduced
-        if self._rows and self._console.is_printing:
-            question, expected, prompt = examiner.first_prompt(*self._rows[0])
-            texts = question, expected, self._first_reply, examiner.reply(prompt)
+        result.reproduced_before = self._before.reproduced
+
+        if exchange := self._first_exchange(model):
+            texts = *exchange[:2], self._first_reply, exchange[2]
             for label, text in zip(("prompt", "expected", "before", "after"), texts):
                 say(label, shorten(text.strip(), 300))
-        file.unlink(missing_ok=True)
-        if rows := [*map(dataclasses.astuple, score.failures)]:
-            with file.open("w", encoding="utf-8-sig", newline="") as table:  # Excel needs the byte order mark
-                csv.writer(table).writerows([("row", "question", "expected", "answer"), *rows])
+        where = _write_failures(score, result.out / _FAILED)
         if score.answers:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
-            say("answers", f"{counts} ({before} before)" + f"\nthe others are in {file}" * bool(rows))
-        if is_small and score.reproduced < _GOOD_SHARE * score.answers:
-            say("advice", self._advice(result))
+            say("answers", f"{counts} ({self._before.reproduced} before){where}")
 
-    def _advice(self, result: FinetuneResult) -> str:
-        answers: dict[str, set[str]] = {}
-        for _, example in self._rows:
-            *history, answer = example["messages"]
-            answers.setdefault(json.dumps(history), set()).add(json.dumps(answer))
-        if conflicts := sum(len(each) - 1 for each in answers.values()):
-            return f"{conflicts} of the rows repeat a question with another answer, and a model can reproduce only one. Remove them"
-        losses = list(result.loss.values())
-        tenth = max(len(losses) // 10, 1)
-        if len(losses) >= 10 and sum(losses[-tenth:]) > sum(losses[:tenth]):
-            return f"the loss rose. Start again with --overwrite --learning-rate {(self._config.learning_rate or 0) / 4:.1g}"
-        usual = defaults.learning_rate(self._source.width, True)
-        if (self._config.learning_rate or usual) < usual / 2:
-            return f"the learning rate is low for facts. Start again with --overwrite --learning-rate {usual:g}"
-        return f"train longer: repeat the command with --max-steps {max(2 * result.steps, 100)}"
+        is_short = self._memorizes and score.reproduced < _GOOD_SHARE * score.answers
+        return advice.for_facts(self._plan, result, [example for _, example in rows]) if is_short else None
 
-    def sample_loss(self, model: Any) -> float | None:
-        return self._examiner(model).score(self._rows[:_MERGED_SAMPLE]).loss
+    def _measure_drift(self, model: Model, result: FinetuneResult) -> None:
+        """A model for labels or JSON is meant to answer nothing else."""
+        data = self._plan.data
+        if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
+            result.drift = unrelated.drift(self._task.examiner(model, self._max_tokens), data.examples.system)
+        if result.drift is not None:
+            self._console.say("drift", f"on unrelated questions, {result.drift:.0%} of the next tokens have changed")
+
+    def _score_unseen(self, model: Model, result: FinetuneResult) -> str | None:
+        data, task, kind = self._plan.data, self._task, self._plan.data.content.kind
+        indexes = data.trained_rows
+        trained = unseen.TrainedRows.of(kind, (example for _, example in data.examples.select(indexes)), len(indexes))
+        trained.save(result.out)
+
+        if data.eval_examples is None:
+            rows = list(data.examples.select(np.unique(data.held_out.rows).tolist()))
+        else:
+            rows = list(data.eval_examples)
+        rows = [row for row in rows if "messages" in row[1] and row[1] not in trained and self._can_encode_unseen(*row)]
+        score = task.score(model, rows, self._max_tokens, unseen.generated_for(kind, 0))
+        where = _write_failures(score, result.out / _ERRORS)
+
+        if score.answers:
+            result.scores = unseen.compare(task, model, rows, score, kind, trained.pairs, self._max_tokens)
+            unseen.show(result.scores, kind, self._console)
+            if where and data.content.is_closed:
+                self._console.say("errors", str(result.out / _ERRORS))
+        if self._memorizes or not data.is_unseen:
+            return None
+        return advice.for_unseen(self._plan, result, unseen.winner(result.scores))
+
+    def _can_encode_unseen(self, where: str, example: Example) -> bool:
+        return not self._plan.data.examples.is_earlier or self._can_encode(where, example)
+
+    def sample_loss(self, model: Model) -> float | None:
+        return self._task.score(model, self._rows[:_MERGED_SAMPLE], self._max_tokens).loss
 
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
         """Print the merged model's loss. A model that was quantized for training may not fit, and is not loaded."""
-        config = dataclasses.replace(self._config, model=str(folder), chat_template=None)
+        config = dataclasses.replace(self._plan.config, model=str(folder), chat_template=None)
         line = f"{folder}\nrounding changed the adapter's update by {rounding:.0%}"
-        is_quantized = config.load_in_4bit or hasattr(self._source.config, "quantization_config")
+        is_quantized = config.load_in_4bit or hasattr(self._plan.source.config, "quantization_config")
         if adapter_loss is not None and not is_quantized:
-            accelerate(model := load_base(open_model(config), config, device), config)
+            model = task_for(open_model(config), self._plan.data.examples.report).load(config, device)
+            accelerate(model, config)
             loss = self.sample_loss(model) or 0.0
             line = f"{folder}\nloss {loss:.3f} on trained rows, and {adapter_loss:.3f} with the adapter"
             if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
@@ -136,3 +172,12 @@ class Reporter:
                     f"avoid that, run `tsugi-kpool export {config.out} {folder} --mode merged --dtype float32`"
                 )
         self._console.say("merged", line)
+
+
+def _write_failures(score: Score, file: Path) -> str:
+    """Write the wrong answers, and return a line that says where they are."""
+    file.unlink(missing_ok=True)
+    if not score.failures:
+        return ""
+    write_csv(file, [FAILURE_COLUMNS, *map(dataclasses.astuple, score.failures)])
+    return f"\nthe others are in {file}"

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from .config import FinetuneConfig
+from .metrics import Metrics
 
 
 @dataclass
@@ -12,7 +13,7 @@ class FinetuneResult:
 
     #: The folder of the adapter and its tokenizer.
     out: Path
-    #: The config with the learning rate, epochs and held-out share that were chosen.
+    #: The config with the goal, learning rate, epochs and held-out share that were chosen.
     config: FinetuneConfig
     steps: int
     #: The training loss and the held-out loss per trained token, by step.
@@ -26,3 +27,7 @@ class FinetuneResult:
     merged: Path | None = None
     #: Everything that was skipped, changed or doubtful, as the command prints it.
     warnings: list[str] = field(default_factory=list)
+    #: The scores on held-out rows of the ``"model"``, the ``"untrained"`` model and the best ``"baseline"``.
+    scores: dict[str, Metrics] = field(default_factory=dict)
+    #: The share of the base model's next tokens on unrelated questions that training has changed.
+    drift: float | None = None

@@ -3,21 +3,34 @@
 import contextlib
 import json
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import huggingface_hub
-from transformers import AutoConfig, AutoTokenizer, GenerationConfig
+from transformers import (
+    MODEL_FOR_MASKED_LM_MAPPING,
+    MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
+    AutoConfig,
+    AutoTokenizer,
+    GenerationConfig,
+)
 from transformers.utils import cached_file
 
 from ..data.templates import PLAIN_TEMPLATE
 from ..util.texts import read_text
-from .config import FinetuneConfig
+from .config import DefaultLength, FinetuneConfig
 from .errors import FinetuneError, is_unreachable, loading
+from .folder import base_model_folder
 
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
+#: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
+#: adapter's folder for a whole model.
+LABELS = "labels.json"
+#: The length to which conversations may grow if the user has not chosen one.
+_LONGEST_DEFAULT = 8192
 
 
 @dataclass
@@ -37,7 +50,29 @@ class ModelSource:
     @property
     def context(self) -> int:
         """The most tokens that the model takes, or 0 if it has no limit."""
-        return max(getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0, 0)
+        positions = max(getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0, 0)
+        if not (self.is_encoder and positions):
+            return positions
+        limit = self.tokenizer.model_max_length
+        return limit if limit <= positions else positions - 2  # RoBERTa's positions start at 2
+
+    @property
+    def is_encoder(self) -> bool:
+        """Whether the model reads a whole text at once, like BERT, and is therefore trained as a classifier."""
+        config, kind = self.config, type(self.config)
+        is_causal = any(name.endswith(("CausalLM", "LMHeadModel")) for name in config.architectures or ())
+        has_heads = kind in MODEL_FOR_MASKED_LM_MAPPING and kind in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
+        return has_heads and not (is_causal or getattr(config, "is_decoder", False))
+
+    def fit_conversations(self, options: FinetuneConfig) -> None:
+        """Raise a default ``max_length``, because a truncated answer teaches the model not to stop."""
+        if isinstance(options.max_length, DefaultLength) and not self.is_encoder:
+            self.max_length = min(self.context or _LONGEST_DEFAULT, _LONGEST_DEFAULT)
+
+    def labels(self) -> list[str]:
+        file = find_file(self.adapter or self.base, LABELS)
+        stored = json.loads(file.read_bytes()) if file else None
+        return [*stored.get("id2label", {}).values()] if isinstance(stored, dict) else []
 
     @property
     def width(self) -> int:
@@ -64,6 +99,11 @@ class ModelSource:
         return json.loads(file.read_bytes()) if file else {}
 
 
+def write_labels(folder: Path, labels: Sequence[str]) -> None:
+    names = {"id2label": dict(enumerate(labels)), "label2id": {label: index for index, label in enumerate(labels)}}
+    (folder / LABELS).write_text(json.dumps(names, indent=2) + "\n", encoding="utf-8")
+
+
 def find_file(model: str, name: str) -> Path | None:
     """Return a file of a local or a Hub model, if it has one."""
     with contextlib.suppress(OSError, ValueError):
@@ -88,16 +128,14 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
         if Path(name).is_file():
             raise FinetuneError(f"the model {name} is a file. Pass MODEL, a folder or a Hub name, before DATA")
         if file := find_file(name, "adapter_config.json"):
-            adapter, base = name, base or json.loads(file.read_bytes()).get("base_model_name_or_path")
-            if not base:
-                raise FinetuneError(f"{file} names no base model. Set its base_model_name_or_path")
+            adapter, base = name, base or _base_of(name, file)
     base = base or name
     with loading(base):
         if adapter:
             _go_offline_if_unreachable(base)
         config = AutoConfig.from_pretrained(base, trust_remote_code=trust)
         if getattr(config, "is_encoder_decoder", False):
-            raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model")
+            raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model or an encoder")
         home = adapter if adapter and find_file(adapter, "tokenizer_config.json") else base
         tokenizer = AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
         if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
@@ -114,6 +152,15 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
     if source.context > 1:
         source.max_length = min(options.max_length, source.context)
     return source
+
+
+def _base_of(adapter: str, config_file: Path) -> str:
+    """Return an adapter's base model. A relative path in its config starts at the directory in which it was trained."""
+    if not (base := json.loads(config_file.read_bytes()).get("base_model_name_or_path")):
+        raise FinetuneError(f"{config_file} names no base model. Set its base_model_name_or_path")
+    folder = base_model_folder(adapter) or ""
+    has_moved = not Path(base).exists() and folder.endswith(Path(base).name) and Path(folder, "config.json").is_file()
+    return folder if has_moved else base
 
 
 def _read_template(value: str, trust_remote_code: bool) -> Any:

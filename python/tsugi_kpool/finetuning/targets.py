@@ -49,6 +49,20 @@ def add_adapter(base: Any, options: FinetuneConfig, console: Console, is_earlier
     return model
 
 
+def encoder_targets(base: Any, head: Collection[str], options: FinetuneConfig) -> set[str]:
+    """Return PEFT's ``target_modules`` for an encoder, without the layers of its head."""
+    names = [name for given in options.lora_target_modules for name in given.split(",") if name]
+    modules = {name: module for name, module in base.named_modules() if name not in head}
+    linear = {name for name, module in modules.items() if isinstance(module, nn.Linear)}
+    chosen = set[str]()
+    for name in names:
+        if not (found := linear if name == _ALL else _ending_in(modules, [name])):
+            known = ", ".join(sorted({path.rpartition(".")[2] for path in linear}))
+            raise FinetuneError(f"--lora-target-modules {name}: {options.model} has no such layer. It has {known}")
+        chosen |= found
+    return _suffixes(chosen, [path for path, _ in base.named_modules() if path not in chosen])
+
+
 def _is_multimodal(base: Any) -> bool:
     return base.config.get_text_config() is not base.config
 

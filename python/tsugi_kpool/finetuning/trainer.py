@@ -21,7 +21,7 @@ from ..data.store import TokenStore
 from ..data.tokens import Tokens
 from ..hf_trainer.shared_run import has_shared_progress, run_step_of
 from ..util.texts import first_line
-from .batches import Collator, count_trained
+from .batches import count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
@@ -30,7 +30,9 @@ from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, noted_run
 from .memory import MemoryPlan
 from .model import choose_dtype, find_device
+from .rehearsal import Rehearsal
 from .splits import Splits
+from .tasks import Task
 
 _BATCH_SIZE = 8
 #: How long a finished worker waits for a store that is down, in order to send its result.
@@ -108,6 +110,7 @@ class AdapterTrainer(Trainer):
         self,
         model: Any,
         args: TrainingArguments,
+        task: Task,
         data: Splits,
         config: FinetuneConfig,
         callbacks: list[Any],
@@ -115,7 +118,9 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
-        self.collator = Collator(model, 0)
+        self.collator, self._head_rate = task.collator(model, 0), task.HEAD_RATE
+        #: If set, it turns the rows of a step into its examples.
+        self.rehearsal: Rehearsal | None = None
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
@@ -145,6 +150,19 @@ class AdapterTrainer(Trainer):
         shared = self.sync and self.sync.shared_run
         return shared.step if shared else run_step_of(self.state)
 
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> torch.optim.Optimizer:
+        """Give the modules that are trained in full their own learning rate, if the task has one."""
+        if self.optimizer is None and self._head_rate != 1:
+            trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
+            head = [trained.pop(name) for name in list(trained) if "modules_to_save" in name]
+            groups = [
+                {"params": [*trained.values()]},
+                {"params": head, "lr": self.args.learning_rate * self._head_rate},
+            ]
+            optimizer_class, options = self.get_optimizer_cls_and_kwargs(self.args, self.model)
+            self.optimizer: Any = optimizer_class(groups, weight_decay=0.0, **options)
+        return super().create_optimizer(*args, **kwargs)
+
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
         indexes: Any = range(len(self.train_dataset))
@@ -153,7 +171,10 @@ class AdapterTrainer(Trainer):
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
-        examples = [self.train_dataset[index] for index in inputs["indexes"]]
+        if self.rehearsal is None or (self.sync and self.sync.has_earlier_plan):
+            examples = [self.train_dataset[index] for index in inputs["indexes"]]
+        else:
+            examples = self.rehearsal.examples(inputs["indexes"], self.state.global_step)
         if not self.model.training:  # train() visits every module
             self.model.train()
         while (total := self._accumulate(examples)) is None:

@@ -21,6 +21,7 @@ from ..comm.errors import SyncError
 from .aggregator import Aggregator
 from .clock import Clock
 from .codec import Part
+from .experiment import Experiment
 from .joining import Intent, join
 from .ledger import Ledger, WorkerRecord
 from .log import RunLog, RunState, Superseded
@@ -51,6 +52,8 @@ class Client:
         self.id = secrets.token_hex(6)
         #: The worker index, once it has joined.
         self.index: int | None = None
+        #: The experiment that the run has stored, once this worker has joined.
+        self.experiment: Experiment | None = None
         self.view = View(own, 0, 0)
         self.objects = Objects(store, key, clock, lambda line: _log.warning("%s", line))
         self._description, self._intent, self._clock = description, intent, clock
@@ -162,6 +165,7 @@ class Client:
         own = offer or self.view.state
         log = join(self.objects, self._description, own, self._intent)
         run, experiment = log.state.ledger, self._intent.experiment
+        self.experiment = Experiment.stored_in(log.description)
         self.idle_s = self._clock.unix_time() - run.unix_time
         self._intent = Intent(experiment and experiment._replace(is_restart=False), run)  # it starts anew only once
         if self._intent.binding is not None and run.status == "finished":

@@ -3,6 +3,7 @@
 import argparse
 import io
 import math
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -37,14 +38,21 @@ factor = read_number("number of at least 1", lambda value: value >= 1)
 share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
 fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
 seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
+run_format = read_number("format from 1 to 3", lambda value: 1 <= value <= 3, int)
 length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
 
 
 def column_names(text: str) -> dict[str, str]:
-    pairs = [[part.strip() for part in pair.split("=", 1)] for pair in text.split(",")]
-    if not all(len(pair) == 2 and pair[0] in FIELDS and pair[1] for pair in pairs):
-        raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
-    return {field: name for field, name in pairs}
+    """Read ``FIELD=NAME,...``. A format string may contain commas, and a repeated field gets all of its columns."""
+    found: dict[str, str] = {}
+    for pair in re.split(rf",(?=\s*(?:{'|'.join(FIELDS)})\s*=)", text):
+        field, _, name = (part.strip() for part in pair.partition("="))
+        if field not in FIELDS or not name or ("," in name and "{" not in name):
+            raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
+        if field in found:
+            name = "\\n".join(each if "{" in each else f"{{{each}}}" for each in (found[field], name))
+        found[field] = name
+    return found
 
 
 def encoding(name: str) -> str:

@@ -40,8 +40,10 @@ def first_line(error: BaseException) -> str:
 def other_setting(stored: Mapping[str, Any], own: Mapping[str, Any]) -> str | None:
     """Name the first of the settings ``own`` that differs in ``stored``, so as to follow "a run with"."""
     hashed = {"data": "other data", "chat template": "another chat template", "adapter": "another initial adapter"}
+    hashed["--run-format"] = "the held-out rows of an earlier release (--run-format 2)"
     for name, value in json.loads(json.dumps(own)).items():
-        if stored.get(name) != value:
+        is_later = name in ("--goal", "--replay") and name not in stored  # earlier releases' runs have neither
+        if stored.get(name) != value and not is_later:
             return hashed.get(name, f"{name} {stored.get(name)}, not {value}")
     return None
 

@@ -9,6 +9,7 @@ from ...finetuning.config import FinetuneConfig
 from ...finetuning.console import Console
 from ...finetuning.dataset import read_data
 from ...finetuning.errors import Interrupted
+from ...finetuning.folder import with_run_format
 from ..common import CommandError, colored
 from ..finetuning import config_from, explained
 
@@ -27,7 +28,7 @@ def main(options: argparse.Namespace) -> int:
     if options.json:
         read_data(config, Console(file=sys.stderr))[0].write_json_lines(sys.stdout)
     elif options.dry_run:
-        _show_first_row(config, Console())
+        _show_first_row(with_run_format(config), Console())
     else:
         try:
             finetune(config, verbose=True)
@@ -39,12 +40,17 @@ def main(options: argparse.Namespace) -> int:
 def _show_first_row(config: FinetuneConfig, console: Console) -> None:
     examples, held_out = read_data(config, console)
     with console.capturing():
-        from ...finetuning.source import open_model
-        from ...finetuning.splits import prepare
+        from ...finetuning.plan import make_plan
 
-        source = open_model(config)
-        data = prepare(config, examples, held_out, source, console)
-    console.say("split", data.summary())
+        plan = make_plan(config, examples, held_out, console)
+    console.say("plan", str(plan))
+
+    source, data = plan.source, plan.data
+    if source.is_encoder:
+        *ids, label = data.train[0].ids.tolist()
+        console.say("example", "the label is marked [[like this]]:")
+        print(f"\n{source.tokenizer.decode(ids)} {colored(f'[[{plan.task.labels[label]}]]', 'green')}")
+        return
     rows = data.train.rows
     shown = [data.train[i] for i in range(1 if examples.texts else int((rows == rows[0]).sum()))]
     trained, total = sum(each.trained.sum() for each in shown), sum(len(each.ids) for each in shown)

@@ -1,0 +1,100 @@
+"""Where a field of a row comes from: a column, a key inside a column, or a format string over several columns."""
+
+import functools
+import json
+import re
+import unicodedata
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from .report import DataError, shorten
+from .values import as_json, as_text, is_blank, parsed
+
+_PIECES = re.compile(r"(\{\{|\}\}|\\n|\{[^{}]+\})")
+_ESCAPES = {"{{": "{", "}}": "}", "\\n": "\n"}
+
+
+class UnknownLayout(DataError):
+    """The columns match no layout."""
+
+
+@functools.lru_cache(1024)
+def normalize(name: str) -> str:
+    """Make a column name or a role independent of letter case, spacing and surrounding punctuation."""
+    return "_".join(re.findall(r"[^\W_]+", unicodedata.normalize("NFKC", name).casefold()))
+
+
+def listed(names: Sequence[str]) -> str:
+    return shorten(", ".join(map(repr, names)), 200) or "no columns"
+
+
+class Reference(NamedTuple):
+    """A column by its position, and the keys that lead to a value inside it."""
+
+    column: int
+    keys: tuple[str, ...] = ()
+
+    def read(self, values: Sequence[object]) -> object:
+        value = values[self.column]
+        for key in self.keys:
+            if is_blank(value := parsed(value)):
+                return None
+            if not isinstance(value, Mapping) or key not in value:
+                raise DataError(f"--columns names the key {key!r}, but the value is {shorten(repr(value))}")
+            value = value[key]
+        return value
+
+
+@dataclass(frozen=True)
+class Field:
+    """One reference, whose value is taken as it is, or a format string, whose pieces are joined to a text."""
+
+    pieces: tuple[str | Reference, ...]
+    is_format: bool = False
+
+    @classmethod
+    def of(cls, column: int) -> "Field":
+        return cls((Reference(column),))
+
+    @functools.cached_property
+    def columns(self) -> list[int]:
+        return [piece.column for piece in self.pieces if isinstance(piece, Reference)]
+
+    def read(self, values: Sequence[object]) -> object:
+        found = [piece.read(values) if isinstance(piece, Reference) else piece for piece in self.pieces]
+        if not self.is_format:
+            return found[0]
+        if all(is_blank(value) for piece, value in zip(self.pieces, found) if isinstance(piece, Reference)):
+            return None
+        return "".join(piece if isinstance(piece, str) else _text(value) for piece, value in zip(self.pieces, found))
+
+
+def _text(value: object) -> str:
+    if isinstance(value, dict | list):
+        return json.dumps(as_json(value), ensure_ascii=False)
+    return as_text(value, "a value")
+
+
+def chosen_fields(choice: str, names: Sequence[str]) -> list[Field]:
+    """Return the fields that a value of ``--columns`` may mean. There are several if columns have the same name."""
+    pieces = [piece for piece in _PIECES.split(choice) if piece]
+    if choice in names or not any(map(_is_reference, pieces)):
+        return [Field((reference,)) for reference in _references(choice, names)]
+
+    resolved = [
+        _references(piece[1:-1], names)[0] if _is_reference(piece) else _ESCAPES.get(piece, piece) for piece in pieces
+    ]
+    return [Field(tuple(resolved), is_format=True)]
+
+
+def _is_reference(piece: str) -> bool:
+    return piece not in _ESCAPES and _PIECES.fullmatch(piece) is not None
+
+
+def _references(name: str, names: Sequence[str]) -> list[Reference]:
+    column, *keys = name.split(".")
+    for wanted, path in (name, ()), (column, tuple(keys)):
+        if found := [Reference(i, path) for i, each in enumerate(names) if normalize(each) == normalize(wanted)]:
+            return found
+    raise UnknownLayout(f"--columns names {normalize(name)!r}, but the columns are {listed(names)}")

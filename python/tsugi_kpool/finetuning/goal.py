@@ -1,0 +1,130 @@
+"""Guess from the content of the rows whether a run should memorize them or generalize from them."""
+
+import math
+import re
+import statistics
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from ..data.report import counted
+from . import baselines
+from .dataset import Examples
+from .metrics import Kind, as_structure
+from .score import Pair, pairs_of, sample_rows
+
+Goal = Literal["memorize", "generalize"]
+
+_SAMPLE = 5000
+#: Rows up to which a table is memorized, if its rows look like facts and if they do not. A few dozen rows can teach
+#: little but themselves. Memorizing then fades out until the table is ``_FADE`` times as large.
+_FACT_ROWS, _OTHER_ROWS, _FADE = 1000, 50, 8
+#: An answer of this many characters costs as much to memorize as another row.
+_ROW_CHARACTERS = 400
+#: The rows per answer from which answers are labels. Sentences need more, because a FAQ has several wordings for each.
+_ROWS_PER_NAME, _ROWS_PER_SENTENCE = 3, 10
+#: Each character of these scripts counts as a word.
+_WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
+
+
+@dataclass(frozen=True)
+class Content:
+    """What a run makes of its rows."""
+
+    kind: Kind
+    #: 1 to memorize the rows, and 0 to generalize. Between the two, the defaults are interpolated.
+    memorizing: float
+    reason: str
+    labels: tuple[str, ...] = ()
+    is_guess: bool = True
+
+    @property
+    def goal(self) -> Goal:
+        return "memorize" if self.memorizing > 0.5 else "generalize"
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether each prompt has one right answer of a known form."""
+        return self.kind != "text"
+
+    def __str__(self) -> str:
+        other = "generalize" if self.goal == "memorize" else "memorize"
+        return f"{self.goal}, because {self.reason}" + f" (or pass --goal {other})" * self.is_guess
+
+
+def read_content(examples: Examples, goal: str | None = None, needs_labels: bool = False) -> Content:
+    """Describe the rows. ``goal`` is the user's choice, and ``needs_labels`` makes every answer a label."""
+    rows = sorted(sample_rows(range(examples.count), _SAMPLE))
+    pairs = [pair for row in rows for pair in pairs_of(examples.row(row)[1])]
+    is_single_turn = len(pairs) == len(rows) and not examples.texts
+    is_json = sum(as_structure(pair.answer) is not None for pair in pairs) > 0.9 * len(pairs)
+    is_named = examples.report.has_labels and _repeats(pairs, 1.5)
+
+    if needs_labels or (is_single_turn and not is_json and (is_named or _are_labels(pairs, goal))):
+        labels = _labels_of(examples)
+        content = Content("labels", 0.0, f"the answers are {counted(len(labels), 'label')}", labels)
+    elif 2 * examples.texts > examples.count:
+        content = Content("text", 0.0, "the rows are plain text")
+    elif is_json:
+        content = Content("json", 0.0, "the answers are JSON")
+    elif examples.report.has_labels:
+        content = Content("text", 0.0, "the rows have a label column")
+    else:
+        content = _weigh(pairs, examples.count / len(rows), is_single_turn)
+    if goal is None:
+        return content
+    return Content(content.kind, float(goal == "memorize"), "of --goal", content.labels, is_guess=False)
+
+
+def _labels_of(examples: Examples) -> tuple[str, ...]:
+    """Return the distinct answers. Whole numbers are in numerical order, so that the label "7" has the index 7."""
+    answers = {pair.answer for _, example in examples for pair in pairs_of(example)}
+    return tuple(sorted(answers, key=lambda label: (len(label) if label.isdecimal() else math.inf, label)))
+
+
+def _repeats(pairs: Sequence[Pair], rows_per_answer: float) -> bool:
+    distinct = set(pairs)
+    counts = Counter(pair.answer for pair in distinct)
+    shared = sum(count for count in counts.values() if count > 1)
+    return 1 < len(counts) <= len(distinct) / rows_per_answer and shared >= (1 - 0.5 / rows_per_answer) * len(distinct)
+
+
+def _are_labels(pairs: Sequence[Pair], goal: str | None) -> bool:
+    """Answers that repeat are labels, unless they are values that are looked up, such as prices or shelves."""
+    are_sentences = statistics.fmean(pair.answer.rstrip().endswith((".", "!", "。")) for pair in pairs) > 0.5
+    if goal == "memorize" or not _repeats(pairs, _ROWS_PER_SENTENCE if are_sentences else _ROWS_PER_NAME):
+        return False
+
+    # With a few labels, a guess is right too often for this test.
+    counts = Counter(pair.answer for pair in pairs)
+    if len(counts) <= 5 or not _differ_in_a_key(pairs):
+        return True
+    asked, known = pairs[::5], [pair for index, pair in enumerate(pairs) if index % 5]
+    guesses = baselines.nearest_answers(known, [pair.prompt for pair in asked])
+    agreement = statistics.fmean(guess == pair.answer for guess, pair in zip(guesses, asked))
+    return agreement > max(counts.values()) / len(pairs) + 0.2
+
+
+def _differ_in_a_key(pairs: Sequence[Pair]) -> bool:
+    """Return whether most prompts equal another one except for a word or two."""
+    prompts = [frozenset(_WORDS.findall(prompt)) for prompt in dict.fromkeys(pair.prompt.casefold() for pair in pairs)]
+    sample = prompts[:: len(prompts) // 100 + 1]
+    own_words = [min((len(words - other) for other in prompts if other is not words), default=0) for words in sample]
+    return statistics.median(own_words) <= 2
+
+
+def _weigh(pairs: Sequence[Pair], scale: float, is_single_turn: bool) -> Content:
+    """Decide between facts and examples of a skill. Each sampled row stands for ``scale`` rows."""
+    questions = [pair.question for pair in pairs]
+    words = statistics.median(len(_WORDS.findall(question)) for question in questions)
+    are_questions = statistics.fmean(question.rstrip().endswith(("?", "？", "؟")) for question in questions) > 0.6
+    are_facts = is_single_turn and words <= 25 and (are_questions or words <= 4 or _differ_in_a_key(pairs))
+
+    size = scale * max(len(pairs), sum(len(pair.answer) for pair in pairs) / _ROW_CHARACTERS)
+    excess = math.log(size / (_FACT_ROWS if are_facts else _OTHER_ROWS), _FADE)
+    memorizing = min(max(1 - excess, 0.0), 1.0)
+    if memorizing > 0.5:
+        return Content("text", memorizing, "the rows look like facts" if are_facts else "there are few rows")
+    reason = "the table is too large to memorize" if are_facts else "the rows look like examples of a task"
+    return Content("text", memorizing, reason)

@@ -1,0 +1,38 @@
+"""The base model's own replies to questions that have nothing to do with the data. A language model wrote those."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from ..data import DataError
+from ..data.tokens import Tokens
+from .answers import Examiner
+
+_QUESTIONS = (Path(__file__).parents[1] / "data" / "unrelated.txt").read_text(encoding="utf-8").splitlines()
+#: Questions for training, and others for measuring.
+REPLAYED, _MEASURED = _QUESTIONS[:48], _QUESTIONS[48:]
+_REPLY_TOKENS = 20
+
+
+def base_replies(examiner: Examiner, questions: Sequence[str], system: str | None) -> list[Tokens]:
+    """Return each question with the start of the reply that the model gives without its adapter."""
+    start = [{"role": "system", "content": system}] if system else []
+    try:
+        prompts = [examiner.prompt_of("", {"messages": [*start, {"role": "user", "content": q}]}) for q in questions]
+    except DataError:  # a template for one kind of conversation
+        return []
+    prompts = [prompt for prompt in prompts if 0 < len(prompt) <= examiner.max_length - _REPLY_TOKENS]
+
+    with examiner.model.disable_adapter():
+        replies = dict(examiner.continuations(prompts, _REPLY_TOKENS))
+    joined = [(prompt, [*prompt, *replies[index]]) for index, prompt in enumerate(prompts)]
+    return [Tokens(np.array(ids), np.arange(len(ids)) >= len(prompt)) for prompt, ids in joined]
+
+
+def drift(examiner: Examiner, system: str | None) -> float | None:
+    """Return the share of the tokens of the base model's replies at which the trained model prefers another."""
+    if not (replies := base_replies(examiner, _MEASURED, system)):
+        return None
+    likeliest = np.concatenate(examiner.collator.predict(replies)[1])
+    return float(np.mean(likeliest != np.concatenate([ids[trained] for ids, trained in replies])))
