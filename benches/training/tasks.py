@@ -125,14 +125,14 @@ def run(folder: Path | None, work: Path, name: str, options: str, seed: int) -> 
     else:
         result |= {"model": numbers["reproduced"] / numbers["answers"], "drift": numbers["drift"]}
         result |= score_faq(out) if name == "faq" else {}
-    return result | {"commit": measure.commit(), "cpu": measure.machine()["processor"]}
+    return result
 
 
 def show(runs: Sequence[list]) -> None:
     for name, options in dict.fromkeys((name, options) for name, options, *_ in runs):
         results = [result for *job, _, result in runs if job == [name, options]]
         print(f"\n{name} {options}")
-        for key in (key for key in results[0] if key not in ("commit", "cpu")):
+        for key in (key for key in results[0] if key not in ("commit", "processor")):
             layout = "," if key in ("seconds", "threads") else ".1%"
             print(f"  {key:<17}", *(f"{result[key]:>7{layout}}" for result in results))
 

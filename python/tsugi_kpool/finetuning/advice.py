@@ -12,6 +12,7 @@ from .folder import CONFIG
 from .metrics import Metrics
 from .plan import Plan
 from .result import FinetuneResult
+from .source import find_file
 
 _ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 #: A held-out loss that fell by this share in the second half of a run would have fallen further.
@@ -43,7 +44,8 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
     """Say if the model has lost to ``winner`` or was still improving, with the command to try next."""
     again = f"tsugi-kpool train --config {shlex.quote(str(result.out / CONFIG))}"
     longer = f"{again} --max-steps {max(2 * result.steps, 100)}"
-    is_improving = _is_falling(result.held_out_loss, result.steps)
+    has_fitted = 0 < result.answers == result.reproduced  # more steps would only repeat what it knows
+    is_improving = not has_fitted and _is_falling(result.held_out_loss, result.steps)
     if winner is None:
         return f"the held-out loss was still falling. To train longer:\n{longer}" if is_improving else None
 
@@ -54,9 +56,9 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
     if _has_risen(result.loss):
         rate = (result.config.learning_rate or 0.0) / 4
         return f"{lost}, and its loss rose. Start again:\n{again} --overwrite --learning-rate {rate:.1g}"
-    if plan.data.content.labels and not plan.source.is_encoder and not is_improving:
-        return f"{lost}. An encoder usually learns labels better, and sooner:\n{_with_an_encoder(plan, result)}"
-    if is_improving or len(result.held_out_loss) < 3:
+    if plan.data.content.labels and not (is_improving or find_file(plan.source.base, "modules.json")):
+        return f"{lost}. A sentence-transformers model usually learns labels better:\n{_with_an_encoder(plan, result)}"
+    if is_improving or (len(result.held_out_loss) < 3 and not has_fitted):
         return f"{lost}. To train longer:\n{longer}"
     return f"{lost}, and had stopped improving. Add rows, or try a lower rate:\n{_with_a_lower_rate(again, result)}"
 

@@ -12,6 +12,7 @@ from typing import TextIO
 from ..data import Example, Report, read_examples
 from ..data.earlier import to_earlier_example
 from ..data.examples import Source, name_of
+from ..data.report import counted
 from .config import FinetuneConfig
 from .console import Console
 
@@ -55,6 +56,10 @@ class Examples:
         self.tools = json.loads(_of_most(toolsets, self.count - self.texts) or "null")
         console.say("data", f"{self.name}: {self.report.summary()}")
         console.warn(*self.report.pop_remarks())
+        if self.report.has_labels and self.texts:
+            console.warn(
+                f"{counted(self.texts, 'row')} without the label column count as plain text. Label or remove them"
+            )
 
     def __iter__(self) -> Iterator[tuple[str, Example]]:
         return self.select(range(self.count))

@@ -116,6 +116,10 @@ class Reporter:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
             say("answers", f"{counts} ({self._before.reproduced} before){where}")
 
+        content = self._plan.data.content
+        may_be_facts = content.is_guess and not self._memorizes and (content.memorizing or content.labels)
+        if may_be_facts and 2 * score.reproduced < score.answers and isinstance(self._task, LanguageModeling):
+            say("", "if these rows are facts to learn, start again with --goal memorize --overwrite")
         is_short = self._memorizes and score.reproduced < _GOOD_SHARE * score.answers
         return advice.for_facts(self._plan, result, [example for _, example in rows]) if is_short else None
 
