@@ -73,8 +73,10 @@ def _seed(seed: int) -> None:
 def brief_report(request, monkeypatch) -> None:
     """Shorten the parts of ``finetune``'s report that would take longer than a test's training.
 
-    It generates one wrong answer instead of eight, and its plot is empty unless the test is marked ``plots``.
+    It generates one wrong answer instead of eight, and short replies to unrelated questions. Its plot is empty unless
+    the test is marked ``plots``.
     """
+    monkeypatch.setattr("tsugi_kpool.finetuning.unrelated._REPLY_TOKENS", 4)
     monkeypatch.setattr("tsugi_kpool.finetuning.report._GENERATED", 1)
     if not request.node.get_closest_marker("plots"):
         monkeypatch.setattr("tsugi_kpool.finetuning.report.plot_loss", lambda _history, _title, path: path.touch())

@@ -38,6 +38,7 @@ def price(n):
     return f"{random.Random(n).randint(10, 40)} euros"
 
 
+CALL = {"role": "assistant", "tool_calls": [{"name": "ring", "arguments": {}}]}
 TABLES = {
     "prices that repeat": (table(501, lambda n: f"How much is the {word(n)}?", price), "memorize", "text"),
     "prices without a question": (table(300, lambda n: f"Tell me the price of {word(n)}.", price), "memorize", "text"),
@@ -60,6 +61,11 @@ TABLES = {
     "json": (table(100, lambda n: f"Book {n}?", lambda n: {"people": n}), "generalize", "json"),
     "translations": (table(600, lambda n: sentence(n, 9), lambda n: sentence(-n, 9)), "generalize", "text"),
     "too many questions": (table(4000, lambda n: f"Who is {word(n)}?", word), "generalize", "text"),
+    "tool calls": (
+        [{"messages": [{"role": "user", "content": f"Ring {n}?"}, CALL]} for n in range(400)],
+        "generalize",
+        "text",
+    ),
     "plain text": ([{"text": sentence(n, 9)} for n in range(5)], "generalize", "text"),
 }
 
@@ -76,6 +82,11 @@ def test_explicit_goal_wins():
     assert content_of(TABLES["prices that repeat"][0], "generalize").memorizing == 0
     content = content_of(TABLES["labels as answers"][0], "memorize")
     assert (content.memorizing, str(content)) == (1, "memorize, because of --goal")
+
+
+def test_labels_that_are_spelled_in_several_ways_are_found():
+    labels = ("C#", "C++", "Good", "good.", "bad")
+    assert Content("labels", 0, "", labels).similar_labels() == [["Good", "good."]]
 
 
 def test_numbers_are_their_own_indexes():

@@ -180,3 +180,11 @@ def test_run_of_format_2_keeps_reading_its_labeled_table_as_text(train):
     resumed = train(data=labeled_rows(30), max_steps=5)
     assert (first.answers, resumed.answers, resumed.config.run_format, list(resumed.loss)) == (0, 0, 2, [1, 2, 3, 4, 5])
     assert train(data=labeled_rows(30), overwrite=True).scores["model"].macro_f1 is not None
+
+
+def test_advice_follows_the_held_out_loss(train, capsys):
+    rows = [{"text": f"Line {n} of the book."} for n in range(40)]
+    train(data=rows, max_steps=8, verbose=True)
+    assert "still falling. To train longer:\n" in capsys.readouterr().out
+    train(data=rows, eval_data=[{"text": "ZZZ QQQ"}], max_steps=8, out="other", verbose=True)
+    assert "has risen. Add rows, or try a lower rate:\n" in capsys.readouterr().out

@@ -183,6 +183,7 @@ def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
             (attachment, "_coordinator_address", lambda *_: world.current.process.address),
             (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
             (run, "Reporter", mock.Mock()),
+            (run, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.
             (run, "fast_matmuls", contextlib.nullcontext),
             (console.Console, "capturing", lambda _: contextlib.nullcontext()),

@@ -93,7 +93,7 @@ def _show(result: _Result, rows: _Rows, console: Console) -> None:
         console.say("trained", f"the model was trained on {len(rows.trained):,} of these {total}")
     if result.scores:
         unseen.show(result.scores, result.kind, console, "unseen" if rows.trained else "scores")
-    if winner := unseen.winner(result.scores):
+    if winner := unseen.winner(result.scores, result.kind):
         console.say("note", f"the model scores below this one: {winner.name}")
 
 

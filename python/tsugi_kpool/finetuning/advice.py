@@ -1,6 +1,7 @@
 """What to try next if a run has not learned enough."""
 
 import json
+import math
 import shlex
 import statistics
 from collections.abc import Mapping, Sequence
@@ -46,6 +47,9 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
     longer = f"{again} --max-steps {max(2 * result.steps, 100)}"
     has_fitted = 0 < result.answers == result.reproduced  # more steps would only repeat what it knows
     is_improving = not has_fitted and _is_falling(result.held_out_loss, result.steps)
+    curve = result.held_out_loss
+    if winner is None and not plan.data.content.is_closed and curve.get(result.steps, 0) > curve.get(0, math.inf):
+        return f"the held-out loss has risen. Add rows, or try a lower rate:\n{_with_a_lower_rate(again, result)}"
     if winner is None:
         return f"the held-out loss was still falling. To train longer:\n{longer}" if is_improving else None
 

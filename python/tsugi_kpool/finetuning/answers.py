@@ -110,12 +110,12 @@ class Examiner:
                 found[tuple(ids[trained].tolist())] = label
         return found
 
-    def prompt_of(self, where: str, example: Example) -> list[int]:
+    def prompt_of(self, where: str, example: Example, thinks: bool = False) -> list[int]:
         """Return the tokens after which training would have the next answer, or none if they are too many."""
         history = [
             message | {"train": False} if message["role"] == "assistant" else message for message in example["messages"]
         ]
-        answer = {"role": "assistant", "content": "?"}
+        answer = {"role": "assistant", "content": "?"} | ({"reasoning_content": "?"} if thinks else {})
         encoded = self._encoder.encode(where, example | {"messages": [*history, answer]})
         return [token for ids, trained in encoded for token in ids[: np.argmax(trained)].tolist()]
 

@@ -3,6 +3,7 @@
 import math
 import re
 import statistics
+import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -24,6 +25,8 @@ _FACT_ROWS, _OTHER_ROWS, _FADE = 1000, 50, 8
 _ROW_CHARACTERS = 400
 #: The rows per answer from which answers are labels. Sentences need more, because a FAQ has several wordings for each.
 _ROWS_PER_NAME, _ROWS_PER_SENTENCE = 3, 10
+#: With these, a model writes more than the answer's text, in a form that depends on its template.
+_EXTRAS = {"reasoning_content", "tool_calls"}
 #: Each character of these scripts counts as a word.
 _WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
 
@@ -48,6 +51,13 @@ class Content:
         """Whether each prompt has one right answer of a known form."""
         return self.kind != "text"
 
+    def similar_labels(self) -> list[list[str]]:
+        """Return the groups of labels that differ only in letter case, character width or a final period."""
+        groups: dict[str, list[str]] = {}
+        for label in self.labels:
+            groups.setdefault(unicodedata.normalize("NFKC", label).casefold().strip().rstrip("."), []).append(label)
+        return [group for group in groups.values() if len(group) > 1]
+
     def __str__(self) -> str:
         other = "generalize" if self.goal == "memorize" else "memorize"
         return f"{self.goal}, because {self.reason}" + f" (or pass --goal {other})" * self.is_guess
@@ -55,10 +65,14 @@ class Content:
 
 def read_content(examples: Examples, goal: str | None = None, needs_labels: bool = False) -> Content:
     """Describe the rows. ``goal`` is the user's choice, and ``needs_labels`` makes every answer a label."""
-    rows = sorted(sample_rows(range(examples.count), _SAMPLE))
-    pairs = [pair for row in rows for pair in pairs_of(examples.row(row)[1])]
-    is_single_turn = len(pairs) == len(rows) and not examples.texts
-    is_json = sum(as_structure(pair.answer) is not None for pair in pairs) > 0.9 * len(pairs)
+    rows = sample_rows(range(examples.count), _SAMPLE)
+    pairs, is_plain = list[Pair](), True
+    for _, example in examples.select(rows):
+        pairs += pairs_of(example)
+        is_plain &= not any(message.keys() & _EXTRAS for message in example.get("messages", ()))
+
+    is_single_turn = is_plain and len(pairs) == len(rows) and not examples.texts
+    is_json = is_plain and sum(as_structure(pair.answer) is not None for pair in pairs) > 0.9 * len(pairs)
     is_named = examples.report.has_labels and _repeats(pairs, 1.5)
 
     if needs_labels or (is_single_turn and not is_json and (is_named or _are_labels(pairs, goal))):

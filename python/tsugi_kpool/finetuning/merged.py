@@ -26,6 +26,8 @@ from .tasks import task_for
 _COPIED = re.compile(
     r"(?!adapter_|train|\w+_results|.*\.index\.json)([^/]+\.(json|jinja|model(\.v\d+)?|tiktoken|txt|py)|LICENSE|NOTICE)"
 )
+#: The files of an earlier model that must not stay beside a new one.
+_REPLACED = ("model*.safetensors*", "chat_template.*", "Modelfile", LABELS)
 
 
 def write_merged(
@@ -51,7 +53,7 @@ def write_merged(
             rounding = _write_language_model(options, source, partial, dtype, console)
 
         folder.mkdir(exist_ok=True)
-        for stale in [*folder.glob("model*.safetensors*"), *folder.glob("chat_template.*"), *folder.glob(LABELS)]:
+        for stale in [file for pattern in _REPLACED for file in folder.glob(pattern)]:
             stale.unlink()
         for file in partial.iterdir():
             file.replace(folder / file.name)

@@ -86,6 +86,8 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
             "start a new run with --overwrite --run-format 3"
         )
     console.say("goal", str(plan.data.content))
+    for group in content.similar_labels()[:3]:
+        console.warn(f"{' and '.join(map(repr, group))} count as different labels. If they are one, spell them alike")
     console.say("split", plan.data.summary())
     if given.keep_best and not plan.data.held_out:
         raise FinetuneError(f"--keep-best needs held-out rows, but {examples.name} has too few. Pass --eval-data")
@@ -138,6 +140,6 @@ def _complete(
         eval_fraction=data.eval_fraction,
         goal=content.goal,
         replay=replay,
-        max_length=max(source.max_length, 2) if isinstance(given.max_length, DefaultLength) else given.max_length,
+        max_length=int(source.max_length) if isinstance(given.max_length, DefaultLength) else given.max_length,
     )
     return Plan(given, config, task, data)

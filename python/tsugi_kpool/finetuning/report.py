@@ -28,6 +28,7 @@ from .trainer import AdapterTrainer
 _FAILED, _ERRORS = "failed_answers.csv", "held_out_errors.csv"
 #: The trained rows that are checked unless the goal is to memorize them, and those for the merged model.
 _SAMPLE, _MERGED_SAMPLE = 32, 16
+_MAX_UNSEEN = 5000
 #: The failures whose whole answer is generated, and the share of facts below which the user gets advice.
 _GENERATED, _GOOD_SHARE = 8, 0.9
 #: A rise of the loss by merging, above which the user is warned. Other kernels alone change it by less.
@@ -137,10 +138,10 @@ class Reporter:
         trained = unseen.TrainedRows.of(kind, (example for _, example in data.examples.select(indexes)), len(indexes))
         trained.save(result.out)
 
-        if data.eval_examples is None:
+        if (given := data.eval_examples) is None:
             rows = list(data.examples.select(np.unique(data.held_out.rows).tolist()))
         else:
-            rows = list(data.eval_examples)
+            rows = list(given.select(sample_rows(range(given.count), _MAX_UNSEEN)))
         rows = [row for row in rows if "messages" in row[1] and row[1] not in trained and self._can_encode_unseen(*row)]
         score = task.score(model, rows, self._max_tokens, unseen.generated_for(kind, 0))
         where = _write_failures(score, result.out / _ERRORS)
@@ -152,7 +153,7 @@ class Reporter:
                 self._console.say("errors", str(result.out / _ERRORS))
         if self._memorizes or not data.is_unseen:
             return None
-        return advice.for_unseen(self._plan, result, unseen.winner(result.scores))
+        return advice.for_unseen(self._plan, result, unseen.winner(result.scores, kind))
 
     def _can_encode_unseen(self, where: str, example: Example) -> bool:
         return not self._plan.data.examples.is_earlier or self._can_encode(where, example)

@@ -107,7 +107,10 @@ def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str = 
         console.say("confused", "\n".join(f"{wanted} as {given} ({count})" for wanted, given, count in confusions))
 
 
-def winner(scores: dict[str, Metrics]) -> Metrics | None:
-    """Return the best of the others, if the model has lost to it."""
-    best = max(scores.values(), key=lambda metrics: metrics.accuracy, default=None)
-    return best if best and best.accuracy > scores["model"].accuracy else None
+def winner(scores: dict[str, Metrics], kind: Kind) -> Metrics | None:
+    """Return the best of the others, if the model has lost to it. Open-ended answers match by chance, if at all."""
+    if not scores:
+        return None
+    model, best = scores["model"], max(scores.values(), key=lambda metrics: metrics.accuracy)
+    has_lost = best.interval[0] > model.interval[1] if kind == "text" else best.accuracy > model.accuracy
+    return best if has_lost else None

@@ -18,7 +18,8 @@ from ..console import Console
 from ..score import Score, sample_rows
 from ..source import ModelSource
 
-_UNTRAINED_ROWS = 64
+#: The rows on which an untrained language model is scored, if its answers are generated and if they are only checked.
+_GENERATED_ROWS, _CHECKED_ROWS = 64, 256
 #: A row's location and its content.
 Row = tuple[str, Example]
 #: A model with or without an adapter.
@@ -81,7 +82,8 @@ class Task(abc.ABC):
 
     def score_untrained(self, model: Model, rows: Sequence[Row], max_tokens: int | None, generated: float) -> Score:
         """Score the model without its adapter. A language model gets a sample, because it fails on most rows."""
-        chosen = range(len(rows)) if self.source.is_encoder else sample_rows(range(len(rows)), _UNTRAINED_ROWS)
+        count = len(rows) if self.source.is_encoder else _GENERATED_ROWS if generated else _CHECKED_ROWS
+        chosen = sample_rows(range(len(rows)), count)
         with model.disable_adapter():
             return self.score(model, (rows[index] for index in sorted(chosen)), max_tokens, generated)
 

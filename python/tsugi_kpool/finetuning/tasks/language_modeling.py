@@ -86,8 +86,8 @@ class LanguageModeling(Task):
         return self.examiner(model, max_tokens).score(rows, generated)
 
     def answer(self, model: Model, prompts: Sequence[Row], max_new_tokens: int) -> Iterator[tuple[int, Prediction]]:
-        examiner = self.examiner(model)
-        tokens = {index: ids for index, row in enumerate(prompts) if (ids := examiner.prompt_of(*row))}
+        examiner, thinks = self.examiner(model), bool(self.source.chat_settings().get("enable_thinking"))
+        tokens = {index: ids for index, row in enumerate(prompts) if (ids := examiner.prompt_of(*row, thinks))}
         indexes = list(tokens)
         for position, answer, confidence in examiner.replies(list(tokens.values()), max_new_tokens):
             yield indexes[position], Prediction(answer, confidence)

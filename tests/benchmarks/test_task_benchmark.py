@@ -1,0 +1,43 @@
+"""The benchmark of unseen rows, on tiny models."""
+
+import contextlib
+import csv
+import io
+import json
+
+import pytest
+
+from benches import __main__ as benches
+from benches.training import tasks
+from support.causal_models import save_model
+from support.encoders import labeled_rows, save_encoder
+from tsugi_kpool.__main__ import main
+
+
+def command(*arguments):
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        assert main([*map(str, arguments)]) == 0
+    return output.getvalue()
+
+
+@pytest.mark.long("runs of train")
+@pytest.mark.usefixtures("brief_report")
+def test_each_kind_of_task_is_trained_and_scored(tmp_path, monkeypatch, capsys):
+    for name, seed in ("train.csv", 0), ("test.csv", 1):
+        with (tmp_path / name).open("w", newline="") as file:
+            csv.writer(file).writerows([("text", "label"), *map(dict.values, labeled_rows(60, seed))])
+    encoder, decoder = save_encoder(tmp_path / "encoder"), save_model(tmp_path / "decoder")
+    small = {"labels": tasks.Task(encoder, "train.csv", "test.csv"), "faq": tasks.Task(decoder, 5)}
+    for name, value in ("TASKS", small), ("ENCODER", encoder), ("command", command):
+        monkeypatch.setattr(tasks, name, value)
+    monkeypatch.setenv("PYTHONPATH", "")
+
+    results = tmp_path / "runs.jsonl"
+    benches.main(["tasks", str(tmp_path), "--seeds", "1", "--options", "--max-steps 2", "--json", str(results)])
+    labels, facts = (json.loads(line)[-1] for line in results.read_text().splitlines())
+    assert labels["baseline"] > 0.9 and labels["model"] > 0.5 and labels["commit"]
+    assert facts["model"] == facts["in conversations"] == 0 and "reworded" in capsys.readouterr().out
+
+    with pytest.raises(SystemExit):
+        benches.main(["tasks", "--tasks", "labels"])
+    assert "must hold train.csv" in capsys.readouterr().err
