@@ -45,7 +45,8 @@ def test_adapter_and_merged_model_give_the_reported_score(train, family):
     ours = predict("adapter", TEXTS)
     accuracy = sum(row["prediction"] == new["label"] for row, new in zip(ours, NEW)) / len(NEW)
     assert accuracy == pytest.approx(result.scores["model"].accuracy) and accuracy > 0.85
-    assert result.held_out_loss[30] < result.held_out_loss[0]
+    losses = list(result.loss.values())
+    assert sum(losses[-3:]) < 0.8 * sum(losses[:3])  # of the last and the first epoch
 
     labels = dict(enumerate(json.loads(Path("adapter/labels.json").read_text())["id2label"].values()))
     adapted = peft.AutoPeftModelForSequenceClassification.from_pretrained("adapter", id2label=labels)

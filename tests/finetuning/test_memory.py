@@ -49,9 +49,9 @@ def test_plan_follows_the_free_memory(train, monkeypatch):
     ids=["smaller passes", "checkpointing"],
 )
 def test_out_of_memory_is_tried_again_with_less(train, monkeypatch, fits, last):
-    train(out="whole")
+    train(out="whole", goal="generalize")  # whose examples are the rows, which are of similar length
     passes = passes_of(monkeypatch, fits)
-    train(out="retried")
+    train(out="retried", goal="generalize")
     assert passes[-1] == last
     assert_same_adapter("retried", "whole")
 

@@ -36,7 +36,7 @@ def epochs(rows: int, steps_per_epoch: int, content: Content, is_encoder: bool =
     enough = _MIN_STEPS / steps_per_epoch
     to_memorize = _clamp(math.ceil(enough), 15, 50)
     if is_encoder:
-        to_generalize = _clamp(300 / math.sqrt(rows), 1, 4)
+        to_generalize = _clamp(240 / math.sqrt(rows), 1, 4)
     elif content.is_closed:
         to_generalize = _clamp(max(135 / math.sqrt(rows), enough), 1, 50)
     else:

@@ -29,8 +29,9 @@ from ..targets import encoder_targets
 from . import head
 from .base import Model, Prediction, Row, Task
 
-#: The head that fits the frozen encoder, with which ``evaluate`` scores that encoder.
+#: The head and the regression that fit the frozen encoder, to score that encoder and to continue training.
 _START = "train_start.safetensors"
+_REGRESSION = ("regression.weight", "regression.bias")
 _MAX_LABELS = 2000
 _UNKNOWN_LABEL = "the model does not have this label, so it counts as wrong"
 
@@ -69,6 +70,20 @@ class LabelEncoder:
 
 
 class LabelCollator(Collator):
+    """Without a ``regression``, as for an adapter from elsewhere, the loss is the cross entropy of the model's head."""
+
+    def __init__(self, model: Model, max_tokens: int, regression: head.Regression | None):
+        super().__init__(model, max_tokens)
+        self._regression = regression
+
+    def losses(self, examples: Sequence[Tokens]) -> Iterator[Tensor]:
+        if self._regression is None:
+            yield from super().losses(examples)
+            return
+        for inputs in self.passes(examples):
+            logits, means = head.logits_and_means(self.model, self._base.base_model, inputs)
+            yield self._regression.loss(logits, means, inputs["labels"]) * (len(logits) / len(examples))
+
     def _pad(self, examples: Sequence[Tokens]) -> dict[str, Tensor]:
         rows = [torch.from_numpy(example.ids[:-1]).long() for example in examples]
         inputs = {
@@ -174,12 +189,13 @@ class Classification(Task):
 
         examples = head.sample_of(train)
         passes = self.collator(base, config.micro_batch_tokens or 1024).passes(examples)
-        head.fit(base, list(layers.values()), console.progress(passes, len(examples), "fitting", _rows_in))
+        regression = head.fit(base, list(layers.values()), console.progress(passes, len(examples), "fitting", _rows_in))
         self._start = {
             f"{name}.{key}": value.to("cpu", copy=True)
             for name, layer in layers.items()
             for key, value in layer.state_dict().items()
         }
+        self._start |= dict(zip(_REGRESSION, regression))
         try:
             return get_peft_model(base, lora)
         except ValueError as error:
@@ -187,7 +203,8 @@ class Classification(Task):
             raise FinetuneError(f"--lora-target-modules {names}: {first_line(error)}") from error
 
     def collator(self, model: Model, max_tokens: int) -> LabelCollator:
-        return LabelCollator(model, max_tokens)
+        regression = head.Regression(*(self._start[name] for name in _REGRESSION)) if self._start else None
+        return LabelCollator(model, max_tokens, regression)
 
     def score(self, model: Model, rows: Iterable[Row], max_tokens: int | None, generated: float = 0) -> Score:
         score, losses, remaining = Score(), [], iter(rows)

@@ -1,13 +1,16 @@
-"""Fit the classification head of an encoder before any LoRA step.
+"""Make the classification head of an encoder as good as a regression on its mean hidden state.
 
 An encoder's mean hidden state is a far better feature than its first token: for all-MiniLM-L6-v2 with 10 rows per
 label of BANKING77, a logistic regression reaches 85% on the mean and 80% on the first token. But the heads of
 transformers read the first token, and the saved model must work without this package. So the regression is fitted on
 the mean, and the head is fitted to its logits, which say much more about a row than its label does. It reaches 84%.
+
+Training keeps that division: LoRA lowers the regression's loss, and the head follows the regression's logits.
 """
 
 import warnings
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -22,9 +25,30 @@ from ..score import sample_rows
 _MAX_ROWS = 20_000
 #: The inverse regularization of the logistic regression, for features with a mean squared norm of 1. It leaves some
 #: loss for LoRA to learn from.
-_INVERSE_PENALTY = 12.0
+_INVERSE_PENALTY = 24.0
 #: A hidden layer of the head starts as ``_GAIN * x + _OFFSET``, where tanh, ReLU and GELU are all nearly linear.
 _GAIN, _OFFSET = 0.25, 0.5
+
+
+class Regression(NamedTuple):
+    """A linear classifier of the normalized mean hidden state. It is not trained, and not part of the model."""
+
+    weight: Tensor
+    bias: Tensor
+
+    def loss(self, logits: Tensor, means: Tensor, labels: Tensor) -> Tensor:
+        """Return the cross entropy of this classifier, plus the distance of the head's ``logits`` from its own."""
+        own = nn.functional.linear(means, self.weight.to(means), self.bias.to(means))
+        return nn.functional.cross_entropy(own, labels) + nn.functional.mse_loss(logits.float(), own.detach())
+
+
+def logits_and_means(model: nn.Module, encoder: nn.Module, inputs: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
+    """Call a classifier. Return its logits, and the normalized mean hidden state of its ``encoder`` for each row."""
+    states: list[Tensor] = []
+    with encoder.register_forward_hook(lambda _, __, outputs: states.append(outputs[0])):
+        logits = model(**inputs).logits
+    total = (states[0].float() * inputs["attention_mask"][..., None]).sum(1)
+    return logits, nn.functional.normalize(total)
 
 
 def find_layers(model: PreTrainedModel) -> dict[str, nn.Linear]:
@@ -55,8 +79,8 @@ def sample_of(train: TokenStore) -> list[Tokens]:
 
 
 @torch.no_grad()
-def fit(model: PreTrainedModel, layers: Sequence[nn.Linear], passes: Iterable[dict[str, Tensor]]) -> None:
-    """Set the weights of the head's ``layers`` from the rows and labels of these forward passes."""
+def fit(model: PreTrainedModel, layers: Sequence[nn.Linear], passes: Iterable[dict[str, Tensor]]) -> Regression:
+    """Fit a regression to the rows and labels of these forward passes, and the head's ``layers`` to that."""
     from sklearn.linear_model import RidgeCV
 
     *hidden, output = layers
@@ -66,13 +90,15 @@ def fit(model: PreTrainedModel, layers: Sequence[nn.Linear], passes: Iterable[di
             layer.bias.fill_(_OFFSET)
 
     features, means, labels = _collect(model, output, passes)
-    logits = _regression_logits(means, labels, output.out_features)
+    regression = _fit_regression(means, labels, output.out_features)
+    logits = nn.functional.linear(torch.from_numpy(means), *regression).numpy()
     alphas = max(features.var(0).sum(), 1e-12) * np.logspace(-3, 1, 9)
     ridge = RidgeCV(alphas, fit_intercept=output.bias is not None).fit(features, logits)
 
     output.weight.copy_(torch.from_numpy(ridge.coef_))
     if output.bias is not None:
         output.bias.copy_(torch.from_numpy(ridge.intercept_))
+    return regression
 
 
 def _collect(
@@ -80,33 +106,27 @@ def _collect(
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return the input of the last layer, the normalized mean hidden state and the label of each row."""
     features, means, labels = list[Tensor](), list[Tensor](), list[Tensor]()
-    states: list[Tensor] = []
-    with (
-        output.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0].cpu())),
-        model.base_model.register_forward_hook(lambda _, __, outputs: states.append(outputs[0])),
-    ):
+    with output.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0].cpu())):
         for inputs in passes:
-            model(**inputs)
-            total = (states.pop().float() * inputs["attention_mask"][..., None]).sum(1)
-            means.append(nn.functional.normalize(total).cpu())
+            means.append(logits_and_means(model, model.base_model, inputs)[1].cpu())
             labels.append(inputs["labels"].cpu())
     return torch.cat(features).double().numpy(), torch.cat(means).numpy(), torch.cat(labels).numpy()
 
 
-def _regression_logits(means: np.ndarray, labels: np.ndarray, count: int) -> np.ndarray:
-    """Return the logits [rows, count] of a logistic regression. A label that no row has gets a low one."""
+def _fit_regression(means: np.ndarray, labels: np.ndarray, count: int) -> Regression:
+    """Fit a logistic regression with ``count`` outputs. A label that no row has gets a low logit."""
     from sklearn.linear_model import LogisticRegression
 
-    logits = np.full((len(labels), count), -10.0)
-    if len(np.unique(labels)) < 2:
-        logits[:, labels[0]] = 0.0
-        return logits
+    weight, bias = np.zeros((count, means.shape[1]), np.float32), np.full(count, -10.0, np.float32)
+    present, center = np.unique(labels), means.mean(0)
+    bias[present] = 0.0
 
-    centered = means - means.mean(0)
-    centered /= max(np.sqrt(centered.var(0).sum()), 1e-12)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about convergence, and about labels with one row
-        regression = LogisticRegression(C=_INVERSE_PENALTY, max_iter=300).fit(centered, labels)
-    scores = regression.decision_function(centered)
-    logits[:, regression.classes_] = scores if scores.ndim == 2 else np.stack([-scores, scores], 1) / 2
-    return logits
+    if len(present) > 1:
+        spread = max(np.sqrt(means.var(0).sum()), 1e-12)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about convergence, and about labels with one row
+            fitted = LogisticRegression(C=_INVERSE_PENALTY, max_iter=300).fit((means - center) / spread, labels)
+        signs = np.array([-0.5, 0.5] if len(present) == 2 else [1.0])  # two labels get one set of weights
+        weight[present] = signs[:, None] * fitted.coef_ / spread
+        bias[present] = signs * fitted.intercept_ - weight[present] @ center
+    return Regression(torch.from_numpy(weight), torch.from_numpy(bias))
