@@ -30,7 +30,13 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 GITHUB = re.compile(r"https://(?:github|raw.githubusercontent).com/tsugiai/tsugi-kpool/(?:(?:blob|tree)/)?main/")
 RESULTS = ROOT / "benches" / "results"
 GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURITY", "RELEASING")]
-EXTERNAL_FILES = {"adapter_config.json", "convert_lora_to_gguf.py", "train_results.json", "train_rows.json", "labels.json"}
+EXTERNAL_FILES = {
+    "adapter_config.json",
+    "convert_lora_to_gguf.py",
+    "train_results.json",
+    "train_rows.json",
+    "labels.json",
+}
 
 
 BLOCKS = {f"{page.name}:{line}": (page, line, block) for page in PAGES for line, block in blocks_of(page)}
