@@ -19,7 +19,7 @@ def held_out_fraction(content: Content, rows: int) -> float:
     """Hold out a larger share of fewer rows, so that the score says something. Facts cannot be guessed."""
     if content.goal == "memorize" or (rows < _MIN_ROWS_TO_HOLD_OUT and content.is_closed):
         return 0.0
-    return round(min(max(1.5 / math.sqrt(rows), HELD_OUT_FRACTION), 0.2), 3) if content.is_closed else HELD_OUT_FRACTION
+    return round(_clamp(1.5 / math.sqrt(rows), HELD_OUT_FRACTION, 0.2), 3) if content.is_closed else HELD_OUT_FRACTION
 
 
 def learning_rate(hidden_size: int, content: Content, is_encoder: bool = False) -> float:

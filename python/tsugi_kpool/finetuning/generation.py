@@ -48,10 +48,11 @@ def generate_batch(
 def batches_of(prompts: Sequence[Sequence[int]], most: int) -> Iterator[list[int]]:
     """Yield the indexes of prompts of similar length, for replies of up to ``most`` tokens."""
     order = sorted(range(len(prompts)), key=lambda index: -len(prompts[index]))
-    while order:
-        size = min(max(_BATCH_POSITIONS // (len(prompts[order[0]]) + most), 1), _BATCH_ROWS)
-        yield order[:size]
-        order = order[size:]
+    start = 0
+    while start < len(order):
+        size = min(max(_BATCH_POSITIONS // (len(prompts[order[start]]) + most), 1), _BATCH_ROWS)
+        yield order[start : start + size]
+        start += size
 
 
 class OnlyLabels(LogitsProcessor):

@@ -160,7 +160,7 @@ class Classification(Task):
         replaced = tuple(head.find_layers(model)) if self._has_new_head or source.adapter else ()
         check_weights(source.base, type(model).__name__, _without_head(found, model, replaced))
 
-        # Dropout would drown the small features of the head, and takes a third of a step on a CPU.
+        # Dropout would drown the small features of the head.
         for module in model.modules():
             if isinstance(module, nn.Dropout):
                 module.p = 0.0
