@@ -161,7 +161,7 @@ class Columns:
         if has_pair:
             return "question", "answer", *_PROMPT[1:], "reasoning"
 
-        halves = [f for f in ("question", "answer") if f in found and _key(found[f], names) not in ("user", "human")]
+        halves = [f for f in ("question", "answer") if _is_content(f, found, names)]
         if "text" in found and not halves:
             return ["text"]
         if {"chosen", "rejected"} <= {*map(normalize, names)}:
@@ -195,8 +195,7 @@ class InputColumns(Columns):
     """The same for rows whose answers a model is to give."""
 
     def _add_task(self, found: Candidates, names: Sequence[str]) -> None:
-        is_author = "question" in found and _key(found["question"], names) in ("user", "human")
-        if ("question" not in found or is_author) and (inputs := _inputs(found, names, _DOCUMENTS)):
+        if not _is_content("question", found, names) and (inputs := _inputs(found, names, _DOCUMENTS)):
             found.pop("context", None)
             found |= inputs
 
@@ -217,6 +216,11 @@ def _key(fields: list[Field], names: Sequence[str]) -> str:
     return normalize(names[fields[0].columns[0]])
 
 
+def _is_content(field: str, found: Candidates, names: Sequence[str]) -> bool:
+    """Return whether the field has a column, other than one such as "user" that may only name the row's author."""
+    return field in found and _key(found[field], names) not in ("user", "human")
+
+
 def _named(groups: Sequence[str], names: Sequence[str], taken: Candidates) -> list[Field]:
     """Return the columns of the first group of names that has any, without those that are taken."""
     used = {normalize(names[column]) for fields in taken.values() for field in fields for column in field.columns}
@@ -234,8 +238,7 @@ def _inputs(found: Candidates, names: Sequence[str], more: Sequence[str]) -> Can
         if all(pair.values()):
             return pair
 
-    has_question = "question" in found and _key(found["question"], names) not in ("user", "human")
-    asked = {"question": found["question"]} if has_question else {}
+    asked = {"question": found["question"]} if _is_content("question", found, names) else {}
     text = _named((*_INPUTS, *more), names, asked)
     inputs = [each for each in (asked.get("question"), text, found.get("context")) if each]
     inputs = inputs[:1] + [each for each in inputs[1:] if each != inputs[0]]

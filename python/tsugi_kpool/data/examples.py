@@ -1,5 +1,6 @@
 """``read_examples``: from a path, a Hub name or rows in memory to checked examples."""
 
+import functools
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -115,11 +116,12 @@ def read_prompts(
         yield where, dict(zip(_distinct(names), values)), prompt
 
 
-def _distinct(names: Sequence[str]) -> list[str]:
+@functools.lru_cache(256)
+def _distinct(names: tuple[str, ...]) -> tuple[str, ...]:
     found: list[str] = []
     for name in names:
         found.append(unused_name(name, found))
-    return found
+    return tuple(found)
 
 
 def unused_name(name: str, taken: Sequence[str]) -> str:
