@@ -592,7 +592,7 @@ def test_trainer_is_imported_lazily():
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             parts = {part for name in names for part in name.split(".")}
-            is_user = path.parent.name in ("hf_trainer", "finetuning")  # whose entry points import no torch
+            is_user = bool({"hf_trainer", "finetuning"} & set(path.parts[-3:]))  # whose entry points import no torch
             if "backend" in path.parts[-3:] and isinstance(node, ast.ImportFrom):  # PEFT has imported these already
                 is_user = {alias.name for alias in node.names} <= {"ModelOutput", "PreTrainedModel", "PretrainedConfig"}
             assert is_user or not {"hf_trainer", "transformers", "accelerate"} & parts, path
