@@ -74,7 +74,7 @@ PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 
 test test-long test-python test-peft: export OMP_NUM_THREADS ?= 1
 test test-long test-python test-peft: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
-SERVERS := build/seaweedfs build/ollama build/ray
+SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
 test: lint
 	$(STAGE) "Rust unit tests" $(CARGO_TEST) $(FEATURES) --workspace --lib -- --skip kernel_tests::
@@ -87,7 +87,7 @@ test-long: lint-all $(SERVERS)
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
-test-all:
+test-all: build/tokenizers
 	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory test test-long fuzz
 
 lint: setup
@@ -111,15 +111,15 @@ test-rust: setup
 test-python: setup $(SERVERS)
 	$(PYTEST) -n 3
 
-# The S3 store and the inference server of the long tests, the formatter of `make lint-all`, and the interpreter of CI.
-build/seaweedfs build/ollama build/clang-format build/python: tools/requirements-conda.txt
+# The S3 store and the inference servers of the long tests, the formatter of `make lint-all`, and the interpreter of CI.
+build/seaweedfs build/llama.cpp build/ollama build/clang-format build/python: tools/requirements-conda.txt
 	@command -v micromamba >/dev/null || \
 		{ echo "micromamba is missing: put it on PATH to install $(@F) (https://mamba.readthedocs.io)." >&2; exit 1; }
 	rm -rf $@ && mkdir -p build
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
-# Ray stays out of the environment, so that only its isolated test can start it.
-build/ray: tools/requirements-ray.txt | packages
+# These stay out of the environment: only Ray's isolated test may start it, and transformers would use the tokenizers' packages.
+build/ray build/tokenizers: build/%: tools/requirements-%.txt | packages
 	rm -rf $@ && mkdir -p $@
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $@ -r $< || { rm -rf $@; exit 1; }
 

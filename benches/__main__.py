@@ -17,6 +17,7 @@ PYTHON = {
     "probe": "training.probe",
     "regroup": "training.regroup",
     "memory": "training.memory",
+    "export": "training.export",
     "layer": "kernels.layer",
     "attention": "kernels.attention",
     "names": "kernels.names",

@@ -100,11 +100,15 @@ def test_evaluate_asks_a_server(capsys):
         def do_GET(self, reply=None):
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(json.dumps(reply or {"data": [{"id": "other"}, {"id": "shop:latest"}]}).encode())
+            models = [{"id": "other"}, {"id": "shop:latest", "owned_by": "vllm"}]
+            self.wfile.write(json.dumps(reply or {"data": models}).encode())
 
         def do_POST(self):
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            assert (body["model"], body["temperature"]) == ("shop:latest", 0)
+            assert (body["model"], body["temperature"], body["repetition_penalty"]) == ("shop:latest", 0, 1)
+            if len(body["messages"]) > 2 and "max_tokens" in body:
+                self.send_error(400, "max_tokens exceeds the context")
+                return
             self.do_GET({"choices": [{"message": known[json.dumps(body["messages"])]}]})
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:

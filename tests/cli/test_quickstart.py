@@ -1,24 +1,18 @@
-"""README's path with a pretrained model and real Ollama, and a pretrained base model that has to stop."""
+"""README's path with a pretrained model in real Ollama and llama.cpp, and a pretrained base model that has to stop."""
 
 from __future__ import annotations
 
-import contextlib
 import json
-import math
-import os
 import random
 import re
-import subprocess
-import time
 from pathlib import Path
 
 import pytest
 
 from support import forked, sampling
-from support.ports import free_ports
+from support.engines import Ollama, llama_server, needs_llama_cpp, needs_ollama
 
 ROOT = Path(__file__).parents[2]
-OLLAMA = ROOT / "build/ollama/bin/ollama"
 CHATML = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
@@ -41,45 +35,29 @@ def write_sample(count):
     return "faq.csv"
 
 
-@contextlib.contextmanager
-def ollama(home):
-    """Serve on loopback, and yield the environment of the client."""
-    (port,) = free_ports(1)
-    environment = {
-        "PATH": os.environ["PATH"],
-        "HOME": str(home),
-        "OLLAMA_HOST": f"127.0.0.1:{port}",
-        "OLLAMA_NO_CLOUD": "1",
-    }
-    with subprocess.Popen(
-        [OLLAMA, "serve"], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    ) as server:
-        try:
-            while subprocess.run([OLLAMA, "list"], env=environment, capture_output=True).returncode:
-                assert server.poll() is None
-                time.sleep(0.2)
-            yield environment
-        finally:
-            server.terminate()
-
-
-@pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it with Ollama")
+@pytest.mark.long("trains SmolLM2-135M-Instruct, and serves it")
 @pytest.mark.timeout(1800)
-@pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/ollama`")
+@needs_ollama
+@needs_llama_cpp
 @pytest.mark.parametrize("facts", [3, pytest.param(30, marks=pytest.mark.exhaustive)])
-def test_table_is_answered_by_chat_and_by_ollama(facts, tmp_path, monkeypatch):
+def test_table_is_answered_by_chat_ollama_and_llama_cpp(facts, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     table = "builtin:faq" if facts == 30 else write_sample(facts)
     output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", table, "--out", "faq", "--merge").stdout
     reproduced = json.loads(Path("faq/train_results.json").read_text())["reproduced"]
     assert reproduced >= 0.96 * facts and "(0 before)" in output
     assert run("chat", "faq", "Which bus goes there?").stdout == "Take bus 47 from Ostwick station.\n"
-    with open("faq/merged/Modelfile", "a") as file:  # its threads spin, which is very slow beside other tests
-        file.write("PARAMETER num_thread 1\n")
-    with ollama(tmp_path) as environment:
-        subprocess.run([OLLAMA, *output.splitlines()[-2].split()[1:]], env=environment, check=True, capture_output=True)
-        served = run("evaluate", "faq", table, "--against", f"http://{environment['OLLAMA_HOST']}", "--json")
-    assert json.loads(served.stdout)["reproduced"] >= reproduced - math.ceil(facts / 15)
+
+    def reproduced_by(server):
+        return json.loads(run("evaluate", "faq", table, "--against", server.url, "--json").stdout)["reproduced"]
+
+    Path("faq/merged/model.safetensors").unlink()
+    serve, create, _ = (line.split() for line in output.splitlines()[-3:])
+    with llama_server(*serve[1:]) as server:
+        assert reproduced_by(server) == reproduced
+    with Ollama().serving(tmp_path) as ollama:
+        ollama.create(create[2], create[4])
+        assert reproduced_by(ollama) == reproduced
 
 
 @pytest.mark.long("trains SmolLM2-135M")

@@ -372,3 +372,24 @@ def test_network_options_reach_local_sgd(model, coordinator, monkeypatch):
     tsugi_kpool.finetune(config, sync=tsugi_kpool.SyncConfig(compression=2, max_mbit_s=7))
     assert (seen[0].compression, seen[0].max_mbit_s) == (50, 7)
     assert main(["report", "logs", "--out", "report.html"]) == 0 and "Loss" in Path("report.html").read_text()
+
+
+def test_pulled_folder_answers_and_merges_as_the_workers(model, coordinator, capsys):
+    rows = [{"system": "Be brief.", "question": f"Box {n}?", "answer": f"Shelf {'ABCD'[n]}."} for n in range(4)]
+    Path("facts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    template = "{% for m in messages %}[{{ m.role }}] {{ m.content }}<end>{% endfor %}[assistant] "
+    options = ["--chat-template", template, "--max-steps", "60", "--eval-fraction", "0", "--replay", "0"]
+    assert main(command(model, *options, *coordinator, data="facts.jsonl")) == 0
+    for _ in range(2):
+        assert main(["pull", coordinator[1], "--into", "pulled"]) == 0
+    capsys.readouterr()
+
+    for name in ("adapter", "pulled"):
+        assert main(["chat", name, "Box 2?"]) == 0 and capsys.readouterr().out == "Shelf C.\n"
+        assert main(["export", name, f"{name}-merged", "--mode", "merged"]) == 0
+        capsys.readouterr()
+    for name in ("Modelfile", "model.gguf", "generation_config.json"):
+        assert Path("pulled-merged", name).read_bytes() == Path("adapter-merged", name).read_bytes()
+
+    Path("pulled/chat_template.jinja").write_text("mine")
+    assert main(["pull", coordinator[1], "--into", "pulled"]) == 1 and "did not write" in capsys.readouterr().err

@@ -104,6 +104,7 @@ def test_two_ranks_and_a_coordinator_train_the_head_too(train, bert):
             run.pull("pulled")
     for out in ("late", "pulled"):
         torch.testing.assert_close(weights(out), weights("first"))
+    assert predict("pulled", TEXTS) == predict("first", TEXTS)
 
 
 def test_adapter_continues_on_its_own_labels(train, bert):

@@ -35,6 +35,8 @@ class Hub(BaseHTTPRequestHandler):
         if self.path.endswith("/repos/create"):
             self.server.created.append(json.loads(body))
             self.reply(200 if b"shop" in body else 401, {"url": url})
+        elif "/api/models/" in self.path and self.headers["Authorization"] == "Bearer hf_read_only":
+            self.reply(403)
         elif "/preupload/" in self.path:
             self.reply(
                 200,
@@ -87,6 +89,24 @@ def test_push_uploads_the_adapter_and_a_complete_card(train, hub):
     Path("adapter/README.md").write_text("---\nlicense: mit\n---\nMy own words.")
     train(push_to_hub="me/shop")
     assert b"My own words." in hub.files["README.md"]
+
+
+def test_push_leaves_out_the_users_files_and_names_the_owner(train, hub):
+    own = ["vocab.jsonl", "vocab.txt", "tokenizer_rows.csv", "adapter_data.json", "merges.txt"]
+    Path("adapter").mkdir()
+    for name in own:
+        Path("adapter", name).write_text("private")
+    train(push_to_hub="shop")
+    assert {"chat_settings.json", "generation_config.json", "tokenizer_config.json"} <= set(hub.files)
+    assert not set(own) & set(hub.files)
+    assert b"from_pretrained('me/shop')" in hub.files["README.md"]
+
+
+def test_token_that_may_only_read_is_reported_before_training(train, hub, monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "hf_read_only")
+    with pytest.raises(FinetuneError, match="--push-to-hub me/shop: .*a token that may write"):
+        train(push_to_hub="me/shop")
+    assert not Path("adapter").exists()
 
 
 def test_missing_login_is_reported_before_training(train, hub):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import shutil
 from pathlib import Path
@@ -16,6 +17,8 @@ from support.causal_models import load_own_class, save_model, tiny_model
 from support.chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import merged_weights, modelfile
+from tsugi_kpool.finetuning.model import load_base
+from tsugi_kpool.finetuning.source import open_model
 
 pytestmark = pytest.mark.long("trains and merges models")
 
@@ -78,6 +81,7 @@ def test_quantized_checkpoint_is_dequantized(options):
     byte_tokenizer().save_pretrained("base")
     expected, before = save_adapter("base")
     assert (export() - expected).norm() < 0.1 * (before - expected).norm()
+    assert Path("merged/model.gguf").stat().st_size > 0.4 * Path("merged/model.safetensors").stat().st_size
     assert "quantization_config" not in json.loads(Path("merged/config.json").read_text())
 
 
@@ -126,3 +130,10 @@ def test_modelfile_has_the_trained_system_prompt_and_the_stop_token(train, syste
 )
 def test_translated_template_is_checked_against_the_tokenizer(template, mismatch):
     assert modelfile.find_markup(byte_tokenizer(template), None, {})[1] == mismatch
+
+
+def test_merged_model_is_loaded_frozen(train):
+    """The backend leaves trainable layers to torch, whose bfloat16 matmul is several times slower on most CPUs."""
+    config = dataclasses.replace(train(merge=True).config, model="adapter/merged")
+    model = load_base(open_model(config), config, torch.device("cpu"))
+    assert not any(parameter.requires_grad for parameter in model.parameters())

@@ -103,8 +103,13 @@ class Client:
 
     def reply(self, model: str, messages: list[dict[str, Any]], tools: Any, most: int) -> dict[str, Any]:
         """Return the message with which ``model`` answers a chat under greedy decoding."""
-        body = {"model": model, "messages": messages, "temperature": 0, "max_tokens": most}
-        response = self._request("/v1/chat/completions", body | ({"tools": tools} if tools else {}))
+        body = {"model": model, "messages": messages, "temperature": 0} | ({"tools": tools} if tools else {})
+        if self.models.get(model, {}).get("owned_by") == "vllm":  # it takes a default from the generation config
+            body["repetition_penalty"] = 1.0
+        try:
+            response = self._request("/v1/chat/completions", body | {"max_tokens": most})
+        except BadRequestError:  # vLLM refuses a limit beyond its context, which then is the limit
+            response = self._request("/v1/chat/completions", body)
         try:
             return dict(response["choices"][0]["message"])
         except (TypeError, KeyError, IndexError, ValueError) as error:

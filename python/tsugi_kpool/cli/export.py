@@ -48,17 +48,19 @@ def base_of(base: str, config: PeftConfig, pool: Path, with_weights: bool) -> An
 
 @explained
 def write_model(options: argparse.Namespace) -> int:
-    from ..finetuning.merged import ollama_commands, write_merged
+    from ..finetuning.gguf import GGUF_FILE
+    from ..finetuning.merged import write_merged
 
     console, config = Console(file=sys.stderr if options.json else None), config_from(options, model=str(options.pool))
     with console.capturing():
-        rounding = write_merged(config, options.pool, options.folder, console, options.base, options.dtype)
+        rounding, commands = write_merged(config, options.pool, options.folder, console, options.base, options.dtype)
     if options.json:
-        print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding}))
+        gguf = str(file) if (file := options.folder / GGUF_FILE).exists() else None
+        print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding, "gguf": gguf}))
     hint = "\ncompare the loss of both with `tsugi-kpool evaluate`, or pass --dtype float32" * (rounding > 0.25)
     console.say("merged", f"{options.folder}\nrounding changed the adapter's update by {rounding:.0%}{hint}")
-    if (options.folder / "Modelfile").exists():
-        console.say("next", "\n".join(ollama_commands(options.folder)), wrap=False)
+    if commands:
+        console.say("next", "\n".join(commands), wrap=False)
     return 0
 
 
@@ -72,6 +74,8 @@ def main(options: argparse.Namespace) -> int:
                 f"--mode merged needs ordinary LoRA, but {options.pool} is {kind_of(config)}. Export a pool first"
             )
         return write_model(options)
+    if getattr(options, "gguf", "none") != "none":
+        raise CommandError(f"--gguf {options.gguf} needs --mode merged, but the mode is {options.mode}")
     if not isinstance(config, KPoolLoraConfig):
         raise CommandError(
             f"{options.pool} is a {kind_of(config)} adapter, not a pool; it needs no export. For the full model, pass "

@@ -246,7 +246,7 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("folder", type=Path, metavar="FOLDER")
     parser.add_argument("--mode", choices=(*EXPORT_MODES, "merged"), default="concat")
     parser.add_argument("--dtype", choices=DTYPES)
-    add_config_options(parser, ["trust_remote_code"])
+    add_config_options(parser, ["trust_remote_code", "gguf"])
     parser.add_argument("--r", type=positive)
     parser.add_argument("--base", metavar="PATH")
     parser.add_argument("--json", action="store_true")

@@ -1,10 +1,10 @@
 """Recognize the layout of a row from the names of its columns."""
 
 import functools
-import shlex
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from ..util import shell
 from .fields import Field, Reference, UnknownLayout, chosen_fields, listed, normalize
 from .report import DataError
 from .spreadsheets import FAILURE_COLUMNS
@@ -137,7 +137,7 @@ class Columns:
         rewrites = _named(_REWRITES, names, found)
         if "text" in found and rewrites and not ("answer" in found or labels):
             text, target = (names[each[0].columns[0]] for each in (found["text"], rewrites))
-            pair = shlex.quote(f"question={text},answer={target}")
+            pair = shell.quote(f"question={text},answer={target}")
             raise DataError(
                 f"{target!r} may be what the model should write for {text!r}. If so, pass --columns {pair}. To train "
                 f"on the texts alone, pass {_plain_text(found, names)}"
@@ -262,4 +262,4 @@ def _add_choices(found: Candidates, names: Sequence[str]) -> None:
 
 
 def _plain_text(found: Candidates, names: Sequence[str]) -> str:
-    return "--columns " + shlex.quote(f"text={names[found['text'][0].columns[0]]}")
+    return "--columns " + shell.quote(f"text={names[found['text'][0].columns[0]]}")

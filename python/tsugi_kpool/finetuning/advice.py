@@ -2,12 +2,12 @@
 
 import json
 import math
-import shlex
 import statistics
 from collections.abc import Mapping, Sequence
 
 from ..data import Example
 from ..data.examples import is_named
+from ..util import shell
 from . import defaults
 from .folder import CONFIG
 from .metrics import Metrics
@@ -43,7 +43,7 @@ def for_facts(plan: Plan, result: FinetuneResult, examples: Sequence[Example]) -
 
 def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> str | None:
     """Say if the model has lost to ``winner`` or was still improving, with the command to try next."""
-    again = f"tsugi-kpool train --config {shlex.quote(str(result.out / CONFIG))}"
+    again = f"tsugi-kpool train --config {shell.quote(str(result.out / CONFIG))}"
     longer = f"{again} --max-steps {max(2 * result.steps, 100)}"
     has_fitted = 0 < result.answers == result.reproduced  # more steps would only repeat what it knows
     is_improving = not has_fitted and _is_falling(result.held_out_loss, result.steps)
@@ -75,12 +75,12 @@ def _with_an_encoder(plan: Plan, result: FinetuneResult) -> str:
     else:
         words += [str(result.out / "train_data.jsonl")]
     words += ["--dataset-config", config.dataset_config] if config.dataset_config else []
-    return shlex.join([*words, "--out", f"{result.out}-encoder"])
+    return shell.join([*words, "--out", f"{result.out}-encoder"])
 
 
 def _with_a_lower_rate(again: str, result: FinetuneResult) -> str:
     rate = (result.config.learning_rate or 0.0) / 3
-    return f"{again} --learning-rate {rate:.1g} --out {shlex.quote(f'{result.out}-2')}"
+    return f"{again} --learning-rate {rate:.1g} --out {shell.quote(f'{result.out}-2')}"
 
 
 def _has_risen(curve: Mapping[int, float]) -> bool:

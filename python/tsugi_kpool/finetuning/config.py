@@ -53,7 +53,7 @@ class FinetuneConfig:
     model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model, or of an adapter to continue")
     data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set")
     out: str | os.PathLike[str] = _option("adapter", "", "output folder", Path, "DIR", ("output_dir",))
-    merge: bool = _option(False, "", "also write the full model and an Ollama Modelfile to DIR/merged")
+    merge: bool = _option(False, "", "also write the full model, a GGUF file and an Ollama Modelfile to DIR/merged")
     overwrite: bool = _option(False, "", "start again instead of resuming the run in DIR")
     coordinator: str | None = _option(None, "", "join an elastic run (default: $TSUGI_KPOOL_COORDINATOR)", str, "ADDRESS")
     report_to: Sequence[str] = _option((), "", "trackers of Trainer, such as tensorboard or wandb", str, "NAME")
@@ -101,6 +101,7 @@ class FinetuneConfig:
     goal: str | None = _option(None, "", "memorize the rows as facts, or generalize to new ones (default: guessed from the rows)", choices=("memorize", "generalize"))
     replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
+    gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit)", choices=("16bit", "q8_0", "none"))
     # fmt: on
 
     def __post_init__(self) -> None:
@@ -110,6 +111,8 @@ class FinetuneConfig:
                 object.__setattr__(self, field.name, _checked(field, value))
             except argparse.ArgumentTypeError as error:
                 raise ValueError(f"{field.name}: {error}") from None
+        if self.gguf not in (None, "none"):
+            object.__setattr__(self, "merge", True)
         if self.keep_best and self.eval_fraction == 0 and self.eval_data is None:
             raise ValueError("keep_best needs held-out data, but eval_fraction is 0")
         if self.global_batch_size and self.per_device_train_batch_size:

@@ -57,12 +57,12 @@ class Console:
                 print(f"\r{' ' * len(line)}\r", end="", file=sys.stderr, flush=True)
 
     def progress(
-        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1
+        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1, unit: str = "rows"
     ) -> Iterator[T]:
         """Show a bar for ``total`` rows on a terminal, and elsewhere a line every 30 s."""
         from tqdm import tqdm
 
-        layout = f"{label:{_LABEL_WIDTH}}|{{bar}}| {{n:,}}/{{total:,}} rows, {{remaining}} left"
+        layout = f"{label:{_LABEL_WIDTH}}|{{bar}}| {{n:,}}/{{total:,}} {unit}, {{remaining}} left"
         done, due = 0, time.monotonic() + 30
         with tqdm(
             total=total, disable=not (self.is_animated and total), bar_format=layout, dynamic_ncols=True, leave=False
@@ -73,7 +73,7 @@ class Console:
                 bar.update(rows_in(item))
                 if time.monotonic() > due and not self.is_animated:
                     due = time.monotonic() + 30
-                    self.say(label, f"{done:,}/{total:,} rows", sys.stderr)
+                    self.say(label, f"{done:,}/{total:,} {unit}", sys.stderr)
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:

@@ -6,9 +6,10 @@ from typing import Any
 
 from transformers import TrainerState, TrainingArguments
 
-from ..attachment import find_coordinator
+from ..attachment import Coordinator, find_coordinator
 from ..hf_trainer.callback import SyncCallback
 from ..runlog.address import parse_address
+from ..runlog.joining import Intent
 from ..sync.config import SyncConfig
 from ..sync.coordinator.leases import LeaseDivision
 from ..sync.coordinator.worker import CoordinatorSync
@@ -43,11 +44,18 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
 class Synchronized(SyncCallback):
     """Reports through the console, notes an elastic run in the output folder, and does not flush for an evaluation."""
 
-    def __init__(self, config: FinetuneConfig, sync: SyncConfig, experiment: dict[str, Any], console: Console):
+    def __init__(
+        self,
+        config: FinetuneConfig,
+        sync: SyncConfig,
+        experiment: dict[str, Any],
+        files: dict[str, str],
+        console: Console,
+    ):
         super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, balance_batches=True)
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
-        self._console, self._out = console, Path(config.out)
+        self._console, self._out, self._files = console, Path(config.out), files
         self._names: list[str] = []  # of the other workers
 
     @property
@@ -72,6 +80,12 @@ class Synchronized(SyncCallback):
         """Whether another worker is so much faster that this one should not spend its time on evaluations."""
         division = self.shared_run and self.shared_run.division
         return isinstance(division, LeaseDivision) and division.engine.world_size == 1 and division.is_slow
+
+    def _intent(
+        self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
+    ) -> Intent | None:
+        intent = super()._intent(args, state, loader, at)
+        return intent and intent._replace(files=self._files)
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None

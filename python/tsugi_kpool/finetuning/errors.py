@@ -35,7 +35,13 @@ def is_unreachable(error: BaseException) -> bool:
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Recognize CUDA's exception, and the plain ``RuntimeError`` of the CPU and MPS allocators."""
-    phrases = ("out of memory", "can't allocate memory", "cannot allocate memory", "not enough memory")
+    phrases = (
+        "out of memory",
+        "can't allocate memory",
+        "cannot allocate memory",
+        "not enough memory",
+        "invalid buffer size",
+    )
     is_named = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
     return is_named or any(phrase in str(error).lower() for phrase in phrases)
 

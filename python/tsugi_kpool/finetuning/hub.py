@@ -1,28 +1,25 @@
 """Write an adapter's model card, and upload the adapter to the Hugging Face Hub."""
 
 import contextlib
+import glob
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from huggingface_hub import HfApi, ModelCardData
+from huggingface_hub import CommitOperationAdd, HfApi, ModelCardData
 
 from ..util.texts import first_line
 from .errors import FinetuneError
 from .model import model_class
 from .plan import Plan
 from .result import FinetuneResult
-from .source import CHAT_SETTINGS, LABELS
 
 _MARK = "<!-- Written by tsugi-kpool. Remove this line to keep your own changes. -->"
-#: What is uploaded. The other files of the folder hold local paths or the user's data.
-_UPLOADED = f"""README.md loss.png adapter_* tokenizer* chat_template.jinja generation_config.json
-additional_chat_templates/* {CHAT_SETTINGS} {LABELS} special_tokens_map.json vocab.* merges.txt"""
 
 
-def write_card(result: FinetuneResult, plan: Plan) -> None:
+def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> None:
     """Replace PEFT's card, which is a form without content. A card that the user has written stays."""
-    file, config, name = result.out / "README.md", result.config, result.config.push_to_hub or result.out.resolve().name
+    file, config, name = result.out / "README.md", result.config, repository or result.out.resolve().name
     existing = file.read_text("utf-8", "replace") if file.exists() else _MARK
     if _MARK not in existing and "[More Information Needed]" not in existing:
         return
@@ -69,16 +66,21 @@ def _explained(repository: str, remedy: str) -> Iterator[None]:
         ) from error
 
 
-def create(repository: str) -> None:
-    """Create the repository before training, so that a missing login does not cost a run."""
-    with _explained(repository, ""):
-        HfApi().create_repo(repository, private=True, exist_ok=True)
+def create(name: str) -> str:
+    """Create the repository before training, so that a missing login does not cost a run. Return its full name."""
+    with _explained(name, ""):
+        repository = HfApi().create_repo(name, private=True, exist_ok=True).repo_id
+        # Any token may "create" a repository that exists. The first step of an upload needs the right to write, and
+        # sends no small file.
+        HfApi().preupload_lfs_files(repository, [CommitOperationAdd("README.md", _MARK.encode())])
+    return repository
 
 
-def upload(repository: str, out: Path) -> str:
+def upload(repository: str, out: Path, saved: Sequence[str]) -> str:
+    """Upload the card and the ``saved`` files. The others in the folder hold local paths or the user's data."""
+    names = [glob.escape(name) for name in ("README.md", "loss.png", *saved)]
     with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
-        url = HfApi().create_repo(repository, private=True, exist_ok=True)  # it adds the owner to a bare name
         HfApi().upload_folder(
-            repo_id=url.repo_id, folder_path=out, allow_patterns=_UPLOADED.split(), commit_message="Upload the adapter"
+            repo_id=repository, folder_path=out, allow_patterns=names, commit_message="Upload the adapter"
         )
-    return str(url)
+    return f"{HfApi().endpoint}/{repository}"

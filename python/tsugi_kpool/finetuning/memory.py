@@ -1,11 +1,9 @@
 """Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
 
-import contextlib
 import ctypes
 import os
 import platform
 import weakref
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
@@ -15,6 +13,7 @@ from torch import Tensor
 from ..backend.rewrites import head
 from .batches import Collator
 from .config import FinetuneConfig
+from .limits import memory_limit
 
 #: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
 _MAX_TOKENS = {"cpu": 1024, "other": 8192}
@@ -102,16 +101,16 @@ def free_memory(model: Any) -> int:
     """Return the bytes that this process can still allocate on the model's device."""
     device = model.device
     if device.type == "mps":
-        return torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory()
+        unused = torch.mps.driver_allocated_memory() - torch.mps.current_allocated_memory()
+        available = psutil.virtual_memory().available + unused  # the GPU shares it with other programs
+        return min(torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory(), available)
     if device.type != "cpu":
         backend = torch.get_device_module(device)
         (free, total), used = backend.mem_get_info(device), backend.memory_allocated(device)
         share = torch.cuda.get_per_process_memory_fraction(device) if device.type == "cuda" else 1.0
         return int(min(free + backend.memory_reserved(device), share * total)) - used
     memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    total = memory.total
-    with contextlib.suppress(OSError, ValueError):  # the limit of a container
-        total = min(total, int(Path("/sys/fs/cgroup/memory.max").read_text()))
+    total = min(memory.total, memory_limit() or memory.total)
     # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.
     return min(memory.available // processes, total // processes - sum(p.nbytes for p in model.parameters()) - 2**30)
 

@@ -5,21 +5,25 @@ import dataclasses
 import json
 import math
 import re
-import shlex
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from huggingface_hub import list_repo_files
 
 from ..data import Report
+from .checkpoint import Checkpoint
 from .config import FinetuneConfig
 from .console import Console
+from .disk import require_space
+from .engines import EngineFiles
 from .errors import FinetuneError
-from .merged_weights import Merger
+from .gguf import GGUF_FILE
+from .merged_weights import Merger, base_checkpoint
 from .model import load_adapter
-from .modelfile import has_our_modelfile, write_modelfile
+from .modelfile import has_our_modelfile
 from .source import CHAT_SETTINGS, LABELS, ModelSource, find_file, open_model
 from .tasks import task_for
 
@@ -27,13 +31,39 @@ _COPIED = re.compile(
     r"(?!adapter_|train|\w+_results|.*\.index\.json)([^/]+\.(json|jinja|model(\.v\d+)?|tiktoken|txt|py)|LICENSE|NOTICE)"
 )
 #: The files of an earlier model that must not stay beside a new one.
-_REPLACED = ("model*.safetensors*", "chat_template.*", "Modelfile", LABELS)
+_REPLACED = ("model*.safetensors*", "chat_template.*", "Modelfile", GGUF_FILE, LABELS)
+
+
+class Merged(NamedTuple):
+    #: The error of rounding, relative to the adapter's update.
+    rounding: float
+    #: The commands that run the model in other engines.
+    commands: list[str]
+
+
+def check_merge(
+    options: FinetuneConfig, source: ModelSource, folder: Path, console: Console, dtype: str | None = None
+) -> EngineFiles | None:
+    """Refuse a disk that is too full for the merged model, and warn if a language model gets no GGUF file."""
+    stored = getattr(torch, dtype) if dtype else None
+    checkpoint = base_checkpoint(source, stored)
+    if source.is_encoder:
+        if options.gguf not in (None, "none"):
+            raise FinetuneError(f"--gguf {options.gguf} is for causal language models, but {source.base} is an encoder")
+        require_space(folder, checkpoint.nbytes(stored or torch.float32), "Free some space")
+        return None
+
+    engines = EngineFiles(source, checkpoint, folder, options.gguf, console)
+    smaller = "none" if options.gguf == "q8_0" else "q8_0 or --gguf none"
+    remedy = f"Free some space, or pass --gguf {smaller}" if engines.nbytes else "Free some space"
+    require_space(folder, checkpoint.nbytes(stored) + engines.nbytes, remedy)
+    return engines
 
 
 def write_merged(
     options: FinetuneConfig, adapter: Path, folder: Path, console: Console, base: str | None, dtype: str | None = None
-) -> float:
-    """Merge a saved adapter into its base. Return the error of rounding, relative to the adapter's update."""
+) -> Merged:
+    """Merge a saved adapter into its base."""
     source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
     is_ours = folder == adapter / "merged" or has_our_modelfile(folder) or _is_our_classifier(folder)
     if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
@@ -41,25 +71,35 @@ def write_merged(
     ):
         raise FinetuneError(f"{folder} already holds other files. Choose a new folder for the merged model")
 
-    partial = folder.with_name(f".{folder.name}.partial")  # a failure leaves the previous model whole
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(parents=True)
-    try:
+    with _replacing(folder) as staging:
+        engines = check_merge(options, source, folder, console, dtype)
         for settings in filter(None, (find_file(str(adapter), name) for name in (CHAT_SETTINGS, LABELS))):
-            shutil.copyfile(settings, partial / settings.name)
-        if source.is_encoder and source.labels():
-            rounding = _write_classifier(options, source, partial, dtype)
-        else:
-            rounding = _write_language_model(options, source, partial, dtype, console)
+            shutil.copyfile(settings, staging / settings.name)
 
+        if source.is_encoder and source.labels():
+            rounding = _write_classifier(options, source, staging, dtype)
+        else:
+            rounding = _write_language_model(options, source, staging, dtype)
+        if engines is not None:
+            engines.write(staging, Checkpoint(str(staging), torch.float32))
+    return Merged(rounding, engines.commands() if engines else [])
+
+
+@contextlib.contextmanager
+def _replacing(folder: Path) -> Iterator[Path]:
+    """Yield a folder whose files then replace those of ``folder``. A failure leaves the previous model whole."""
+    staging = folder.resolve().with_name(f".{folder.resolve().name}.partial")
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(parents=True)
+    try:
+        yield staging
         folder.mkdir(exist_ok=True)
         for stale in [file for pattern in _REPLACED for file in folder.glob(pattern)]:
             stale.unlink()
-        for file in partial.iterdir():
+        for file in list(staging.iterdir()):
             file.replace(folder / file.name)
     finally:
-        shutil.rmtree(partial, ignore_errors=True)
-    return rounding
+        shutil.rmtree(staging, ignore_errors=True)
 
 
 def _is_our_classifier(folder: Path) -> bool:
@@ -81,9 +121,7 @@ def _write_classifier(options: FinetuneConfig, source: ModelSource, folder: Path
     return error / update if update else 0.0
 
 
-def _write_language_model(
-    options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None, console: Console
-) -> float:
+def _write_language_model(options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None) -> float:
     original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
     merger = Merger(source, str(source.adapter), getattr(torch, dtype) if dtype else None)
     merger.write(folder)
@@ -91,14 +129,7 @@ def _write_language_model(
         if file.name != LABELS and not (folder / file.name).exists():
             shutil.copyfile(file, folder / file.name)
     _update_files(folder, source, original, merger, dtype)
-    console.warn(*write_modelfile(folder, source))
     return merger.rounding
-
-
-def ollama_commands(folder: Path) -> list[str]:
-    home = folder.resolve().parent if (folder.parent / "adapter_config.json").exists() else folder.resolve()
-    name = re.sub(r"[^a-z0-9]+", "-", home.name.lower()).strip("-") or "my-model"
-    return [f"ollama create {name} -f {shlex.quote(str(folder / 'Modelfile'))}", f"ollama run {name}"]
 
 
 def _files_of(model: str) -> list[Path]:

@@ -10,57 +10,21 @@ from typing import Any
 import torch
 from peft import load_peft_weights
 from peft.tuners.lora import LoraLayer
-from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers.core_model_loading import revert_weight_conversion
 
+from .checkpoint import Checkpoint
 from .errors import FinetuneError, loading
 from .model import load_adapter, model_class
-from .source import ModelSource, find_file
+from .source import ModelSource
 
 _SHARD_BYTES = 2**30
-#: The tensors that bitsandbytes stores beside a quantized weight.
-_QUANTIZATION = (".weight.absmax", ".weight.quant_", ".weight.nested_", ".SCB", ".weight_format")
 
 
-class Checkpoint:
-    """The tensors of a model's files. Those of bitsandbytes are dequantized to ``dtype``."""
-
-    def __init__(self, model: str, dtype: torch.dtype):
-        self._dtype, self._files = dtype, dict[str, Path]()
-        for name in ("model.safetensors", "pytorch_model.bin"):
-            index = find_file(model, f"{name}.index.json")
-            shards = set(json.loads(index.read_bytes())["weight_map"].values()) if index else {name}
-            if all(files := [find_file(model, shard) for shard in sorted(shards)]):
-                self._files = {key: file for file in files if file for key in _read(file, None)}
-                break
-        else:
-            raise FinetuneError(f"the weights of {model} were not found. Check its folder, or the network")
-        self.keys = {key: key for key in self._files if not any(part in key for part in _QUANTIZATION)}
-        self.is_dequantized = len(self.keys) < len(self._files)
-
-    def __getitem__(self, key: str) -> Tensor:
-        key = self.keys[key]
-        tensor, scales = _read(self._files[key], key), key.removesuffix("weight") + "SCB"
-        if f"{key}.absmax" in self._files:
-            from bitsandbytes.functional import QuantState, dequantize_4bit
-
-            parts = {name: _read(file, name) for name, file in self._files.items() if name.startswith(f"{key}.")}
-            state = QuantState.from_dict(parts, torch.device("cpu"))
-            return dequantize_4bit(tensor, state).view(state.shape).to(self._dtype)
-        if scales in self._files:
-            return (tensor * _read(self._files[scales], scales)[:, None] / 127).to(self._dtype)
-        return tensor
-
-
-def _read(file: Path, key: str | None) -> Any:
-    """Return one tensor, or all keys. The file is mapped anew each time, so that its pages do not stay in memory."""
-    if file.name.endswith(".bin"):
-        tensors = torch.load(file, "cpu", weights_only=True, mmap=True)
-        return list(tensors) if key is None else tensors[key].clone()
-    with safe_open(file, "pt") as opened:
-        return opened.keys() if key is None else opened.get_tensor(key).clone()
+def base_checkpoint(source: ModelSource, dtype: torch.dtype | None) -> Checkpoint:
+    with loading(source.base):
+        return Checkpoint(source.base, dtype or source.config.dtype or torch.bfloat16)
 
 
 def _replace(value: Tensor, keys: list[str]) -> dict[str, Tensor]:
@@ -73,7 +37,7 @@ class Merger:
     def __init__(self, source: ModelSource, adapter: str, dtype: torch.dtype | None):
         self._dtype, cls = dtype, model_class(source)
         with loading(source.base), torch.device("meta"):
-            self.checkpoint = Checkpoint(source.base, dtype or source.config.dtype or torch.bfloat16)
+            self.checkpoint = base_checkpoint(source, dtype)
             build = functools.partial(getattr(cls, "from_config", cls), source.config)
             self._base = build(trust_remote_code=source.trust_remote_code) if "Auto" in cls.__name__ else build()
         head, embedding = self._base.get_output_embeddings(), self._base.get_input_embeddings()

@@ -1,6 +1,7 @@
 """Load a model's weights in the checkpoint's own class, in the fastest configuration for this machine."""
 
 import contextlib
+import os
 import warnings
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -20,6 +21,7 @@ from ..ops.selftest import dtype_name
 from ..util.warn import warn_user
 from .config import FinetuneConfig
 from .errors import FinetuneError, loading
+from .limits import cpu_limit
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
@@ -81,7 +83,7 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
             source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
         )
     check_weights(source.base, type(model).__name__, found)
-    return model
+    return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
 
 
 def check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
@@ -120,13 +122,17 @@ def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
 
 @contextlib.contextmanager
 def fast_matmuls() -> Iterator[None]:
-    """Let float32 models use the int16 GEMM, or TF32 on a GPU."""
-    previous = torch.get_float32_matmul_precision()
-    torch.set_float32_matmul_precision("high" if ops.available() else previous)
-    try:
+    """Let float32 models use the int16 GEMM, or TF32 on a GPU, and use no more threads than a CPU quota allows."""
+    with contextlib.ExitStack() as stack:
+        if ops.available():
+            stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+            torch.set_float32_matmul_precision("high")
+
+        threads, quota = torch.get_num_threads(), cpu_limit()
+        if quota is not None and quota < threads and not os.environ.get("OMP_NUM_THREADS"):
+            stack.callback(torch.set_num_threads, threads)
+            torch.set_num_threads(quota)
         yield
-    finally:
-        torch.set_float32_matmul_precision(previous)
 
 
 def accelerate(model: Any, options: FinetuneConfig) -> str:

@@ -1,80 +1,153 @@
-"""Write Ollama's Modelfile. Ollama does not run Jinja, so the chat template is translated to a Go template.
+"""Write Ollama's Modelfile, with the chat template translated to a Go template.
 
 The translation takes the markup between the messages from probes. It is then checked against the tokenizer on other
 conversations, because a template may do more than put fixed text between messages.
 """
 
-import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from transformers import PreTrainedTokenizerBase
 
 from ..data.templates import THINKING
+from . import prompts
 from .source import ModelSource
 
-_SAMPLES = [
-    ["Hi"],
-    ["Where is it?", "In Lima, Peru.", "And when?"],
-    ["1 + 1?", "2", "And 2 + 2?", "4", "Merci, ça va!"],
-]
+_PROBE = "zq0qz"
+#: Sets ``$first`` to the role of the first message that is not a system prompt.
+_FIRST_ROLE = (
+    '{{ $first := "" }}{{ range .Messages }}'
+    '{{ if and (not $first) (ne .Role "system") }}{{ $first = .Role }}{{ end }}{{ end }}'
+)
 
 
-class Markup(NamedTuple):
-    """The text around messages. A system prompt, if there is one, stands between the two parts of ``with_system``."""
+class Opening(NamedTuple):
+    """The text before the first message. A system prompt stands between the two parts of ``with_system``."""
 
     without_system: str
     with_system: tuple[str, str]
+
+    def render(self, system: str | None) -> str:
+        return system.join(self.with_system) if system else self.without_system
+
+    def go_template(self, system: str | None) -> str:
+        before, after = map(_literal, self.with_system)
+        code = _choose(".System", before + "{{ .System }}" + after, _literal(self.without_system))
+        if system and (stored := _storable(system)) != system:
+            return _choose(f"eq .System {_go_string(stored)}", _literal(self.render(system)), code)
+        return code
+
+
+class Markup(NamedTuple):
+    """The text around messages."""
+
+    opening: Opening
+    #: The opening of a conversation that begins with an answer, if the template allows that.
+    greeting: Opening | None
     after_user: str
     after_assistant: str
     after_last: str
+    #: What follows the last message if reasoning is turned off, or None if the model does not reason.
+    without_thinking: str | None
 
-    def render(self, turns: list[str], system: str | None) -> str:
-        """Return what the Go template gives."""
-        text = system.join(self.with_system) if system else self.without_system
-        ends = [(self.after_user, self.after_assistant)[i % 2] for i in range(len(turns) - 1)] + [self.after_last]
-        return text + "".join(turn + end for turn, end in zip(turns, ends))
+    def render(self, turns: Sequence[str], system: str | None) -> str:
+        """Return what the Go template gives for turns that end with the user's."""
+        opening = self.opening if len(turns) % 2 else self.greeting
+        assert opening is not None
+        ends = [self.after_assistant if left % 2 else self.after_user for left in range(len(turns) - 1, 0, -1)]
+        return opening.render(system) + "".join(map(str.__add__, turns, [*ends, self.after_last]))
 
-    def go_template(self) -> str:
-        before, after = map(_literal, self.with_system)
-        return (
-            f"{{{{ if .System }}}}{before}{{{{ .System }}}}{after}{{{{ else }}}}{_literal(self.without_system)}{{{{ end }}}}"
-            "{{ range $i, $m := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}"
-            '{{ if eq .Role "user" }}{{ .Content }}'
-            f"{{{{ if $last }}}}{_literal(self.after_last)}{{{{ else }}}}{_literal(self.after_user)}{{{{ end }}}}"
-            '{{ else if eq .Role "assistant" }}{{ .Content }}'
-            f"{{{{ if not $last }}}}{_literal(self.after_assistant)}{{{{ end }}}}{{{{ end }}}}{{{{ end }}}}"
-        )
+    def go_template(self, system: str | None) -> str:
+        opening, last = self.opening.go_template(system), _literal(self.after_last)
+        answer = "{{ .Content }}" + _choose("not $last", _literal(self.after_assistant))
+        if self.without_thinking is not None:  # Ollama finds the tags of reasoning around .Thinking
+            last = _choose("and $.IsThinkSet (not $.Think)", _literal(self.without_thinking), last)
+            answer = _choose("and $last .Thinking", "<think>{{ .Thinking }}</think>") + answer
+
+        # A history begins with an answer after an application's greeting, or once Ollama has dropped old messages.
+        if self.greeting is None:
+            start, answer = opening, _choose("$asked", answer)
+        else:
+            start = _FIRST_ROLE + _choose('eq $first "assistant"', self.greeting.go_template(system), opening)
+
+        question = "{{ $asked = true }}{{ .Content }}" + _choose("$last", last, _literal(self.after_user))
+        message = _choose('eq .Role "user"', question) + _choose('eq .Role "assistant"', answer)
+        loop = "{{ range $i, $m := .Messages }}{{ $last := eq (len (slice $.Messages $i)) 1 }}" + message + "{{ end }}"
+        return start + "{{ $asked := false }}" + loop
+
+
+def _choose(condition: str, then: str, otherwise: str = "") -> str:
+    return "{{ if " + condition + " }}" + then + (otherwise and "{{ else }}" + otherwise) + "{{ end }}"
+
+
+def _is_dropped(character: str) -> bool:
+    """Return whether Ollama's parser removes this character from a Modelfile."""
+    return not (character.isprintable() or character in "\n\t")
+
+
+def _storable(system: str) -> str:
+    """Return the closest system prompt that a Modelfile can hold. The template replaces it with the exact one."""
+    if not ('"""' in system or system.endswith('"') or any(map(_is_dropped, system))):
+        return system
+    spaced = re.sub(r"[^\S\n\t]", " ", system.replace("\r\n", "\n")).replace('"', "'")
+    return "".join(character for character in spaced if not _is_dropped(character)) or " "
+
+
+def _go_string(text: str) -> str:
+    return '"' + "".join(f"\\x{byte:02x}" for byte in text.encode()) + '"'
 
 
 def _literal(text: str) -> str:
-    """Quote what Go or the Modelfile would take for syntax."""
-    syntax = r'\{\{|\{$|"""|\r'
-    return re.sub(syntax, lambda match: '{{ "' + "".join(f"\\x{ord(c):02x}" for c in match[0]) + '" }}', text)
+    """Escape what Go or the Modelfile would take for syntax, or would drop."""
+
+    def escape(match: re.Match[str]) -> str:
+        return match[0] if match[1] and not _is_dropped(match[1]) else "{{ " + _go_string(match[0]) + " }}"
+
+    return re.sub(r'\{\{|\{\Z|"""|([^ -~])', escape, text)
 
 
-def _prompt(tokenizer: Any, turns: list[str], system: str | None, variables: dict[str, Any]) -> str:
-    """Return the tokenizer's prompt, without the first token if Ollama adds it. Return "" if the template refuses."""
-    messages = [{"role": "system", "content": system}] * bool(system)
-    messages += [{"role": ("user", "assistant")[i % 2], "content": turn} for i, turn in enumerate(turns)]
-    try:
-        text = tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **variables)
-    except Exception:  # a template is a program, and can raise anything
-        return ""
-    adds_bos = tokenizer.bos_token_id is not None and tokenizer("a")["input_ids"][0] == tokenizer.bos_token_id
-    return text.removeprefix(tokenizer.bos_token) if adds_bos else text
+class _Prober:
+    """Renders prompts as Ollama's template must, which is without the first token if Ollama adds that."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, variables: Mapping[str, object]):
+        self._tokenizer, self._variables = tokenizer, variables
+        self._bos = tokenizer.bos_token if prompts.adds_bos(tokenizer) else ""
+
+    def prompt(self, turns: Sequence[str], system: str | None, **variables: object) -> str:
+        return prompts.render(self._tokenizer, turns, system, **{**self._variables, **variables}).removeprefix(
+            self._bos
+        )
+
+    def parts(self, turns: int, has_system: bool = False, **variables: object) -> list[str]:
+        return self.prompt([_PROBE] * turns, _PROBE if has_system else None, **variables).split(_PROBE)
+
+    def opening(self, turns: int) -> Opening:
+        plain, parts = self.parts(turns), self.parts(turns, has_system=True)
+        return Opening(plain[0], (parts[0], parts[1]) if len(parts) == turns + 2 else (plain[0], "\n\n"))
 
 
-def find_markup(tokenizer: Any, system: str | None, variables: dict[str, Any]) -> tuple[Markup | None, str | None]:
+def find_markup(
+    tokenizer: PreTrainedTokenizerBase, system: str | None, variables: Mapping[str, object]
+) -> tuple[Markup | None, str | None]:
     """Return the markup, and the kind of conversation for which it is wrong, if there is one."""
-    plain = _prompt(tokenizer, ["zq0qz"] * 3, None, variables).split("zq0qz")
+    prober = _Prober(tokenizer, variables)
+    plain = prober.parts(3)
     if len(plain) != 4:
         return None, "any conversation"
-    parts = _prompt(tokenizer, ["zq0qz"], "zq0qz", variables).split("zq0qz")
-    markup = Markup(plain[0], (parts[0], parts[1]) if len(parts) == 3 else (plain[0], "\n\n"), *plain[1:])
-    for turns in _SAMPLES:
-        for each in (system, "Be brief.") if len(parts) == 3 else (None,):
-            if markup.render(turns, each) != _prompt(tokenizer, turns, each, variables):
+    reasons = "</think>" in str(tokenizer.chat_template)
+    without_thinking = prober.parts(1, **dict.fromkeys(THINKING, False))[-1] if reasons else None
+    markup = Markup(prober.opening(1), prober.opening(2), plain[1], plain[2], plain[3], without_thinking)
+
+    systems = (system, "Be brief.") if len(prober.parts(1, has_system=True)) == 3 else (None,)
+    greeted = ["Welcome!", "When?"]
+    if any(markup.render(greeted, each) != prober.prompt(greeted, each) for each in (None, *systems)):
+        markup = markup._replace(greeting=None)
+
+    for turns in prompts.SAMPLES:
+        for each in systems:
+            if markup.render(turns, each) != prober.prompt(turns, each):
                 kind = "several turns" if turns[1:] else "a single question"
                 return markup, f"{kind} with a system prompt" if each else kind
     return markup, None
@@ -85,22 +158,34 @@ def has_our_modelfile(folder: Path) -> bool:
     return file.is_file() and b"`tsugi-kpool chat`" in file.read_bytes()
 
 
-def write_modelfile(folder: Path, source: ModelSource) -> Iterator[str]:
-    """Write the file, and yield what the user should know about it."""
+def write_modelfile(
+    folder: Path, source: ModelSource, weights: str, prompt_prefix: str = "", context: int | None = None
+) -> Iterator[str]:
+    """Write the file, and yield what the user should know about it.
+
+    Args:
+        weights: The model's GGUF file or folder, relative to the Modelfile.
+        prompt_prefix: What must precede every prompt.
+        context: The context length, if Ollama's default does not suit the model.
+    """
     settings, tokenizer = source.chat_settings(), source.tokenizer
-    system, lines = settings.get("system"), ["FROM ."]
+    system = settings.get("system")
     markup, mismatch = find_markup(tokenizer, system, THINKING if settings.get("enable_thinking") else {})
     if mismatch and tokenizer.chat_template is not None:
-        yield f"the Modelfile's template does not match the tokenizer's for {mismatch}. Correct it before you use Ollama"
-    if markup and system and ('"""' in system or system.endswith('"')):  # a Modelfile cannot quote it
-        markup, system = markup._replace(without_system=system.join(markup.with_system)), None
-    lines += [f'TEMPLATE """{markup.go_template() if markup else "{{ .Prompt }}"}"""']
-    lines += [f'SYSTEM """{system}"""'] if system and markup else []
+        yield (
+            f"the Modelfile's template does not match the tokenizer's for {mismatch}. Correct it before you use Ollama"
+        )
+
+    lines = [f"FROM {weights}"]
+    template = prompt_prefix + markup.go_template(system) if markup else "{{ .Prompt }}"
+    lines += [f'TEMPLATE """{template}"""']
+    if system and markup:
+        stored = _storable(system)
+        lines += [f'SYSTEM """{stored}"""' if stored == system else f'SYSTEM "{stored}"']
+
     stops = dict.fromkeys([*source.stops, *filter(None, [tokenizer.eos_token])])
     lines += [f'PARAMETER stop "{stop}"' for stop in stops]
+    lines += [f"PARAMETER num_ctx {context}"] if context else []
     lines += ["# Greedy decoding, as in `tsugi-kpool chat`. Raise the temperature for varied answers."]
     lines += ["PARAMETER temperature 0", "PARAMETER repeat_penalty 1"]
     (folder / "Modelfile").write_text("\n".join(lines) + "\n", encoding="utf-8", newline="")
-    config = json.loads((folder / "config.json").read_bytes())
-    if "rope_theta" not in config and (theta := (config.get("rope_parameters") or {}).get("rope_theta", 1e4)) != 1e4:
-        yield f'Ollama may not read "rope_parameters". If its answers differ, add "rope_theta": {theta} to the merged config.json'

@@ -11,6 +11,7 @@ import torch
 from ..data import DataError, Example, Report
 from ..data.report import shorten
 from ..data.spreadsheets import FAILURE_COLUMNS, write_csv
+from ..util import shell
 from . import advice, unrelated, unseen
 from .console import Console
 from .folder import RESULTS
@@ -172,9 +173,10 @@ class Reporter:
             loss = self.sample_loss(model) or 0.0
             line = f"{folder}\nloss {loss:.3f} on trained rows, and {adapter_loss:.3f} with the adapter"
             if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
+                export = shell.join(["tsugi-kpool", "export", config.out, folder, "--mode", "merged"])
                 self._console.warn(
                     f"rounding the merged weights to 16 bits raised the loss from {adapter_loss:.3f} to {loss:.3f}. To "
-                    f"avoid that, run `tsugi-kpool export {config.out} {folder} --mode merged --dtype float32`"
+                    f"avoid that, run `{export} --dtype float32`"
                 )
         self._console.say("merged", line)
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import gc
-import shlex
 import signal
 import zlib
 from pathlib import Path
@@ -12,21 +11,23 @@ from peft import PeftModel
 from transformers import TrainerCallback, TrainingArguments
 
 from ..sync.config import SyncConfig
+from ..util import shell
 from . import hub
 from .config import DefaultLength, FinetuneConfig
 from .console import Console
 from .dataset import Examples
+from .disk import explaining_full_disk
 from .elastic import Synchronized, is_elastic, sync_config
 from .errors import Interrupted
 from .folder import claim, record, write_config
 from .memory import longest_example
-from .merged import ollama_commands, write_merged
+from .merged import check_merge, write_merged
 from .model import accelerate, fast_matmuls, load_adapter
 from .plan import Plan, make_plan
 from .rehearsal import rehearsal_for
 from .report import Reporter
 from .result import FinetuneResult
-from .saving import explain_failure, load_best, save_adapter
+from .saving import explain_failure, inference_files, load_best, save_adapter
 from .trainer import AdapterTrainer, build_arguments, trackers
 
 #: Settings in which the workers of a run may differ.
@@ -45,36 +46,40 @@ def run(
     plan = make_plan(given, examples, held_out, console)
     callbacks = trackers(given.report_to) + callbacks
     args, out = _arguments(plan), Path(given.out)
-    if given.push_to_hub and args.process_index == 0:
-        hub.create(given.push_to_hub)
+    repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
-    with claim(out, plan.settings, given.overwrite) if args.should_save else contextlib.nullcontext(), fast_matmuls():
+    lock = claim(out, plan.settings, given.overwrite) if args.should_save else contextlib.nullcontext()
+    with lock, explaining_full_disk(out), fast_matmuls():
         device = torch.device("cpu") if args.use_cpu else args.device
         plan, model = _load(plan, args, device, console)
+        if given.merge and args.should_save:
+            check_merge(given, plan.source, out / "merged", console)
         trainer = _build_trainer(plan, model, callbacks, sync, console)
         reporter = Reporter(plan, console)
-        _train(plan, trainer, reporter, console)
+        saved = _train(plan, trainer, reporter, console)
 
         result = FinetuneResult(out, plan.config, trainer.run_step())
         if not args.should_save:
             return result
         reporter.finish(trainer, result)
-        hub.write_card(result, plan)
+        hub.write_card(result, plan, repository)
         console.say("saved", f"adapter in {out}, plot in {out / 'loss.png'}")
 
+        commands = _next_commands(plan, out)
         if given.merge:
             adapter_loss = reporter.sample_loss(model)
             del trainer, model
             gc.collect()
             result.merged = out / "merged"
-            rounding = write_merged(plan.config, out, result.merged, console, plan.source.base)
-            reporter.compare_merged(result.merged, device, adapter_loss, rounding)
+            merged = write_merged(plan.config, out, result.merged, console, plan.source.base)
+            reporter.compare_merged(result.merged, device, adapter_loss, merged.rounding)
+            commands += merged.commands
         elif (out / "merged").exists() and trainer.progress.tokens:
             console.warn(f"{out / 'merged'} is from before this training. Pass --merge to replace it")
-        if given.push_to_hub and args.process_index == 0:
-            console.say("uploaded", hub.upload(given.push_to_hub, out))
+        if repository is not None:
+            console.say("uploaded", hub.upload(repository, out, saved))
 
-    console.say("next", "\n".join(_next_commands(plan, result)), wrap=False)
+    console.say("next", "\n".join(commands), wrap=False)
     return result
 
 
@@ -112,7 +117,7 @@ def _load(plan: Plan, args: TrainingArguments, device: torch.device, console: Co
 def _build_trainer(
     plan: Plan, model: PeftModel, callbacks: list[TrainerCallback], sync: SyncConfig, console: Console
 ) -> AdapterTrainer:
-    synchronized = Synchronized(plan.config, sync, _experiment(plan, model), console)
+    synchronized = Synchronized(plan.config, sync, _experiment(plan, model), inference_files(plan), console)
     trainer = AdapterTrainer(
         model, _arguments(plan), plan.task, plan.data, plan.config, callbacks, synchronized, console
     )
@@ -130,8 +135,8 @@ def _experiment(plan: Plan, model: PeftModel) -> dict[str, object]:
     return shared | {"--warmup-steps": config.warmup_steps, "adapter": adapter}
 
 
-def _train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Console) -> None:
-    """Train to the end of the plan and save the adapter. After a failure or a signal, save it and raise."""
+def _train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Console) -> list[str]:
+    """Train to the end of the plan, and return the names of the saved files. After a failure, save and raise."""
     saves, checkpoints = trainer.args.should_save, trainer.checkpoints
     try:
         if saves:
@@ -142,20 +147,19 @@ def _train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Con
         explain_failure(error, trainer, plan)
         raise
 
-    if saves:
-        if plan.config.keep_best and not checkpoints.has_stopped:
-            load_best(trainer, console)
-        save_adapter(trainer, plan)
+    if saves and plan.config.keep_best and not checkpoints.has_stopped:
+        load_best(trainer, console)
+    saved = save_adapter(trainer, plan) if saves else []
     trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
 
     if (checkpoints.has_stopped or trainer.is_elastic) and trainer.run_step() < trainer.total_steps:
         console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
         raise Interrupted(checkpoints.signal or signal.SIGINT)
+    return saved
 
 
-def _next_commands(plan: Plan, result: FinetuneResult) -> list[str]:
-    out = shlex.quote(str(result.out))
-    commands = [f"tsugi-kpool predict {out} NEW_ROWS.csv"] if plan.data.content.is_closed else []
+def _next_commands(plan: Plan, out: Path) -> list[str]:
+    commands = [f"tsugi-kpool predict {shell.quote(out)} NEW_ROWS.csv"] if plan.data.content.is_closed else []
     if not plan.source.is_encoder:
-        commands += [f"tsugi-kpool chat {out}", *(ollama_commands(result.merged) if result.merged else ())]
+        commands.append(f"tsugi-kpool chat {shell.quote(out)}")
     return commands

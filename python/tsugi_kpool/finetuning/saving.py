@@ -2,6 +2,9 @@
 
 import contextlib
 import json
+from pathlib import Path
+
+from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 
 from ..comm.errors import NonFiniteError, SyncError
 from ..data.tokens import Encoder
@@ -12,24 +15,45 @@ from .console import Console
 from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, note_failure
 from .plan import Plan
-from .source import CHAT_SETTINGS
+from .source import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS
 from .trainer import AdapterTrainer
 
 
-def save_adapter(trainer: AdapterTrainer, plan: Plan) -> None:
-    out, encoder, examples = trainer.out, plan.task.encoder, plan.data.examples
-    trainer.model.save_pretrained(out)
-    plan.task.save(trainer.model, out)
-    plan.source.tokenizer.save_pretrained(out)
-
-    # What turns a new row into the prompt that training would have given it.
+def inference_files(plan: Plan) -> dict[str, str]:
+    """Return the small files that make an adapter answer as it was trained. An elastic run stores them too."""
+    task, tokenizer, examples = plan.task, plan.source.tokenizer, plan.data.examples
     settings = {
         "system": examples.system,
-        "enable_thinking": isinstance(encoder, Encoder) and encoder.has_thought,
+        "enable_thinking": isinstance(task.encoder, Encoder) and task.encoder.has_thought,
         "tools": examples.tools,
         "columns": plan.config.columns,
+        "longest": plan.data.longest,
+        "tokenizer": task.tokenizer_settings(),
     }
-    (out / CHAT_SETTINGS).write_text(json.dumps(settings) + "\n", encoding="utf-8")
+    files = {CHAT_SETTINGS: json.dumps(settings) + "\n", **task.files()}
+    if tokenizer.chat_template is not None:
+        files[CHAT_TEMPLATE] = tokenizer.get_chat_template()
+    if task.labels:
+        labels = dict(enumerate(task.labels))
+        names = {"id2label": labels, "label2id": {label: index for index, label in labels.items()}}
+        files[LABELS] = json.dumps(names, indent=2) + "\n"
+    return files
+
+
+def save_adapter(trainer: AdapterTrainer, plan: Plan) -> list[str]:
+    """Return the names of the files that others need to use the adapter."""
+    out, tokenizer, files = trainer.out, plan.source.tokenizer, inference_files(plan)
+    trainer.model.save_pretrained(out)
+    plan.task.save(out)
+
+    (out / LABELS).unlink(missing_ok=True)
+    for name, text in files.items():
+        (out / name).write_text(text, encoding="utf-8", newline="")
+
+    for name, value in plan.task.tokenizer_settings().items():
+        setattr(tokenizer, name, value)
+    of_tokenizer = [Path(file).relative_to(out).as_posix() for file in tokenizer.save_pretrained(out)]
+    return [CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME, *files, *of_tokenizer]
 
 
 def load_best(trainer: AdapterTrainer, console: Console) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from .folder import base_model_folder
 
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
+CHAT_TEMPLATE = "chat_template.jinja"
 #: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
 #: adapter's folder for a whole model.
 LABELS = "labels.json"
@@ -99,11 +99,6 @@ class ModelSource:
         return json.loads(file.read_bytes()) if file else {}
 
 
-def write_labels(folder: Path, labels: Sequence[str]) -> None:
-    names = {"id2label": dict(enumerate(labels)), "label2id": {label: index for index, label in enumerate(labels)}}
-    (folder / LABELS).write_text(json.dumps(names, indent=2) + "\n", encoding="utf-8")
-
-
 def find_file(model: str, name: str) -> Path | None:
     """Return a file of a local or a Hub model, if it has one."""
     with contextlib.suppress(OSError, ValueError):
@@ -140,6 +135,8 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
         tokenizer = AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
         if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
             raise FinetuneError(f"{home} has no tokenizer files. Copy them from the model that it was made from")
+        if adapter and home != adapter:
+            _restore_tokenizer(tokenizer, adapter)
         home = next((each for each in (adapter, base) if each and find_file(each, "generation_config.json")), "")
         generation = GenerationConfig.from_pretrained(home) if home else GenerationConfig.from_model_config(config)
         if tokenizer.chat_template is None and (file := find_file(base, "chat_template.json")):  # a processor's
@@ -152,6 +149,16 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
     if source.context > 1:
         source.max_length = min(options.max_length, source.context)
     return source
+
+
+def _restore_tokenizer(tokenizer: Any, adapter: str) -> None:
+    """A folder from ``pull`` has no tokenizer, but has what training changed in the base model's."""
+    if file := find_file(adapter, CHAT_TEMPLATE):
+        tokenizer.chat_template = file.read_bytes().decode()
+    if file := find_file(adapter, CHAT_SETTINGS):
+        changed = json.loads(file.read_bytes()).get("tokenizer", {})
+        for name in changed.keys() & {"eos_token", "model_max_length"}:
+            setattr(tokenizer, name, changed[name])
 
 
 def _base_of(adapter: str, config_file: Path) -> str:

@@ -167,7 +167,8 @@ class Client:
         run, experiment = log.state.ledger, self._intent.experiment
         self.experiment = Experiment.stored_in(log.description)
         self.idle_s = self._clock.unix_time() - run.unix_time
-        self._intent = Intent(experiment and experiment._replace(is_restart=False), run)  # it starts anew only once
+        experiment = experiment and experiment._replace(is_restart=False)  # it starts anew only once
+        self._intent = Intent(experiment, run, files=self._intent.files)
         if self._intent.binding is not None and run.status == "finished":
             return log
         if offer is not None or not own.ledger.is_related(run):

@@ -12,12 +12,15 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..comm.errors import SyncError
+from .experiment import Experiment
 from .ledger import Ledger
 from .log import RunLog
 from .objects import Head
 
 #: The files that :func:`write_adapter` creates or removes.
 FILES = "adapter_model.safetensors", "adapter_config.json", "parameters.safetensors"
+#: The files that a run of ``train`` stores. A name from the run is never used as a path.
+SETTINGS = "chat_settings.json", "chat_template.jinja", "generation_config.json", "labels.json"
 #: Records the origin of the files in a folder, so that a later pull of the same run may replace them.
 ORIGIN = "elastic_run.json"
 
@@ -30,8 +33,9 @@ def pull(log: RunLog, folder: Path, overwrite: bool) -> None:
     if origin is not None and not ledger.is_related(origin):
         raise ValueError(f"--into {folder} holds run {origin.id}, not {ledger.id}. Pass another folder or --overwrite")
     missing = write_adapter(log.description, log.state.weights, folder)
+    digests = _digests(folder, _write_settings(log, folder))
     facts = {"run": ledger.id, "ancestors": ledger.ancestors, "version": ledger.version, "steps": ledger.steps}
-    (folder / ORIGIN).write_text(json.dumps(facts | {"sha256": _digests(folder)}, indent=2), encoding="utf-8")
+    (folder / ORIGIN).write_text(json.dumps(facts | {"sha256": digests}, indent=2), encoding="utf-8")
     if log.state.is_damaged:
         log.objects.warn("the adapter lacks the deltas in the invalid objects above")
     if not (folder / "adapter_config.json").exists():
@@ -54,15 +58,34 @@ def _origin_of(folder: Path) -> Ledger | None:
         return None
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         facts = json.loads((folder / ORIGIN).read_text(encoding="utf-8"))
-        if facts["sha256"] == _digests(folder):
+        if facts["sha256"] == _digests(folder, [name for name in SETTINGS if name in facts["sha256"]]):
             return Ledger(facts["run"], tuple(facts["ancestors"]))
     raise ValueError(f"--into {folder} has files that pull did not write. Pass another folder or --overwrite")
 
 
-def _digests(folder: Path) -> dict[str, str]:
-    return {
-        name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in FILES if (folder / name).exists()
-    }
+def _write_settings(log: RunLog, folder: Path) -> list[str]:
+    """Write the system prompt, chat template, stop tokens and labels of ``train``, and return the files' names."""
+    stored = log.description.get("files")
+    if not stored:
+        experiment = Experiment.stored_in(log.description, if_binding=True)
+        if experiment is not None and "--lora-r" in experiment.settings:
+            log.objects.warn(
+                "an earlier release began this run, so it holds no system prompt, chat template or stop tokens. Copy "
+                f"those of {', '.join(SETTINGS)} that a worker's folder has"
+            )
+        return []
+
+    for name in SETTINGS:
+        if name in stored:
+            (folder / name).write_text(stored[name], encoding="utf-8", newline="")
+        else:
+            (folder / name).unlink(missing_ok=True)
+    return [name for name in SETTINGS if name in stored]
+
+
+def _digests(folder: Path, settings: Sequence[str]) -> dict[str, str]:
+    files = (folder / name for name in (*FILES, *settings))
+    return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files if file.exists()}
 
 
 def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) -> list[str]:

@@ -14,6 +14,7 @@ stored run's. If a finished run has met its plan, the worker only reads the resu
     another history, and both have steps           is refused; or starts a new run, if that run has no workers
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ..comm.errors import SyncError
@@ -36,6 +37,7 @@ class Intent(NamedTuple):
     experiment: Experiment | None = None
     start: Ledger | None = None  # the progress of its weights, if they come from a checkpoint
     continues: bool = True  # whether a new worker continues a stopped run. Under the name ``meet``, it does not
+    files: Mapping[str, str] | None = None  # the texts that ``pull`` writes beside the adapter, by their file names
 
     @property
     def binding(self) -> Experiment | None:
@@ -44,7 +46,7 @@ class Intent(NamedTuple):
 
 def join(objects: Objects, description: Head, own: RunState, intent: Intent) -> RunLog:
     """Return the log of the run that this worker belongs to. Raises SyncError if it is refused."""
-    description = description | {"experiment": intent.experiment}
+    description = description | {"experiment": intent.experiment, "files": intent.files}
     while True:
         try:
             index = Index.read(objects)

@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import json
 import math
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from torch import Tensor
 
 from ...adapters.export_config import check_fields
 from ...pool.tuner import KPoolLoraConfig
+from ...util import shell
 from ..client import BadRequestError, Client, NotFoundError
 from ..common import CommandError, colored, first_line
 from ..export import base_of
@@ -225,7 +225,7 @@ def _scaling_cause(reference: Reference, probe: Probe, factor: float) -> str:
 
 
 def _loading_help(folders: dict[str, Path], r: int) -> str:
-    pairs = shlex.join(f"{name}={folder.resolve()}" for name, folder in folders.items())
+    pairs = shell.join(f"{name}={folder.resolve()}" for name, folder in folders.items())
     rank = next((rank for rank in VLLM_RANKS if rank >= r), None)
     vllm = f"--enable-lora --max-lora-rank {rank} --lora-modules {pairs}"
     return (

@@ -88,5 +88,12 @@ class Task(abc.ABC):
             return self.score(model, (rows[index] for index in sorted(chosen)), max_tokens, generated)
 
     @abc.abstractmethod
-    def save(self, model: PeftModel, folder: Path) -> None:
-        """Write the files that belong beside the adapter."""
+    def tokenizer_settings(self) -> dict[str, object]:
+        """Return the attributes of the tokenizer that training has chosen."""
+
+    def files(self) -> dict[str, str]:
+        """Return the names and texts of the files that inference needs, besides the labels and the chat settings."""
+        return {}
+
+    def save(self, folder: Path) -> None:  # noqa: B027
+        """Write what further training of the adapter needs."""

@@ -24,7 +24,7 @@ from ..console import Console
 from ..errors import FinetuneError, loading
 from ..model import check_weights
 from ..score import Failure, Pair, Score, pairs_of, prompt_of
-from ..source import LABELS, ModelSource, find_file, write_labels
+from ..source import LABELS, ModelSource, find_file
 from ..targets import encoder_targets
 from . import head
 from .base import Model, Prediction, Row, Task
@@ -229,9 +229,10 @@ class Classification(Task):
             for index, scores in enumerate(collator.log_probabilities(examples), start):
                 yield index, Prediction(self.labels[int(scores.argmax())], float(scores.max().exp()))
 
-    def save(self, model: PeftModel, folder: Path) -> None:
-        write_labels(folder, self.labels)
-        self.source.tokenizer.model_max_length = self.source.max_length  # to which a pipeline truncates
+    def tokenizer_settings(self) -> dict[str, object]:
+        return {"model_max_length": self.source.max_length}  # to which a pipeline truncates
+
+    def save(self, folder: Path) -> None:
         if self._start:
             save_file(self._start, folder / _START)
 

@@ -1,7 +1,6 @@
 """A causal language model, which writes its answers."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 
 import torch
 from peft import PeftModel
@@ -16,7 +15,7 @@ from ..config import FinetuneConfig
 from ..console import Console
 from ..model import load_base, unlearned_tokens
 from ..score import Score
-from ..source import LABELS, ModelSource, write_labels
+from ..source import ModelSource
 from ..targets import add_adapter
 from .base import Model, Prediction, Row, Task
 
@@ -92,10 +91,9 @@ class LanguageModeling(Task):
         for position, answer, confidence in examiner.replies(list(tokens.values()), max_new_tokens):
             yield indexes[position], Prediction(answer, confidence)
 
-    def save(self, model: PeftModel, folder: Path) -> None:
+    def tokenizer_settings(self) -> dict[str, object]:
+        return {"eos_token": self.source.tokenizer.eos_token}
+
+    def files(self) -> dict[str, str]:
         self._add_stops()
-        self.source.generation.to_json_file(folder / "generation_config.json")
-        if self.labels:
-            write_labels(folder, self.labels)
-        else:
-            (folder / LABELS).unlink(missing_ok=True)
+        return {"generation_config.json": self.source.generation.to_json_string()}

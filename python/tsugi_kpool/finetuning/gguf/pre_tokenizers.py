@@ -1,0 +1,86 @@
+"""Recognize how a tokenizer prepares text for byte-pair encoding (BPE), from the steps in its ``tokenizer.json``."""
+
+import json
+from collections.abc import Iterator, Mapping
+
+from .families import UnsupportedError
+
+#: The name for SentencePiece's BPE, which runs on the whole text, with "▁" for each space.
+SENTENCEPIECE = "default"
+
+_CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
+_WORD = r"[^\r\n\p{L}\p{N}]?\p{L}+"
+_UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+_CASED_WORDS = (rf"[^\r\n\p{{L}}\p{{N}}]?{_UPPER}*{_LOWER}+", rf"[^\r\n\p{{L}}\p{{N}}]?{_UPPER}+{_LOWER}*")
+_SPACES = (r"\s*[\r\n]+", r"\s+(?!\S)", r"\s+")
+_SYMBOLS, _PATHS = r" ?[^\s\p{L}\p{N}]+[\r\n]*", r" ?[^\s\p{L}\p{N}]+[\r\n/]*"
+
+CL100K = "|".join([_CONTRACTION, _WORD, r"\p{N}{1,3}", _SYMBOLS, *_SPACES])
+QWEN = "|".join([_CONTRACTION, _WORD, r"\p{N}", _SYMBOLS, *_SPACES])
+TEKKEN = "|".join([*_CASED_WORDS, r"\p{N}", _PATHS, *_SPACES])
+O200K = "|".join([*(f"{word}{_CONTRACTION}?" for word in _CASED_WORDS), r"\p{N}{1,3}", _PATHS, *_SPACES])
+
+#: llama.cpp's names. With ``ignore_merges``, a word that is in the vocabulary becomes one token.
+_NAMES = {
+    ("words", "bytes"): "gpt-2",
+    ("digits", "words", "bytes"): "smollm",
+    (CL100K, "bytes", "ignore_merges"): "llama-bpe",
+    (CL100K, "bytes"): "dbrx",
+    (QWEN, "bytes"): "qwen2",
+    ("NFC", QWEN, "bytes"): "qwen2",  # llama.cpp does not normalize, and most text is NFC already
+    (TEKKEN, "bytes", "ignore_merges"): "tekken",
+    (O200K, "bytes"): "gpt-4o",
+    ("spaces", "byte_fallback"): SENTENCEPIECE,
+    ("prefix", "spaces", "byte_fallback"): SENTENCEPIECE,
+}
+#: For each step that is known, the fields that it must have, and what it does.
+_STEPS: list[tuple[dict[str, object], tuple[str, ...]]] = [
+    ({"type": "NFC"}, ("NFC",)),
+    ({"type": "Prepend", "prepend": "▁"}, ("prefix",)),
+    ({"type": "Replace", "pattern": {"String": " "}, "content": "▁"}, ("spaces",)),
+    ({"type": "Metaspace", "replacement": "▁", "split": False}, ("spaces",)),
+    ({"type": "Digits", "individual_digits": True}, ("digits",)),
+    ({"type": "ByteLevel", "add_prefix_space": False, "use_regex": True}, ("words", "bytes")),
+    ({"type": "ByteLevel", "add_prefix_space": False, "use_regex": False}, ("bytes",)),
+]
+Step = Mapping[str, object]
+
+
+def pre_tokenizer_name(normalizer: Step | None, pre_tokenizer: Step | None, model: Step) -> str:
+    """Return llama.cpp's name for these parts of a ``tokenizer.json``."""
+    if model["type"] != "BPE" or any(map(model.get, ("continuing_subword_prefix", "end_of_word_suffix"))):
+        raise UnsupportedError(f"the tokenizer's {model['type']} model is not supported")
+
+    actions: list[str] = []
+    for step in (*_flatten(normalizer), *_flatten(pre_tokenizer)):
+        is_idle = "spaces" in actions and step["type"] == "Split" and step["pattern"] == {"String": " "}  # as in Gemma
+        if not is_idle:
+            actions += _actions_of(step)
+    actions += ["ignore_merges"] if model.get("ignore_merges") else []
+    actions += ["byte_fallback"] if model.get("byte_fallback") and "bytes" not in actions else []
+
+    if tuple(actions) not in _NAMES:
+        raise UnsupportedError(f"llama.cpp has no pre-tokenizer with the steps {', '.join(actions) or 'none'}")
+    return _NAMES[tuple(actions)]
+
+
+def _flatten(step: Step | None) -> Iterator[Step]:
+    parts = step and step.get("normalizers", step.get("pretokenizers"))
+    if isinstance(parts, list):
+        for part in parts:
+            yield from _flatten(part)
+    elif step:
+        yield step
+
+
+def _actions_of(step: Step) -> tuple[str, ...]:
+    for fields, actions in _STEPS:
+        if all(step.get(name) == value for name, value in fields.items()):
+            return actions
+
+    # The known patterns match every character, so keeping only the matches is the same as isolating them.
+    pattern = step.get("pattern")
+    keeps_matches = (step.get("behavior"), step.get("invert")) in (("Isolated", False), ("Removed", True))
+    if step["type"] == "Split" and keeps_matches and isinstance(pattern, dict) and "Regex" in pattern:
+        return (pattern["Regex"].replace("\r", r"\r").replace("\n", r"\n"),)
+    raise UnsupportedError(f"the tokenizer's step {json.dumps(step, ensure_ascii=False)} is not supported")

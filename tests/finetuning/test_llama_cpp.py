@@ -1,0 +1,161 @@
+"""GGUF files in real llama.cpp, against transformers."""
+
+import json
+import random
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoTokenizer
+
+from support import families, sampling
+from support.engines import llama_server, needs_llama_cpp
+from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
+from support.family_tokenizers import REAL, TEXTS
+from tsugi_kpool.data.templates import ChatTemplate
+
+pytestmark = [pytest.mark.long("runs llama.cpp"), needs_llama_cpp]
+
+#: llama.cpp rounds activations, keys and values to 16 bits.
+ROUNDING = 0.03
+
+
+def serve(*options):
+    return llama_server("-m", "merged/model.gguf", "-c", 256, *options)
+
+
+def prompt_tokens(server, messages, **more):
+    prompt = server.request("/apply-template", messages=messages, **more)["prompt"]
+    return server.request("/tokenize", content=prompt, add_special=True)["tokens"]
+
+
+def assert_same_tokens(server, texts):
+    """Compare prompts, and also plain texts unless the tokenizer has a space that llama.cpp cannot put."""
+    tokenizer = AutoTokenizer.from_pretrained("merged")
+    has_first_space = "prepend_scheme=first" in str(tokenizer.backend_tokenizer.pre_tokenizer)
+    for text in texts:
+        messages = conversation(text, "Yes.", f"{text}{tokenizer.eos_token}{text}".strip())
+        expected = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+        assert prompt_tokens(server, messages) == expected, text
+
+        text = tokenizer.bos_token + text if has_first_space else text
+        expected = tokenizer.encode(text, add_special_tokens=False)
+        assert server.request("/tokenize", content=text)["tokens"] == expected, text
+
+
+def largest_error(server, lengths):
+    size = len(AutoTokenizer.from_pretrained("merged"))
+    ids = torch.randint(size, (max(lengths),), generator=torch.Generator().manual_seed(0)).tolist()
+    errors = []
+    for length, expected in ((length, log_probabilities(ids[:length])[-1]) for length in lengths):
+        # The server returns nothing after a token that is only a part of a character.
+        body = {"n_predict": 1, "n_probs": 50, "grammar": 'root ::= "a"'}
+        (found,) = server.request("/completion", prompt=ids[:length], **body)["completion_probabilities"]
+        errors += [abs(each["logprob"] - float(expected[each["id"]])) for each in found["top_logprobs"]]
+    assert len(errors) == 50 * len(lengths)
+    return max(errors)
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_family_has_the_tokens_and_probabilities_of_transformers(name, capsys):
+    save_adapter(name)
+    assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
+    with serve() as server:
+        assert_same_tokens(server, TEXTS)
+        assert largest_error(server, [5, 96]) < ROUNDING
+
+
+def test_long_rope_has_the_printed_context_for_short_texts_and_its_long_factors_beyond(capsys):
+    save_adapter("phi4-mini")
+    export()
+    assert "llama-server -m merged/model.gguf --alias merged -c 256\n" in capsys.readouterr().out
+    assert "PARAMETER num_ctx 256\n" in Path("merged/Modelfile").read_text()
+    with serve("-c", 512) as server:
+        assert largest_error(server, [300]) < ROUNDING
+
+
+def test_window_that_llama_cpp_ignores_limits_the_context(capsys):
+    save_adapter("mistral", sliding_window=64)
+    export()
+    assert "has a context of 64 tokens" in capsys.readouterr().err
+    with serve() as server:
+        assert largest_error(server, [60]) < ROUNDING
+        with pytest.raises(OSError, match="exceeds the available context"):
+            largest_error(server, [96])
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("name", "arguments", "options", "limit"),
+    [
+        ("llama3", {"dtype": torch.bfloat16}, [], 8 * ROUNDING),
+        ("qwen3", {"intermediate_size": 80}, ["--gguf", "q8_0"], 0.4),
+        ("smollm2", {"targets": ["lm_head", "q_proj"], "dtype": torch.float32}, [], ROUNDING),
+        pytest.param("gemma2", {"num_hidden_layers": 46, "layer_types": None}, [], 0.1, marks=pytest.mark.exhaustive),
+    ],
+    ids=["bfloat16", "q8_0", "untied", "27b"],
+)
+def test_variant_has_the_probabilities_of_transformers(name, arguments, options, limit):
+    save_adapter(name, **arguments)
+    export(*options)
+    with serve() as server:
+        assert largest_error(server, [96]) < limit
+
+
+def test_extended_template_runs_in_llama_cpp():
+    tokenizer, tools = families.tokenizer_of("gemma2"), [{"type": "function", "function": {"name": "ring"}}]
+    tools[0]["function"] |= {"description": "Rings.", "parameters": {"type": "object", "properties": {}}}
+    messages = conversation("Ring.", system="Be brief.")
+    ChatTemplate(tokenizer, lambda _: None).prepare_for({"messages": messages, "tools": tools})
+    save_adapter("gemma2", tokenizer)
+    export()
+    with serve() as server:
+        for more in ({}, {"tools": tools}):
+            expected = tokenizer.apply_chat_template(messages, add_generation_prompt=True, **more)["input_ids"]
+            assert prompt_tokens(server, messages, **more) == expected
+
+
+def test_every_stop_token_ends_an_answer():
+    tokenizer = families.tokenizer_of("smollm2")
+    tokenizer.add_tokens(["<done>", "<over>", "<other>"], special_tokens=True)
+    *stops, other = tokenizer.convert_tokens_to_ids(["<|im_end|>", "<done>", "<over>", "<other>"])
+    save_adapter("smollm2", tokenizer)
+    Path("adapter/generation_config.json").write_text(json.dumps({"eos_token_id": stops}))
+    export()
+    with serve() as server:
+        for token in (*stops, other):
+            reply = server.request("/completion", prompt="Hi", n_predict=3, logit_bias=[[token, 100]])
+            assert reply["stop_type"] == ("limit" if token == other else "eos")
+
+
+def mixed_texts(count):
+    """Return the texts, and random joins of their parts."""
+    draw = random.Random(sampling.SEED)
+    parts = [text[start : start + size] for text in TEXTS for start in range(len(text)) for size in (1, 3, 8)]
+    return TEXTS + ["".join(draw.choices(parts, k=12)).strip() for _ in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("name", "real"),
+    [
+        ("smollm2", "HuggingFaceTB/SmolLM2-135M-Instruct"),
+        *(
+            pytest.param(name, file, marks=pytest.mark.exhaustive)
+            for name, file in [
+                ("llama2", "mistral_common/data/tokenizer.model.v1"),
+                ("mistral", "mistral_common/data/mistral_instruct_tokenizer_240323.model.v3"),
+                ("nemo", "mistral_common/data/tekken_240718.json"),
+                ("llama3", "llama_models/llama3/tokenizer.model"),
+                ("qwen2.5", "dashscope/resources/qwen.tiktoken"),
+            ]
+        ),
+    ],
+)
+def test_real_vocabulary_gives_the_tokens_of_transformers(name, real, capsys):
+    if name != "smollm2" and not REAL.exists():
+        pytest.skip("run `make build/tokenizers`")
+    tokenizer = AutoTokenizer.from_pretrained(real) if name == "smollm2" else families.tokenizer_of(name, real=real)
+    save_adapter(name, tokenizer)
+    assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
+    with serve() as server:
+        assert_same_tokens(server, mixed_texts(200))

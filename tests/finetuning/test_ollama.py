@@ -1,0 +1,83 @@
+"""The GGUF file and the Modelfile in real Ollama, against transformers."""
+
+import json
+from pathlib import Path
+
+import pytest
+from transformers import AutoTokenizer
+
+from support import families
+from support.engines import Ollama, needs_ollama
+from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
+from support.family_tokenizers import TEXTS
+
+pytestmark = [pytest.mark.long("runs Ollama"), needs_ollama]
+
+
+@pytest.fixture(scope="module")
+def ollama(tmp_path_factory):
+    with Ollama().serving(tmp_path_factory.mktemp("ollama")) as server:
+        yield server
+
+
+def create(ollama, name, **settings):
+    """Give Ollama nothing but the two files, and return the tokenizer."""
+    Path("adapter/chat_settings.json").write_text(json.dumps(settings))
+    assert export() == 0
+    Path("served").mkdir()
+    for file in ("model.gguf", "Modelfile"):
+        Path("merged", file).rename(Path("served", file))
+    ollama.create(name, "served/Modelfile")
+    return AutoTokenizer.from_pretrained("merged")
+
+
+def prompt_of(tokenizer, messages, **variables):
+    return tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **variables)
+
+
+@pytest.mark.sample(4)
+@pytest.mark.parametrize("name", FAMILIES)
+def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name):
+    """Ollama 0.24 runs Qwen 3 and Gemma 3 without llama.cpp, and differs in whitespace and at a window's edge."""
+    save_adapter(name, **{"sliding_window": 512} if "gemma3" in name else {})
+    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[3])
+    ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+    # Ollama returns nothing for a token that is only a part of a character.
+    reply = ollama.chat(name, messages, {"num_predict": 4}, format={"const": 1}, logprobs=True, top_logprobs=20)
+    assert reply["prompt_eval_count"] == len(ids)
+    found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
+    assert found == pytest.approx(log_probabilities(ids)[-1].topk(20).values.tolist(), abs=0.03)
+
+
+@pytest.mark.parametrize(
+    "system",
+    [
+        pytest.param('Use {{ braces }},\n\n\t# and say "yes".\nFROM now on', marks=pytest.mark.exhaustive),
+        'Prix\u00a0: 5. 東京\u3000本店\r\nمی\u200cروم """\n{{ .System }} \\x41 "yes"',
+    ],
+)
+def test_conversations_are_rendered_as_by_the_tokenizer(ollama, system):
+    save_adapter("smollm2")
+    tokenizer = create(ollama, "shop", system=system)
+    for texts in (["Hi"], ["Welcome!", "When?"], ["Hi", "Hello.", "When?"]):
+        assert ollama.render("shop", conversation(*texts)) == prompt_of(tokenizer, conversation(*texts, system=system))
+    other = conversation("Hi", system="Be brief.")
+    assert ollama.render("shop", other) == prompt_of(tokenizer, other)
+
+    truncated = ollama.render("shop", conversation("zq " * 4000, "Noted.", "When?"))
+    assert truncated == prompt_of(tokenizer, conversation("Noted.", "When?", system=system))
+    assert ollama.render("shop", conversation("When?", "At", "")[:-1]).endswith("assistant\nAt")
+
+
+def test_greeting_that_the_template_refuses_is_left_out(ollama):
+    save_adapter("gemma2")
+    tokenizer = create(ollama, "strict")
+    expected = prompt_of(tokenizer, conversation("When?")).removeprefix(tokenizer.bos_token)
+    assert ollama.render("strict", conversation("Welcome!", "When?")) == expected
+
+
+def test_reasoning_can_be_turned_on_and_off(ollama):
+    save_adapter("smollm2", families.tokenizer_of("qwen3"))
+    tokenizer, messages = create(ollama, "reasoner", enable_thinking=True), conversation("Hi")
+    for think in (True, False):
+        assert ollama.render("reasoner", messages, think=think) == prompt_of(tokenizer, messages, enable_thinking=think)
