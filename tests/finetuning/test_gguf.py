@@ -164,3 +164,17 @@ def test_gguf_needs_a_merged_model(capsys):
     save_adapter("llama3")
     assert main(["export", "adapter", "out", "--gguf", "q8_0"]) == 1
     assert "--gguf q8_0 needs --mode merged" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("cause", ["spaces beside special tokens", "split some words differently"])
+def test_tokenizer_that_llama_cpp_only_approximates_is_reported(cause, capsys):
+    tokenizer = families.tokenizer_of("mistral")
+    if "spaces" in cause:
+        tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="always", split=False)
+        tokenizer.chat_template = tokenizer.chat_template.replace("[INST] ", "[INST]")
+    save_adapter("mistral", tokenizer)
+    if "words" in cause:
+        stored = json.loads(Path("base/tokenizer.json").read_bytes())
+        del stored["model"]["merges"][-1]
+        Path("base/tokenizer.json").write_text(json.dumps(stored))
+    assert export() == 0 and cause in capsys.readouterr().err and Path("merged/model.gguf").exists()

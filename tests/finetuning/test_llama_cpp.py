@@ -102,6 +102,41 @@ def test_variant_has_the_probabilities_of_transformers(name, arguments, options,
         assert largest_error(server, [96]) < limit
 
 
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("llama2", {"tokenizer_class": "LlamaTokenizer", "legacy": True}),
+        ("llama2", {"tokenizer_class": "LlamaTokenizer", "legacy": False}),
+        ("mistral", {"tokenizer_class": "LlamaTokenizer", "legacy": True}),
+        ("gemma2", {"tokenizer_class": "GemmaTokenizer", "pad_token": "<unk>", "mask_token": "<unk>"}),
+        ("qwen3", {"tokenizer_class": "Qwen2Tokenizer"}),
+        ("smollm2", {"tokenizer_class": "GPT2Tokenizer"}),
+    ],
+)
+def test_tokenizer_class_that_replaces_the_files_steps_is_followed(name, settings):
+    save_adapter(name)
+    file = Path("base/tokenizer_config.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | settings))
+    export()
+    tokenizer = AutoTokenizer.from_pretrained("merged")
+    assert type(tokenizer).__name__ == settings["tokenizer_class"]
+    with serve() as server:
+        for messages in (conversation(text.strip(), "Yes.", "When?") for text in TEXTS):
+            expected = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+            assert prompt_tokens(server, messages) == expected
+
+
+def test_model_without_a_template_has_the_tokens_of_plain_text():
+    tokenizer = families.tokenizer_of("mistral")
+    tokenizer.chat_template = None
+    save_adapter("mistral", tokenizer)
+    export()
+    with serve() as server:
+        for text in TEXTS:
+            assert server.request("/tokenize", content=text, add_special=True)["tokens"] == tokenizer.encode(text)
+
+
 def test_extended_template_runs_in_llama_cpp():
     tokenizer, tools = families.tokenizer_of("gemma2"), [{"type": "function", "function": {"name": "ring"}}]
     tools[0]["function"] |= {"description": "Rings.", "parameters": {"type": "object", "properties": {}}}

@@ -39,7 +39,7 @@ def prompt_of(tokenizer, messages, **variables):
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name):
     """Ollama 0.24 runs Qwen 3 and Gemma 3 without llama.cpp, and differs in whitespace and at a window's edge."""
-    save_adapter(name, **{"sliding_window": 512} if "gemma3" in name else {})
+    save_adapter(name, **{"sliding_window": 512, "rope_parameters": None} if "gemma3" in name else {})
     tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[3])
     ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
     # Ollama returns nothing for a token that is only a part of a character.

@@ -37,7 +37,7 @@ def read_rope(config: PretrainedConfig, family: Family, head_dim: int) -> Rope:
     if "full_attention" in parameters:
         local = parameters.get("sliding_attention") or parameters["full_attention"]
         _checked_type(local, ("default",))
-        rope.metadata["freq_base_swa"] = rope.metadata["local.freq_base"] = float(local["rope_theta"])  # and Ollama's
+        rope.metadata["freq_base_swa"] = float(local["rope_theta"])
         parameters = parameters["full_attention"]
     kind = _checked_type(parameters, family.rope_types)
 

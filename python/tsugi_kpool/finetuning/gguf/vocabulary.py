@@ -96,7 +96,8 @@ class Vocabulary:
         transformers may put a space only before the first word of a text, for which llama.cpp has no setting.
         """
         tokenizer = self._tokenizer
-        prompts = list(filter(None, (render(tokenizer, turns) for turns in SAMPLES)))
+        rendered = (render(tokenizer, turns, system) for turns in SAMPLES for system in (None, "Be brief."))
+        prompts = list(filter(None, rendered))
         choices = [(True, ""), (False, ""), (False, " ")] if self.is_sentencepiece else [(False, "")]
 
         def errors(choice: tuple[bool, str]) -> tuple[int, bool]:

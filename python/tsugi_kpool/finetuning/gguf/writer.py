@@ -150,7 +150,7 @@ class GgufModel:
         # llama.cpp stores three stop tokens, and knows the usual ones by their text. Training appends its own.
         for add, token in zip((writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id), stops):
             add(token)
-        writer.add_array("tokenizer.ggml.eos_token_ids", stops)  # Ollama's key
+
         for add, token in (
             (writer.add_bos_token_id, tokenizer.bos_token_id),
             (writer.add_unk_token_id, tokenizer.unk_token_id),
