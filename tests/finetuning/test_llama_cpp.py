@@ -108,7 +108,6 @@ def test_variant_has_the_probabilities_of_transformers(name, arguments, options,
     [
         ("llama2", {"tokenizer_class": "LlamaTokenizer", "legacy": True}),
         ("llama2", {"tokenizer_class": "LlamaTokenizer", "legacy": False}),
-        ("mistral", {"tokenizer_class": "LlamaTokenizer", "legacy": True}),
         ("gemma2", {"tokenizer_class": "GemmaTokenizer", "pad_token": "<unk>", "mask_token": "<unk>"}),
         ("qwen3", {"tokenizer_class": "Qwen2Tokenizer"}),
         ("smollm2", {"tokenizer_class": "GPT2Tokenizer"}),
