@@ -16,6 +16,7 @@ from support import forked
 from support.encoders import FAMILIES, WORDS, labeled_rows, save_encoder
 from tsugi_kpool import DataError, FinetuneError, open_run, predict
 from tsugi_kpool.__main__ import main
+from tsugi_kpool.finetuning.tasks.classification import Classification
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs of finetune")
@@ -143,3 +144,20 @@ def test_what_an_encoder_cannot_do_is_explained(train, bert, capsys):
     save_file({name: each.clone() for name, each in tensors.items() if "1.output.dense.bias" not in name}, file)
     with pytest.raises(FinetuneError, match="1 missing weight, such as bert.encoder.layer.1.output.dense.bias"):
         train("base", ROWS)
+
+
+def test_interrupted_prediction_keeps_its_answers_apart(train, bert, monkeypatch):
+    train(bert, ROWS)
+    whole, answer = predict("adapter", TEXTS, "labels.jsonl"), Classification.answer
+    before = Path("labels.jsonl").read_text()
+
+    def interrupted(*arguments):
+        yield from list(answer(*arguments))[:3]
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Classification, "answer", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        predict("adapter", TEXTS, "labels.jsonl")
+    rows = [*map(json.loads, Path("labels-incomplete.jsonl").read_text().splitlines())]
+    assert rows[:3] == whole[:3] and [row["prediction"] for row in rows[3:]] == [None] * (len(TEXTS) - 3)
+    assert Path("labels.jsonl").read_text() == before

@@ -111,6 +111,8 @@ def read_prompts(
         except SkipRow as skip:
             report.add("did not answer", "row", str(skip), where)
             prompt = None
+        except RecursionError:
+            raise DataError(f"{where}: the row is nested too deeply") from None
         except DataError as error:
             raise DataError(f"{where}: {error}") from None
         yield where, dict(zip(_distinct(names), values)), prompt

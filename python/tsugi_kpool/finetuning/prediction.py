@@ -20,6 +20,7 @@ from .errors import FinetuneError
 
 if TYPE_CHECKING:
     from .source import ModelSource
+    from .tasks.base import Prediction
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".jsonl")
 #: The fields of ``FinetuneConfig`` that apply.
@@ -79,7 +80,18 @@ def predict(
         with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # a Hub data set's progress bars
             rows = _read(config, source.chat_settings().get("columns"), report := Report())
         console.say("data", f"{name_of(data)}: {counted(len(rows), 'row')} ({', '.join(report.layouts)})")
-        table = _answer(config, source, rows, max_new_tokens, report, console)
+
+        answers: dict[int, Prediction] = {}
+        try:
+            for index, prediction in _answer(config, source, rows, max_new_tokens, report, console):
+                answers[index] = prediction
+        except BaseException:
+            if answers and file is not None:
+                incomplete = file.with_stem(f"{file.stem}-incomplete")
+                _write(_table(rows, answers, source), incomplete)
+                console.say("saved", f"the {counted(len(answers), 'answer')} so far in {incomplete}")
+            raise
+        table = _table(rows, answers, source)
     if file is not None:
         _write(table, file)
         console.say("saved", f"{counted(len(table), 'row')} in {file}")
@@ -121,7 +133,8 @@ def _read(config: FinetuneConfig, trained: Mapping[str, str] | None, report: Rep
 
 def _answer(
     config: FinetuneConfig, source: "ModelSource", rows: list[_Row], most: int, report: Report, console: Console
-) -> Table:
+) -> Iterator[tuple[int, "Prediction"]]:
+    """Yield the index of each row that gets an answer, and that answer."""
     from .model import fast_matmuls, find_device, load_for_inference
     from .tasks import task_for
 
@@ -134,12 +147,15 @@ def _answer(
     asked = [index for index, (_, _, prompt) in enumerate(rows) if prompt]
     prompts = [(where, _as_trained(prompt, settings)) for where, _, prompt in rows if prompt]
     with fast_matmuls():
-        found = console.progress(task.answer(model, prompts, most), len(prompts), "answering")
-        answers = {asked[position]: prediction for position, prediction in found}
+        for position, prediction in console.progress(task.answer(model, prompts, most), len(prompts), "answering"):
+            yield asked[position], prediction
     console.warn(*report.pop_remarks())
 
+
+def _table(rows: list[_Row], answers: Mapping[int, "Prediction"], source: "ModelSource") -> Table:
+    is_classifier = source.is_encoder or bool(source.labels())
     taken = list(dict.fromkeys(name for _, columns, _ in rows for name in columns))
-    names = [unused_name(name, taken) for name in (PREDICTION, "confidence")[: 1 + bool(task.labels)]]
+    names = [unused_name(name, taken) for name in (PREDICTION, "confidence")[: 1 + is_classifier]]
     return [
         {name: _plain(value) for name, value in columns.items()} | dict(zip(names, answers.get(index, (None, None))))
         for index, (_, columns, _) in enumerate(rows)

@@ -1,9 +1,8 @@
 """Make the classification head of an encoder as good as a regression on its mean hidden state.
 
-An encoder's mean hidden state is a far better feature than its first token: for all-MiniLM-L6-v2 with 10 rows per
-label of BANKING77, a logistic regression reaches 85% on the mean and 80% on the first token. But the heads of
-transformers read the first token, and the saved model must work without this package. So the regression is fitted on
-the mean, and the head is fitted to its logits, which say much more about a row than its label does. It reaches 84%.
+An encoder's mean hidden state is a better feature than its first token. But the heads of transformers read the first
+token, and the saved model must work without this package. So the regression is fitted on the mean, and the head is
+fitted to its logits, which say much more about a row than its label does.
 
 Training keeps that division: LoRA lowers the regression's loss, and the head follows the regression's logits.
 """
