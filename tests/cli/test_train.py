@@ -246,10 +246,26 @@ def test_elastic_workers_continue_one_run_and_all_get_its_result(model, coordina
     results = json.loads(Path("last/train_results.json").read_text())
     assert results["steps"] == 20 and 12 <= len(results["loss"]) <= 13 and list(results["loss"])[-1] == "20"
     assert "20/20" in capsys.readouterr().err
+    assert main(command(model, "--out", "alone", "--max-steps", "1")) == 0
+    assert held_out_losses("last")[0] == pytest.approx(held_out_losses("alone")[0])
     fetching = [(out, "taking its adapter") for out in ("killed", "interrupted", "new")]
     for out, line in fetching + [(out, "already holds all 20") for out in ("killed", "interrupted", "last")]:
         assert train(out) == 0 and line in capsys.readouterr().out
         torch.testing.assert_close(*(load_file(f"{each}/adapter_model.safetensors") for each in (out, "last")))
+
+
+def test_keep_best_does_not_replace_a_fetched_result_by_a_worse_checkpoint(model, coordinator, monkeypatch, capsys):
+    def interrupt(self, args, state, *_, **kwargs):
+        if state.global_step == 3:
+            signal.raise_signal(signal.SIGINT)
+
+    arguments = command(model, "--max-steps", "16", "--keep-best", *coordinator)
+    with monkeypatch.context() as patch:
+        patch.setattr(callbacks.Progress, "on_optimizer_step", interrupt)
+        assert main([*arguments, "--out", "laptop"]) == 130
+    assert main([*arguments, "--out", "desktop"]) == main([*arguments, "--out", "laptop"]) == 0
+    assert capsys.readouterr().out.count("keeping step 16 of 16") == 2
+    torch.testing.assert_close(*(load_file(f"{each}/adapter_model.safetensors") for each in ("laptop", "desktop")))
 
 
 def torchrun(size: int, *arguments: str) -> list[subprocess.CompletedProcess]:

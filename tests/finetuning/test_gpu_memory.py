@@ -16,8 +16,14 @@ pytestmark = [
 @pytest.mark.parametrize("capability", [75, 86])
 def test_long_example_needs_no_quadratic_memory(capability):
     """The scores of one layer would take 32 x 8192 x 8192 x 2 bytes, or 4 GiB."""
-    found = peak("tiny", False, 8192, capability, 14.7)
+    found = peak("tiny", False, 8192, capability, 14.7, gpus=2)
     assert found["reserved_gib"] < 1.5 and not found["checkpointing"]
+    assert "torchrun --nproc-per-node 2 -m tsugi_kpool train --config" in found["log"]
+
+
+def test_model_that_does_not_fit_one_gpu_trains_on_two():
+    log = peak("0.9 GiB", False, 64, 86, 0.85, gpus=2, eval_fraction=0.25)["log"]
+    assert "on cuda:0 and cuda:1" in log and "56 of 56 LoRA layers accelerated" in log and "torchrun" not in log
 
 
 def test_host_does_not_wait_for_each_pass():

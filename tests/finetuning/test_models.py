@@ -49,7 +49,7 @@ def test_defaults_train_every_architecture(train, name):
     result, keys = train_and_compare(train, name)
     assert name not in MULTIMODAL or all("language_model" in key for key in keys)
     assert Path("adapter/merged/config.json").read_bytes() == Path("base/config.json").read_bytes()
-    assert result.warnings == [] or all("rope_parameters" in warning for warning in result.warnings)
+    assert all("GGUF file" in warning for warning in result.warnings)
 
 
 @pytest.mark.sample(2)

@@ -93,3 +93,29 @@ def test_operators_in_forked_children():
     done = subprocess.run([sys.executable, "-c", PROBE], env=environment, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr[-3000:]
     assert done.stdout.split() == ["child", "parent"]
+
+
+THREADS = """
+import os, threading, torch
+from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.objects import Objects
+
+class Store:
+    concurrency = 8
+
+torch.set_num_threads(1)
+values, barrier = torch.ones(100_000), threading.Barrier(8)
+for _ in range(25):
+    if not (child := os.fork()):
+        [*Objects(Store(), b"", Clock(), print).map(lambda _: (barrier.wait(), (2 * values).sum()), "abcdefgh")]
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.long("starts Python")
+def test_threads_that_read_a_run_can_use_torch_in_a_forked_child():
+    """If they race to rebuild its thread pool, a quarter of the children fail."""
+    done = subprocess.run([sys.executable, "-c", THREADS], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

@@ -27,6 +27,7 @@ SHAPES: dict[str, dict[str, Any]] = {
     | dict(num_hidden_layers=16, hidden_size=2048, intermediate_size=8192, tie_word_embeddings=True),
     "Llama-3.1-8B": _LLAMA | dict(num_hidden_layers=32, hidden_size=4096, intermediate_size=14336),
     "tiny": _LLAMA | dict(num_hidden_layers=2, hidden_size=512, intermediate_size=2048, vocab_size=512),
+    "0.9 GiB": _LLAMA | dict(num_hidden_layers=8, hidden_size=2048, intermediate_size=8192, vocab_size=512),
 }
 
 
@@ -73,10 +74,13 @@ class Peak(transformers.TrainerCallback):
 def train() -> None:
     """Run ``finetune`` with the fields in ``sys.argv``, on the stand-in if they include its GiB."""
     fields, channel, sys.stdout = json.loads(sys.argv[1]), sys.stdout, sys.stderr
+    gpus = fields.pop("gpus", 1)
     if gib := fields.pop("gib", None):
-        torch.cuda.set_per_process_memory_fraction(gib * 2**30 / torch.cuda.mem_get_info()[1])
-        # No kernel computes, so the self-test cannot pass, and the scan of CUB would not end.
-        selftest._faults[torch.device("cuda", 0)] = None if torch.cuda.get_device_capability() >= (8,) else "too old"
+        torch.cuda.device_count = lambda: gpus
+        for device in (torch.device("cuda", index) for index in range(gpus)):
+            torch.cuda.set_per_process_memory_fraction(gib * 2**30 / torch.cuda.mem_get_info()[1], device)
+            # No kernel computes, so the self-test cannot pass, and the scan of CUB would not end.
+            selftest._faults[device] = None if torch.cuda.get_device_capability() >= (8,) else "too old"
         cumsum = torch.Tensor.cumsum
         torch.Tensor.cumsum = lambda x, *args, **kwargs: x.long() if x.is_cuda else cumsum(x, *args, **kwargs)
     finetune(FinetuneConfig(**fields), callbacks=[Peak(channel)], verbose=True)

@@ -12,7 +12,7 @@ from support.pool_models import pool_model
 from support.sines import trained
 from support.sync_worker import together
 from tsugi_kpool import attach
-from tsugi_kpool.sync.lr_scale import LRScaler, MixingWeights, estimate_factor
+from tsugi_kpool.sync.lr_scale import LRScaler, MixingWeights, estimate_factor, gradients_in
 
 # ---- the factor --------------------------------------------------------------------------------------------------------
 
@@ -30,6 +30,17 @@ def test_factor_is_the_ratio_of_gradient_norms(weights, signal, noise, steps):
         changes[0], shares @ changes, MixingWeights(mine, 1 - mine, shares.square().sum().item()), steps
     )
     assert found == pytest.approx(float(gradients[0, 0].norm() / (shares @ gradients[0]).norm()), rel=0.02)
+
+
+@pytest.mark.parametrize("steps", [1, 4])
+def test_factor_allows_for_the_noise_that_momentum_has_removed(steps):
+    generator = torch.Generator().manual_seed(0)
+    common, momentum, changes = 0.3 * torch.randn(20_000, generator=generator), torch.zeros(4, 20_000), 0.0
+    for step in range(-60, steps):
+        gradients = common + torch.randn(4, 20_000, generator=generator)
+        changes += momentum.lerp_(gradients, 0.1) * (step >= 0)
+    found = estimate_factor(changes[0], changes.mean(0), MixingWeights(0.25, 0.75, 0.25), gradients_in(steps, 0.9))
+    assert found == pytest.approx(float(gradients[0].norm() / gradients.mean(0).norm()), rel=0.02)
 
 
 def test_factor_is_bounded_and_unknown_without_a_delta():

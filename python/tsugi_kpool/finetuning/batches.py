@@ -41,7 +41,7 @@ class Collator:
             hidden, targets = split.trained()
             size, found = head.chunk_rows(split.output.logits.shape[-1], hidden.device), []
             for logits, wanted in zip(map(split.logits_of, hidden.split(size)), targets.split(size)):
-                total += nn.functional.cross_entropy(logits.float(), wanted, reduction="sum").item()
+                total += nn.functional.cross_entropy(logits.float(), wanted.to(logits.device), reduction="sum").item()
                 found.append(logits.argmax(-1))
             counts = [int(example.trained.sum()) for example in group]
             likeliest |= dict(zip(map(id, group), torch.cat(found).cpu().split(counts)))

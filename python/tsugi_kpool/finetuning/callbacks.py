@@ -17,8 +17,11 @@ from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ..data.report import counted
+from ..hf_trainer.shared_run import record_progress
+from ..runlog.rows import RowSet
 from .console import Console
 from .errors import FinetuneError, Interrupted
+from .sync_method import DDP_RANKS
 
 _SAVE_INTERVAL_S = 300
 
@@ -98,6 +101,19 @@ class HeldOutSchedule(TrainerCallback):
         is_due = state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps
         control.should_evaluate = (is_due and not self.is_slow()) or (at_end and step >= state.max_steps)
         control.should_save |= control.should_evaluate and self.saves
+
+
+@dataclass(eq=False)
+class RecordRows(TrainerCallback):
+    """Notes the trained rows of DDP with a batch per rank, because other numbers of ranks have other steps."""
+
+    rows: int
+    step_size: int
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        epochs, steps = divmod(state.global_step, math.ceil(self.rows / self.step_size))
+        record_progress(state, state.global_step, None, RowSet.below(epochs * self.rows + steps * self.step_size))
+        state.stateful_callbacks[DDP_RANKS] = [args.world_size, state.global_step]
 
 
 class StopOnNonFinite(TrainerCallback):

@@ -57,6 +57,10 @@ class Checkpoint:
             return Stored((1, 2 * math.prod(shape) * dtype.itemsize), self._dtype)
         return Stored(shape, self._dtype if _scales_of(key) in self._files else dtype)
 
+    @property
+    def file_bytes(self) -> int:
+        return sum(file.stat().st_size for file in set(self._files.values()))
+
     def nbytes(self, dtype: torch.dtype | None) -> int:
         """Return the size of all tensors in ``dtype``, or else each in its own."""
         return sum(math.prod(shape) * (dtype or own).itemsize for shape, own in map(self.stored, self.keys))

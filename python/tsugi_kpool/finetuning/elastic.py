@@ -1,6 +1,7 @@
 """Train as one of several ranks or workers, or take the result of an elastic run that finished without this worker."""
 
 import dataclasses
+import math
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,9 @@ from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
 from .folder import note_run, noted_run
+
+#: A batch that the user has not chosen grows only so far that the run keeps this many steps.
+_LEAST_STEPS = 500
 
 
 class Complete(Exception):
@@ -56,6 +60,7 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
+        self._least_steps = math.inf if config.global_batch_size or config.goal == "memorize" else _LEAST_STEPS
         self._names: list[str] = []  # of the other workers
 
     @property
@@ -90,6 +95,8 @@ class Synchronized(SyncCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
+        if self.shared_run is not None and self.shared_run.division is not None:
+            self.shared_run.division.growth.keep_steps(self._least_steps)
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:

@@ -14,6 +14,7 @@ from ..backend.rewrites import head
 from .batches import Collator
 from .config import FinetuneConfig
 from .limits import memory_limit
+from .placement import devices_of, free_bytes_on
 
 #: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
 _MAX_TOKENS = {"cpu": 1024, "other": 8192}
@@ -105,10 +106,8 @@ def free_memory(model: Any) -> int:
         available = psutil.virtual_memory().available + unused  # the GPU shares it with other programs
         return min(torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory(), available)
     if device.type != "cpu":
-        backend = torch.get_device_module(device)
-        (free, total), used = backend.mem_get_info(device), backend.memory_allocated(device)
-        share = torch.cuda.get_per_process_memory_fraction(device) if device.type == "cuda" else 1.0
-        return int(min(free + backend.memory_reserved(device), share * total)) - used
+        devices = devices_of(model)  # which have similar parts of a model that is split
+        return len(devices) * min(map(free_bytes_on, devices))
     memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     total = min(memory.total, memory_limit() or memory.total)
     # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.

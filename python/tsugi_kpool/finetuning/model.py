@@ -22,6 +22,7 @@ from ..util.warn import warn_user
 from .config import FinetuneConfig
 from .errors import FinetuneError, loading
 from .limits import cpu_limit
+from .placement import devices_of, placement
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
@@ -68,10 +69,11 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
     """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
     dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
     # Kernels from the Hub need the network, and would replace layers with code that the backend has not been tested with.
-    arguments: dict[str, Any] = {"dtype": dtype, "device_map": {"": device}, "use_kernels": False}
+    arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
         arguments["trust_remote_code"] = source.trust_remote_code
     with loading(source.base):
+        arguments |= placement(source, options, device, dtype)
         if options.load_in_4bit:
             arguments["quantization_config"] = BitsAndBytesConfig(
                 load_in_4bit=True,
@@ -82,6 +84,8 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
         model, found = cls.from_pretrained(
             source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
         )
+        if {"cpu", "disk"} & set(getattr(model, "hf_device_map", {}).values()) and device.type == "cuda":
+            raise MemoryError  # accelerate offloads what the GPUs cannot hold
     check_weights(source.base, type(model).__name__, found)
     return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
 
@@ -148,7 +152,9 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
     layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
     dtype = dtype_name(model.get_input_embeddings().weight.dtype)
-    description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {model.device}"
+    description = (
+        f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {' and '.join(map(str, devices_of(model)))}"
+    )
     return f"{description}\n{layers}" if report.layers else description
 
 

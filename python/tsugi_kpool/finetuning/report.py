@@ -1,7 +1,9 @@
 """Tell the user whether training worked: on the trained rows, on unseen rows, and on unrelated questions."""
 
 import dataclasses
+import functools
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from ..data.spreadsheets import FAILURE_COLUMNS, write_csv
 from ..util import shell
 from . import advice, unrelated, unseen
 from .console import Console
+from .data_parallel import map_parts
 from .folder import RESULTS
 from .model import accelerate
 from .plan import Plan
@@ -49,6 +52,7 @@ class Reporter:
             self._task = LanguageModeling(plan.source, Report(), ())
             self._rows = [row for row in self._rows if self._can_encode(*row)]
         self._before, self._first_reply = Score(), ""
+        self._after, self._unseen, self._held_out_loss = Score(), Score(), math.nan
 
     def _can_encode(self, where: str, example: Example) -> bool:
         try:
@@ -59,9 +63,26 @@ class Reporter:
     def _conversations(self) -> list[Row]:
         return [row for row in self._rows if "messages" in row[1]]
 
+    def _score(self, model: Model, rows: list[Row], generated: float = 0) -> Score:
+        def score(part: range) -> Score:
+            return self._task.score(model, rows[part.start : part.stop], self._max_tokens, generated)
+
+        return sum(map_parts(score, len(rows)), Score())
+
     def measure_start(self, model: Model) -> None:
-        self._before = self._task.score(model, self._conversations(), self._max_tokens)
+        """All ranks must call it, because they divide the rows."""
+        self._before = self._score(model, self._conversations())
         self._first_reply = "".join(self._first_exchange(model)[2:])
+
+    def measure_end(self, trainer: AdapterTrainer) -> None:
+        """All ranks must call it, with the same weights."""
+        data, model = self._plan.data, trainer.model
+        if data.held_out:
+            logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
+            is_stale = trainer.is_elastic or self._plan.config.keep_best  # the weights may have changed since
+            self._held_out_loss = trainer.mean_loss(data.held_out) if logged is None or is_stale else logged
+        self._after = self._score(model, self._conversations(), _GENERATED * self._memorizes)
+        self._unseen = self._score(model, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
 
     def _first_exchange(self, model: Model) -> tuple[str, ...]:
         """Return the first row's question, its answer and the model's reply, if they are to be printed."""
@@ -94,18 +115,15 @@ class Reporter:
         """Complete the curves, and return the log that has them."""
         data, keeps_best, history = self._plan.data, result.config.keep_best, list(trainer.state.log_history)
         if data.held_out:
-            before, after = (curve(history, "eval_loss").get(step) for step in (0, result.steps))
-            if after is None or trainer.is_elastic or keeps_best:  # the weights may have changed since
-                after = trainer.mean_loss(data.held_out)
-                history += [] if keeps_best else [{"step": result.steps, "eval_loss": after}]
+            before, after = curve(history, "eval_loss").get(0), self._held_out_loss
+            history += [] if keeps_best else [{"step": result.steps, "eval_loss": after}]
             change = f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after"
             self._console.say("held-out" if data.is_unseen else "eval-data", change)
         result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
         return history
 
     def _check_answers(self, model: Model, result: FinetuneResult) -> str | None:
-        say, rows = self._console.say, self._conversations()
-        score = self._task.score(model, rows, self._max_tokens, _GENERATED * self._memorizes)
+        say, rows, score = self._console.say, self._conversations(), self._after
         result.answers, result.reproduced = score.answers, score.reproduced
         result.reproduced_before = self._before.reproduced
 
@@ -133,18 +151,26 @@ class Reporter:
         if result.drift is not None:
             self._console.say("drift", f"on unrelated questions, {result.drift:.0%} of the next tokens have changed")
 
+    @functools.cached_property
+    def _trained(self) -> unseen.TrainedRows:
+        data = self._plan.data
+        examples = (example for _, example in data.examples.select(data.trained_rows))
+        return unseen.TrainedRows.of(data.content.kind, examples, len(data.trained_rows))
+
+    @functools.cached_property
+    def _unseen_rows(self) -> list[Row]:
+        data = self._plan.data
+        if (given := data.eval_examples) is None:
+            rows = data.examples.select(np.unique(data.held_out.rows).tolist())
+        else:
+            rows = given.select(sample_rows(range(given.count), _MAX_UNSEEN))
+        new = (row for row in rows if "messages" in row[1] and row[1] not in self._trained)
+        return [row for row in new if self._can_encode_unseen(*row)]
+
     def _score_unseen(self, model: Model, result: FinetuneResult) -> str | None:
         data, task, kind = self._plan.data, self._task, self._plan.data.content.kind
-        indexes = data.trained_rows
-        trained = unseen.TrainedRows.of(kind, (example for _, example in data.examples.select(indexes)), len(indexes))
+        trained, rows, score = self._trained, self._unseen_rows, self._unseen
         trained.save(result.out)
-
-        if (given := data.eval_examples) is None:
-            rows = list(data.examples.select(np.unique(data.held_out.rows).tolist()))
-        else:
-            rows = list(given.select(sample_rows(range(given.count), _MAX_UNSEEN)))
-        rows = [row for row in rows if "messages" in row[1] and row[1] not in trained and self._can_encode_unseen(*row)]
-        score = task.score(model, rows, self._max_tokens, unseen.generated_for(kind, 0))
         where = _write_failures(score, result.out / _ERRORS)
 
         if score.answers:

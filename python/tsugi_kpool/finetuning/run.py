@@ -15,19 +15,22 @@ from ..util import shell
 from . import hub
 from .config import DefaultLength, FinetuneConfig
 from .console import Console
+from .data_parallel import broadcast_adapter
 from .dataset import Examples
 from .disk import explaining_full_disk
 from .elastic import Synchronized, is_elastic, sync_config
 from .errors import Interrupted
-from .folder import claim, record, write_config
+from .folder import CONFIG, claim, record, write_config
 from .memory import longest_example
 from .merged import check_merge, write_merged
 from .model import accelerate, fast_matmuls, load_adapter
+from .placement import devices_of, visible_gpus
 from .plan import Plan, make_plan
 from .rehearsal import rehearsal_for
 from .report import Reporter
 from .result import FinetuneResult
 from .saving import explain_failure, inference_files, load_best, save_adapter
+from .sync_method import Method, requested_method
 from .trainer import AdapterTrainer, build_arguments, trackers
 
 #: Settings in which the workers of a run may differ.
@@ -42,7 +45,7 @@ def run(
     sync: SyncConfig | None,
     console: Console,
 ) -> FinetuneResult:
-    sync = sync_config(given, sync)
+    sync, method = sync_config(given, sync), requested_method(given, sync)
     plan = make_plan(given, examples, held_out, console)
     callbacks = trackers(given.report_to) + callbacks
     args, out = _arguments(plan), Path(given.out)
@@ -54,9 +57,13 @@ def run(
         plan, model = _load(plan, args, device, console)
         if given.merge and args.should_save:
             check_merge(given, plan.source, out / "merged", console)
-        trainer = _build_trainer(plan, model, callbacks, sync, console)
+        trainer = _build_trainer(plan, model, callbacks, sync, method, console)
         reporter = Reporter(plan, console)
         saved = _train(plan, trainer, reporter, console)
+
+        if args.world_size > 1:
+            broadcast_adapter(model)
+        reporter.measure_end(trainer)
 
         result = FinetuneResult(out, plan.config, trainer.run_step())
         if not args.should_save:
@@ -115,11 +122,16 @@ def _load(plan: Plan, args: TrainingArguments, device: torch.device, console: Co
 
 
 def _build_trainer(
-    plan: Plan, model: PeftModel, callbacks: list[TrainerCallback], sync: SyncConfig, console: Console
+    plan: Plan,
+    model: PeftModel,
+    callbacks: list[TrainerCallback],
+    sync: SyncConfig,
+    method: Method | None,
+    console: Console,
 ) -> AdapterTrainer:
     synchronized = Synchronized(plan.config, sync, _experiment(plan, model), inference_files(plan), console)
     trainer = AdapterTrainer(
-        model, _arguments(plan), plan.task, plan.data, plan.config, callbacks, synchronized, console
+        model, _arguments(plan), plan.task, plan.data, plan.config, callbacks, synchronized, method, console
     )
     trainer.rehearsal = rehearsal_for(plan.task, model, plan.data, plan.config)
     return trainer
@@ -141,13 +153,14 @@ def _train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Con
     try:
         if saves:
             write_config(plan.config, plan.data.examples, plan.data.eval_examples)
-            reporter.measure_start(trainer.model)
+        reporter.measure_start(trainer.model)
+        _mention_idle_gpus(trainer, console)
         trainer.train_or_resume()
     except Exception as error:
         explain_failure(error, trainer, plan)
         raise
 
-    if saves and plan.config.keep_best and not checkpoints.has_stopped:
+    if plan.config.keep_best and not checkpoints.has_stopped:
         load_best(trainer, console)
     saved = save_adapter(trainer, plan) if saves else []
     trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
@@ -156,6 +169,14 @@ def _train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Con
         console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
         raise Interrupted(checkpoints.signal or signal.SIGINT)
     return saved
+
+
+def _mention_idle_gpus(trainer: AdapterTrainer, console: Console) -> None:
+    gpus = visible_gpus(trainer.model.device)
+    if gpus > 1 and len(devices_of(trainer.model)) == 1 and not trainer.is_elastic:
+        launcher = ["torchrun", "--nproc-per-node", gpus, "-m", "tsugi_kpool"]
+        command = shell.join([*launcher, "train", "--config", trainer.out / CONFIG])
+        console.say("GPUs", f"this uses 1 of {gpus}. To use all, press Ctrl-C and continue with\n{command}", wrap=False)
 
 
 def _next_commands(plan: Plan, out: Path) -> list[str]:

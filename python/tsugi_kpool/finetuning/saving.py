@@ -5,13 +5,16 @@ import json
 from pathlib import Path
 
 from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
+from transformers import TrainerState
 
 from ..comm.errors import NonFiniteError, SyncError
 from ..data.tokens import Encoder
+from ..hf_trainer.shared_run import run_step_of
 from ..runlog.joining import Conflict
 from ..util.texts import first_line
 from .callbacks import Diverged
 from .console import Console
+from .data_parallel import is_lost_connection
 from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, note_failure
 from .plan import Plan
@@ -57,12 +60,16 @@ def save_adapter(trainer: AdapterTrainer, plan: Plan) -> list[str]:
 
 
 def load_best(trainer: AdapterTrainer, console: Console) -> None:
-    step, last = trainer.state.best_global_step, trainer.state.global_step
-    if step and step != last and (folder := checkpoints_in(trainer.out) / f"checkpoint-{step}").exists():
+    """Load the best checkpoint, unless the weights are better. Those of an elastic run may be newer than any."""
+    step, best = trainer.state.best_global_step, trainer.state.best_metric
+    folder = checkpoints_in(trainer.out) / f"checkpoint-{step}"
+    is_earlier = bool(step) and step != trainer.state.global_step
+    kept = last = trainer.run_step()
+
+    if is_earlier and best < trainer.mean_loss(trainer.eval_dataset) and trainer.args.should_save and folder.exists():
         trainer.load_weights(folder)
-    else:
-        step = last
-    console.say("best", f"keeping step {step} of {last}, the checkpoint with the lowest held-out loss")
+        kept = run_step_of(TrainerState.load_from_json(str(folder / "trainer_state.json")))
+    console.say("best", f"keeping step {kept} of {last}, the checkpoint with the lowest held-out loss")
 
 
 def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> None:
@@ -79,6 +86,8 @@ def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> No
         raise FinetuneError(f"{str(error).removeprefix('attach: ').rstrip('.')}{saved}{retry}") from error
     if is_out_of_memory(error):
         raise FinetuneError(f"{trainer.args.device} is out of memory. {trainer.memory.remedy()}{saved}") from error
+    if is_lost_connection(error):
+        raise FinetuneError(f"another rank has failed, or cannot be reached. See its output{saved}") from error
     if saved:
         trainer.console.say("saved", f"the adapter of step {step} in {trainer.out}")
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import math
 import os
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from accelerate.data_loader import prepare_data_loader
 from accelerate.utils import gather_object
 from peft import load_peft_weights, set_peft_model_state_dict
 from torch import Tensor
@@ -22,16 +24,19 @@ from ..data.tokens import Tokens
 from ..hf_trainer.shared_run import has_shared_progress, run_step_of
 from ..util.texts import first_line
 from .batches import count_trained
-from .callbacks import Checkpoints, HeldOutSchedule, Progress, StopOnNonFinite
+from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
+from .data_parallel import map_parts, own_examples, sum_gradients
 from .elastic import Complete, Synchronized, is_elastic
 from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, noted_run
 from .memory import MemoryPlan
 from .model import choose_dtype, find_device
 from .rehearsal import Rehearsal
+from .score import sample_rows
 from .splits import Splits
+from .sync_method import Method, choose_method
 from .tasks import Task
 
 _BATCH_SIZE = 8
@@ -104,7 +109,7 @@ def trackers(names: Sequence[str]) -> list[Any]:
 
 
 class AdapterTrainer(Trainer):
-    """Trains on all micro-batches in one step. ``SyncCallback`` synchronizes the ranks, so the DDP wrapper is bypassed."""
+    """Trains on all micro-batches in one step. The DDP wrapper is bypassed: see ``data_parallel`` and ``SyncCallback``."""
 
     def __init__(
         self,
@@ -115,6 +120,7 @@ class AdapterTrainer(Trainer):
         config: FinetuneConfig,
         callbacks: list[Any],
         sync: Synchronized,
+        method: Method | None,
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
@@ -128,10 +134,18 @@ class AdapterTrainer(Trainer):
         self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
-        is_shared = self.is_elastic or args.world_size > 1
+        #: Whether this is one of several ranks that all-reduce their gradients.
+        self.is_exact = self._choose_method(method, checkpoint)
+        #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
+        self._start_loss: float | None = None
+
+        is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
         is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
-        self.sync = sync if is_needed else None
-        self.progress, self.checkpoints = Progress(self.run_step, lambda: sync.workers, console), Checkpoints(console)
+        self.sync = sync if is_needed and not self.is_exact else None
+        if self.is_exact and not self._is_global:
+            self.add_callback(RecordRows(len(data.train), self._step_size))
+        workers = (lambda: args.world_size) if self.is_exact else (lambda: sync.workers)
+        self.progress, self.checkpoints = Progress(self.run_step, workers, console), Checkpoints(console)
         self.guard = StopOnNonFinite(is_shared)
         self.epoch_steps = steps_per_epoch(config, len(data.train))
         self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
@@ -144,6 +158,19 @@ class AdapterTrainer(Trainer):
             schedule = HeldOutSchedule(interval, config.keep_best, bool(callbacks), self.run_step, lambda: sync.is_slow)
         for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
+
+    def _choose_method(self, requested: Method | None, checkpoint: Path | None) -> bool:
+        if self.args.world_size == 1:
+            return False
+        batch = [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), self._step_size)]
+        step = functools.partial(self._accumulate, own_examples(batch))
+        method = choose_method(requested, checkpoint, self.model, self.args.device, step)
+        self.console.say("ranks", str(method))
+        return method.is_exact
+
+    @property
+    def _step_size(self) -> int:
+        return self.args.train_batch_size * (1 if self._is_global else self.args.world_size)
 
     def run_step(self) -> int:
         """Return the progress out of ``total_steps``, including the steps of other workers."""
@@ -166,7 +193,12 @@ class AdapterTrainer(Trainer):
     def get_train_dataloader(self) -> DataLoader:
         """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
         indexes: Any = range(len(self.train_dataset))
-        loader = DataLoader(indexes, self.args.train_batch_size, shuffle=True, collate_fn=lambda ids: {"indexes": ids})
+        size = self._step_size if self.is_exact else self.args.train_batch_size
+        loader = DataLoader(indexes, size, shuffle=True, collate_fn=lambda ids: {"indexes": ids})
+        if self.is_exact:  # every rank gets the batches of one process
+            return prepare_data_loader(
+                loader, num_processes=1, process_index=0, use_seedable_sampler=True, data_seed=self.args.seed
+            )
         # The ranks divide a global batch by their throughput, which accelerate cannot do.
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
@@ -175,26 +207,36 @@ class AdapterTrainer(Trainer):
             examples = [self.train_dataset[index] for index in inputs["indexes"]]
         else:
             examples = self.rehearsal.examples(inputs["indexes"], self.state.global_step)
+        own = own_examples(examples) if self.is_exact else examples
+        weight = count_trained(own) / count_trained(examples)
+
         if not self.model.training:  # train() visits every module
             self.model.train()
-        while (total := self._accumulate(examples)) is None:
+        while (total := self._accumulate(own, weight)) is None:
             self.model.zero_grad()
             if self.sync and self.sync.shared_run:
                 self.sync.shared_run.forget_passes()
             self.console.say("memory", f"out of memory; trying again with {self.memory}")
+        if self.is_exact:
+            total = sum_gradients(self.model, total)
+
         self.progress.tokens += sum(len(example.ids) for example in examples)
         self.guard.see(total, self.state.global_step)
         if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
             self.sync.pool.record_loss(total)
         return total
 
-    def _accumulate(self, examples: list[Tokens]) -> Tensor | None:
-        """Compute the gradient and return the loss, or return None if a smaller plan should be tried."""
+    def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:
+        """Compute the gradient of the weighted loss and return that loss, or None if a smaller plan should be tried."""
         total = torch.zeros((), device=self.args.device)
+        if not examples:
+            self.accelerator.backward(torch.zeros_like(total, requires_grad=True))  # a GradScaler starts with this
+            return total
+
         try:
             for loss in self.collator.losses(examples):
-                self.accelerator.backward(loss)
-                total += loss.detach()
+                self.accelerator.backward(loss * weight)
+                total += loss.detach().to(total.device) * weight
         except (RuntimeError, MemoryError) as error:
             if is_out_of_memory(error) and self.memory.reduce([len(example.ids) for example in examples]):
                 return None
@@ -202,19 +244,25 @@ class AdapterTrainer(Trainer):
         return total
 
     def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
-        metrics = {"eval_loss": self.mean_loss(self.eval_dataset)}
+        start, self._start_loss = self._start_loss, None
+        metrics = {"eval_loss": self.mean_loss(self.eval_dataset) if start is None else start}
         self.log(metrics | ({"run_step": self.run_step() * bool(self.state.global_step)} if self.sync else {}))
         self.control: Any = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
         return metrics
 
     def mean_loss(self, examples: TokenStore) -> float:
-        """Return the loss per trained token. Every rank computes it on all examples."""
-        total, count = 0.0, 0
-        for start in range(0, len(examples), 64):
-            batch = [examples[i] for i in range(start, min(start + 64, len(examples)))]
-            with self.accelerator.autocast():
-                total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
-        return total / count
+        """Return the loss per trained token. All ranks must call it, because they divide the examples."""
+
+        def sums(part: range) -> tuple[float, int]:
+            total, count = 0.0, 0
+            for start in range(0, len(part), 64):
+                batch = [examples[index] for index in part[start : start + 64]]
+                with self.accelerator.autocast():
+                    total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
+            return total, count
+
+        totals, counts = zip(*map_parts(sums, len(examples)))
+        return sum(totals) / sum(counts)
 
     def load_weights(self, checkpoint: Path) -> None:
         set_peft_model_state_dict(self.model, load_peft_weights(str(checkpoint), device="cpu"))
@@ -223,9 +271,12 @@ class AdapterTrainer(Trainer):
         """Train from the last checkpoint in the output folder. If that ended the run, only load it."""
         args, out, say = self.args, self.out, self.console.say
         checkpoint, step = last_checkpoint(out)
-        steps, identities = zip(*gather_object([(step, self.identity)]))
+        schedule = self.total_steps, self._step_size, args.learning_rate, args.lr_scheduler_type, args.seed
+        steps, identities, schedules = zip(*gather_object([(step, self.identity, schedule)]))
         if any(identity != self.identity for identity in identities):
             raise FinetuneError("the ranks read different data. Give every machine the same files")
+        if self.is_exact and len(set(schedules)) > 1:
+            raise FinetuneError("the ranks have different steps, rates or seeds. Give every machine the same options")
         if len(set(steps)) > 1:
             raise FinetuneError(
                 f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
@@ -237,13 +288,14 @@ class AdapterTrainer(Trainer):
             if self.sync and self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
                 self._deliver(self.sync, checkpoint)
             return
-        size = args.train_batch_size * (1 if self._is_global else args.world_size)
-        plan = f"{counted(self.total_steps, 'step')} of {counted(size, 'example')}"
+        plan = f"{counted(self.total_steps, 'step')} of {counted(self._step_size, 'example')}"
         epochs = self.total_steps / self.epoch_steps
         plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
         say("plan", plan + f", resuming after step {step}" * (step > 0))
         say("memory", f"{self.memory.free / 2**30:.1f} GiB free; {self.memory}")
         args.eval_on_start = checkpoint is None and self.eval_dataset is not None
+        if args.eval_on_start:
+            self._start_loss = self.mean_loss(self.eval_dataset)
         if not self._train(checkpoint):
             say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")
         self.guard.check_result(self.run_step())

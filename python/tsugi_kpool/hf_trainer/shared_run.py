@@ -44,6 +44,11 @@ def has_shared_progress(state: TrainerState) -> bool:
     return _PROGRESS in state.stateful_callbacks or run_step_of(state) != state.global_step
 
 
+def record_progress(state: TrainerState, step: int, run_id: str | None, rows: RowSet | None) -> None:
+    """Note in ``state`` what the weights are trained on, for a checkpoint."""
+    state.stateful_callbacks[_PROGRESS] = {"step": step, "run": run_id, **({} if rows is None else {"rows": rows})}
+
+
 def progress_of(state: TrainerState, plan: Experiment, run_id: str | None = None) -> Ledger:
     """Return how far the weights of this state are trained, and in which run."""
     stored, step = state.stateful_callbacks.get(_PROGRESS, {}), run_step_of(state)
@@ -168,9 +173,9 @@ class SharedRun:
 
     def record(self, state: TrainerState) -> None:
         """Note in ``state`` what the weights are trained on, for a checkpoint."""
-        worker, rows = self._sync.worker, {} if self.division is None else {"rows": self.division.trained}
+        worker, rows = self._sync.worker, None if self.division is None else self.division.trained
         step = self._agreed(self.step) if self._args.world_size == 1 else self.step  # a flush may have brought news
-        state.stateful_callbacks[_PROGRESS] = {"step": step, "run": worker and worker.ledger.id, **rows}
+        record_progress(state, step, None if worker is None else worker.ledger.id, rows)
 
     def _progress(self, own: int) -> int:
         """Return the run's step as this worker sees it. It is at least ``own``, unless the rows tell it exactly."""

@@ -26,6 +26,11 @@ from .ledger import UNKNOWN_RUN, Ledger, WorkerRecord
 from .log import Index, RunLog, RunState, Superseded
 from .objects import Closed, Head, Objects
 
+_EARLIER_RELEASE = (
+    ". An earlier release began it, which reads the same data and options differently: pass --run-format 2, or 1 if a "
+    "worker's train_settings.json has no format"
+)
+
 
 class Conflict(SyncError):
     """A worker and the run at its address have different experiments or histories."""
@@ -78,7 +83,8 @@ def _mismatch(log: RunLog, description: Head, own: Experiment | None) -> str | N
             has, lacks = ("the run", "this worker") if own is None else ("this worker", "the run")
             return f"{has} has a fixed experiment, as in `tsugi-kpool train`, and {lacks} has none"
     elif setting := other_setting(run.settings, own.settings) or "other data" * (run.dataset != own.dataset):
-        return f"it trains a different experiment, with {setting}"
+        is_earlier = "--lora-r" in run.settings and "--goal" not in run.settings  # a run of `train`
+        return f"it trains a different experiment, with {setting}" + _EARLIER_RELEASE * is_earlier
     elif own.is_shorter(run) or run.is_shorter(own):
         return f"it is planned for {run.steps:,} steps, not {own.steps:,}. Its length can change once it has stopped"
     return difference(log.description, description)

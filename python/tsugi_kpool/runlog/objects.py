@@ -10,6 +10,7 @@ import json
 import math
 import os
 import struct
+import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -95,6 +96,13 @@ def _split(data: memoryview) -> Iterator[memoryview]:
     return (data[start : start + _CHUNK] for start in range(0, len(data), _CHUNK))
 
 
+def _prepare_torch_for_threads() -> None:
+    """After a fork, the first new thread that uses torch rebuilds its thread pool, and two at once would fail."""
+    thread = threading.Thread(target=torch.get_num_threads)
+    thread.start()
+    thread.join()
+
+
 class Objects:
     """Reads and writes encrypted objects. Calls block through an outage until they succeed or :meth:`close` is called.
 
@@ -109,6 +117,7 @@ class Objects:
         self.is_closed = False
         #: The error of the current outage, once it has lasted ``UNREACHABLE_S``.
         self.outage: str | None = None
+        _prepare_torch_for_threads()
 
     def without_retries(self) -> "Objects":
         return Objects(self.store, self._key, self.clock, self.warn, retries=False)

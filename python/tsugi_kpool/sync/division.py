@@ -30,7 +30,7 @@ class Division(ABC, Generic[E]):
 
     def __init__(self, engine: E, plan: Experiment, batches: int):
         self.engine, self.plan, self._batches = engine, plan, batches
-        self._growth = Growth(engine.lr_scaler, plan.batch_size, plan.steps)
+        self.growth = Growth(engine.lr_scaler, plan.batch_size, plan.steps)
         self._loaded: deque[tuple[RowSet, int]] = deque()  # per batch, the rows that it completes, and its size
 
     @property
@@ -91,6 +91,7 @@ class RankDivision(Division[CollectiveSync]):
     ):
         super().__init__(engine, plan, batches)
         self._sizing, self._sizer = sizing if engine.world_size > 1 else "fixed", BatchSizer(largest, batches)
+        engine.divides_batch = sizing == "global"
         self._trained, self._timer, self._steps = trained, StepTimer(engine.device), 0
         self._rates, self._total = [1.0] * engine.world_size, max(plan.batch_size // batches, engine.world_size)
         self._paces, self._peers = deque[Pace](maxlen=2 * _INTERVAL), list[Pace]()
@@ -106,7 +107,7 @@ class RankDivision(Division[CollectiveSync]):
         return len(self._slice(list(range(self._total))))
 
     def draw(self, end: int) -> list[int]:
-        total = self._total * self._growth.probe(1 / self._batches)
+        total = self._total * self.growth.probe(1 / self._batches)
         left = self._left(ENDLESS)
         rows = (left if self._sizing == "balanced" else self._within_epoch(left)).first(total)
         own = self._slice(rows.positions())
@@ -125,19 +126,19 @@ class RankDivision(Division[CollectiveSync]):
         if is_due and self._sizing != "fixed":
             self._exchange_rates() if self._sizing == "global" else self._exchange_sizes()
         if self._sizing == "global":
-            self._growth.follow(self._total * self._batches)
+            self.growth.follow(self._total * self._batches)
         self._timer.start()
 
     def _exchange_rates(self) -> None:
         rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
-        own = rows / seconds if rows and seconds else 0.0, self._growth.smallest, self._growth.needs_probes
+        own = rows / seconds if rows and seconds else 0.0, self.growth.smallest, self.growth.needs_probes
         rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
         if any(need_probes):
-            self._growth.start_probes()
+            self.growth.start_probes()
         self._rates = list(rates) if all(rates) else self._rates
         planned, fastest = self.plan.batch_size, self._rates.index(max(self._rates))
         wanted = min(smallest[fastest], planned) * sum(self._rates) / self._rates[fastest]
-        total = min(max(wanted, planned), planned * self._growth.limit)
+        total = min(max(wanted, planned), planned * self.growth.limit)
         self._total = max(round(total / self._batches), len(rates))
 
     def _exchange_sizes(self) -> None:
@@ -149,6 +150,6 @@ class RankDivision(Division[CollectiveSync]):
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
         self._trained, self._steps = self._trained | rows, self._steps + 1
         for timing in self._timer.stop(samples, tokens) if self._steps > 1 else ():  # the first has one-time costs
-            self._growth.time(*timing)
+            self.growth.time(*timing)
             self._paces.append(Pace(timing[0], timing[2]))
             self._sizer.update(self._paces[-1], self._peers)

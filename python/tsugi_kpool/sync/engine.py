@@ -14,8 +14,8 @@ from ..util.tensors import flatten
 from ..util.warn import warn_user
 from .config import SyncConfig
 from .fragments import Fragment
-from .lr_scale import LRScaler, MixingWeights, estimate_factor
-from .optimizers import state_of
+from .lr_scale import LRScaler, MixingWeights, estimate_factor, gradients_in
+from .optimizers import momentum_of, state_of
 
 Groups = Sequence[Sequence[nn.Parameter]]
 _MODE = "all_learn"  # stored as a state's ``hold_action``
@@ -42,6 +42,9 @@ class LocalSGD:
 
     world_size: int
     rank: int
+    #: Whether the workers divide one batch. Their rate must then match that of one process, so its factor allows for
+    #: the noise that momentum has removed from a delta.
+    divides_batch = False
 
     def __init__(
         self,
@@ -103,7 +106,8 @@ class LocalSGD:
     def _update_lr_factor(self, sync: PendingSync, sent: Tensor, moved: Tensor, weights: MixingWeights) -> None:
         if sync.steps:
             fraction = sent.numel() / sum(f.global_params.numel() for f in self._fragments)
-            self.lr_scaler.update(estimate_factor(sent, moved, weights, sync.steps), fraction)
+            gradients = gradients_in(sync.steps, momentum_of(self._optimizer)) if self.divides_batch else sync.steps
+            self.lr_scaler.update(estimate_factor(sent, moved, weights, gradients), fraction)
 
     def _recover_from_nan(self, who: str) -> None:
         """Restore the global weights and clear the optimizer state; one NaN weight has spread to all gradients."""

@@ -29,13 +29,19 @@ class Growth:
     """
 
     def __init__(self, lr_scaler: LRScaler, batch_size: int, steps: int):
-        self.limit = max(steps / MIN_STEPS, 1.0)
+        self._steps = steps
         #: The rows of a step whose time is half fixed cost, once they have been measured.
         self.smallest = 0.0
         self._lr_scaler, self._batch_size = lr_scaler, batch_size
         self._timings: deque[tuple[float, float, int]] = deque(maxlen=32)  # tokens, seconds and rows
-        self._probes_left, self._is_measured = 0.0, self.limit < _NOTICEABLE
+        self._probes_left = 0.0
         self._grown_for, self._has_logged = 0, False
+        self.keep_steps(MIN_STEPS)
+
+    def keep_steps(self, steps: float) -> None:
+        """Grow only so far that the run keeps this many steps."""
+        self.limit = max(self._steps / steps, 1.0)
+        self._is_measured = self.limit < _NOTICEABLE
 
     @property
     def needs_probes(self) -> bool:

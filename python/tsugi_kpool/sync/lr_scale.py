@@ -23,6 +23,8 @@ from .optimizers import has_decoupled_decay, is_adam_like
 
 #: Elements of the sketch from which the variance trigger estimates the factor.
 SKETCH = 24
+#: Steps after which momentum has forgotten a gradient.
+_LONGEST_LAG = 500
 #: Per optimizer that is inside its step: (group, key, original value, scaled value).
 _scaled: weakref.WeakKeyDictionary[torch.optim.Optimizer, list[tuple[dict[str, Any], str, Any, Any]]]
 _scaled = weakref.WeakKeyDictionary()
@@ -36,7 +38,7 @@ class MixingWeights(NamedTuple):
     noise: float  # q
 
 
-def estimate_factor(own: Tensor, moved: Tensor, weights: MixingWeights, steps: int) -> float | None:
+def estimate_factor(own: Tensor, moved: Tensor, weights: MixingWeights, steps: float) -> float | None:
     """Estimate the factor from one sync, or return None if it carries no information.
 
     Args:
@@ -51,6 +53,12 @@ def estimate_factor(own: Tensor, moved: Tensor, weights: MixingWeights, steps: i
     correlation = min(max((product / square - weights.own) / weights.others, 0.0), 1.0)
     signal, noise = correlation / steps, 1 - correlation  # per step: signal adds up linearly, noise in squares
     return math.sqrt((signal + noise) / (signal + weights.noise * noise))
+
+
+def gradients_in(steps: int, momentum: float) -> float:
+    """Return the number of independent gradients whose mean is as noisy as a delta of ``steps`` steps with momentum."""
+    covariance = steps + 2 * sum((steps - lag) * momentum**lag for lag in range(1, min(steps, _LONGEST_LAG)))
+    return steps**2 / covariance * (1 + momentum) / (1 - momentum)
 
 
 class LRScaler:

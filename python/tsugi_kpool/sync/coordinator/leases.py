@@ -37,6 +37,7 @@ class LeaseDivision(Division[CoordinatorSync]):
     ):
         super().__init__(engine, plan, batches)
         self._sizer, self._sizing, self._carry = BatchSizer(batch_size, batches), sizing, 0.5
+        engine.divides_batch = sizing == "global"
         self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
         self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
         engine.notices.told |= {"data", "slow"} if sizing == "global" else {"data"}  # the user cannot change these
@@ -84,8 +85,8 @@ class LeaseDivision(Division[CoordinatorSync]):
         rates, planned = [self._throughput, *(w.throughput for w in self.peers)], self.plan.batch_size
         usual = statistics.fmean([rate for rate in rates if rate] or [1.0])  # for those that are not yet known
         share = planned * (rates[0] or usual) / sum(rate or usual for rate in rates)
-        smallest = max(self._growth.smallest, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
-        return max(max(share, min(smallest, share * self._growth.limit, planned)) / self._batches, 1.0)
+        smallest = max(self.growth.smallest, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
+        return max(max(share, min(smallest, share * self.growth.limit, planned)) / self._batches, 1.0)
 
     def begin_step(self) -> None:
         activity, peers, client = self.engine.activity, self.peers, self.engine.client
@@ -94,11 +95,11 @@ class LeaseDivision(Division[CoordinatorSync]):
             self._sizer.update(Pace(self._last_step[0], activity.last_step_s), paces)
         elif self._sizing == "global":
             if self._steps > 1:  # the first step includes one-time costs
-                self._growth.time(*self._last_step, activity.last_step_s)
-            if self._growth.needs_probes and 1.5 * self._share() * self._batches <= self.plan.batch_size:
-                self._growth.start_probes()
+                self.growth.time(*self._last_step, activity.last_step_s)
+            if self.growth.needs_probes and 1.5 * self._share() * self._batches <= self.plan.batch_size:
+                self.growth.start_probes()
             shortest_s = min([activity.step_s, *(w.step_s for w in peers if w.step_s)])
-            self._growth.follow(shortest_s * (self._throughput + sum(w.throughput for w in peers)))
+            self.growth.follow(shortest_s * (self._throughput + sum(w.throughput for w in peers)))
         is_running_out = (self._lease() - self.trained).size < _LEASED_STEPS * self._batches * self.size
         if is_running_out and client.view.committed >= self._request:  # deltas are too rare to renew it
             self._request = client.send({"dataset": self.plan.dataset, "wants": self._own.size + self._wanted()})
@@ -119,7 +120,7 @@ class LeaseDivision(Division[CoordinatorSync]):
 
     def draw(self, end: int) -> list[int]:
         share, peers, left = self._share(), self.peers, self._left(end) or self._left(ENDLESS)
-        share = min(share * self._growth.probe(1 / self._batches), self._sizer.max_size)
+        share = min(share * self.growth.probe(1 / self._batches), self._sizer.max_size)
         size, self._carry = int(share + self._carry), (share + self._carry) % 1
         free = left - self._leased_to_others()
         rank = sum((w.worker_index or 0) < self.engine.worker_index for w in peers)

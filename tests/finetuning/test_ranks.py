@@ -1,0 +1,132 @@
+"""Real ranks: DDP gives the adapter of one process, and the method follows the options, the link and the checkpoint."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from support import forked
+from support.causal_models import facts, save_model
+from support.encoders import labeled_rows, save_encoder
+from tsugi_kpool import FinetuneError
+
+pytestmark = pytest.mark.long("runs train on several ranks")
+
+OPTIONS = "--use-cpu --dtype float32 --lr 1e-3 --max-steps 8".split()
+#: Runs the command after PATCH, without the plot, and with exact float32 matmuls.
+PROGRAM = """
+import contextlib, os, signal, sys, time
+from tsugi_kpool.__main__ import main
+from tsugi_kpool.finetuning import callbacks, report, run, sync_method
+report.plot_loss, run.fast_matmuls = lambda *_: None, contextlib.nullcontext
+def at_step(step, action):
+    def event(self, args, state, *_, **__):
+        if state.global_step == step:
+            action()
+    callbacks.Progress.on_optimizer_step = event
+PATCH
+sys.exit(main(sys.argv[1:]))
+"""
+STOP = "at_step(2, lambda: signal.raise_signal(signal.SIGINT))"
+
+
+def run(ranks, model, out, *options, patch="", rows=None, status=0):
+    Path("rows.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows or facts(30)))
+    command = "-c", PROGRAM.replace("PATCH", patch), "train", model, "rows.jsonl", "--out", out, *OPTIONS, *options
+    done = forked.run_ranks(ranks, *command) if ranks > 1 else [forked.run(*command)]
+    assert done[0].returncode == status, "".join(each.stderr for each in done)
+    return done[0].stdout + done[0].stderr
+
+
+def results(out):
+    return json.loads(Path(out, "train_results.json").read_text())
+
+
+def assert_same_run(out, other="alone"):
+    found, expected = (load_file(f"{each}/adapter_model.safetensors") for each in (out, other))
+    error = torch.cat([(found[name] - value).flatten() for name, value in expected.items()]).norm()
+    assert error < 1e-3 * torch.cat([value.flatten() for name, value in expected.items() if "lora_B" in name]).norm()
+    for key in ("steps", "answers", "reproduced", "held_out_loss"):
+        assert results(out)[key] == pytest.approx(results(other)[key], rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "seed"),
+    [
+        pytest.param(ranks, seed, marks=[] if (ranks, seed) == (3, 1) else pytest.mark.exhaustive)
+        for ranks in (2, 3, 8, 10)
+        for seed in (1, 2, 3)
+    ],
+)
+def test_ranks_give_the_adapter_of_one_process(llama, ranks, seed):
+    """The last step of an epoch has 2 rows, so that some ranks have none. The facts are varied and replayed."""
+    options = "--seed", str(seed), "--goal", "memorize", "--eval-fraction", "0.14"
+    assert "26 for training" in run(1, llama, "alone", *options)
+    assert f"{ranks} ranks use DDP, because they share a host" in run(ranks, llama, "ranks", *options)
+    assert_same_run("ranks")
+    assert results("ranks")["tokens"] == results("alone")["tokens"]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("kind", ["encoder", "experts"])
+def test_other_models_give_the_adapter_of_one_process(kind):
+    model = save_encoder("model") if kind == "encoder" else save_model("model", "qwen3_moe")
+    for ranks, out in (1, "alone"), (2, "ranks"):
+        run(ranks, model, out, rows=labeled_rows(70) if kind == "encoder" else None)
+    assert_same_run("ranks")
+
+
+def test_run_resumes_on_another_number_of_ranks(llama):
+    run(1, llama, "alone")
+    assert "saved step 3" in run(1, llama, "mixed", patch=STOP, status=130)
+    assert "saved step 6" in run(3, llama, "mixed", patch=STOP.replace("2", "4"), status=130)
+    assert "resuming after step 6" in run(2, llama, "mixed")
+    assert_same_run("mixed")
+
+
+@pytest.mark.exhaustive
+def test_batch_per_rank_resumes_exactly_on_the_same_ranks_and_by_its_rows_on_others(llama):
+    run(1, llama, "alone", "--global-batch-size", "6")
+    for out, ranks, line in ("same", 2, "ranks use DDP"), ("more", 3, "because the checkpoint needs it"):
+        run(2, llama, out, "--batch-size", "3", patch=STOP, status=130)
+        assert line in run(ranks, llama, out, "--batch-size", "3")
+    assert_same_run("same")
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("patch", "method"), [("seconds_of", "DDP"), ("all_reduce_seconds", "local SGD")])
+def test_ranks_on_several_hosts_measure_their_link(llama, patch, method):
+    """The step or the link takes a second longer."""
+    slower = f"known = sync_method.{patch}; sync_method.{patch} = lambda *arguments: known(*arguments) + 1"
+    output = run(2, llama, "ranks", patch=f"os.environ['LOCAL_WORLD_SIZE'] = '1'; {slower}")
+    assert f"2 ranks use {method}, because an all-reduce takes" in output
+
+
+@pytest.mark.exhaustive
+def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
+    slower = (
+        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.losses\n"
+        "Collator.losses = lambda *arguments: time.sleep(0.1) or known(*arguments)"
+    )
+    options = "--sync-method local-sgd --global-batch-size 8 --goal generalize --max-steps 100".split()
+    assert "grown" not in run(2, llama, "out", *options, patch=slower)
+    assert Path("out/checkpoints/checkpoint-100").exists()
+
+
+def test_run_of_local_sgd_continues_as_it_began(llama):
+    assert "because --compression needs it" in run(2, llama, "out", "--compression", "2", patch=STOP, status=130)
+    assert "can only continue with local-sgd" in run(2, llama, "out", "--sync-method", "ddp", status=1)
+    assert "local SGD, because the checkpoint needs it" in run(2, llama, "out")
+
+
+@pytest.mark.exhaustive
+def test_adapter_is_saved_when_another_rank_dies(llama):
+    output = run(2, llama, "out", patch="at_step(2, lambda: os.environ['RANK'] == '1' and os._exit(9))", status=1)
+    assert "another rank has failed" in output and "adapter of step" in output
+
+
+def test_ddp_excludes_the_options_of_local_sgd(train):
+    with pytest.raises(FinetuneError, match="--sync-method is ddp, but --max-mbit-s needs local-sgd"):
+        train(sync_method="ddp", max_mbit_s=5)
