@@ -152,9 +152,8 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
     layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
     dtype = dtype_name(model.get_input_embeddings().weight.dtype)
-    description = (
-        f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {' and '.join(map(str, devices_of(model)))}"
-    )
+    devices = " and ".join(map(str, devices_of(model)))
+    description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {devices}"
     return f"{description}\n{layers}" if report.layers else description
 
 

@@ -57,7 +57,7 @@ class Markup(NamedTuple):
         opening = self.opening if len(turns) % 2 else self.greeting
         assert opening is not None
         ends = [self.after_assistant if left % 2 else self.after_user for left in range(len(turns) - 1, 0, -1)]
-        return opening.render(system) + "".join(map(str.__add__, turns, [*ends, self.after_last]))
+        return opening.render(system) + "".join(turn + end for turn, end in zip(turns, [*ends, self.after_last]))
 
     def go_template(self, system: str | None) -> str:
         opening, last = self.opening.go_template(system), _literal(self.after_last)
@@ -116,9 +116,8 @@ class _Prober:
         self._bos = tokenizer.bos_token if prompts.adds_bos(tokenizer) else ""
 
     def prompt(self, turns: Sequence[str], system: str | None, **variables: object) -> str:
-        return prompts.render(self._tokenizer, turns, system, **{**self._variables, **variables}).removeprefix(
-            self._bos
-        )
+        text = prompts.render(self._tokenizer, turns, system, **{**self._variables, **variables})
+        return text.removeprefix(self._bos)
 
     def parts(self, turns: int, has_system: bool = False, **variables: object) -> list[str]:
         return self.prompt([_PROBE] * turns, _PROBE if has_system else None, **variables).split(_PROBE)
