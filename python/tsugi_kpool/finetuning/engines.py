@@ -55,8 +55,9 @@ class EngineFiles:
         if self._model is None:
             first = [self._converter_command(), f"# then change the Modelfile's first line to FROM ./{GGUF_FILE}"]
         else:
-            context = ["-c", self._context()] if self._context() else []
-            first = [shell.join(["llama-server", "-m", folder / GGUF_FILE, "--alias", name, *context])]
+            context = self._context()
+            options = ["--alias", name, *(["-c", context] if context else [])]
+            first = [shell.join(["llama-server", "-m", folder / GGUF_FILE, *options])]
         return [*first, shell.join(["ollama", "create", name, "-f", folder / "Modelfile"]), f"ollama run {name}"]
 
     def _convert(self, checkpoint: Checkpoint) -> "GgufModel | None":

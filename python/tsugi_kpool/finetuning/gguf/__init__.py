@@ -1,7 +1,7 @@
 """Convert a merged model to GGUF, the file format of llama.cpp and Ollama.
 
 The conversion accepts only what it knows to give the same model as transformers, and raises ``UnsupportedError`` for
-everything else. Only ``writer`` imports llama.cpp's ``gguf`` package.
+everything else. llama.cpp's ``gguf`` package is imported only by ``convert``, so that merging works without it.
 """
 
 import importlib.util

@@ -4,10 +4,10 @@ The source is the tokenizer that transformers has built, because training used t
 checkpoint's own ``tokenizer.json`` and ``tokenizer.model``.
 """
 
-import enum
 import json
 import re
 
+from gguf import TokenType
 from transformers import PreTrainedTokenizerBase
 
 from ..prompts import SAMPLES, adds_bos, render
@@ -18,10 +18,6 @@ from .pre_tokenizers import SENTENCEPIECE, pre_tokenizer_name
 #: It keeps the whitespace after all but the last of them.
 _STRIPPING_NAME, _STRIPPING_NEEDS = "Phi-3", ("<unk>", "<s>", "<|endoftext|>", "</s>")
 _TEXT = "Hello, world. It is 12:30."
-
-
-class TokenType(enum.IntEnum):
-    NORMAL, UNKNOWN, CONTROL, USER_DEFINED, UNUSED, BYTE = range(1, 7)
 
 
 class Vocabulary:
