@@ -33,6 +33,7 @@ PYTHON = {
     "elastic-actions": "training.elastic_actions",
     "elastic-time": "training.elastic_time",
     "elastic-train": "training.elastic_train",
+    "workers": "training.workers",
     "elastic-faults": "training.elastic_faults",
     "elastic-scale": "training.elastic_scale",
     "users": "training.users",

@@ -1,5 +1,6 @@
 """Real ranks: DDP gives the adapter of one process, and the method follows the options, the link and the checkpoint."""
 
+import contextlib
 import json
 from pathlib import Path
 
@@ -10,7 +11,8 @@ from safetensors.torch import load_file
 from support import forked
 from support.causal_models import facts, save_model
 from support.encoders import labeled_rows, save_encoder
-from tsugi_kpool import FinetuneError
+from tsugi_kpool import FinetuneError, open_run
+from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs train on several ranks")
 
@@ -19,7 +21,8 @@ OPTIONS = "--use-cpu --dtype float32 --lr 1e-3 --max-steps 8".split()
 PROGRAM = """
 import contextlib, os, signal, sys, time
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.finetuning import callbacks, report, run, sync_method
+from tsugi_kpool.finetuning import callbacks, report, run, sync_method, unrelated
+unrelated.is_pretrained = lambda _: True
 report.plot_loss, run.fast_matmuls = lambda *_: None, contextlib.nullcontext
 def at_step(step, action):
     def event(self, args, state, *_, **__):
@@ -113,6 +116,39 @@ def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
     options = "--sync-method local-sgd --global-batch-size 8 --goal generalize --max-steps 100".split()
     assert "grown" not in run(2, llama, "out", *options, patch=slower)
     assert Path("out/checkpoints/checkpoint-100").exists()
+
+
+def test_ranks_that_cannot_help_stand_by(llama):
+    """Rank 0 is the slowest, so it reports on a run in which it takes no part."""
+    slower = (
+        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.losses\n"
+        "Collator.losses = lambda *arguments: time.sleep(0.5 * (os.environ['RANK'] == '0')) or known(*arguments)\n"
+        "unrelated.is_pretrained = lambda _: False"
+    )
+    options = "--goal memorize --max-steps 20 --lr 1e-2".split()
+    run(1, llama, "alone", *options, patch="unrelated.is_pretrained = lambda _: False")
+    output = run(3, llama, "ranks", "--sync-method", "local-sgd", *options, patch=slower)
+    assert "1 rank will stand by, because local SGD memorizes fewer rows on more than 2" in " ".join(output.split())
+
+    alone, ranks = results("alone"), results("ranks")
+    assert ranks["steps"] == 20 and ranks["tokens"] < 0.1 * alone["tokens"]
+    assert ranks["loss"]["20"] == pytest.approx(alone["loss"]["20"], rel=0.15)
+
+
+@pytest.mark.exhaustive
+def test_more_ranks_than_rows_keep_the_batch(llama):
+    output = run(3, llama, "out", *"--sync-method local-sgd --global-batch-size 2 --goal generalize".split())
+    assert "1 rank will stand by" in output and results("out")["steps"] == 8
+    assert Path("out/checkpoints/checkpoint-8").exists()
+
+
+@pytest.mark.exhaustive
+def test_rank_of_a_job_stands_by_at_a_coordinator(llama):
+    with contextlib.closing(Server("127.0.0.1", 0, key := bytes(16), state=Path("state").absolute())) as server:
+        options = "--goal", "memorize", "--max-steps", "60", "--coordinator", f"127.0.0.1:{server.port}#{key.hex()}"
+        run(3, llama, "out", *options)
+        steps = sorted(worker.steps for worker in open_run(options[-1]).status().workers)
+    assert results("out")["steps"] == 60 and 3 * steps[0] < steps[1]
 
 
 def test_run_of_local_sgd_continues_as_it_began(llama):

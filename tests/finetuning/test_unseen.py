@@ -131,6 +131,12 @@ def test_held_out_prompts_are_never_trained(train, llama, monkeypatch):
 def test_facts_are_varied_chained_and_mixed_with_replies(train, llama, monkeypatch):
     rows = [{"question": f"Where is box {n} kept?", "answer": f"Shelf {n}."} for n in range(16)]
     steps = trained_texts(monkeypatch, llama)
+    train(data=rows, max_steps=2, out="random")
+    assert [sum(row["question"] in text for step in steps for text in step) for row in rows] == [1] * 16
+    assert sum(map(len, steps)) == 16
+
+    steps.clear()
+    monkeypatch.setattr(unrelated, "is_pretrained", lambda _: True)
     result = train(data=rows, max_steps=10)
     texts = [text for step in steps for text in step]
     for row in rows:

@@ -3,6 +3,7 @@
 Two experiments share one address, and each has three machines. The user starts, interrupts, extends and overwrites them, adds
 and drops the coordinator, and sets wrong clocks, while the faults of ``elastic-schedules`` strike. The gradients are constant
 and reach only the experiment's own column of each ``lora_B``, so an adapter shows whose it is and how many steps it has had.
+The held-out loss falls with those steps. Some schedules keep the best checkpoint, and in some a third machine stands by.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import signal
 import tempfile
 import warnings
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -24,7 +26,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from support.elastic_schedules import FAULTS, inject
 from support.simulated import Process, World
-from tsugi_kpool import FinetuneConfig, FinetuneError, attachment, finetune
+from tsugi_kpool import FinetuneConfig, FinetuneError, FinetuneResult, attachment, finetune
 from tsugi_kpool.finetuning import console, folder, run
 from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker
@@ -57,6 +59,10 @@ class Launch:
     outcome: str | None = None
     #: The run's step at the beginning of each of its own.
     began_at: list[int] = field(default_factory=list)
+    #: The rows of each of those steps.
+    sizes: list[int] = field(default_factory=list)
+    trainer: Any = None
+    result: FinetuneResult | None = None
 
 
 def write_model(path: Path) -> None:
@@ -70,7 +76,8 @@ def write_model(path: Path) -> None:
 
 
 class Schedule:
-    def __init__(self, seed: int, root: Path):
+    def __init__(self, seed: int, root: Path, options: dict[str, Any]):
+        self.options = options
         self.world, self.root = World(seed, embedded=bool(seed % 2), latency_s=0.02), root
         self.launches: list[Launch] = []
         self.planned, self.rows = [STEPS, STEPS], [set[int](), set[int]()]
@@ -80,20 +87,24 @@ class Schedule:
     def live(self) -> list[Launch]:
         return [each for each in self.launches if each.outcome is None]
 
-    def start(self, experiment: int, machine: int, is_elastic: bool = True, overwrite: bool = False) -> Launch | None:
-        out, row_s = self.root / f"{experiment}-{machine}", 0.05 * (1 + machine)
+    def start(
+        self, experiment: int, machine: int, is_elastic: bool = True, overwrite: bool = False, row_s: float = 0.0
+    ) -> Launch | None:
+        out, row_s = self.root / f"{experiment}-{machine}", row_s or 0.05 * (1 + machine)
         if any(each.out == out for each in self.live):
             return None
         launch = Launch(experiment, out, self.planned[experiment], overwrite, Process(self.world), row_s)
         rows = [{"text": f"{experiment} {row}"} for row in range(ROWS)]
         options: dict[str, Any] = dict(max_steps=launch.steps, learning_rate=RATE, lr_scheduler_type="constant")
         options |= dict(eval_fraction=0, save_steps=10, dtype="float32", use_cpu=True, lora_r=2, overwrite=overwrite)
+        options |= self.options
         address = f"simulated:1#{'0' * 32}" if is_elastic else None
 
         def work() -> None:
             outcome = "killed"
             try:
-                finetune(FinetuneConfig(str(self.root / "model"), rows, out, coordinator=address, **options))
+                config = FinetuneConfig(str(self.root / "model"), rows, out, coordinator=address, **options)
+                launch.result = finetune(config)
                 outcome = "finished"
             except KeyboardInterrupt:
                 outcome = "interrupted"
@@ -113,11 +124,13 @@ class Schedule:
         """Stand in for the forward and backward passes."""
         launch = next(each for each in self.live if each.process is self.world.current.process)
         launch.began_at.append(trainer.run_step())
+        launch.sizes.append(len(inputs["indexes"]))
         self.world.sleep(launch.row_s * len(inputs["indexes"]))
         self.rows[launch.experiment].update(inputs["indexes"])
         for name, p in trainer.model.named_parameters():
             if "lora_B" in name:
                 p.grad = torch.zeros_like(p).index_fill_(1, torch.tensor(launch.experiment), -1.0)
+        launch.trainer = trainer
         trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
         return torch.ones(())
 
@@ -134,9 +147,10 @@ class Schedule:
         assert launch.overwrite or step >= self.saved.get(launch.out, 0), f"{launch.out} went back to step {step}"
         self.saved[launch.out] = step
         if launch.outcome == "finished":
+            size = self.options.get("global_batch_size", 8)
             assert step >= launch.steps, f"{launch.out} ended at step {step} of {launch.steps}"
             assert steps_in(launch.out) > 0.7 * launch.steps, f"{launch.out} has {steps_in(launch.out):.1f} steps"
-            assert len(self.rows[launch.experiment]) >= min(8 * launch.steps, ROWS), "rows were left out"
+            assert len(self.rows[launch.experiment]) >= min(size * launch.steps, ROWS), "rows were left out"
 
     def act(self, action: str, experiment: int) -> int:
         """Do something to an experiment, and return the one that the user then works on."""
@@ -163,6 +177,8 @@ class Schedule:
     def stop(self, launches: list[Launch]) -> None:
         for launch in launches:
             launch.must_stop = True
+            if launch.trainer is not None:  # it may stand by, and take no step
+                launch.trainer.checkpoints.signal = signal.SIGINT
         self.wait(lambda: all(launch.outcome for launch in launches))
 
     def wait(self, is_done: Any) -> None:
@@ -173,15 +189,21 @@ class Schedule:
             self.world.sleep(0.25)
 
 
-def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
-    """Run one schedule, on a coordinator for odd seeds and on a bucket for even ones. Return what happened, or raise."""
+def _held_out_loss(trainer: Any, _: object) -> float:
+    return -sum(float(p.detach().sum()) for name, p in trainer.model.named_parameters() if "lora_B" in name)
+
+
+@contextlib.contextmanager
+def simulated(seed: int, **options: Any) -> Iterator[Schedule]:
+    """Run ``finetune`` with these further options in simulated time: on a coordinator for odd seeds, else on a bucket."""
     with contextlib.ExitStack() as stack:
-        schedule = Schedule(seed, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        world, happened, experiment = schedule.world, Counter[str](), 0
+        schedule = Schedule(seed, Path(stack.enter_context(tempfile.TemporaryDirectory())), options)
+        world = schedule.world
         for owner, name, value in [
             (worker, "Clock", lambda: world.current.process),
             (attachment, "_coordinator_address", lambda *_: world.current.process.address),
             (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
+            (run.AdapterTrainer, "mean_loss", _held_out_loss),
             (run, "Reporter", mock.Mock()),
             (run, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.
@@ -194,20 +216,29 @@ def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
         warnings.simplefilter("ignore")
         write_model(schedule.root / "model")
         with world.running():
-            schedule.start(0, 0)
-            for _ in range(actions):
-                world.sleep(world.random.uniform(0, 4))
-                action = world.random.choice(ACTIONS if world.random.random() < 0.7 else FAULTS)
-                experiment = schedule.act(action, experiment)
-                happened[action] += 1
-            schedule.wait(lambda: not schedule.live)
-            world.sleep(30)
-            for out in sorted(
-                {each.out for each in schedule.launches}
-            ):  # every machine must get its experiment's result
-                launch = schedule.start(*map(int, out.name.split("-")))
-                schedule.wait(lambda: launch.outcome)
-                assert launch.outcome == "finished" or world.errors, (
-                    f"{out.name} was {launch.outcome} at an idle address"
-                )
+            yield schedule
+
+
+def run_schedule(seed: int, actions: int = 8) -> Counter[str]:
+    """Run one schedule. Return what happened, or raise."""
+    options: dict[str, Any] = {"goal": "memorize"} if seed % 3 == 1 else {}
+    if seed % 4 >= 2:
+        options |= {"keep_best": True, "eval_data": [{"text": "2 1"}]}
+
+    with simulated(seed, **options) as schedule:
+        world, happened, experiment = schedule.world, Counter[str](), 0
+        schedule.start(0, 0)
+        for _ in range(actions):
+            world.sleep(world.random.uniform(0, 4))
+            action = world.random.choice(ACTIONS if world.random.random() < 0.7 else FAULTS)
+            experiment = schedule.act(action, experiment)
+            happened[action] += 1
+        schedule.wait(lambda: not schedule.live)
+        world.sleep(30)
+
+        # Every machine must get its experiment's result.
+        for out in sorted({each.out for each in schedule.launches}):
+            launch = schedule.start(*map(int, out.name.split("-")))
+            schedule.wait(lambda launch=launch: launch.outcome)
+            assert launch.outcome == "finished" or world.errors, f"{out.name} was {launch.outcome} at an idle address"
     return happened + Counter(launch.outcome for launch in schedule.launches)

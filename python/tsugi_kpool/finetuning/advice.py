@@ -38,17 +38,21 @@ def for_facts(plan: Plan, result: FinetuneResult, examples: Sequence[Example]) -
         return f"the loss rose. Start again with --overwrite --learning-rate {rate / 4:.1g}"
     if rate < usual / 2:
         return f"the learning rate is low for facts. Start again with --overwrite --learning-rate {usual:g}"
-    return f"train longer: repeat the command with --max-steps {max(2 * result.steps, 100)}"
+    return f"train longer: repeat the command with --max-steps {max(2 * result.planned_steps, 100)}"
 
 
 def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> str | None:
     """Say if the model has lost to ``winner`` or was still improving, with the command to try next."""
     again = f"tsugi-kpool train --config {shell.quote(str(result.out / CONFIG))}"
-    longer = f"{again} --max-steps {max(2 * result.steps, 100)}"
+    longer = f"{again} --max-steps {max(2 * result.planned_steps, 100)}"
     has_fitted = 0 < result.answers == result.reproduced  # more steps would only repeat what it knows
-    is_improving = not has_fitted and _is_falling(result.held_out_loss, result.steps)
+    is_improving = not has_fitted and _is_falling(result.held_out_loss, result.planned_steps)
     curve = result.held_out_loss
-    if winner is None and not plan.data.content.is_closed and curve.get(result.steps, 0) > curve.get(0, math.inf):
+    if (
+        winner is None
+        and not plan.data.content.is_closed
+        and curve.get(result.planned_steps, 0) > curve.get(0, math.inf)
+    ):
         return f"the held-out loss has risen. Add rows, or try a lower rate:\n{_with_a_lower_rate(again, result)}"
     if winner is None:
         return f"the held-out loss was still falling. To train longer:\n{longer}" if is_improving else None

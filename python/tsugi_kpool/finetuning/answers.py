@@ -43,6 +43,7 @@ class Examiner:
     ):
         self.model, self._encoder, self._stop_ids, self._labels = model, encoder, stop_ids, labels
         self.collator, self.max_length = Collator(model, micro_batch_tokens or 1024), encoder.max_length
+        self.tokenizer = encoder.tokenizer
 
     def score(self, rows: Iterable[tuple[str, Example]], generated: float = 0) -> Score:
         """Score the rows, and generate the whole answer for the first ``generated`` failures."""

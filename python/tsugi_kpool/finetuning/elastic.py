@@ -2,26 +2,31 @@
 
 import dataclasses
 import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from transformers import TrainerState, TrainingArguments
+from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from ..attachment import Coordinator, find_coordinator
+from ..data.report import counted
 from ..hf_trainer.callback import SyncCallback
 from ..runlog.address import parse_address
 from ..runlog.joining import Intent
 from ..sync.config import SyncConfig
 from ..sync.coordinator.leases import LeaseDivision
 from ..sync.coordinator.worker import CoordinatorSync
+from ..sync.division import Division, RankDivision
+from ..sync.growth import Limits
 from ..sync.handle import Sync
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
 from .folder import note_run, noted_run
 
-#: A batch that the user has not chosen grows only so far that the run keeps this many steps.
-_LEAST_STEPS = 500
+#: Within these limits, local SGD gives the model of one process. docs/benchmark.md has the measurements.
+TO_GENERALIZE = Limits(steps=500, rows=2)
+TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=2)
 
 
 class Complete(Exception):
@@ -45,6 +50,11 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
     return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
 
 
+def _limits(config: FinetuneConfig) -> Limits:
+    limits = TO_MEMORIZE if config.goal == "memorize" else TO_GENERALIZE
+    return limits._replace(steps=math.inf) if config.global_batch_size or config.max_steps else limits
+
+
 class Synchronized(SyncCallback):
     """Reports through the console, notes an elastic run in the output folder, and does not flush for an evaluation."""
 
@@ -60,8 +70,15 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
-        self._least_steps = math.inf if config.global_batch_size or config.goal == "memorize" else _LEAST_STEPS
+        self._limits = _limits(config)
         self._names: list[str] = []  # of the other workers
+        self._standing_by = 0  # as last announced
+        #: Returns whether the user has asked this process to stop.
+        self.must_stop: Callable[[], bool] = bool
+
+    @property
+    def _division(self) -> Division | None:
+        return self.shared_run.division if self.shared_run else None
 
     @property
     def worker(self) -> CoordinatorSync | None:
@@ -70,9 +87,10 @@ class Synchronized(SyncCallback):
     @property
     def workers(self) -> int:
         """The number of processes that train now."""
-        if self.worker is not None:
-            return 1 if self.worker.client.is_unreachable else 1 + len(self._names)
-        return 1 if self.pool is None else self.pool.world_size
+        if (worker := self.worker) is not None:
+            peers = [] if worker.client.is_unreachable else worker.peers
+            return sum(not peer.stands_by for peer in peers) + (not self._standing_by)
+        return 1 if self.pool is None else self.pool.world_size - self._standing_by
 
     @property
     def has_earlier_plan(self) -> bool:
@@ -83,7 +101,7 @@ class Synchronized(SyncCallback):
     @property
     def is_slow(self) -> bool:
         """Whether another worker is so much faster that this one should not spend its time on evaluations."""
-        division = self.shared_run and self.shared_run.division
+        division = self._division
         return isinstance(division, LeaseDivision) and division.engine.world_size == 1 and division.is_slow
 
     def _intent(
@@ -95,8 +113,8 @@ class Synchronized(SyncCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
-        if self.shared_run is not None and self.shared_run.division is not None:
-            self.shared_run.division.growth.keep_steps(self._least_steps)
+        if self._division is not None and self.global_batch:
+            self._division.growth.restrict(self._limits)
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
@@ -113,7 +131,33 @@ class Synchronized(SyncCallback):
             before, self._names = set(self._names), sorted(peer.name for peer in worker.peers)
             news = [f"{name} joined" for name in self._names if name not in before]
             if news := news + [f"{name} left" for name in sorted(before.difference(self._names))]:
-                self._console.say("workers", f"{', '.join(news)}; {1 + len(self._names)} now train")
+                self._console.say("workers", f"{', '.join(news)}; {self.workers} now train")
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        if self.shared_run is not None and self.global_batch:
+            self._announce_standby()
+            self.shared_run.stand_by(self.must_stop, self._announce_standby)
+        super().on_step_end(args, state, control, **kwargs)
+
+    def _announce_standby(self) -> None:
+        if (division := self._division) is None:
+            return
+        if isinstance(division, RankDivision):
+            count = division.engine.world_size - len(division.training_ranks)
+            subject = f"{counted(count, 'rank')} will stand by"
+        else:
+            count, subject = int(division.stands_by), "this worker stands by until another one leaves"
+        if count == self._standing_by:
+            return
+
+        self._standing_by, useful = count, division.growth.useful_workers
+        if not count:
+            self._console.say("workers", "this worker trains again")
+        elif useful == self._limits.workers:
+            self._console.say("workers", f"{subject}, because local SGD memorizes fewer rows on more than {useful}")
+        else:
+            reason = f"more than {useful} would give a worse model at this batch size"
+            self._console.say("workers", f"{subject}, because {reason}. A larger --global-batch-size uses more")
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         worker = self.worker

@@ -3,6 +3,8 @@
 - Half of the questions lose and gain a few words, so that the model learns their subject and not their wording.
 - Some rows follow each other in one conversation, as they do in ``chat`` and in Ollama.
 - The base model's own replies to unrelated questions are added, so that it keeps giving them.
+
+All of this builds on the model's knowledge of language. A model with random weights would only learn more slowly.
 """
 
 import copy
@@ -17,6 +19,7 @@ from ..data.messages import Message
 from ..data.tokens import Encoder, Tokens
 from . import unrelated
 from .config import FinetuneConfig
+from .console import Console
 from .splits import Splits
 from .tasks import Task
 from .tasks.language_modeling import LanguageModeling
@@ -126,13 +129,19 @@ def _is_one_exchange(example: Example) -> bool:
     return is_plain and roles in (["user", "assistant"], ["system", "user", "assistant"])
 
 
-def rehearsal_for(task: Task, model: PeftModel, data: Splits, config: FinetuneConfig) -> Rehearsal | None:
+def rehearsal_for(
+    task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console
+) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
     varies = data.content.goal == "memorize" and not data.examples.is_legacy
     if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
         return None
 
     examiner = task.examiner(model, config.micro_batch_tokens)
+    if not unrelated.is_pretrained(examiner):
+        console.say("rows", "are not varied, and nothing is replayed, because this model has not learned ordinary text")
+        return None
+
     replies = unrelated.base_replies(examiner, unrelated.REPLAYED, data.examples.system) if config.replay else []
     encoder = copy.copy(task.encoder)
     encoder.report = Report()  # its remarks would be about rows that the user does not have

@@ -103,7 +103,8 @@ class Reporter:
 
         numbers: dict[str, Any] = {"tokens": trainer.progress.tokens, "seconds": trainer.progress.seconds}
         numbers["goal"] = result.config.goal
-        for name in ("steps", "loss", "held_out_loss", "answers", "reproduced_before", "reproduced", "drift"):
+        counts = "steps", "planned_steps", "answers", "reproduced_before", "reproduced"
+        for name in (*counts, "loss", "held_out_loss", "drift"):
             numbers[name] = getattr(result, name)
         numbers["scores"] = {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()}
         (result.out / RESULTS).write_text(json.dumps(numbers) + "\n", encoding="utf-8")
@@ -116,7 +117,7 @@ class Reporter:
         data, keeps_best, history = self._plan.data, result.config.keep_best, list(trainer.state.log_history)
         if data.held_out:
             before, after = curve(history, "eval_loss").get(0), self._held_out_loss
-            history += [] if keeps_best else [{"step": result.steps, "eval_loss": after}]
+            history += [] if keeps_best else [{"step": result.planned_steps, "eval_loss": after}]
             change = f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after"
             self._console.say("held-out" if data.is_unseen else "eval-data", change)
         result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")

@@ -15,8 +15,9 @@ class FinetuneResult:
     out: Path
     #: The config with the goal, learning rate, epochs and held-out share that were chosen.
     config: FinetuneConfig
+    #: The optimizer steps that were taken. If a batch has grown at a coordinator, the number is an estimate.
     steps: int
-    #: The training loss and the held-out loss per trained token, by step.
+    #: The training loss and the held-out loss per trained token, by planned step.
     loss: dict[int, float] = field(default_factory=dict)
     held_out_loss: dict[int, float] = field(default_factory=dict)
     #: How many trained answers were checked, and how many of them greedy decoding reproduces before and after training.
@@ -31,3 +32,5 @@ class FinetuneResult:
     scores: dict[str, Metrics] = field(default_factory=dict)
     #: The share of the base model's next tokens on unrelated questions that training has changed.
     drift: float | None = None
+    #: The steps that one process takes for the same rows. They exceed ``steps`` if local SGD has enlarged the batch.
+    planned_steps: int = 0

@@ -65,9 +65,10 @@ def run(
             broadcast_adapter(model)
         reporter.measure_end(trainer)
 
-        result = FinetuneResult(out, plan.config, trainer.run_step())
+        result = FinetuneResult(out, plan.config, trainer.taken_steps())
         if not args.should_save:
             return result
+        result.planned_steps = trainer.run_step()
         reporter.finish(trainer, result)
         hub.write_card(result, plan, repository)
         console.say("saved", f"adapter in {out}, plot in {out / 'loss.png'}")
@@ -133,7 +134,7 @@ def _build_trainer(
     trainer = AdapterTrainer(
         model, _arguments(plan), plan.task, plan.data, plan.config, callbacks, synchronized, method, console
     )
-    trainer.rehearsal = rehearsal_for(plan.task, model, plan.data, plan.config)
+    trainer.rehearsal = rehearsal_for(plan.task, model, plan.data, plan.config, console)
     return trainer
 
 

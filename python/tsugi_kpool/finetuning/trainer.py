@@ -21,7 +21,7 @@ from ..comm.errors import SyncError
 from ..data.report import counted
 from ..data.store import TokenStore
 from ..data.tokens import Tokens
-from ..hf_trainer.shared_run import has_shared_progress, run_step_of
+from ..hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
 from ..util.texts import first_line
 from .batches import count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
@@ -147,6 +147,9 @@ class AdapterTrainer(Trainer):
         workers = (lambda: args.world_size) if self.is_exact else (lambda: sync.workers)
         self.progress, self.checkpoints = Progress(self.run_step, workers, console), Checkpoints(console)
         self.guard = StopOnNonFinite(is_shared)
+        sync.must_stop = lambda: bool(self.checkpoints.signal)
+        #: For each step since the last logged loss, whether this rank had rows.
+        self._had_rows: list[bool] = []
         self.epoch_steps = steps_per_epoch(config, len(data.train))
         self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
         self.remove_callback(PrinterCallback)
@@ -177,6 +180,10 @@ class AdapterTrainer(Trainer):
         shared = self.sync and self.sync.shared_run
         return shared.step if shared else run_step_of(self.state)
 
+    def taken_steps(self) -> int:
+        """Return the optimizer steps behind the weights. A batch that has grown needs fewer than planned."""
+        return self.run_step() - skipped_steps_of(self.state)
+
     def create_optimizer(self, *args: Any, **kwargs: Any) -> torch.optim.Optimizer:
         """Give the modules that are trained in full their own learning rate, if the task has one."""
         if self.optimizer is None and self._head_rate != 1:
@@ -203,6 +210,10 @@ class AdapterTrainer(Trainer):
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
+        self._had_rows.append(bool(inputs["indexes"]))
+        if not inputs["indexes"]:
+            return self._skip_step()
+
         if self.rehearsal is None or (self.sync and self.sync.has_earlier_plan):
             examples = [self.train_dataset[index] for index in inputs["indexes"]]
         else:
@@ -225,6 +236,20 @@ class AdapterTrainer(Trainer):
         if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
             self.sync.pool.record_loss(total)
         return total
+
+    def _skip_step(self) -> Tensor:
+        """Leave the gradients undefined, so that the optimizer does nothing. A GradScaler needs one to check."""
+        if self.accelerator.scaler is not None:
+            first = next(p for p in self.model.parameters() if p.requires_grad)
+            self.accelerator.backward(first.sum() * 0)
+        return torch.zeros((), device=self.args.device)
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        """Leave the ranks without rows out of the mean loss."""
+        if "loss" in logs:
+            had_rows, self._had_rows = gather_object(self._had_rows), []
+            logs["loss"] *= len(had_rows) / sum(had_rows) if any(had_rows) else 1.0
+        super().log(logs, *args, **kwargs)
 
     def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:
         """Compute the gradient of the weighted loss and return that loss, or None if a smaller plan should be tried."""

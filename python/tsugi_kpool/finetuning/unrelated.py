@@ -1,5 +1,6 @@
 """The base model's own replies to questions that have nothing to do with the data. A language model wrote those."""
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -13,6 +14,20 @@ _QUESTIONS = (Path(__file__).parents[1] / "data" / "unrelated.txt").read_text(en
 #: Questions for training, and others for measuring.
 REPLAYED, _MEASURED = _QUESTIONS[:48], _QUESTIONS[48:]
 _REPLY_TOKENS = 20
+#: A pretrained model's loss on the questions is far below this share of the loss of a uniform guess.
+_UNTRAINED_LOSS = 0.8
+
+
+def is_pretrained(examiner: Examiner) -> bool:
+    """Return whether the base model predicts ordinary text, which one with random weights does not."""
+    tokenizer = examiner.tokenizer
+    ids = np.array(tokenizer.encode(" ".join(_MEASURED), add_special_tokens=False)[: examiner.max_length])
+    if len(ids) < 2:
+        return False
+
+    with examiner.model.disable_adapter():
+        total, _ = examiner.collator.predict([Tokens(ids, np.arange(len(ids)) > 0)])
+    return total / (len(ids) - 1) < _UNTRAINED_LOSS * math.log(len(tokenizer))
 
 
 def base_replies(examiner: Examiner, questions: Sequence[str], system: str | None) -> list[Tokens]:

@@ -7,6 +7,7 @@ which one ``Trainer`` alone would be as far as the run. The checkpoints record i
 import inspect
 import math
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from .data_loader import SharedBatches, SharedStream, batch_source
 
 #: The key of the run's progress in ``TrainerState.stateful_callbacks``, which every checkpoint contains.
 _PROGRESS = "tsugi_kpool"
+_STANDBY_POLL_S = 0.25
 
 
 def run_step_of(state: TrainerState) -> int:
@@ -44,9 +46,15 @@ def has_shared_progress(state: TrainerState) -> bool:
     return _PROGRESS in state.stateful_callbacks or run_step_of(state) != state.global_step
 
 
-def record_progress(state: TrainerState, step: int, run_id: str | None, rows: RowSet | None) -> None:
+def skipped_steps_of(state: TrainerState) -> int:
+    """Return how many of the run's steps were not taken, because a grown batch trained their rows in fewer."""
+    return int(state.stateful_callbacks.get(_PROGRESS, {}).get("skipped", 0))
+
+
+def record_progress(state: TrainerState, step: int, run_id: str | None, rows: RowSet | None, skipped: int = 0) -> None:
     """Note in ``state`` what the weights are trained on, for a checkpoint."""
-    state.stateful_callbacks[_PROGRESS] = {"step": step, "run": run_id, **({} if rows is None else {"rows": rows})}
+    progress = {"step": step, "run": run_id, "skipped": skipped}
+    state.stateful_callbacks[_PROGRESS] = progress | ({} if rows is None else {"rows": rows})
 
 
 def progress_of(state: TrainerState, plan: Experiment, run_id: str | None = None) -> Ledger:
@@ -93,6 +101,7 @@ class SharedRun:
             warn_user("SyncCallback: balance_batches=True has no effect on an iterable dataset or a custom sampler")
         #: The progress of the run, from 0 to ``plan.steps``. It is the same on all ranks of a job.
         self.step = self._agreed(start.steps)
+        self._skipped = skipped_steps_of(state)
         self._scheduled = max(state.global_step, getattr(self._scheduler, "last_epoch", 0))
         self._epoch, self._micro_batches = self.step // plan.epoch_steps, 0
         self._tokens: int | Tensor = 0  # that are trained
@@ -149,7 +158,9 @@ class SharedRun:
         args, plan, self._own_step = self._args, self.plan, state.global_step
         if isinstance(self.division, LeaseDivision) and plan.counts_rows:
             self.division.wait_for_others(plan.end, self._sync.flush)
-        self.step = self._agreed(self.step + 1)
+        expected, self.step = self.step + 1, self._agreed(self.step + 1)
+        if self._counts_every_step():
+            self._skipped += self.step - expected
         if not plan.is_binding and state.global_step >= plan.steps:  # Trainer's loop allows no further step
             self.step = plan.steps
         if plan.counts_rows:
@@ -166,6 +177,26 @@ class SharedRun:
             control.should_save |= args.save_strategy == "steps"
         return True
 
+    def _counts_every_step(self) -> bool:
+        """Return whether this worker's steps are the run's. In an elastic run, that matters once the batch has grown."""
+        if isinstance(division := self.division, LeaseDivision):
+            return division.growth.is_grown and not (division.is_slow or division.stands_by)
+        return division is not None
+
+    def stand_by(self, must_stop: Callable[[], bool], on_change: Callable[[], None]) -> None:
+        """Wait for as long as an elastic run needs no rank of this job. All ranks must call it, between two steps."""
+        if not isinstance(division := self.division, LeaseDivision):
+            return
+        while True:
+            has_rows = bool(RowSet.below(self.plan.end) - division.trained)
+            if has_rows:
+                division.review_standby(self._sync.flush)
+                on_change()
+            if not all(_from_all_ranks(division.stands_by and has_rows and not must_stop(), self._args)):
+                return
+            division.engine.clock.wait(must_stop, _STANDBY_POLL_S)
+            division.engine.finish()  # which raises the errors of its connection
+
     def settle(self) -> None:
         """After the last flush, agree with the other workers on the result."""
         if self._sync.worker is not None:
@@ -175,7 +206,7 @@ class SharedRun:
         """Note in ``state`` what the weights are trained on, for a checkpoint."""
         worker, rows = self._sync.worker, None if self.division is None else self.division.trained
         step = self._agreed(self.step) if self._args.world_size == 1 else self.step  # a flush may have brought news
-        record_progress(state, step, None if worker is None else worker.ledger.id, rows)
+        record_progress(state, step, None if worker is None else worker.ledger.id, rows, self._skipped)
 
     def _progress(self, own: int) -> int:
         """Return the run's step as this worker sees it. It is at least ``own``, unless the rows tell it exactly."""

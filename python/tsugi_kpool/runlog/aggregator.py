@@ -35,7 +35,7 @@ from .store import InvalidObject
 MAX_SCALE = 16.0
 #: The steps that a worker must have taken to serve as a reference. Its first deltas may be from a warmup.
 _REFERENCE_STEPS = 8
-_REPORTED = WorkerRecord._fields[WorkerRecord._fields.index("step_s") : WorkerRecord._fields.index("lease")]
+_REPORTED = [name for name in WorkerRecord._fields[WorkerRecord._fields.index("step_s") :] if name != "lease"]
 _MESSAGE = re.compile(r"(?P<worker>[0-9a-f]+)\.(?P<number>[0-9]+)(?P<has_steps>\.steps)?")
 
 

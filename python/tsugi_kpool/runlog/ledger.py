@@ -41,6 +41,7 @@ class WorkerRecord(NamedTuple):
     dataset: str = ""  # a fingerprint of its dataset, if it is known
     # As granted by the aggregator:
     lease: Sequence[Sequence[int]] = ()  # the rows of that dataset that it trains next
+    stands_by: bool = False  # as reported by the worker: whether it waits because the run has enough workers
 
     @property
     def throughput(self) -> float:
@@ -110,7 +111,7 @@ class Ledger(NamedTuple):
 
     def leased_rows(self, dataset: str, besides: str) -> RowSet:
         """Return the rows that the live workers other than ``besides`` train next."""
-        others = (w for k, w in self.present().items() if k != besides and w.dataset == dataset)
+        others = (w for k, w in self.present().items() if k != besides and w.dataset == dataset and not w.stands_by)
         return RowSet(rows for w in others for rows in w.lease)
 
     def present(self, run_time: float | None = None) -> dict[str, WorkerRecord]:
@@ -124,7 +125,8 @@ class Ledger(NamedTuple):
         return {
             k: w
             for k, w in self.workers.items()
-            if w.status == "training" and w.stepped_at is not None and now - w.stepped_at <= 3 * w.period_s
+            if w.status == "training" and not w.stands_by
+            if w.stepped_at is not None and now - w.stepped_at <= 3 * w.period_s
         }
 
 

@@ -17,7 +17,7 @@ _POLL_S = 0.25
 class WorkerStatus:
     index: int | None
     name: str
-    state: str  # training, idle, gone, finished, failed or rejected
+    state: str  # training, standby, idle, gone, finished, failed or rejected
     reason: str | None  # of a rejection
     steps: int  # its own
     samples: float
@@ -60,12 +60,12 @@ def summarize(catalog: Catalog, run_id: str) -> RunStatus:
     silent_s = _silence(catalog.objects, ledger := catalog.ledger(run_id))
     ledger = ledger if silent_s else catalog.ledger(run_id)
     present = ledger.present(now := ledger.run_time + silent_s)
-    training = {
-        k: w for k, w in present.items() if w.stepped_at is not None and now - w.stepped_at <= 2 * w.heartbeat_s
-    }
+    stepped = {k: w for k, w in present.items() if w.stepped_at is not None and now - w.stepped_at <= 2 * w.heartbeat_s}
+    training = {k: w for k, w in stepped.items() if not w.stands_by}
     shares, workers = mix(training).shares, []
     for key, w in sorted(ledger.workers.items(), key=lambda item: item[1].worker_index or 0):
-        state = "training" if key in training else "idle" if key in present else "gone"
+        waiting = "standby" if w.stands_by else "idle"
+        state = "training" if key in training else waiting if key in present else "gone"
         if w.worker_index is not None:
             workers.append(_worker(w, state if w.status == "training" else w.status, shares.get(key)))
     state = "training" if training else "idle" if present else "stopped" if ledger.status == "training" else "finished"

@@ -4,6 +4,7 @@ A position counts rows in the shuffled order of all epochs. A row is *loaded* fr
 """
 
 import itertools
+import math
 from abc import ABC, abstractmethod
 from collections import deque
 from statistics import median_low
@@ -21,12 +22,20 @@ _FIRST_EXCHANGES, _INTERVAL = (3, 8), 10
 E = TypeVar("E", bound=LocalSGD)
 
 
+def precedence(throughput: float, index: int) -> tuple[float, int]:
+    """Sort the workers that should train before those that should stand by. Similar throughputs count as equal."""
+    return -round(math.log2(throughput)) if throughput else math.inf, index
+
+
 class Division(ABC, Generic[E]):
     """Hands out each row of ``plan`` to one worker.
 
     Args:
         batches: The number of batches in an optimizer step.
     """
+
+    #: Whether this worker gets no rows, because the run cannot use it. See :class:`.growth.Limits`.
+    stands_by = False
 
     def __init__(self, engine: E, plan: Experiment, batches: int):
         self.engine, self.plan, self._batches = engine, plan, batches
@@ -93,7 +102,9 @@ class RankDivision(Division[CollectiveSync]):
         self._sizing, self._sizer = sizing if engine.world_size > 1 else "fixed", BatchSizer(largest, batches)
         engine.divides_batch = sizing == "global"
         self._trained, self._timer, self._steps = trained, StepTimer(engine.device), 0
-        self._rates, self._total = [1.0] * engine.world_size, max(plan.batch_size // batches, engine.world_size)
+        self._rates, self._total = [1.0] * engine.world_size, plan.batch_size // batches
+        #: The ranks that get rows.
+        self.training_ranks = list(range(engine.world_size))
         self._paces, self._peers = deque[Pace](maxlen=2 * _INTERVAL), list[Pace]()
         if self._sizing == "balanced":
             self._exchange_sizes()
@@ -104,10 +115,15 @@ class RankDivision(Division[CollectiveSync]):
 
     @property
     def size(self) -> int:
-        return len(self._slice(list(range(self._total))))
+        return len(self._slice(list(range(self._rows))))
+
+    @property
+    def _rows(self) -> int:
+        """The size of the global batch."""
+        return self._total if self.growth.limits.rows else max(self._total, self.engine.world_size)
 
     def draw(self, end: int) -> list[int]:
-        total = self._total * self.growth.probe(1 / self._batches)
+        total = self._rows * self.growth.probe(1 / self._batches)
         left = self._left(ENDLESS)
         rows = (left if self._sizing == "balanced" else self._within_epoch(left)).first(total)
         own = self._slice(rows.positions())
@@ -115,31 +131,39 @@ class RankDivision(Division[CollectiveSync]):
         return own
 
     def _slice(self, positions: list[int]) -> list[int]:
-        """Give each rank a row, and each further one to the rank that would end soonest with it."""
-        sizes, rank = [1] * len(self._rates), self.engine.rank
-        for _ in range(len(positions) - len(sizes)):
-            sizes[min(range(len(sizes)), key=lambda i: (sizes[i] + 1) / self._rates[i])] += 1
-        return list(itertools.islice(itertools.cycle(positions), sum(sizes[:rank]), sum(sizes[: rank + 1])))
+        """Give each rank that trains a row, and each further one to the rank that would end soonest with it."""
+        ranks = self.training_ranks[: len(positions)] if self.growth.limits.rows else self.training_ranks
+        sizes, own = [int(rank in ranks) for rank in range(len(self._rates))], self.engine.rank
+        for _ in range(len(positions) - len(ranks)):
+            sizes[min(ranks, key=lambda rank: (sizes[rank] + 1) / self._rates[rank])] += 1
+        return list(itertools.islice(itertools.cycle(positions), sum(sizes[:own]), sum(sizes[: own + 1])))
 
     def begin_step(self) -> None:
         is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
         if is_due and self._sizing != "fixed":
             self._exchange_rates() if self._sizing == "global" else self._exchange_sizes()
         if self._sizing == "global":
-            self.growth.follow(self._total * self._batches)
+            self.growth.follow(self._rows * self._batches)
         self._timer.start()
 
     def _exchange_rates(self) -> None:
         rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
-        own = rows / seconds if rows and seconds else 0.0, self.growth.smallest, self.growth.needs_probes
+        own = rows / seconds if rows and seconds else 0.0, self.growth.least_share, self.growth.needs_probes
         rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
         if any(need_probes):
             self.growth.start_probes()
-        self._rates = list(rates) if all(rates) else self._rates
-        planned, fastest = self.plan.batch_size, self._rates.index(max(self._rates))
-        wanted = min(smallest[fastest], planned) * sum(self._rates) / self._rates[fastest]
-        total = min(max(wanted, planned), planned * self.growth.limit)
-        self._total = max(round(total / self._batches), len(rates))
+
+        if len(self.training_ranks) > self.growth.useful_workers:
+            order = sorted(self.training_ranks, key=lambda rank: precedence(rates[rank], rank))
+            self.training_ranks = sorted(order[: int(self.growth.useful_workers)])
+            self.stands_by = self.engine.rank not in self.training_ranks
+        if all(rates[rank] for rank in self.training_ranks):
+            self._rates = list(rates)
+
+        planned, fastest = self.plan.batch_size, max(self.training_ranks, key=self._rates.__getitem__)
+        rate = sum(self._rates[rank] for rank in self.training_ranks)
+        wanted = min(smallest[fastest], planned) * rate / self._rates[fastest]
+        self._total = round(min(max(wanted, planned), planned * self.growth.limit) / self._batches)
 
     def _exchange_sizes(self) -> None:
         latest = median_low([pace for pace in self._paces if pace.samples == self._paces[-1].samples] or [Pace(0, 0)])

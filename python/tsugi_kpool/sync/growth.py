@@ -1,4 +1,4 @@
-"""When a run's global batch grows: only if the workers' shares of it would be inefficient, and only in a long run.
+"""When a run's global batch grows: only if the workers' shares of it would be too small, and only in a long run.
 
 A larger batch means fewer steps. That costs a short run more than the time that it saves.
 """
@@ -8,16 +8,27 @@ import logging
 import math
 from collections import deque
 from statistics import median, quantiles
+from typing import NamedTuple
 
 from .lr_scale import LRScaler
 
 _log = logging.getLogger(__name__)
-#: The batch grows only so far that the run keeps this many steps.
-MIN_STEPS = 50
 #: If the steps are too alike to tell their fixed cost, this many alternate between one and two shares.
 _PROBES = 6
 #: A smaller growth is left to rounding, and a larger one counts once it has lasted for this many steps.
 _NOTICEABLE, _LASTING = 1.2, 6
+
+
+class Limits(NamedTuple):
+    """How far a run may depart from the steps of one process, in order to be faster."""
+
+    #: The batch grows only so far that the run keeps this many steps.
+    steps: float = 50
+    #: The rows of a step that a worker needs. Workers for which too few are left stand by. With 0, each takes at least
+    #: one row, even if that enlarges the batch.
+    rows: int = 0
+    #: The largest number of workers that train at a time.
+    workers: float = math.inf
 
 
 class Growth:
@@ -36,12 +47,31 @@ class Growth:
         self._timings: deque[tuple[float, float, int]] = deque(maxlen=32)  # tokens, seconds and rows
         self._probes_left = 0.0
         self._grown_for, self._has_logged = 0, False
-        self.keep_steps(MIN_STEPS)
+        self.restrict(Limits())
 
-    def keep_steps(self, steps: float) -> None:
-        """Grow only so far that the run keeps this many steps."""
-        self.limit = max(self._steps / steps, 1.0)
+    def restrict(self, limits: Limits) -> None:
+        """Apply these limits. Call it before the first step."""
+        self.limits = limits
+        #: The largest factor by which the batch may grow.
+        self.limit = max(self._steps / limits.steps, 1.0)
         self._is_measured = self.limit < _NOTICEABLE
+
+    @property
+    def useful_workers(self) -> float:
+        """The number of workers that may train at a time. Two always may, if each gets a row."""
+        if not self.limits.rows:
+            return math.inf
+        rows = int(self._batch_size * self.limit)
+        return min(max(rows // self.limits.rows, 2), rows, self.limits.workers)
+
+    @property
+    def least_share(self) -> float:
+        """The rows of a worker's step below which the batch should grow."""
+        return max(self.smallest, self.limits.rows)
+
+    @property
+    def is_grown(self) -> bool:
+        return self._grown_for >= _LASTING
 
     @property
     def needs_probes(self) -> bool:
@@ -74,8 +104,8 @@ class Growth:
         growth = rows / self._batch_size
         is_grown = growth >= _NOTICEABLE and not self._probes_left
         self._grown_for = self._grown_for + 1 if is_grown else 0
-        self._lr_scaler.grow(growth if self._grown_for >= _LASTING else 1.0)
-        if self._grown_for >= _LASTING and not self._has_logged:
+        self._lr_scaler.grow(growth if self.is_grown else 1.0)
+        if self.is_grown and not self._has_logged:
             self._has_logged = True
             _log.warning(
                 f"the global batch has grown from {self._batch_size} to about {rows:.0f} examples and the learning rate by "

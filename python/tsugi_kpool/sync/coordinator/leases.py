@@ -13,13 +13,15 @@ from ...runlog.experiment import Experiment
 from ...runlog.ledger import WorkerRecord
 from ...runlog.rows import ENDLESS, RowSet
 from ..batch_sizer import BatchSizer, Pace
-from ..division import Division
+from ..division import Division, precedence
 from .worker import CoordinatorSync
 
 #: A lease lasts for this many steps, besides those that pass until it is renewed.
 _LEASED_STEPS = 4
 #: The link should carry the whole adapter within this many steps. Beyond that, the replicas drift apart too far.
 _SWEEP_STEPS = 32
+#: The steps that show a worker's throughput, before it may stand by.
+_TRIAL_STEPS = 3
 
 
 class LeaseDivision(Division[CoordinatorSync]):
@@ -82,14 +84,44 @@ class LeaseDivision(Division[CoordinatorSync]):
         """Return the rows of this worker's batches, as a mean."""
         if self._sizing != "global":
             return self._sizer.size
+        if self.stands_by:
+            return 0.0
         rates, planned = [self._throughput, *(w.throughput for w in self.peers)], self.plan.batch_size
         usual = statistics.fmean([rate for rate in rates if rate] or [1.0])  # for those that are not yet known
         share = planned * (rates[0] or usual) / sum(rate or usual for rate in rates)
-        smallest = max(self.growth.smallest, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
+        smallest = max(self.growth.least_share, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
         return max(max(share, min(smallest, share * self.growth.limit, planned)) / self._batches, 1.0)
+
+    def review_standby(self, flush: Callable[[], object]) -> None:
+        """Stand by if enough other workers train, and return to training if too few do. Call it between steps."""
+        if (stands_by := self._is_surplus()) != self.stands_by:
+            self.stands_by = stands_by
+            self._request = self.engine.client.send({"stands_by": stands_by, "dataset": self.plan.dataset})
+            flush()  # which sends this worker's steps, or takes those that it has missed
+
+    def _is_surplus(self) -> bool:
+        """A worker that trains gives way only to a faster one, and the fastest that stands by fills a gap."""
+        ledger, client = self.engine.ledger, self.engine.client
+        own = ledger.workers.get(client.id, WorkerRecord())
+        if self._steps < _TRIAL_STEPS or client.is_unreachable:
+            return False
+
+        def is_ahead(other: WorkerRecord) -> bool:
+            first, second = (precedence(w.throughput, w.worker_index or 0) for w in (other, own))
+            return first < second
+
+        others = [w for w in self.engine.peers if not w.is_done and w.stepped_at is not None]
+        training = [w for w in others if not w.stands_by and ledger.run_time - (w.stepped_at or 0.0) <= w.timeout_s]
+        if self.stands_by:
+            ahead = len(training) + sum(is_ahead(w) for w in others if w.stands_by)
+        else:
+            ahead = sum(map(is_ahead, training))
+        return ahead >= self.growth.useful_workers
 
     def begin_step(self) -> None:
         activity, peers, client = self.engine.activity, self.peers, self.engine.client
+        if self.stands_by:
+            return
         if self._sizing == "balanced":
             paces = (Pace(w.batch_size, w.step_s) for k, w in self.engine.ledger.active().items() if k != client.id)
             self._sizer.update(Pace(self._last_step[0], activity.last_step_s), paces)
@@ -119,6 +151,9 @@ class LeaseDivision(Division[CoordinatorSync]):
         return math.ceil(self._share() * (steps * self._batches + len(self._loaded)))
 
     def draw(self, end: int) -> list[int]:
+        if self.stands_by:
+            self._loaded.append((RowSet(), 0))
+            return []
         share, peers, left = self._share(), self.peers, self._left(end) or self._left(ENDLESS)
         share = min(share * self.growth.probe(1 / self._batches), self._sizer.max_size)
         size, self._carry = int(share + self._carry), (share + self._carry) % 1
@@ -136,7 +171,8 @@ class LeaseDivision(Division[CoordinatorSync]):
 
     def wait_for_others(self, end: int, flush: Callable[[], object]) -> None:
         """If the other workers are about to train the last rows before ``end``, send everything and wait for them."""
-        if (left := RowSet.below(end) - self.trained) and (seconds := self._wait_s(left)) is not None:
+        left = RowSet.below(end) - self.trained
+        if left and not self.stands_by and (seconds := self._wait_s(left)) is not None:
             flush()
             self.engine.clock.wait(lambda: not left - self.engine.ledger.trained_rows(self.plan.dataset), seconds)
 

@@ -56,7 +56,9 @@ class VarianceCoordinatorSync(BufferedSync, CoordinatorSync):
         # The ratio of all traffic to uploads. Deltas of one fragment share their bytes.
         dense_ratio = 1 + min(count, self._rounds)
         self._budget.dense_bytes = dense_ratio * self._dense_bytes
-        if not self._budget.fires_by_variance(min(link, dense_ratio * upload)):
+        slowest = min(link, dense_ratio * upload)
+        self._capacity = self._budget.per_step(slowest) / self._budget.dense_bytes if self._config.overlap else 0.0
+        if not self._budget.fires_by_variance(slowest):
             if not steps or dense_ratio * self._sent_bytes <= steps * self._budget.per_step():
                 super()._start_round(step)
             return

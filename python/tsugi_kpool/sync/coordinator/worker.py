@@ -46,6 +46,8 @@ from .notices import SLOW, Notices
 _LEAVE_S = 10.0
 #: A worker that sends this many messages after another one has ended is not about to end too.
 _LAST_MESSAGES = 8
+#: Up to this many workers that divide a batch stay close enough with one sync in each step.
+_CLOSE_WORKERS = 4
 
 
 @dataclass
@@ -67,6 +69,8 @@ class CoordinatorSync(LocalSGD):
     dataset = ""
     #: Returns further fields for each message with deltas.
     report: Callable[[], Head] = dict
+    #: How many syncs of ``fragments_per_sync`` fragments the links could carry in each step.
+    _capacity = 0.0
 
     def __init__(
         self,
@@ -212,7 +216,19 @@ class CoordinatorSync(LocalSGD):
         def priority(f: Fragment) -> float:
             return bonus * ((f.index - first) % total < per_sync) - self._synced_in[f.index]
 
-        return sorted(self._fragments, key=priority, reverse=True)[: round(per_sync * self._slowdown())]
+        rounds = max(self._slowdown(), self._rounds_against_staleness())
+        return sorted(self._fragments, key=priority, reverse=True)[: round(per_sync * rounds)]
+
+    def _rounds_against_staleness(self) -> float:
+        """Return how many syncs to send as one, because workers that divide a batch lose most by stale weights.
+
+        Their steps may be shorter than a round trip, and the more they are, the faster they drift apart.
+        """
+        if not (self.divides_batch and self.activity.step_s):
+            return 0.0
+        steps = math.ceil(self.client.round_trip_s / self.activity.step_s)
+        per_step = min(max(len(self.ledger.active()) / _CLOSE_WORKERS, 1.0), self._capacity)
+        return steps * per_step if per_step >= 1 else 0.0
 
     def _start_sync(self, step: int, fragments: Sequence[Fragment], encoding: str, is_flush: bool = False) -> None:
         pending, parts = [], []

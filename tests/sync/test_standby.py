@@ -1,0 +1,98 @@
+"""Workers of ``finetune`` that a run cannot use stand by, and take over when it can. Time is simulated."""
+
+import statistics
+from unittest import mock
+
+import pytest
+
+from support.elastic_actions import simulated
+from support.simulated import KEY, MemoryStore
+from tsugi_kpool.finetuning import elastic
+from tsugi_kpool.finetuning.console import Console
+from tsugi_kpool.runlog.objects import Objects
+from tsugi_kpool.runlog.reader import Run
+
+pytestmark = pytest.mark.long("Trainer runs of several workers")
+
+
+def states(world):
+    run = Run(Objects(MemoryStore(world.main), KEY, world.main, print, retries=False))
+    return sorted(worker.state for worker in run.status().workers)
+
+
+def start(schedule, count, steps):
+    schedule.planned[0] = steps
+    return [schedule.start(0, machine, row_s=0.1) for machine in range(count)]
+
+
+def finish(schedule):
+    schedule.wait(lambda: not schedule.live)
+    assert not schedule.world.errors
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("seed", "options", "count", "useful"),
+    [
+        (1, {"goal": "memorize"}, 4, 2),
+        (2, {"goal": "generalize"}, 6, 4),
+        (3, {"global_batch_size": 1}, 2, 1),
+    ],
+)
+def test_surplus_workers_stand_by_and_get_the_result(seed, options, count, useful):
+    with simulated(seed, **options) as schedule, mock.patch.object(Console, "say") as say:
+        launches = start(schedule, count, 60)
+        finish(schedule)
+
+    assert [(each.outcome, each.result.steps) for each in launches] == [("finished", 60)] * count
+    steps = sorted(len(each.sizes) for each in launches)
+    assert steps[count - useful - 1] < 15 and steps[count - useful] > 45
+    assert sum("this worker stands by" in call.args[1] for call in say.call_args_list) >= count - useful
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("ending", ["kill", "interrupt"])
+def test_one_worker_replaces_one_that_leaves(ending):
+    with simulated(1, goal="memorize") as schedule:
+        launches = start(schedule, 4, 120)
+        schedule.world.sleep(8)
+        assert states(schedule.world) == ["standby", "standby", "training", "training"]
+
+        busiest = max(launches, key=lambda each: len(each.sizes))
+        if ending == "kill":
+            busiest.process.kill()
+        else:
+            schedule.stop([busiest])
+        schedule.world.sleep(15)
+        assert states(schedule.world)[1:] == ["standby", "training", "training"]
+        finish(schedule)
+    assert [each.outcome for each in launches].count("finished") == 3
+
+
+@pytest.mark.exhaustive
+def test_faster_worker_replaces_a_slow_one_which_can_be_interrupted():
+    with simulated(1, goal="memorize") as schedule:
+        slow = start(schedule, 2, 200)
+        schedule.world.sleep(4)
+        fast = schedule.start(0, 2, row_s=0.025)
+        schedule.world.sleep(6)
+        assert states(schedule.world) == ["standby", "training", "training"]
+
+        waiting = min(slow, key=lambda each: each.began_at[-1])
+        asked_at = schedule.world.now
+        schedule.stop([waiting])
+        assert waiting.outcome == "interrupted" and schedule.world.now < asked_at + 2
+        finish(schedule)
+    assert len(fast.sizes) > 150
+
+
+@pytest.mark.exhaustive
+def test_long_run_grows_its_batch_and_reports_the_steps_that_it_took(monkeypatch):
+    monkeypatch.setattr(elastic, "TO_GENERALIZE", elastic.TO_GENERALIZE._replace(steps=100))
+    with simulated(1, max_steps=None, num_train_epochs=4) as schedule:
+        launches = start(schedule, 8, 200)
+        finish(schedule)
+
+    for each in launches:
+        assert statistics.median(each.sizes) == 2
+        assert each.result.planned_steps == 200 and each.result.steps == pytest.approx(len(each.sizes), rel=0.25)
