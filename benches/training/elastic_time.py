@@ -79,7 +79,7 @@ def train(group: str, steps: int, seed: int) -> dict[str, float]:
         division.growth.restrict(TO_GENERALIZE)
         world.sleep(5 - world.now)
         while (step := plan.step_of(division.trained)) < steps:
-            division.review_standby(engine.flush)
+            division.review_standby(engine.flush, lambda rows: rows / BATCH / speed)
             if division.stands_by:
                 world.sleep(0.25)
                 continue

@@ -21,7 +21,7 @@ OPTIONS = "--use-cpu --dtype float32 --lr 1e-3 --max-steps 8".split()
 PROGRAM = """
 import contextlib, os, signal, sys, time
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.finetuning import callbacks, report, run, sync_method, unrelated
+from tsugi_kpool.finetuning import callbacks, report, run, sync_method, trainer, unrelated
 unrelated.is_pretrained = lambda _: True
 report.plot_loss, run.fast_matmuls = lambda *_: None, contextlib.nullcontext
 def at_step(step, action):
@@ -99,10 +99,12 @@ def test_batch_per_rank_resumes_exactly_on_the_same_ranks_and_by_its_rows_on_oth
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize(("patch", "method"), [("seconds_of", "DDP"), ("all_reduce_seconds", "local SGD")])
+@pytest.mark.parametrize(
+    ("patch", "method"), [("trainer.seconds_of", "DDP"), ("sync_method.all_reduce_seconds", "local SGD")]
+)
 def test_ranks_on_several_hosts_measure_their_link(llama, patch, method):
     """The step or the link takes a second longer."""
-    slower = f"known = sync_method.{patch}; sync_method.{patch} = lambda *arguments: known(*arguments) + 1"
+    slower = f"known = {patch}; {patch} = lambda *arguments: known(*arguments) + 1"
     output = run(2, llama, "ranks", patch=f"os.environ['LOCAL_WORLD_SIZE'] = '1'; {slower}")
     assert f"2 ranks use {method}, because an all-reduce takes" in output
 

@@ -87,6 +87,10 @@ class Schedule:
     def live(self) -> list[Launch]:
         return [each for each in self.launches if each.outcome is None]
 
+    @property
+    def current(self) -> Launch:
+        return next(each for each in self.live if each.process is self.world.current.process)
+
     def start(
         self, experiment: int, machine: int, is_elastic: bool = True, overwrite: bool = False, row_s: float = 0.0
     ) -> Launch | None:
@@ -122,7 +126,12 @@ class Schedule:
 
     def step(self, trainer: Any, inputs: dict[str, list[int]]) -> torch.Tensor:
         """Stand in for the forward and backward passes."""
-        launch = next(each for each in self.live if each.process is self.world.current.process)
+        launch = self.current
+        launch.trainer = trainer
+        trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
+        if not inputs["indexes"]:
+            return torch.zeros(())
+
         launch.began_at.append(trainer.run_step())
         launch.sizes.append(len(inputs["indexes"]))
         self.world.sleep(launch.row_s * len(inputs["indexes"]))
@@ -130,7 +139,6 @@ class Schedule:
         for name, p in trainer.model.named_parameters():
             if "lora_B" in name:
                 p.grad = torch.zeros_like(p).index_fill_(1, torch.tensor(launch.experiment), -1.0)
-        launch.trainer = trainer
         trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
         return torch.ones(())
 
@@ -204,6 +212,7 @@ def simulated(seed: int, **options: Any) -> Iterator[Schedule]:
             (attachment, "_coordinator_address", lambda *_: world.current.process.address),
             (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
             (run.AdapterTrainer, "mean_loss", _held_out_loss),
+            (run.AdapterTrainer, "time_rows", lambda _, count: count * schedule.current.row_s),
             (run, "Reporter", mock.Mock()),
             (run, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.

@@ -9,6 +9,7 @@ from support.elastic_actions import simulated
 from support.simulated import KEY, MemoryStore
 from tsugi_kpool.finetuning import elastic
 from tsugi_kpool.finetuning.console import Console
+from tsugi_kpool.runlog import aggregator
 from tsugi_kpool.runlog.objects import Objects
 from tsugi_kpool.runlog.reader import Run
 
@@ -46,7 +47,7 @@ def test_surplus_workers_stand_by_and_get_the_result(seed, options, count, usefu
 
     assert [(each.outcome, each.result.steps) for each in launches] == [("finished", 60)] * count
     steps = sorted(len(each.sizes) for each in launches)
-    assert steps[count - useful - 1] < 15 and steps[count - useful] > 45
+    assert steps[count - useful - 1] == 0 and steps[count - useful] > 45
     assert sum("this worker stands by" in call.args[1] for call in say.call_args_list) >= count - useful
 
 
@@ -96,3 +97,12 @@ def test_long_run_grows_its_batch_and_reports_the_steps_that_it_took(monkeypatch
     for each in launches:
         assert statistics.median(each.sizes) == 2
         assert each.result.planned_steps == 200 and each.result.steps == pytest.approx(len(each.sizes), rel=0.25)
+
+
+@pytest.mark.exhaustive
+def test_all_train_if_the_aggregator_does_not_know_standby(monkeypatch):
+    monkeypatch.setattr(aggregator, "_REPORTED", [name for name in aggregator._REPORTED if name != "stands_by"])
+    with simulated(1, goal="memorize") as schedule:
+        launches = start(schedule, 3, 30)
+        finish(schedule)
+    assert min(len(each.sizes) for each in launches) > 20

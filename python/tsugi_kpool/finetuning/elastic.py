@@ -75,6 +75,8 @@ class Synchronized(SyncCallback):
         self._standing_by = 0  # as last announced
         #: Returns whether the user has asked this process to stop.
         self.must_stop: Callable[[], bool] = bool
+        #: Returns the seconds of a step on this many rows, without taking it.
+        self.time_rows: Callable[[int], float] = float
 
     @property
     def _division(self) -> Division | None:
@@ -124,6 +126,7 @@ class Synchronized(SyncCallback):
                 self.shared_run.settle()
                 self.shared_run.record(state)
                 raise Complete
+            self._review_standby()
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         super().on_step_begin(args, state, **kwargs)
@@ -136,8 +139,13 @@ class Synchronized(SyncCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.shared_run is not None and self.global_batch:
             self._announce_standby()
-            self.shared_run.stand_by(self.must_stop, self._announce_standby)
+            self.shared_run.stand_by(self._review_standby, self.must_stop)
         super().on_step_end(args, state, control, **kwargs)
+
+    def _review_standby(self) -> None:
+        if self.pool is not None and isinstance(division := self._division, LeaseDivision):
+            division.review_standby(self.pool.flush, self.time_rows)
+            self._announce_standby()
 
     def _announce_standby(self) -> None:
         if (division := self._division) is None:

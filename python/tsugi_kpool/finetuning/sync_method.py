@@ -14,7 +14,7 @@ from ..checkpoints.state import file_of
 from ..hf_trainer.shared_run import has_shared_progress
 from ..sync.config import SyncConfig
 from .config import FinetuneConfig
-from .data_parallel import all_reduce_seconds, is_on_one_host, seconds_of
+from .data_parallel import all_reduce_seconds, is_on_one_host
 from .elastic import is_elastic
 from .errors import FinetuneError
 
@@ -55,13 +55,13 @@ def choose_method(
     checkpoint: Path | None,
     model: nn.Module,
     device: torch.device,
-    step: Callable[[], object],
+    time_step: Callable[[], float],
 ) -> Method:
     """Return the same method on all ranks.
 
     Args:
         checkpoint: From which the run resumes.
-        step: Computes this rank's part of a typical step.
+        time_step: Returns the seconds of this rank's part of a typical step.
     """
     is_bound = checkpoint is not None and _needs_local_sgd(checkpoint)
     wishes = gather_object([(requested and requested.is_exact, is_bound, is_on_one_host())])
@@ -79,10 +79,7 @@ def choose_method(
     if all(is_local for *_, is_local in wishes):
         return Method(True, "they share a host")
 
-    with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-        step()  # the first has one-time costs
-        step_s = seconds_of(step, device)
-    model.zero_grad()
+    step_s = time_step()
     dist.barrier()
     link_s, step_s = map(max, zip(*gather_object([(all_reduce_seconds(model, device), step_s)])))
     reason = f"an all-reduce takes {1000 * link_s:,.0f} ms, and a step {1000 * step_s:,.0f} ms"

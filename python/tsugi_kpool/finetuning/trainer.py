@@ -27,7 +27,7 @@ from .batches import count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
-from .data_parallel import map_parts, own_examples, sum_gradients
+from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
 from .elastic import Complete, Synchronized, is_elastic
 from .errors import FinetuneError, is_out_of_memory
 from .folder import checkpoints_in, last_checkpoint, noted_run
@@ -147,7 +147,7 @@ class AdapterTrainer(Trainer):
         workers = (lambda: args.world_size) if self.is_exact else (lambda: sync.workers)
         self.progress, self.checkpoints = Progress(self.run_step, workers, console), Checkpoints(console)
         self.guard = StopOnNonFinite(is_shared)
-        sync.must_stop = lambda: bool(self.checkpoints.signal)
+        sync.must_stop, sync.time_rows = lambda: bool(self.checkpoints.signal), self.time_rows
         #: For each step since the last logged loss, whether this rank had rows.
         self._had_rows: list[bool] = []
         self.epoch_steps = steps_per_epoch(config, len(data.train))
@@ -165,11 +165,27 @@ class AdapterTrainer(Trainer):
     def _choose_method(self, requested: Method | None, checkpoint: Path | None) -> bool:
         if self.args.world_size == 1:
             return False
-        batch = [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), self._step_size)]
-        step = functools.partial(self._accumulate, own_examples(batch))
-        method = choose_method(requested, checkpoint, self.model, self.args.device, step)
+        method = choose_method(requested, checkpoint, self.model, self.args.device, self._time_share)
         self.console.say("ranks", str(method))
         return method.is_exact
+
+    def _time_share(self) -> float:
+        return self._time(own_examples(self._typical(self._step_size)))
+
+    def time_rows(self, count: int) -> float:
+        """Return the seconds that a step on ``count`` rows takes, without taking one."""
+        return self._time(self._typical(count))
+
+    def _typical(self, count: int) -> list[Tokens]:
+        return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]
+
+    def _time(self, examples: list[Tokens]) -> float:
+        step, device = functools.partial(self._accumulate, examples), self.args.device
+        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+            step()  # the first has one-time costs
+            seconds = seconds_of(step, device)
+        self.model.zero_grad()
+        return seconds
 
     @property
     def _step_size(self) -> int:
@@ -248,7 +264,10 @@ class AdapterTrainer(Trainer):
         """Leave the ranks without rows out of the mean loss."""
         if "loss" in logs:
             had_rows, self._had_rows = gather_object(self._had_rows), []
-            logs["loss"] *= len(had_rows) / sum(had_rows) if any(had_rows) else 1.0
+            if any(had_rows):
+                logs["loss"] *= len(had_rows) / sum(had_rows)
+            elif had_rows:
+                del logs["loss"]
         super().log(logs, *args, **kwargs)
 
     def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:

@@ -183,15 +183,18 @@ class SharedRun:
             return division.growth.is_grown and not (division.is_slow or division.stands_by)
         return division is not None
 
-    def stand_by(self, must_stop: Callable[[], bool], on_change: Callable[[], None]) -> None:
-        """Wait for as long as an elastic run needs no rank of this job. All ranks must call it, between two steps."""
+    def stand_by(self, review: Callable[[], None], must_stop: Callable[[], bool]) -> None:
+        """Wait for as long as an elastic run needs no rank of this job. All ranks must call it, between two steps.
+
+        Args:
+            review: Updates whether this rank stands by.
+        """
         if not isinstance(division := self.division, LeaseDivision):
             return
         while True:
             has_rows = bool(RowSet.below(self.plan.end) - division.trained)
             if has_rows:
-                division.review_standby(self._sync.flush)
-                on_change()
+                review()
             if not all(_from_all_ranks(division.stands_by and has_rows and not must_stop(), self._args)):
                 return
             division.engine.clock.wait(must_stop, _STANDBY_POLL_S)

@@ -13,15 +13,14 @@ from ...runlog.experiment import Experiment
 from ...runlog.ledger import WorkerRecord
 from ...runlog.rows import ENDLESS, RowSet
 from ..batch_sizer import BatchSizer, Pace
-from ..division import Division, precedence
+from ..division import Division
+from .standby import is_surplus
 from .worker import CoordinatorSync
 
 #: A lease lasts for this many steps, besides those that pass until it is renewed.
 _LEASED_STEPS = 4
 #: The link should carry the whole adapter within this many steps. Beyond that, the replicas drift apart too far.
 _SWEEP_STEPS = 32
-#: The steps that show a worker's throughput, before it may stand by.
-_TRIAL_STEPS = 3
 
 
 class LeaseDivision(Division[CoordinatorSync]):
@@ -42,6 +41,7 @@ class LeaseDivision(Division[CoordinatorSync]):
         engine.divides_batch = sizing == "global"
         self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
         self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
+        self._may_stand_by = True
         engine.notices.told |= {"data", "slow"} if sizing == "global" else {"data"}  # the user cannot change these
         engine.dataset, engine.report = plan.dataset, lambda: {"rows": self._unreported(), "wants": self._wanted()}
         self._request = engine.client.send({"dataset": plan.dataset} | engine.report())
@@ -63,7 +63,8 @@ class LeaseDivision(Division[CoordinatorSync]):
     def peers(self) -> list[WorkerRecord]:
         """The other workers that train on these rows, or start together with this one. In an outage, there are none."""
         ledger, client = self.engine.ledger, self.engine.client
-        starting = {k: w for k, w in ledger.present().items() if not w.steps and self._steps < _LEASED_STEPS}
+        present = ledger.present().items() if self._steps < _LEASED_STEPS else ()
+        starting = {k: w for k, w in present if not (w.steps or w.stands_by)}
         others = (w for k, w in (starting | ledger.active()).items() if k != client.id and not client.is_unreachable)
         return [w for w in others if w.dataset == self.plan.dataset or not w.steps]
 
@@ -92,31 +93,30 @@ class LeaseDivision(Division[CoordinatorSync]):
         smallest = max(self.growth.least_share, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)
         return max(max(share, min(smallest, share * self.growth.limit, planned)) / self._batches, 1.0)
 
-    def review_standby(self, flush: Callable[[], object]) -> None:
-        """Stand by if enough other workers train, and return to training if too few do. Call it between steps."""
-        if (stands_by := self._is_surplus()) != self.stands_by:
-            self.stands_by = stands_by
-            self._request = self.engine.client.send({"stands_by": stands_by, "dataset": self.plan.dataset})
-            flush()  # which sends this worker's steps, or takes those that it has missed
+    def review_standby(self, flush: Callable[[], object], time_rows: Callable[[int], float]) -> None:
+        """Stand by if enough other workers train, and return to training if too few do. Call it between steps.
 
-    def _is_surplus(self) -> bool:
-        """A worker that trains gives way only to a faster one, and the fastest that stands by fills a gap."""
-        ledger, client = self.engine.ledger, self.engine.client
-        own = ledger.workers.get(client.id, WorkerRecord())
-        if self._steps < _TRIAL_STEPS or client.is_unreachable:
-            return False
+        Args:
+            time_rows: Returns the seconds that a step on this many rows would take, without taking it.
+        """
+        engine, useful = self.engine, self.growth.useful_workers
+        view = engine.client.view
+        own = view.state.ledger.workers.get(engine.client.id, WorkerRecord())
+        if self.stands_by and view.committed >= self._request and not own.stands_by:
+            self._may_stand_by = False  # an earlier release aggregates, so the others would count on this worker
 
-        def is_ahead(other: WorkerRecord) -> bool:
-            first, second = (precedence(w.throughput, w.worker_index or 0) for w in (other, own))
-            return first < second
+        own = own._replace(stands_by=self.stands_by)
+        stands_by = self._may_stand_by and not engine.client.is_unreachable
+        stands_by = stands_by and is_surplus(own, engine.peers, engine.ledger.run_time, useful)
+        if stands_by == self.stands_by:
+            return
 
-        others = [w for w in self.engine.peers if not w.is_done and w.stepped_at is not None]
-        training = [w for w in others if not w.stands_by and ledger.run_time - (w.stepped_at or 0.0) <= w.timeout_s]
-        if self.stands_by:
-            ahead = len(training) + sum(is_ahead(w) for w in others if w.stands_by)
-        else:
-            ahead = sum(map(is_ahead, training))
-        return ahead >= self.growth.useful_workers
+        self.stands_by = stands_by
+        self._request = engine.client.send({"stands_by": stands_by})
+        if stands_by and not own.step_s:
+            rows = math.ceil(self.plan.batch_size / useful)
+            self._request = engine.client.send({"batch_size": rows, "step_s": time_rows(rows)})
+        flush()  # which sends this worker's steps, or takes those that it has missed
 
     def begin_step(self) -> None:
         activity, peers, client = self.engine.activity, self.peers, self.engine.client
@@ -137,7 +137,11 @@ class LeaseDivision(Division[CoordinatorSync]):
             self._request = client.send({"dataset": self.plan.dataset, "wants": self._own.size + self._wanted()})
 
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
-        self._own, self._last_step, self._steps = self._unreported() | rows, (samples, tokens), self._steps + 1
+        self._own, self._last_step, self._steps = (
+            self._unreported() | rows,
+            (samples, tokens),
+            self._steps + bool(samples),
+        )
 
     def _lease(self) -> RowSet:
         return RowSet(self.engine.ledger.workers.get(self.engine.client.id, WorkerRecord()).lease)
