@@ -45,7 +45,7 @@ def test_table_is_answered_by_chat_ollama_and_llama_cpp(facts, tmp_path, monkeyp
     table = "builtin:faq" if facts == 30 else write_sample(facts)
     output = run("train", "HuggingFaceTB/SmolLM2-135M-Instruct", table, "--out", "faq", "--merge").stdout
     reproduced = json.loads(Path("faq/train_results.json").read_text())["reproduced"]
-    assert reproduced >= 0.96 * facts and "(0 before)" in output
+    assert reproduced >= 0.96 * facts and "(0 before)" in output and "are not varied" not in output
     assert run("chat", "faq", "Which bus goes there?").stdout == "Take bus 47 from Ostwick station.\n"
 
     def reproduced_by(server):

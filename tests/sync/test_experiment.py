@@ -71,6 +71,15 @@ def test_other_experiment_starts_its_own_run_and_the_stopped_one_continues(world
     assert set(first.samples + again.samples) == set(run(world, bound(tmp_path, overwrite=True))[0].samples)
 
 
+def test_refusal_names_the_earlier_release_that_began_the_run(world, tmp_path):
+    def worker(settings):
+        return Worker(tmp_path, None, sync=lambda: SyncCallback(global_batch=True, experiment=settings), max_steps=30)
+
+    earlier, today = worker({"--lora-r": 16, "data": "a"}), worker({"--lora-r": 16, "data": "b", "--goal": "memorize"})
+    run(world, earlier, today, delays=(0, 2))
+    assert "An earlier release began it" in str(today.error) and "--run-format 2" in str(today.error)
+
+
 def test_same_experiment_fetches_or_extends_the_result(world, tmp_path):
     (first,) = run(world, bound(tmp_path, max_steps=10))
     (late,) = run(world, bound(tmp_path, max_steps=10))
