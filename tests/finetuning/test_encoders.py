@@ -128,7 +128,7 @@ def test_dry_run_shows_the_goal_the_plan_and_the_label(bert, capsys):
     assert main(["train", bert, write("rows.jsonl", ROWS), "--dry-run"]) == 0
     out = capsys.readouterr().out
     assert "generalize, because the answers are 3 labels" in out and "--columns text=text" in out
-    assert "12 steps (4 epochs), learning rate 0.001" in out and re.search(r"\[SEP\] \[\[(fruit|tool|=pet)\]\]", out)
+    assert "36 steps (12 epochs), learning rate 0.001" in out and re.search(r"\[SEP\] \[\[(fruit|tool|=pet)\]\]", out)
 
 
 def test_what_an_encoder_cannot_do_is_explained(train, bert, capsys):

@@ -10,7 +10,7 @@ ENCODER_BATCH_SIZE = 32
 #: The base model's replies that are replayed for each fact.
 REPLAY = 0.125
 #: Data is repeated to reach this many steps.
-_MIN_STEPS = 100
+_MIN_STEPS, _MIN_ENCODER_STEPS = 100, 80
 #: Fewer rows than this cannot spare any.
 _MIN_ROWS_TO_HOLD_OUT = 20
 
@@ -36,7 +36,7 @@ def epochs(rows: int, steps_per_epoch: int, content: Content, is_encoder: bool =
     enough = _MIN_STEPS / steps_per_epoch
     to_memorize = _clamp(math.ceil(enough), 15, 50)
     if is_encoder:
-        to_generalize = _clamp(240 / math.sqrt(rows), 1, 4)
+        to_generalize = max(_clamp(240 / math.sqrt(rows), 1, 4), min(_MIN_ENCODER_STEPS / steps_per_epoch, 12))
     elif content.is_closed:
         to_generalize = _clamp(max(135 / math.sqrt(rows), enough), 1, 50)
     else:
