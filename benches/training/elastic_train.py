@@ -29,8 +29,8 @@ from benches import measure
 from benches.training.sft import write_rows
 from tsugi_kpool.__main__ import main as command
 from tsugi_kpool.finetuning import run
+from tsugi_kpool.finetuning.arguments import batch_size
 from tsugi_kpool.finetuning.config import FinetuneConfig
-from tsugi_kpool.finetuning.trainer import batch_size
 from tsugi_kpool.runlog.server import Server
 
 

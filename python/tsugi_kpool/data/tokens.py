@@ -73,7 +73,7 @@ class Encoder:
         self.needed_length = 0
         self._added = tokenizer.get_added_vocab()
         special = [str(token) for token in tokenizer.added_tokens_decoder.values() if token.special]
-        self._special = _any_of(token for token in special if token not in ("<think>", "</think>"))
+        self._special = any_of(token for token in special if token not in ("<think>", "</think>"))
         self._bos = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
 
     @functools.cached_property
@@ -81,7 +81,7 @@ class Encoder:
         return ChatTemplate(self.tokenizer, self.report.warn)
 
     def added_tokens_in(self, text: str) -> list[str]:
-        return _any_of(token for token in self._added if token.strip() and token in text).findall(text)
+        return any_of(token for token in self._added if token.strip() and token in text).findall(text)
 
     def encode(self, where: str, example: Example) -> list[Tokens]:
         """Return the tokens of a text, or of a conversation in as few examples as the template allows."""
@@ -182,7 +182,7 @@ class Encoder:
 
     def _ending(self, turn: Turn, is_call: bool) -> tuple[str, str]:
         """Return the markup that closes an answer, and the stop token after it."""
-        tail, closing, stops = turn.tail, self.template.closing, _any_of(self._stops)
+        tail, closing, stops = turn.tail, self.template.closing, any_of(self._stops)
         if match := stops.search(tail):
             return self._learnable(tail[: match.start()]), match[0]
         tail = self.template.without_next_turn(tail)
@@ -203,7 +203,7 @@ class Encoder:
         return self._learnable(tail), stop
 
     def _learnable(self, markup: str) -> str:
-        return _any_of(self._unlearned).sub("", markup) if self._unlearned else markup
+        return any_of(self._unlearned).sub("", markup) if self._unlearned else markup
 
 
 @contextlib.contextmanager
@@ -220,5 +220,5 @@ def _rendering(where: str) -> Iterator[None]:
         ) from None
 
 
-def _any_of(tokens: Iterable[str]) -> re.Pattern[str]:
+def any_of(tokens: Iterable[str]) -> re.Pattern[str]:
     return re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))) or "(?!)")

@@ -74,9 +74,9 @@ class Synchronized(SyncCallback):
         self._names: list[str] = []  # of the other workers
         self._standing_by = 0  # as last announced
         #: Returns whether the user has asked this process to stop.
-        self.must_stop: Callable[[], bool] = bool
-        #: Returns the seconds of a step on this many rows, without taking it.
-        self.time_rows: Callable[[int], float] = float
+        self.must_stop: Callable[[], bool] = lambda: False
+        #: Returns the seconds of a step on this many rows, without taking it, or 0 if they are unknown.
+        self.time_rows: Callable[[int], float] = lambda rows: 0.0
 
     @property
     def _division(self) -> Division | None:
@@ -93,6 +93,10 @@ class Synchronized(SyncCallback):
             peers = [] if worker.client.is_unreachable else worker.peers
             return sum(not peer.stands_by for peer in peers) + (not self._standing_by)
         return 1 if self.pool is None else self.pool.world_size - self._standing_by
+
+    @property
+    def stands_by(self) -> bool:
+        return self._division is not None and self._division.stands_by
 
     @property
     def has_earlier_plan(self) -> bool:

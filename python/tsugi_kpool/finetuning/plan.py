@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..data.report import counted
 from . import defaults
+from .arguments import batch_size, steps_per_epoch
 from .config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from .console import Console
 from .dataset import Examples
@@ -17,7 +18,6 @@ from .goal import Content, read_content
 from .source import ModelSource, open_model
 from .splits import Splits, prepare
 from .tasks import Task, task_for
-from .trainer import batch_size, steps_per_epoch
 
 _ADAPTER = "lora_r lora_alpha lora_dropout lora_target_modules use_dora".split()
 #: Options that a resumed run must share with its checkpoint. The number of steps may change.

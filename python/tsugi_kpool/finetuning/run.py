@@ -13,6 +13,7 @@ from transformers import TrainerCallback, TrainingArguments
 from ..sync.config import SyncConfig
 from ..util import shell
 from . import hub
+from .arguments import build_arguments, trackers
 from .config import DefaultLength, FinetuneConfig
 from .console import Console
 from .data_parallel import broadcast_adapter
@@ -31,7 +32,7 @@ from .report import Reporter
 from .result import FinetuneResult
 from .saving import explain_failure, inference_files, load_best, save_adapter
 from .sync_method import Method, requested_method
-from .trainer import AdapterTrainer, build_arguments, trackers
+from .trainer import AdapterTrainer
 
 #: Settings in which the workers of a run may differ.
 _OWN_SETTINGS = ("format", "model", "batch size", "--load-in-4bit")

@@ -4,8 +4,6 @@ import contextlib
 import dataclasses
 import functools
 import math
-import os
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,90 +20,24 @@ from ..data.report import counted
 from ..data.store import TokenStore
 from ..data.tokens import Tokens
 from ..hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
-from ..util.texts import first_line
+from .arguments import steps_per_epoch
 from .batches import count_trained
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
 from .config import FinetuneConfig
 from .console import Console
 from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
-from .elastic import Complete, Synchronized, is_elastic
+from .elastic import Complete, Synchronized
 from .errors import FinetuneError, is_out_of_memory
-from .folder import checkpoints_in, last_checkpoint, noted_run
+from .folder import last_checkpoint, noted_run
 from .memory import MemoryPlan
-from .model import choose_dtype, find_device
 from .rehearsal import Rehearsal
 from .score import sample_rows
 from .splits import Splits
 from .sync_method import Method, choose_method
 from .tasks import Task
 
-_BATCH_SIZE = 8
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
-
-
-def batch_size(config: FinetuneConfig) -> int:
-    """Return the examples of the run's steps, or of this process's if it has a size of its own."""
-    size = config.global_batch_size or config.per_device_train_batch_size or _BATCH_SIZE
-    return size * config.gradient_accumulation_steps
-
-
-def steps_per_epoch(config: FinetuneConfig, examples: int) -> int:
-    ranks = int(os.environ.get("WORLD_SIZE", 1)) if config.per_device_train_batch_size else 1
-    return math.ceil(examples / (batch_size(config) * ranks))
-
-
-def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> TrainingArguments:
-    device, per_epoch = find_device(config), steps_per_epoch(config, len(data.train))
-    dtype = choose_dtype(config.dtype, device, model_type) if device.type == "cuda" else None
-    steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
-    ranks, has_coordinator = int(os.environ.get("WORLD_SIZE", 1)), is_elastic(config)
-    # Logging makes the ranks wait for each other, and the history stays in memory.
-    logging_steps = max(1, steps // 2000, min(10, steps // 10) * (ranks > 1))
-    args = TrainingArguments(
-        str(checkpoints_in(Path(config.out))),
-        # An elastic run's epochs count the examples of all workers. Trainer rounds their steps up.
-        max_steps=-1 if has_coordinator and not config.max_steps else steps,
-        num_train_epochs=(steps - 0.5) / per_epoch,
-        per_device_train_batch_size=batch_size(config),
-        learning_rate=config.learning_rate,
-        lr_scheduler_type=config.lr_scheduler_type,
-        warmup_steps=steps // 20 if config.warmup_steps is None else config.warmup_steps,
-        seed=config.seed,
-        use_cpu=device.type == "cpu",
-        bf16=dtype is torch.bfloat16,  # autocast is for CUDA only
-        fp16=dtype is torch.float16,
-        logging_steps=logging_steps,
-        logging_nan_inf_filter=False,
-        eval_strategy="steps" if data.held_out else "no",
-        eval_steps=steps,  # HeldOutSchedule decides
-        metric_for_best_model="eval_loss" if config.keep_best else None,
-        save_steps=config.save_steps or steps,
-        save_total_limit=2,
-        save_on_each_node=config.save_on_each_node,
-        disable_tqdm=True,
-        report_to="none",
-        log_level_replica="error",
-        run_name=Path(config.out).resolve().name,
-    )
-    if ranks > args.world_size and not has_coordinator:
-        raise FinetuneError(
-            f"torchrun started {ranks} processes, but they cannot form a group on {device.type}. Pass --use-cpu, or start "
-            "one process on each machine with --coordinator"
-        )
-    args._n_gpu = min(args.n_gpu, 1)  # further GPUs need torchrun; Trainer would use DataParallel
-    return args
-
-
-def trackers(names: Sequence[str]) -> list[Any]:
-    """Return the callbacks of ``--report-to``. Creating them checks that their packages are installed."""
-    from transformers.integrations import get_reporting_integration_callbacks
-
-    names = [name for given in names for name in given.split(",") if name != "none"]
-    try:
-        return [tracker() for tracker in get_reporting_integration_callbacks("all" if "all" in names else names)]
-    except (ValueError, RuntimeError, ImportError) as error:
-        raise FinetuneError(f"--report-to {' '.join(names)}: {first_line(error)}") from error
 
 
 class AdapterTrainer(Trainer):
@@ -124,43 +56,54 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
-        self.collator, self._head_rate = task.collator(model, 0), task.HEAD_RATE
-        #: If set, it turns the rows of a step into its examples.
-        self.rehearsal: Rehearsal | None = None
-        with self.accelerator.autocast():
-            self.memory = MemoryPlan(self.collator, config, data.longest)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
+        self.epoch_steps = steps_per_epoch(config, len(data.train))
+        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
+        #: If set, it turns the rows of a step into its examples.
+        self.rehearsal: Rehearsal | None = None
+        #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
+        self._start_loss: float | None = None
+        #: For each step since the last logged loss, whether this rank had rows.
+        self._had_rows: list[bool] = []
+
+        self.collator, self._head_rate = task.collator(model, 0), task.HEAD_RATE
+        with self.accelerator.autocast():
+            self.memory = MemoryPlan(self.collator, config, data.longest)
+
         self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
+
         #: Whether this is one of several ranks that all-reduce their gradients.
         self.is_exact = self._choose_method(method, checkpoint)
-        #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
-        self._start_loss: float | None = None
-
         is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
         is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
         self.sync = sync if is_needed and not self.is_exact else None
+
+        self.progress = Progress(self.run_step, self._workers, console)
+        self.checkpoints = Checkpoints(console)
+        self.guard = StopOnNonFinite(is_shared)
+        sync.must_stop = lambda: bool(self.checkpoints.signal)
+        sync.time_rows = self.time_rows
+
+        self.remove_callback(PrinterCallback)
         if self.is_exact and not self._is_global:
             self.add_callback(RecordRows(len(data.train), self._step_size))
-        workers = (lambda: args.world_size) if self.is_exact else (lambda: sync.workers)
-        self.progress, self.checkpoints = Progress(self.run_step, workers, console), Checkpoints(console)
-        self.guard = StopOnNonFinite(is_shared)
-        sync.must_stop, sync.time_rows = lambda: bool(self.checkpoints.signal), self.time_rows
-        #: For each step since the last logged loss, whether this rank had rows.
-        self._had_rows: list[bool] = []
-        self.epoch_steps = steps_per_epoch(config, len(data.train))
-        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
-        self.remove_callback(PrinterCallback)
-        schedule = None
-        if data.held_out:
-            # An evaluation costs as much as training on a third of its examples, so this takes under 4% of the time.
-            least = 1 if config.keep_best else math.ceil(10 * len(data.held_out) / args.train_batch_size)
-            interval = max(self.total_steps // 8, least)
-            schedule = HeldOutSchedule(interval, config.keep_best, bool(callbacks), self.run_step, lambda: sync.is_slow)
+        schedule = self._held_out_schedule(config.keep_best, bool(callbacks)) if data.held_out else None
         for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
+
+    def _workers(self) -> int:
+        return self.sync.workers if self.sync else self.args.world_size
+
+    def _held_out_schedule(self, keeps_best: bool, is_watched: bool) -> HeldOutSchedule:
+        """An evaluation costs as much as training on a third of its examples, so these take under 4% of the time."""
+        least = 1 if keeps_best else math.ceil(10 * len(self.eval_dataset) / self.args.train_batch_size)
+        interval = max(self.total_steps // 8, least)
+        return HeldOutSchedule(
+            interval, keeps_best, is_watched, self.run_step, lambda: bool(self.sync and self.sync.is_slow)
+        )
 
     def _choose_method(self, requested: Method | None, checkpoint: Path | None) -> bool:
         if self.args.world_size == 1:
@@ -264,10 +207,11 @@ class AdapterTrainer(Trainer):
         """Leave the ranks without rows out of the mean loss."""
         if "loss" in logs:
             had_rows, self._had_rows = gather_object(self._had_rows), []
-            if any(had_rows):
-                logs["loss"] *= len(had_rows) / sum(had_rows)
-            elif had_rows:
+            has_waited = self.args.world_size == 1 and self.sync and self.sync.stands_by  # so its loss is out of date
+            if has_waited or (had_rows and not any(had_rows)):
                 del logs["loss"]
+            elif had_rows:
+                logs["loss"] *= len(had_rows) / sum(had_rows)
         super().log(logs, *args, **kwargs)
 
     def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:

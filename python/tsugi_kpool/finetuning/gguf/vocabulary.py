@@ -10,6 +10,7 @@ import re
 from gguf import TokenType
 from transformers import PreTrainedTokenizerBase
 
+from ...data.tokens import any_of
 from ..prompts import SAMPLES, adds_bos, render
 from .families import UnsupportedError
 from .pre_tokenizers import SENTENCEPIECE, pre_tokenizer_name
@@ -115,10 +116,9 @@ class Vocabulary:
         """Return the tokens that llama.cpp gives."""
         backend = self._tokenizer.backend_tokenizer
         whole = [token for token in self._added if token in text and self.types[self._ids[token]] != TokenType.NORMAL]
-        pattern = "|".join(map(re.escape, sorted(whole, key=len, reverse=True))) or "(?!)"
 
         ids, strips = [], False
-        for part in re.split(f"({pattern})", text):
+        for part in re.split(f"({any_of(whole).pattern})", text):
             if part in whole:
                 ids.append(self._ids[part])
                 strips = self.name is not None and part not in _STRIPPING_NEEDS[:-1]

@@ -137,11 +137,8 @@ class LeaseDivision(Division[CoordinatorSync]):
             self._request = client.send({"dataset": self.plan.dataset, "wants": self._own.size + self._wanted()})
 
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
-        self._own, self._last_step, self._steps = (
-            self._unreported() | rows,
-            (samples, tokens),
-            self._steps + bool(samples),
-        )
+        self._own, self._last_step = self._unreported() | rows, (samples, tokens)
+        self._steps += bool(samples)
 
     def _lease(self) -> RowSet:
         return RowSet(self.engine.ledger.workers.get(self.engine.client.id, WorkerRecord()).lease)
