@@ -87,7 +87,10 @@ class LeaseDivision(Division[CoordinatorSync]):
             return self._sizer.size
         if self.stands_by:
             return 0.0
-        rates, planned = [self._throughput, *(w.throughput for w in self.peers)], self.plan.batch_size
+        rates = [self._throughput, *(w.throughput for w in self.peers)]
+        planned: float = self.plan.batch_size
+        if len(rates) > 1:  # their batches continue into the next epoch, whereas one worker ends it with a short one
+            planned = self.plan.rows / self.plan.epoch_steps
         usual = statistics.fmean([rate for rate in rates if rate] or [1.0])  # for those that are not yet known
         share = planned * (rates[0] or usual) / sum(rate or usual for rate in rates)
         smallest = max(self.growth.least_share, self._throughput * self.engine.sweep_s / _SWEEP_STEPS)

@@ -46,8 +46,6 @@ from .notices import SLOW, Notices
 _LEAVE_S = 10.0
 #: A worker that sends this many messages after another one has ended is not about to end too.
 _LAST_MESSAGES = 8
-#: Up to this many workers that divide a batch stay close enough with one sync in each step.
-_CLOSE_WORKERS = 4
 
 
 @dataclass
@@ -227,7 +225,7 @@ class CoordinatorSync(LocalSGD):
         if not (self.divides_batch and self.activity.step_s):
             return 0.0
         steps = math.ceil(self.client.round_trip_s / self.activity.step_s)
-        per_step = min(max(len(self.ledger.active()) / _CLOSE_WORKERS, 1.0), self._capacity)
+        per_step = min(len(self.ledger.active()), self._capacity)
         return steps * per_step if per_step >= 1 else 0.0
 
     def _start_sync(self, step: int, fragments: Sequence[Fragment], encoding: str, is_flush: bool = False) -> None:
