@@ -130,7 +130,7 @@ def test_ranks_that_cannot_help_stand_by(llama):
     options = "--goal memorize --max-steps 20 --lr 1e-2".split()
     run(1, llama, "alone", *options, patch="unrelated.is_pretrained = lambda _: False")
     output = run(3, llama, "ranks", "--sync-method", "local-sgd", *options, patch=slower)
-    assert "1 rank will stand by, because local SGD memorizes fewer rows on more than 2" in " ".join(output.split())
+    assert "1 rank will stand by, because more than 2 would memorize fewer" in " ".join(output.split())
 
     alone, ranks = results("alone"), results("ranks")
     assert ranks["steps"] == 20 and ranks["tokens"] < 0.1 * alone["tokens"]
@@ -150,7 +150,7 @@ def test_rank_of_a_job_stands_by_at_a_coordinator(llama):
         options = "--goal", "memorize", "--max-steps", "60", "--coordinator", f"127.0.0.1:{server.port}#{key.hex()}"
         run(3, llama, "out", *options)
         steps = sorted(worker.steps for worker in open_run(options[-1]).status().workers)
-    assert results("out")["steps"] == 60 and 3 * steps[0] < steps[1]
+    assert results("out")["steps"] == 60 and steps[2] > 30 and sum(steps) < 70
 
 
 def test_run_of_local_sgd_continues_as_it_began(llama):

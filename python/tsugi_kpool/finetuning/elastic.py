@@ -27,6 +27,9 @@ from .folder import note_run, noted_run
 #: Within these limits, local SGD gives the model of one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
 TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=2)
+#: The workers of a coordinator are some steps apart in the order of the rows. If an epoch has no more steps than this,
+#: they would repeat some facts and neglect others, so one worker memorizes alone.
+_SHORT_EPOCH = 16
 
 
 class Complete(Exception):
@@ -70,7 +73,7 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
-        self._limits = _limits(config)
+        self._limits, self._memorizes = _limits(config), config.goal == "memorize"
         self._names: list[str] = []  # of the other workers
         self._standing_by = 0  # as last announced
         #: Returns whether the user has asked this process to stop.
@@ -119,8 +122,10 @@ class Synchronized(SyncCallback):
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
-        if self._division is not None and self.global_batch:
-            self._division.growth.restrict(self._limits)
+        if (division := self._division) is not None and self.global_batch:
+            if self._memorizes and self.worker is not None and division.plan.epoch_steps <= _SHORT_EPOCH:
+                self._limits = self._limits._replace(workers=1)
+            division.growth.restrict(self._limits)
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
@@ -165,8 +170,8 @@ class Synchronized(SyncCallback):
         self._standing_by, useful = count, division.growth.useful_workers
         if not count:
             self._console.say("workers", "this worker trains again")
-        elif useful == self._limits.workers:
-            self._console.say("workers", f"{subject}, because local SGD memorizes fewer rows on more than {useful}")
+        elif self._memorizes:
+            self._console.say("workers", f"{subject}, because more than {useful} would memorize fewer of these rows")
         else:
             reason = f"more than {useful} would give a worse model at this batch size"
             self._console.say("workers", f"{subject}, because {reason}. A larger --global-batch-size uses more")
