@@ -56,3 +56,19 @@ def test_batch_has_the_loss_and_gradients_of_separate_examples(model_type, max_t
         expected += losses[trained[1:]].sum() / sum(example.trained.sum() for example in examples)
     torch.testing.assert_close(loss, expected)
     torch.testing.assert_close(gradients, torch.autograd.grad(expected, trained_parameters), atol=1e-4, rtol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("lengths", "max_tokens", "expected"),
+    [
+        ([20, 16, 12, 10], 1000, [[20, 16, 12, 10]]),
+        ([60, 50, 12, 10, 10, 10], 1000, [[60, 50], [12, 10, 10, 10]]),
+        ([60, 50, 12, 10, 10, 10], 36, [[60], [50], [12, 10, 10], [10]]),
+    ],
+)
+def test_padded_rows_get_another_pass_only_where_that_saves_work(lengths, max_tokens, expected):
+    model, shapes = tiny_model("llama", attn_implementation="eager", max_position_embeddings=64), []
+    model.register_forward_pre_hook(lambda _, __, inputs: shapes.append(inputs["attention_mask"]), with_kwargs=True)
+    examples = [Tokens(np.full(length, 7), np.arange(length) > 0) for length in reversed(lengths)]
+    list(batches.Collator(model, max_tokens).losses(examples))
+    assert [mask.sum(1).tolist() for mask in shapes] == expected

@@ -13,6 +13,11 @@ from ..backend.rewrites.decoder import can_pack, find_decoders
 from ..backend.rewrites.layout import upload
 from ..data.tokens import Tokens
 
+#: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
+_PASS_TOKENS = 100
+#: The most positions of a pass for each real token.
+_MAX_PADDED = 3
+
 
 class Collator:
     """Runs a model on examples, in forward passes of at most ``max_tokens`` tokens, or of one example."""
@@ -48,13 +53,18 @@ class Collator:
         return total, [likeliest[id(example)].numpy() for example in examples]
 
     def _groups(self, examples: Sequence[Tokens]) -> Iterator[list[Tokens]]:
+        ordered = sorted(examples, key=lambda example: -len(example.ids))
+        for part in [ordered] if self.packs else _split_by_length(ordered):
+            yield from self._split_by_size(part)
+
+    def _split_by_size(self, ordered: list[Tokens]) -> Iterator[list[Tokens]]:
         group: list[Tokens] = []
-        for example in sorted(examples, key=lambda example: -len(example.ids)):
+        for example in ordered:
             lengths = [len(each.ids) for each in (*group, example)]
             real, padded = sum(lengths), len(lengths) * lengths[0]
-            size, max_padding = (real, 3.0) if self.packs else (padded, 1.2)
+            size = real if self.packs else padded
             is_mixed = lengths[-1] <= self._short < lengths[0]
-            if group and (size > self.max_tokens or padded > max_padding * real or is_mixed):
+            if group and (size > self.max_tokens or padded > _MAX_PADDED * real or is_mixed):
                 yield group
                 group = []
             group.append(example)
@@ -71,6 +81,18 @@ class Collator:
         if not self.packs or refuse_head(self._base, inputs):  # otherwise the batch is read on the host first
             inputs = {name: upload(value, self.model.device) for name, value in inputs.items()}
         return inputs | {"use_cache": False}
+
+
+def _split_by_length(ordered: list[Tokens]) -> Iterator[list[Tokens]]:
+    """Split examples of descending length wherever that saves more padding than another pass costs."""
+    lengths = np.array([len(example.ids) for example in ordered])
+    saved = (lengths[0] - lengths) * np.arange(len(ordered), 0, -1)
+    cut = int(saved.argmax())
+    if saved[cut] <= _PASS_TOKENS:
+        yield ordered
+    else:
+        yield from _split_by_length(ordered[:cut])
+        yield from _split_by_length(ordered[cut:])
 
 
 def count_trained(examples: Sequence[Tokens]) -> int:
