@@ -1,8 +1,8 @@
 """What 4 and 8 workers of ``tsugi-kpool train`` learn with local SGD, against one process.
 
-The workers are processes: ranks with ``--sync-method local-sgd``, or workers at a coordinator. "facts" counts the
-reproduced answers of a table of 30, and "chat" is the fall of the held-out loss in one epoch of 400 chat rows. Without
-``--model``, they train a Llama of 2 layers with random weights.
+The workers are processes: ranks with ``--sync-method local-sgd``, or workers at a coordinator. "facts" and
+"more-facts" count the reproduced answers of a table of 30 and of 136, and "chat" is the fall of the held-out loss in
+one epoch of 400 chat rows. Without ``--model``, they train a Llama of 2 layers with random weights.
 """
 
 import argparse
@@ -11,6 +11,7 @@ import json
 import random
 import secrets
 import statistics
+import string
 import tempfile
 from pathlib import Path
 
@@ -23,7 +24,10 @@ from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from tsugi_kpool.runlog.server import Server
 
-FACTS, CHAT_ROWS = 30, 400
+#: The rows of each table. An epoch of the larger one is long enough for 2 workers at a coordinator.
+FACTS = {"facts": 30, "more-facts": 136}
+CHAT_ROWS = 400
+TASKS = [*FACTS, "chat"]
 GROUPS = ["4 ranks", "8 ranks", "4 workers", "8 workers"]
 
 
@@ -35,9 +39,9 @@ def write_model(folder: Path) -> None:
     byte_tokenizer().save_pretrained(folder)
 
 
-def write_facts(path: Path) -> None:
-    draw = random.Random(0)
-    keys = draw.sample("ABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789", FACTS)
+def write_facts(path: Path, count: int) -> None:
+    draw, letters = random.Random(0), string.ascii_uppercase + string.digits
+    keys = draw.sample(letters if count <= len(letters) else [a + b for a in letters for b in letters], count)
     rows = ({"question": f"{key}?", "answer": "".join(draw.choices("abcdefghijklmnop", k=3))} for key in keys)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
 
@@ -61,17 +65,15 @@ def train(group: str, arguments: list[str | Path], out: Path) -> None:
 
 
 def run(folder: Path, model: str, task: str, group: str, seed: int) -> dict[str, float]:
-    arguments: list[str | Path] = [model or folder / "model", "--seed", str(seed), "--use-cpu"]
-    if task == "facts":
-        arguments.insert(1, folder / "facts.jsonl")
-    else:
-        arguments[1:1] = folder / "data", "--eval-data", folder / "held-out.jsonl", "--epochs", "1"
-        arguments += ["--goal", "generalize"]
+    data: list[str | Path] = [folder / f"{task}.jsonl"]
+    if task == "chat":
+        data = [folder / "data", "--eval-data", folder / "held-out.jsonl", "--epochs", "1", "--goal", "generalize"]
+    arguments = [model or folder / "model", *data, "--seed", str(seed), "--use-cpu"]
 
     out = folder / f"{task}-{group.replace(' ', '-')}-{seed}"
     train(group, arguments, out)
     results = json.loads((out / "train_results.json").read_text(encoding="utf-8"))
-    if task == "facts":
+    if task in FACTS:
         return {"score": results["reproduced"]}
     before, *_, after = results["held_out_loss"].values()
     return {"score": before - after, "loss": after}
@@ -80,7 +82,7 @@ def run(folder: Path, model: str, task: str, group: str, seed: int) -> dict[str,
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches workers", description=__doc__)
     parser.add_argument("--model", default="")
-    parser.add_argument("--tasks", nargs="+", default=["facts", "chat"], choices=["facts", "chat"])
+    parser.add_argument("--tasks", nargs="+", default=TASKS, choices=TASKS)
     parser.add_argument("--groups", nargs="+", default=GROUPS, choices=GROUPS, metavar="GROUP")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
@@ -92,7 +94,8 @@ def main(arguments: list[str] | None = None) -> None:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         write_model(folder / "model")
-        write_facts(folder / "facts.jsonl")
+        for task, count in FACTS.items():
+            write_facts(folder / f"{task}.jsonl", count)
         write_rows(folder, CHAT_ROWS, False)
         jobs = [(*cell, seed) for seed in options.seeds for cell in cells]
         rows = measure.run_missing(options.json, jobs, lambda *job: run(folder, *job))
