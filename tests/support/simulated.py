@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from tsugi_kpool.runlog.clock import Clock
+from tsugi_kpool.runlog.objects import Objects
+from tsugi_kpool.runlog.reader import Run
 from tsugi_kpool.runlog.service import AggregationService
 from tsugi_kpool.runlog.store import Buffer, Store, check_size
 
@@ -238,3 +240,8 @@ class MemoryStore(Store):
         self._transfer()
         self._world.objects.pop(name, None)
         self._transfer()
+
+
+def status(world):
+    """Return the status of the run, as a reader sees it."""
+    return Run(Objects(MemoryStore(world.main), KEY, world.main, print, retries=False)).status()

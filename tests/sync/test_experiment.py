@@ -6,17 +6,16 @@ import pytest
 import torch
 
 from support.elastic_actions import run_schedule
-from support.simulated import KEY, MemoryStore
+from support.simulated import MemoryStore, status
 from support.simulated_trainers import Worker, rows, run
 from support.sines import trained
 from tsugi_kpool import SyncCallback, SyncConfig
 from tsugi_kpool.runlog.client import Client
-from tsugi_kpool.runlog.objects import MAGIC, Objects
-from tsugi_kpool.runlog.reader import Run
+from tsugi_kpool.runlog.objects import MAGIC
 
 pytestmark = pytest.mark.long("Trainer runs of several workers")
 
-LEASING = {"rows", "wants"}
+LEASING = {"rows", "wants", "chain"}
 SAVING = dict(save_strategy="steps", save_steps=10)
 
 
@@ -30,10 +29,6 @@ def bound(folder, data=None, overwrite=False, **settings):
         return SyncCallback(global_batch=True, overwrite=overwrite)
 
     return Worker(folder, data, sync=sync, **dict(max_steps=30) | settings)
-
-
-def status(world):
-    return Run(Objects(MemoryStore(world.main), KEY, world.main, print, retries=False)).status()
 
 
 @pytest.mark.sample(2)

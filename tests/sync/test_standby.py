@@ -6,19 +6,16 @@ from unittest import mock
 import pytest
 
 from support.elastic_actions import simulated
-from support.simulated import KEY, MemoryStore
+from support.simulated import status
 from tsugi_kpool.finetuning import elastic
 from tsugi_kpool.finetuning.console import Console
 from tsugi_kpool.runlog import aggregator
-from tsugi_kpool.runlog.objects import Objects
-from tsugi_kpool.runlog.reader import Run
 
 pytestmark = pytest.mark.long("Trainer runs of several workers")
 
 
 def states(world):
-    run = Run(Objects(MemoryStore(world.main), KEY, world.main, print, retries=False))
-    return sorted(worker.state for worker in run.status().workers)
+    return sorted(worker.state for worker in status(world).workers)
 
 
 def start(schedule, count, steps):
@@ -94,9 +91,11 @@ def test_long_run_grows_its_batch_and_reports_the_steps_that_it_took(monkeypatch
         launches = start(schedule, 8, 200)
         finish(schedule)
 
+    most = max(len(each.sizes) for each in launches)
     for each in launches:
         assert statistics.median(each.sizes) == 2
-        assert each.result.planned_steps == 200 and each.result.steps == pytest.approx(len(each.sizes), rel=0.25)
+        assert each.result.planned_steps == 200
+        assert most <= each.result.steps <= 1.05 * most
 
 
 @pytest.mark.exhaustive

@@ -53,9 +53,13 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
     return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
 
 
-def _limits(config: FinetuneConfig) -> Limits:
-    limits = TO_MEMORIZE if config.goal == "memorize" else TO_GENERALIZE
-    return limits._replace(steps=math.inf) if config.global_batch_size or config.max_steps else limits
+def _limits(config: FinetuneConfig, division: Division) -> Limits:
+    if config.goal != "memorize":
+        is_fixed = config.global_batch_size or config.max_steps
+        return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
+    if isinstance(division, LeaseDivision) and division.plan.epoch_steps <= _SHORT_EPOCH:
+        return TO_MEMORIZE._replace(workers=1)
+    return TO_MEMORIZE
 
 
 class Synchronized(SyncCallback):
@@ -73,9 +77,9 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
-        self._limits, self._memorizes = _limits(config), config.goal == "memorize"
+        self._options = config
         self._names: list[str] = []  # of the other workers
-        self._standing_by = 0  # as last announced
+        self._announced = 0  # the processes of this job that stood by at the last message
         #: Returns whether the user has asked this process to stop.
         self.must_stop: Callable[[], bool] = lambda: False
         #: Returns the seconds of a step on this many rows, without taking it, or 0 if they are unknown.
@@ -94,8 +98,10 @@ class Synchronized(SyncCallback):
         """The number of processes that train now."""
         if (worker := self.worker) is not None:
             peers = [] if worker.client.is_unreachable else worker.peers
-            return sum(not peer.stands_by for peer in peers) + (not self._standing_by)
-        return 1 if self.pool is None else self.pool.world_size - self._standing_by
+            return sum(not peer.stands_by for peer in peers) + (not self.stands_by)
+        if isinstance(division := self._division, RankDivision):
+            return len(division.training_ranks)
+        return 1 if self.pool is None else self.pool.world_size
 
     @property
     def stands_by(self) -> bool:
@@ -123,9 +129,7 @@ class Synchronized(SyncCallback):
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
         if (division := self._division) is not None and self.global_batch:
-            if self._memorizes and self.worker is not None and division.plan.epoch_steps <= _SHORT_EPOCH:
-                self._limits = self._limits._replace(workers=1)
-            division.growth.restrict(self._limits)
+            division.growth.restrict(_limits(self._options, division))
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
@@ -164,13 +168,13 @@ class Synchronized(SyncCallback):
             subject = f"{counted(count, 'rank')} will stand by"
         else:
             count, subject = int(division.stands_by), "this worker stands by until another one leaves"
-        if count == self._standing_by:
+        if count == self._announced:
             return
 
-        self._standing_by, useful = count, division.growth.useful_workers
+        self._announced, useful = count, division.growth.useful_workers
         if not count:
             self._console.say("workers", "this worker trains again")
-        elif self._memorizes:
+        elif self._options.goal == "memorize":
             self._console.say("workers", f"{subject}, because more than {useful} would memorize fewer of these rows")
         else:
             reason = f"more than {useful} would give a worse model at this batch size"

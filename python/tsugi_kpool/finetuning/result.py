@@ -15,7 +15,7 @@ class FinetuneResult:
     out: Path
     #: The config with the goal, learning rate, epochs and held-out share that were chosen.
     config: FinetuneConfig
-    #: The optimizer steps that were taken. If a batch has grown at a coordinator, the number is an estimate.
+    #: The optimizer steps that were taken. Steps that several workers take at the same time count once.
     steps: int
     #: The training loss and the held-out loss per trained token, by planned step.
     loss: dict[int, float] = field(default_factory=dict)

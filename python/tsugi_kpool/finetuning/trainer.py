@@ -169,7 +169,8 @@ class AdapterTrainer(Trainer):
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
-        self._had_rows.append(bool(inputs["indexes"]))
+        if self.sync is not None:
+            self._had_rows.append(bool(inputs["indexes"]))
         if not inputs["indexes"]:
             return self._skip_step()
 
@@ -204,15 +205,18 @@ class AdapterTrainer(Trainer):
         return torch.zeros((), device=self.args.device)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """Leave the ranks without rows out of the mean loss."""
-        if "loss" in logs:
-            had_rows, self._had_rows = gather_object(self._had_rows), []
-            has_waited = self.args.world_size == 1 and self.sync and self.sync.stands_by  # so its loss is out of date
-            if has_waited or (had_rows and not any(had_rows)):
-                del logs["loss"]
-            elif had_rows:
-                logs["loss"] *= len(had_rows) / sum(had_rows)
+        if "loss" in logs and self.sync is not None:
+            self._correct_loss(logs, self.sync)
         super().log(logs, *args, **kwargs)
+
+    def _correct_loss(self, logs: dict[str, float], sync: Synchronized) -> None:
+        """Leave the steps without rows out of the mean loss. All ranks must call it."""
+        had_rows, self._had_rows = gather_object(self._had_rows), []
+        is_outdated = self.args.world_size == 1 and sync.stands_by  # it has waited since that step
+        if is_outdated or (had_rows and not any(had_rows)):
+            del logs["loss"]
+        elif had_rows:
+            logs["loss"] *= len(had_rows) / sum(had_rows)
 
     def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:
         """Compute the gradient of the weighted loss and return that loss, or None if a smaller plan should be tried."""

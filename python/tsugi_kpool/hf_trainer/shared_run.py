@@ -62,7 +62,8 @@ def progress_of(state: TrainerState, plan: Experiment, run_id: str | None = None
     stored, step = state.stateful_callbacks.get(_PROGRESS, {}), run_step_of(state)
     rows = RowSet(stored["rows"]) if "rows" in stored else RowSet.below(plan.rows_at(step))
     run_id = stored.get("run") or run_id or UNKNOWN_RUN
-    return Ledger(run_id, steps=step, samples=rows.size, trained={plan.dataset: rows})
+    chain = step - skipped_steps_of(state)
+    return Ledger(run_id, steps=step, samples=rows.size, trained={plan.dataset: rows}, chain=chain)
 
 
 class SharedRun:
@@ -79,6 +80,7 @@ class SharedRun:
     ):
         self.plan, self._sync, self._args, self._scheduler = plan, sync, args, objects["lr_scheduler"]
         self._first_step = self._own_step = state.global_step
+        self._is_global = sizing == "global"
         self.division: Division[Any] | None = None
         self._share: DataShare | None = None
         loader, batches, start = objects["train_dataloader"], args.gradient_accumulation_steps, progress_of(state, plan)
@@ -101,7 +103,7 @@ class SharedRun:
             warn_user("SyncCallback: balance_batches=True has no effect on an iterable dataset or a custom sampler")
         #: The progress of the run, from 0 to ``plan.steps``. It is the same on all ranks of a job.
         self.step = self._agreed(start.steps)
-        self._skipped = skipped_steps_of(state)
+        self._start = start
         self._scheduled = max(state.global_step, getattr(self._scheduler, "last_epoch", 0))
         self._epoch, self._micro_batches = self.step // plan.epoch_steps, 0
         self._tokens: int | Tensor = 0  # that are trained
@@ -158,9 +160,7 @@ class SharedRun:
         args, plan, self._own_step = self._args, self.plan, state.global_step
         if isinstance(self.division, LeaseDivision) and plan.counts_rows:
             self.division.wait_for_others(plan.end, self._sync.flush)
-        expected, self.step = self.step + 1, self._agreed(self.step + 1)
-        if self._counts_every_step():
-            self._skipped += self.step - expected
+        self.step = self._agreed(self.step + 1)
         if not plan.is_binding and state.global_step >= plan.steps:  # Trainer's loop allows no further step
             self.step = plan.steps
         if plan.counts_rows:
@@ -176,12 +176,6 @@ class SharedRun:
             control.should_evaluate |= args.eval_strategy == "steps" and args.eval_delay <= self.step
             control.should_save |= args.save_strategy == "steps"
         return True
-
-    def _counts_every_step(self) -> bool:
-        """Return whether this worker's steps are the run's. In an elastic run, that matters once the batch has grown."""
-        if isinstance(division := self.division, LeaseDivision):
-            return division.growth.is_grown and not (division.is_slow or division.stands_by)
-        return division is not None
 
     def stand_by(self, review: Callable[[], None], must_stop: Callable[[], bool]) -> None:
         """Wait for as long as an elastic run needs no rank of this job. All ranks must call it, between two steps.
@@ -209,7 +203,18 @@ class SharedRun:
         """Note in ``state`` what the weights are trained on, for a checkpoint."""
         worker, rows = self._sync.worker, None if self.division is None else self.division.trained
         step = self._agreed(self.step) if self._args.world_size == 1 else self.step  # a flush may have brought news
-        record_progress(state, step, None if worker is None else worker.ledger.id, rows, self._skipped)
+        record_progress(state, step, None if worker is None else worker.ledger.id, rows, self._skipped(step))
+
+    def _skipped(self, step: int) -> int:
+        """Return how many of the run's first ``step`` steps were not taken, because its batch has grown."""
+        division, start = self.division, self._start
+        if isinstance(division, RankDivision):
+            taken = start.taken_steps + self._own_step - self._first_step
+        elif isinstance(division, LeaseDivision) and self._is_global and division.growth.limit > 1:
+            taken = division.taken_steps
+        else:  # every step has the planned batch, however its workers overlap
+            taken = start.taken_steps + step - start.steps
+        return max(step - taken, 0)
 
     def _progress(self, own: int) -> int:
         """Return the run's step as this worker sees it. It is at least ``own``, unless the rows tell it exactly."""

@@ -222,6 +222,8 @@ def _with_progress(before: Ledger, heads: Sequence[Head], plan: Experiment | Non
     steps = max([before.steps, *(head.get("run_step", 0) for head in heads)])
     ledger = before._replace(steps=steps, samples=samples, samples_by_dataset=by_dataset)
     ledger = ledger._replace(status="training" if heads else before.status)
+    if chains := [head["chain"] for head in heads if "chain" in head]:
+        ledger = ledger._replace(chain=max(before.taken_steps, *chains))
     if plan is not None:  # workers finish the step that they are in, which may go beyond the plan
         ledger = ledger._replace(steps=max(min(plan.progress(ledger)[0], plan.steps), before.steps))
     if any(head["status"] == "finished" for head in heads):

@@ -77,6 +77,13 @@ class Ledger(NamedTuple):
     status: str = "training"
     workers: Mapping[str, WorkerRecord] = {}
     trained: Mapping[str, Sequence[Sequence[int]]] = {}  # the rows of each dataset
+    #: The longest chain of optimizer steps behind the weights, by any workers. Earlier releases did not count it.
+    chain: int | None = None
+
+    @property
+    def taken_steps(self) -> int:
+        """The optimizer steps behind the weights. They are fewer than ``steps`` if the batch has grown."""
+        return self.steps if self.chain is None else self.chain
 
     def to_json(self, workers: Iterable[str] | None = None) -> dict[str, Any]:
         """Return all fields, or only the given workers and the fields that can change."""

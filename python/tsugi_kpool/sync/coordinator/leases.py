@@ -11,6 +11,7 @@ from collections.abc import Callable
 from ...comm.errors import SyncError
 from ...runlog.experiment import Experiment
 from ...runlog.ledger import WorkerRecord
+from ...runlog.objects import Head
 from ...runlog.rows import ENDLESS, RowSet
 from ..batch_sizer import BatchSizer, Pace
 from ..division import Division
@@ -41,9 +42,10 @@ class LeaseDivision(Division[CoordinatorSync]):
         engine.divides_batch = sizing == "global"
         self._own, self._epoch = trained, engine.view_epoch  # trained rows that the ledger may lack
         self._last_step, self._steps = (0, 0.0), 0  # its samples and tokens
+        self._chain = 0  # the steps behind this worker's weights, some of which the ledger may lack
         self._may_stand_by = True
         engine.notices.told |= {"data", "slow"} if sizing == "global" else {"data"}  # the user cannot change these
-        engine.dataset, engine.report = plan.dataset, lambda: {"rows": self._unreported(), "wants": self._wanted()}
+        engine.dataset, engine.report = plan.dataset, self._report
         self._request = engine.client.send({"dataset": plan.dataset} | engine.report())
         view = engine.client.poll(self._request, 10.0)
         if view.committed >= self._request and not engine.client.has_result and not view.state.ledger.trained:
@@ -53,11 +55,24 @@ class LeaseDivision(Division[CoordinatorSync]):
     def trained(self) -> RowSet:
         return self.engine.ledger.trained_rows(self.plan.dataset) | self._unreported()
 
+    @property
+    def taken_steps(self) -> int:
+        """The longest chain of optimizer steps behind the weights, by any workers."""
+        self._follow_run()
+        return max(self._chain, self.engine.ledger.taken_steps)
+
+    def _report(self) -> Head:
+        return {"rows": self._unreported(), "wants": self._wanted(), "chain": self._chain}
+
     def _unreported(self) -> RowSet:
-        if self._epoch != self.engine.view_epoch:  # the weights were replaced by those of another run
-            self._own, self._epoch = RowSet(), self.engine.view_epoch
+        self._follow_run()
         self._own -= RowSet(self.engine.ledger.trained.get(self.plan.dataset, ()))
         return self._own
+
+    def _follow_run(self) -> None:
+        """Forget this worker's progress if the weights were replaced by those of another run."""
+        if self._epoch != self.engine.view_epoch:
+            self._own, self._chain, self._epoch = RowSet(), 0, self.engine.view_epoch
 
     @property
     def peers(self) -> list[WorkerRecord]:
@@ -123,6 +138,7 @@ class LeaseDivision(Division[CoordinatorSync]):
 
     def begin_step(self) -> None:
         activity, peers, client = self.engine.activity, self.peers, self.engine.client
+        self._chain = self.taken_steps
         if self.stands_by:
             return
         if self._sizing == "balanced":
@@ -142,6 +158,7 @@ class LeaseDivision(Division[CoordinatorSync]):
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
         self._own, self._last_step = self._unreported() | rows, (samples, tokens)
         self._steps += bool(samples)
+        self._chain += bool(samples)
 
     def _lease(self) -> RowSet:
         return RowSet(self.engine.ledger.workers.get(self.engine.client.id, WorkerRecord()).lease)
