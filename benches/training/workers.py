@@ -24,7 +24,7 @@ from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from tsugi_kpool.runlog.server import Server
 
-#: The rows of each table. An epoch of the larger one is long enough for 2 workers at a coordinator.
+#: The rows of each table. The default model learns only a few rows of the larger one, which magnifies any lag.
 FACTS = {"facts": 30, "more-facts": 136}
 CHAT_ROWS = 400
 TASKS = [*FACTS, "chat"]

@@ -32,7 +32,7 @@ def finish(schedule):
 @pytest.mark.parametrize(
     ("seed", "options", "count", "useful"),
     [
-        (1, {"goal": "memorize"}, 4, 2),
+        (1, {"goal": "memorize"}, 3, 1),
         (2, {"goal": "generalize"}, 6, 4),
         (3, {"global_batch_size": 1}, 2, 1),
     ],
@@ -51,7 +51,7 @@ def test_surplus_workers_stand_by_and_get_the_result(seed, options, count, usefu
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("ending", ["kill", "interrupt"])
 def test_one_worker_replaces_one_that_leaves(ending):
-    with simulated(1, goal="memorize") as schedule:
+    with simulated(1, global_batch_size=4) as schedule:
         launches = start(schedule, 4, 120)
         schedule.world.sleep(8)
         assert states(schedule.world) == ["standby", "standby", "training", "training"]
@@ -69,7 +69,7 @@ def test_one_worker_replaces_one_that_leaves(ending):
 
 @pytest.mark.exhaustive
 def test_faster_worker_replaces_a_slow_one_which_can_be_interrupted():
-    with simulated(1, goal="memorize") as schedule:
+    with simulated(1, global_batch_size=4) as schedule:
         slow = start(schedule, 2, 200)
         schedule.world.sleep(4)
         fast = schedule.start(0, 2, row_s=0.025)
@@ -101,7 +101,7 @@ def test_long_run_grows_its_batch_and_reports_the_steps_that_it_took(monkeypatch
 @pytest.mark.exhaustive
 def test_all_train_if_the_aggregator_does_not_know_standby(monkeypatch):
     monkeypatch.setattr(aggregator, "_REPORTED", [name for name in aggregator._REPORTED if name != "stands_by"])
-    with simulated(1, goal="memorize") as schedule:
+    with simulated(1, global_batch_size=4) as schedule:
         launches = start(schedule, 3, 30)
         finish(schedule)
     assert min(len(each.sizes) for each in launches) > 20

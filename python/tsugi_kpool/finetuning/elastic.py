@@ -27,9 +27,6 @@ from .folder import note_run, noted_run
 #: Within these limits, local SGD gives the model of one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
 TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=2)
-#: The workers of a coordinator are some steps apart in the order of the rows. If an epoch has no more steps than this,
-#: they would repeat some facts and neglect others, so one worker memorizes alone.
-_SHORT_EPOCH = 16
 
 
 class Complete(Exception):
@@ -57,7 +54,8 @@ def _limits(config: FinetuneConfig, division: Division) -> Limits:
     if config.goal != "memorize":
         is_fixed = config.global_batch_size or config.max_steps
         return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
-    if isinstance(division, LeaseDivision) and division.plan.epoch_steps <= _SHORT_EPOCH:
+    if isinstance(division, LeaseDivision):
+        # Its workers are some steps apart in the order of the rows, so they would repeat some facts and neglect others.
         return TO_MEMORIZE._replace(workers=1)
     return TO_MEMORIZE
 
