@@ -62,6 +62,9 @@ fn block_sizes(sources: &[PathBuf]) {
 /// The kernels are compiled to PTX for the first architecture and assembled for each. The PTX is also embedded, for newer GPUs.
 const ARCHITECTURES: [&str; 2] = ["80", "90"];
 
+/// The kernels other than LoRA's need no tensor cores, so they are also compiled for this architecture, a T4's.
+const OLDEST: &str = "75";
+
 /// Lists extra architectures to assemble for, e.g. "100 120" for the wheel. On any other GPU, the driver JIT-compiles the PTX
 /// on first use.
 const DEVICES: &str = "TSUGI_CUDA_DEVICES";
@@ -102,34 +105,54 @@ impl Tools {
 
     /// Compiles a file of `kernels/` into a fatbin for `devices` and returns the ptxas log.
     fn compile(&self, file: &Path, devices: &[String], fatbin: &Path) -> String {
-        // Including the file through -I keeps nvcc's input independent of the checkout path.
         let folder = fatbin.with_extension("parts");
         std::fs::create_dir_all(&folder).expect("OUT_DIR is writable");
-        let source = folder.join("kernels.cu");
-        std::fs::write(&source, "").expect("OUT_DIR is writable");
-        let (architecture, ptx) = (ARCHITECTURES[0], fatbin.with_extension("ptx"));
-        let mut command = Command::new(&self.nvcc);
-        command.args(["-std=c++17", "-O3", "-ptx", "-I", "kernels", "-include"]);
-        command.arg(file.file_name().unwrap_or_default());
-        command.arg(format!("-arch=compute_{architecture}"));
-        output(command.arg(&source).arg("-o").arg(&ptx));
-        std::fs::write(&ptx, for_older_drivers(&text(&ptx))).expect("OUT_DIR is writable");
+        let ptx = |architecture: &str| fatbin.with_extension(format!("{architecture}.ptx"));
+        for architecture in ptx_architectures(file) {
+            self.write_ptx(file, architecture, &folder, &ptx(architecture));
+        }
 
         let mut pack = Command::new(&self.fatbinary);
         // CUDA 12 drivers cannot decompress the other modes.
         pack.args(["--64", "--compress-mode=speed", "--create"])
             .arg(fatbin);
+        let usual = ARCHITECTURES[0];
+        let oldest = ptx_architectures(file).contains(&OLDEST);
+        let oldest = oldest.then_some((OLDEST, OLDEST));
+        let others = devices.iter().map(|device| (device.as_str(), usual));
         let mut log = String::new();
-        for device in devices {
+        for (device, architecture) in oldest.into_iter().chain(others) {
             let code = folder.join(format!("{device}.cubin"));
             let mut command = Command::new(&self.ptxas);
             command.args(["-v", &format!("-arch=sm_{device}")]);
-            log += &output(command.arg(&ptx).arg("-o").arg(&code));
+            log += &output(command.arg(ptx(architecture)).arg("-o").arg(&code));
             pack.arg(image("elf", device, &code));
         }
-        output(pack.arg(image("ptx", architecture, &ptx)));
+        output(pack.arg(image("ptx", usual, &ptx(usual))));
         std::fs::remove_dir_all(&folder).expect("OUT_DIR is writable");
         log
+    }
+
+    fn write_ptx(&self, file: &Path, architecture: &str, scratch: &Path, ptx: &Path) {
+        // Including the file through -I keeps nvcc's input independent of the checkout path.
+        let source = scratch.join("kernels.cu");
+        std::fs::write(&source, "").expect("OUT_DIR is writable");
+        let mut command = Command::new(&self.nvcc);
+        command.args(["-std=c++17", "-O3", "-ptx", "-I", "kernels", "-include"]);
+        command.arg(file.file_name().unwrap_or_default());
+        command.arg(format!("-arch=compute_{architecture}"));
+        output(command.arg(&source).arg("-o").arg(ptx));
+        std::fs::write(ptx, for_older_drivers(&text(ptx))).expect("OUT_DIR is writable");
+    }
+}
+
+/// Returns the architectures for which a file of `kernels/` is compiled to PTX.
+fn ptx_architectures(file: &Path) -> &'static [&'static str] {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    if name.starts_with("lora_") {
+        &[ARCHITECTURES[0]]
+    } else {
+        &[OLDEST, ARCHITECTURES[0]]
     }
 }
 
@@ -177,19 +200,21 @@ fn kernels(sources: &[PathBuf]) {
                         with_headers(file, &mut BTreeSet::new())
                     );
                     let file_name = file.file_name().unwrap_or_default();
-                    let in_folder =
-                        |folder: &Path, extension| folder.join(file_name).with_extension(extension);
+                    let in_folder = |folder: &Path, extension: &str| {
+                        folder.join(file_name).with_extension(extension)
+                    };
                     let has_it = |folder: &Path| {
                         std::fs::read_to_string(in_folder(folder, "made_from"))
                             .is_ok_and(|old| old == made_from)
                     };
-                    let name = |extension| in_folder(&out, extension);
+                    let name = |extension: &str| in_folder(&out, extension);
                     if has_it(&out) {
                         continue;
                     }
                     if let Some(other) = others.iter().find(|other| has_it(other)) {
-                        for extension in ["fatbin", "log", "ptx"] {
-                            std::fs::copy(in_folder(other, extension), name(extension))
+                        let ptx = ptx_architectures(file).iter().map(|a| format!("{a}.ptx"));
+                        for extension in ptx.chain(["fatbin".into(), "log".into()]) {
+                            std::fs::copy(in_folder(other, &extension), name(&extension))
                                 .expect("what is compiled can be copied");
                         }
                     } else {
@@ -212,7 +237,10 @@ fn kernels(sources: &[PathBuf]) {
             name.with_extension("fatbin"),
             Vec::from_iter(kernels)
         );
-        let _ = writeln!(ptx, "    include_str!({:?}),", name.with_extension("ptx"));
+        for architecture in ptx_architectures(file) {
+            let path = name.with_extension(format!("{architecture}.ptx"));
+            let _ = writeln!(ptx, "    ({architecture}, include_str!({path:?})),");
+        }
     }
     let names: Vec<String> = devices
         .iter()
@@ -224,13 +252,13 @@ fn kernels(sources: &[PathBuf]) {
     let written = format!(
         "/// SASS and PTX of the kernels, a fatbin for each file, and their names.\n\
          pub static FATBINS: &[(&Aligned<[u8]>, &[&str])] = &[\n{fatbins}];\n\
-         /// The PTX alone, for the tests that run it on a CPU.\n\
+         /// The PTX of each file and architecture, for the tests that run it on a CPU.\n\
          #[cfg(feature = \"executor\")]\n\
-         pub static PTX: &[&str] = &[\n{ptx}];\n\
+         pub static PTX: &[(u32, &str)] = &[\n{ptx}];\n\
          /// (kernel, architecture, registers, bytes spilled, bytes of static shared memory)\n\
          pub const RESOURCES: &[(&str, &str, u32, u32, u32)] = &[\n{table}];\n\
          /// What the fatbins hold, in words.\n\
-         pub const ARCHITECTURES: &str = \"{}, and PTX for compute_{}, made by CUDA {made_by}\";\n\
+         pub const ARCHITECTURES: &str = \"{}, sm_{OLDEST} except for LoRA, and PTX for compute_{}, made by CUDA {made_by}\";\n\
          /// The first CUDA version, as drivers count them, whose driver loads them.\n\
          pub const OLDEST_DRIVER: i32 = {};\n",
         names.join(", "),

@@ -1,4 +1,4 @@
-// Registers the CPU-only operators of a decoder layer. They are internal, and have no autograd or fake kernels.
+// Registers the operators of a decoder layer. They are internal, and have no autograd or fake kernels.
 
 #include <tuple>
 #include <vector>
@@ -77,13 +77,25 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
-STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
-  m.impl("_attention", TORCH_BOX(&tsugi::_attention));
-  m.impl("_attention_backward", TORCH_BOX(&tsugi::_attention_backward));
-  m.impl("_rms_norm", TORCH_BOX(&tsugi::_rms_norm));
-  m.impl("_rms_norm_backward", TORCH_BOX(&tsugi::_rms_norm_backward));
+// The same wrappers serve CPU and CUDA: Rust dispatches on the tensors' device.
+template <class Library>
+static void implement_on_every_device(Library& m) {
   m.impl("_rope", TORCH_BOX(&tsugi::_rope));
   m.impl("_gated", TORCH_BOX(&tsugi::_gated));
   m.impl("_gated_backward", TORCH_BOX(&tsugi::_gated_backward));
   m.impl("_softmax_gradient", TORCH_BOX(&tsugi::_softmax_gradient));
 }
+
+STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
+  m.impl("_attention", TORCH_BOX(&tsugi::_attention));
+  m.impl("_attention_backward", TORCH_BOX(&tsugi::_attention_backward));
+  m.impl("_rms_norm", TORCH_BOX(&tsugi::_rms_norm));
+  m.impl("_rms_norm_backward", TORCH_BOX(&tsugi::_rms_norm_backward));
+  implement_on_every_device(m);
+}
+
+#ifdef TSUGI_CUDA
+STABLE_TORCH_LIBRARY_IMPL(tsugi, CUDA, m) {
+  implement_on_every_device(m);
+}
+#endif

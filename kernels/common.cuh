@@ -66,6 +66,16 @@ TSUGI_DEVICE T zero_of() {
   return Element<T>::from(typename Element<T>::Acc(0));
 }
 
+// Returns the nearest value of T. The conversion of a pair has four times the throughput of a single one.
+template <class T>
+TSUGI_DEVICE float rounded(float v) {
+  if constexpr (sizeof(T) == 2) {
+    return widen(T{static_cast<uint16_t>(pack_two(T{}, v, 0.0f))});
+  } else {
+    return v;
+  }
+}
+
 template <class T>
 TSUGI_DEVICE T smaller(T a, T b) {
   return a < b ? a : b;
@@ -138,6 +148,12 @@ TSUGI_DEVICE Eight<T> pack_eight(const A (&v)[8]) {
 template <class T>
 TSUGI_DEVICE bool aligned_rows(const T* p, long long stride) {
   return ((reinterpret_cast<uintptr_t>(p) | static_cast<uintptr_t>(stride * static_cast<long long>(sizeof(T)))) & 15) == 0;
+}
+
+// Whether all these addresses allow 16-byte accesses.
+template <class... T>
+TSUGI_DEVICE bool all_aligned(const T*... p) {
+  return ((reinterpret_cast<uintptr_t>(p) | ...) & 15) == 0;
 }
 
 // Loads p[0..8), zero-filling the elements from `valid` on.

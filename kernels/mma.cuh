@@ -19,6 +19,11 @@
 #define TSUGI_DEVICE inline
 #endif
 
+// sm_75 has no conversions to bfloat16 or of pairs, so it uses the host's code for them.
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
+#define TSUGI_CONVERTS_PAIRS
+#endif
+
 namespace tsugi {
 
 // 16-bit floats are stored as raw bits; the kernels only need the conversions below.
@@ -52,7 +57,7 @@ TSUGI_DEVICE float bits_float(uint32_t b) {
 TSUGI_DEVICE float bf16_to_f32(uint16_t b) { return bits_float(static_cast<uint32_t>(b) << 16); }
 
 TSUGI_DEVICE uint16_t f32_to_bf16(float v) {
-#ifdef __CUDACC__
+#ifdef TSUGI_CONVERTS_PAIRS
   uint16_t r;
   asm("cvt.rn.bf16.f32 %0, %1;" : "=h"(r) : "f"(v));
   return r;
@@ -65,7 +70,7 @@ TSUGI_DEVICE uint16_t f32_to_bf16(float v) {
 
 // Converts two floats, the first into the low half.
 TSUGI_DEVICE uint32_t f32_to_bf16x2(float low, float high) {
-#ifdef __CUDACC__
+#ifdef TSUGI_CONVERTS_PAIRS
   uint32_t r;
   asm("cvt.rn.bf16x2.f32 %0, %1, %2;" : "=r"(r) : "f"(high), "f"(low));
   return r;
@@ -113,12 +118,45 @@ TSUGI_DEVICE uint16_t f32_to_f16(float v) {
 }
 
 TSUGI_DEVICE uint32_t f32_to_f16x2(float low, float high) {
-#ifdef __CUDACC__
+#ifdef TSUGI_CONVERTS_PAIRS
   uint32_t r;
   asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(r) : "f"(high), "f"(low));
   return r;
 #else
   return static_cast<uint32_t>(f32_to_f16(low)) | static_cast<uint32_t>(f32_to_f16(high)) << 16;
+#endif
+}
+
+// e^x, with a relative error of about 2^-22 + 2^-24 |x|. Subnormal results become 0.
+TSUGI_DEVICE float fast_exp(float x) {
+  const float exponent = x * 1.4426950409f;
+#ifdef __CUDACC__
+  float r;
+  asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(r) : "f"(exponent));
+  return r;
+#else
+  return exponent < -126 ? 0.0f : std::exp2(exponent);
+#endif
+}
+
+// 1 / x within one unit in the last place, for a normal x.
+TSUGI_DEVICE float fast_reciprocal(float x) {
+#ifdef __CUDACC__
+  float r;
+  asm("rcp.approx.ftz.f32 %0, %1;" : "=f"(r) : "f"(x));
+  return r;
+#else
+  return 1 / x;
+#endif
+}
+
+// A product that the compiler does not fuse with an addition.
+TSUGI_DEVICE float unfused_product(float a, float b) {
+#ifdef __CUDACC__
+  return __fmul_rn(a, b);
+#else
+  const volatile float product = a * b;
+  return product;
 #endif
 }
 

@@ -11,8 +11,9 @@ use std::ffi::c_void;
 use std::sync::Arc;
 use std::time::Duration;
 use tsugi_kpool::cuda::lora::{self, Mask};
-use tsugi_kpool::cuda::{Launch, Machine, buffer, driver};
+use tsugi_kpool::cuda::{Launch, Machine, buffer, driver, gated, rope, softmax_gradient};
 use tsugi_kpool::error::{Error, Result};
+use tsugi_kpool::ops::softmax_gradient::STATISTICS;
 use tsugi_kpool::ops::{lora_expand, lora_shrink};
 use tsugi_kpool::tensor::{DenseProduct, Device, Element, Mat, MatMut, TensorMut, TensorRef};
 
@@ -24,6 +25,12 @@ const K: usize = 2;
 /// One gradient buffer slot: a rank-16 adapter on that model's q and v projections.
 const NUMEL: usize = 13_600_000;
 const WINDOW: usize = 8;
+
+/// That model's MLP, heads and vocabulary, and the rows of logits that exist at once with `logits=False`.
+const INTERMEDIATE: usize = 14336;
+const HEADS: usize = 32;
+const VOCABULARY: usize = 128_256;
+const CHUNK: usize = 512;
 
 const HERE: Device = Device::Cuda(0);
 
@@ -304,6 +311,116 @@ fn elastic_buffer(criterion: &mut Criterion, gpu: &Gpu) {
     group.finish();
 }
 
+/// Times a call that moves this many bfloat16 elements.
+fn measure(
+    criterion: &mut Criterion,
+    gpu: &Gpu,
+    name: &str,
+    elements: usize,
+    call: impl Fn() -> Result<()>,
+) {
+    let mut group = criterion.benchmark_group("device");
+    group.throughput(Throughput::Bytes(2 * elements as u64));
+    group.bench_function(name, |b| b.iter_custom(|n| gpu.time(n, &call)));
+    group.finish();
+}
+
+fn gated_activation(criterion: &mut Criterion, gpu: &Gpu) {
+    let numel = TOKENS * INTERMEDIATE;
+    let sizes = [numel as i64];
+    let host = [0, 1, 2].map(|seed| noise(numel, seed));
+    let inputs = host.each_ref().map(|values| gpu.upload(values));
+    let mut results = host.each_ref().map(|values| gpu.upload(values));
+    let inputs = inputs
+        .each_ref()
+        .map(|input| view(address(input, &gpu.stream), &sizes, &[1]));
+    let [out, gradients @ ..] = results
+        .each_mut()
+        .map(|result| view_mut(address_mut(result, &gpu.stream), &sizes, &[1]));
+
+    let forward = || gated::forward(gpu, &[inputs[0], inputs[1]], 0, &out);
+    let backward = || gated::backward(gpu, &inputs, 0, &gradients);
+    gpu.run(forward);
+    gpu.run(backward);
+    let found = results.each_ref().map(|result| gpu.download(result));
+    for at in [0, 12_345, numel - 1] {
+        let [gate, up, grad] = host.each_ref().map(|values| values[at].to_f64());
+        let sigmoid = 1.0 / (1.0 + (-gate).exp());
+        let (silu, slope) = (gate * sigmoid, sigmoid * (1.0 + gate * (1.0 - sigmoid)));
+        for (found, expected) in found
+            .iter()
+            .zip([silu * up, grad * up * slope, grad * silu])
+        {
+            close(found[at].to_f64(), expected, "_gated");
+        }
+    }
+
+    measure(criterion, gpu, "_gated bf16", 3 * numel, forward);
+    measure(criterion, gpu, "_gated_backward bf16", 5 * numel, backward);
+}
+
+fn rotation(criterion: &mut Criterion, gpu: &Gpu) {
+    const WIDTH: usize = FEATURES / HEADS;
+    let sizes = [1, HEADS, TOKENS, WIDTH].map(|size| size as i64);
+    let strides = tsugi_kpool::ops::rope::result_strides(&sizes);
+    let (angle_sizes, angle_strides) = ([1, sizes[2], sizes[3]], [0, sizes[3], 1]);
+    let host = [FEATURES, WIDTH, WIDTH].map(|width| noise(TOKENS * width, width));
+    let [x, cos, sin] = host.each_ref().map(|values| gpu.upload(values));
+    let mut result = gpu.upload(&host[0]);
+    let inputs = [
+        view(address(&x, &gpu.stream), &sizes, &strides),
+        view(address(&cos, &gpu.stream), &angle_sizes, &angle_strides),
+        view(address(&sin, &gpu.stream), &angle_sizes, &angle_strides),
+    ];
+    let out = view_mut(address_mut(&mut result, &gpu.stream), &sizes, &strides);
+
+    let run = || rope::run(gpu, &inputs, false, &out);
+    gpu.run(run);
+    let found = gpu.download(&result);
+    for at in [0, 12_345, TOKENS * FEATURES - 1] {
+        let angle = at / FEATURES * WIDTH + at % WIDTH;
+        let sign = if at % WIDTH < WIDTH / 2 { -1.0 } else { 1.0 };
+        let straight = host[0][at].to_f64() * host[1][angle].to_f64();
+        let crossed = host[0][at ^ (WIDTH / 2)].to_f64() * host[2][angle].to_f64();
+        close(found[at].to_f64(), straight + sign * crossed, "_rope");
+    }
+
+    measure(criterion, gpu, "_rope bf16", 2 * TOKENS * FEATURES, run);
+}
+
+fn cross_entropy(criterion: &mut Criterion, gpu: &Gpu) {
+    const SCALE: f64 = VOCABULARY as f64;
+    let (sizes, strides) = ([CHUNK as i64, VOCABULARY as i64], [VOCABULARY as i64, 1]);
+    let (rows, columns) = ([CHUNK as i64], [CHUNK as i64, STATISTICS as i64]);
+    let host = noise(CHUNK * VOCABULARY, 0);
+    let (logits, targets) = (gpu.upload(&host), gpu.upload(&[7i64; CHUNK]));
+    let mut gradient = gpu.upload(&host);
+    let mut statistics = gpu.upload(&[0.0f32; CHUNK * STATISTICS]);
+    let logits = view(address(&logits, &gpu.stream), &sizes, &strides);
+    let targets = view(address(&targets, &gpu.stream), &rows, &[1]);
+    let outputs = [
+        view_mut(address_mut(&mut gradient, &gpu.stream), &sizes, &strides),
+        view_mut(
+            address_mut(&mut statistics, &gpu.stream),
+            &columns,
+            &[STATISTICS as i64, 1],
+        ),
+    ];
+
+    let run = || softmax_gradient::run(gpu, &logits, &targets, SCALE, &outputs);
+    gpu.run(run);
+    let found = gpu.download(&gradient);
+    for at in [7, 12_345, CHUNK * VOCABULARY - 1] {
+        let row = &host[at / VOCABULARY * VOCABULARY..][..VOCABULARY];
+        let sum: f64 = row.iter().map(|logit| logit.to_f64().exp()).sum();
+        let expected = host[at].to_f64().exp() / sum - f64::from(at % VOCABULARY == 7);
+        close(found[at].to_f64(), SCALE * expected, "_softmax_gradient");
+    }
+
+    let elements = 3 * CHUNK * VOCABULARY; // two reads and a write
+    measure(criterion, gpu, "_softmax_gradient bf16", elements, run);
+}
+
 fn main() {
     let Some(gpu) = Gpu::new() else {
         println!("no CUDA device: skipping the kernel benchmarks");
@@ -312,5 +429,8 @@ fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     lora(&mut criterion, &gpu);
     elastic_buffer(&mut criterion, &gpu);
+    gated_activation(&mut criterion, &gpu);
+    rotation(&mut criterion, &gpu);
+    cross_entropy(&mut criterion, &gpu);
     criterion.final_summary();
 }

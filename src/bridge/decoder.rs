@@ -1,16 +1,19 @@
-//! Entry points of the CPU-only operators of a decoder layer: attention, RMSNorm, RoPE, the gated activation and the loss.
+//! Entry points of the operators of a decoder layer: RoPE, the gated activation and the loss, and on the CPU also attention
+//! and RMSNorm.
 
-use super::{Rows, addressable, guard, has_whole_rows};
+use super::{Rows, addressable, device, guard, has_whole_rows};
 use crate::cpu::attention::{backward, forward};
 use crate::cpu::rows::{RowsMut, has_contiguous_rows};
 use crate::cpu::simd::Isa;
+use crate::cuda;
 use crate::error::{Error, Result};
+use crate::ops::activations::check_first;
 use crate::ops::attention::{self, Options};
 use crate::ops::gated::{self, Gated};
 use crate::ops::rms_norm::{self, RmsNorm};
 use crate::ops::rope::{self, Rope};
 use crate::ops::softmax_gradient::{self, SoftmaxGradient};
-use crate::tensor::{DType, TensorRef};
+use crate::tensor::{DType, Device, TensorRef};
 use crate::torch::{self, Tensor, Tensors};
 use cxx::UniquePtr;
 
@@ -192,20 +195,33 @@ fn rope(x: &Tensor, cos: &Tensor, sin: &Tensor, inverse: bool) -> Result<UniqueP
     let op = rope::OP;
     guard(op, || {
         let inputs = Inputs::new(op, [x, cos, sin], has_contiguous_rows)?;
-        let rope = Rope::check(&inputs.views(op)?)?;
-        let out = torch::empty_strided(op, x, &rope.strides())?;
-        rope.run(Isa::fastest(), inverse, output(op, &out)?)?;
+        let views = inputs.views(op)?;
+        rope::angle_sizes(&views[0], &views[1])?;
+        let out = torch::empty_strided(op, x, &rope::result_strides(x.sizes()))?;
+        match device(op, x)? {
+            None => Rope::check(&views)?.run(Isa::fastest(), inverse, output(op, &out)?)?,
+            Some(device) => cuda::rope::run(&device, &views, inverse, &out.view_mut(op)?)?,
+        }
         Ok(out)
     })
+}
+
+/// Whether the gated activation reads this layout. The CUDA kernels take no strides.
+fn fits_gated(view: &TensorRef<'_>) -> bool {
+    view.is_contiguous() || view.device() == Device::Cpu && has_whole_rows(view)
 }
 
 fn gated(gate: &Tensor, up: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>> {
     let op = gated::OP;
     guard(op, || {
-        let inputs = Inputs::new(op, [gate, up], has_whole_rows)?;
-        let gated = Gated::check(op, &inputs.views(op)?, kind)?;
+        let inputs = Inputs::new(op, [gate, up], fits_gated)?;
+        let views = inputs.views(op)?;
+        check_first(op, "gate", &views[0], 1, gated::LAYOUT)?;
         let out = empty_like(op, gate)?;
-        gated.forward(Isa::fastest(), output(op, &out)?)?;
+        match device(op, gate)? {
+            None => Gated::check(op, &views, kind)?.forward(Isa::fastest(), output(op, &out)?)?,
+            Some(device) => cuda::gated::forward(&device, &views, kind, &out.view_mut(op)?)?,
+        }
         Ok(out)
     })
 }
@@ -213,12 +229,21 @@ fn gated(gate: &Tensor, up: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>> {
 fn gated_backward(grad: &Tensor, gate: &Tensor, up: &Tensor, kind: i64) -> Result<Tensors> {
     let op = gated::BACKWARD;
     guard(op, || {
-        let inputs = Inputs::new(op, [gate, up, grad], has_whole_rows)?;
-        let [gate_view, up_view, grad] = inputs.views(op)?;
-        let gated = Gated::check(op, &[gate_view, up_view], kind)?;
-        let (d_gate, d_up) = (empty_like(op, gate)?, empty_like(op, up)?);
-        let outputs = [output(op, &d_gate)?, output(op, &d_up)?];
-        gated.backward(Isa::fastest(), &grad, outputs)?;
+        let inputs = Inputs::new(op, [gate, up, grad], fits_gated)?;
+        let views = inputs.views(op)?;
+        check_first(op, "gate", &views[0], 1, gated::LAYOUT)?;
+        let (d_gate, d_up) = (empty_like(op, gate)?, empty_like(op, gate)?);
+        match device(op, gate)? {
+            None => {
+                let [gate, up, grad] = views;
+                let outputs = [output(op, &d_gate)?, output(op, &d_up)?];
+                Gated::check(op, &[gate, up], kind)?.backward(Isa::fastest(), &grad, outputs)?;
+            }
+            Some(device) => {
+                let outputs = [d_gate.view_mut(op)?, d_up.view_mut(op)?];
+                cuda::gated::backward(&device, &views, kind, &outputs)?;
+            }
+        }
         Ok(torch::list([d_gate, d_up]))
     })
 }
@@ -227,12 +252,23 @@ fn softmax_gradient(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Ten
     let op = softmax_gradient::OP;
     guard(op, || {
         let inputs = Inputs::new(op, [logits], has_contiguous_rows)?;
-        let softmax = SoftmaxGradient::check(&inputs.views(op)?[0], &targets.view(op)?)?;
-        let sizes = [targets.view(op)?.numel(), softmax_gradient::STATISTICS];
+        let ([view], targets) = (inputs.views(op)?, targets.view(op)?);
+        softmax_gradient::check_arguments(&view, &targets)?;
+        let sizes = [targets.numel(), softmax_gradient::STATISTICS];
         let statistics = torch::empty(op, &sizes.map(|n| n as i64), DType::F32, logits)?;
         let gradient = empty_like(op, logits)?;
-        let (to_gradient, to_statistics) = (output(op, &gradient)?, output(op, &statistics)?);
-        softmax.run(Isa::fastest(), scale, to_gradient, to_statistics)?;
+        match device(op, logits)? {
+            None => {
+                let softmax = SoftmaxGradient::check(&view, &targets)?;
+                let (to_gradient, to_statistics) =
+                    (output(op, &gradient)?, output(op, &statistics)?);
+                softmax.run(Isa::fastest(), scale, to_gradient, to_statistics)?;
+            }
+            Some(device) => {
+                let outputs = [gradient.view_mut(op)?, statistics.view_mut(op)?];
+                cuda::softmax_gradient::run(&device, &view, &targets, scale, &outputs)?;
+            }
+        }
         Ok(torch::list([gradient, statistics]))
     })
 }

@@ -1,4 +1,4 @@
-//! CUDA driver API wrapper: loads the fatbins once per process and launches kernels on PyTorch's stream.
+//! CUDA driver API wrapper: loads each fatbin when it is first needed, and launches kernels on PyTorch's stream.
 //!
 //! The fatbins are embedded and libcuda is loaded lazily for the first CUDA tensor, so the same binary works on hosts without
 //! a GPU or driver. PyTorch owns the contexts, streams and memory; this module only borrows them.
@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_void};
 use std::num::NonZero;
 use std::ptr::null_mut;
-use std::sync::{Mutex, OnceLock};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 mod resources {
     /// Aligns device code as the driver requires.
@@ -49,15 +49,17 @@ fn checked(op: &'static str, doing: &str, code: sys::CUresult) -> Result<()> {
 
 /// Per-device state, cached for the lifetime of the process.
 struct Ready {
+    device: sys::CUdevice,
     context: sys::CUcontext,
     processors: usize,
     shared_memory: usize,
-    functions: HashMap<&'static str, sys::CUfunction>,
+    /// The kernels that are loaded so far.
+    functions: Mutex<HashMap<&'static str, sys::CUfunction>>,
 }
 
 // SAFETY: the driver's handles may be used from any thread, and are never destroyed.
 unsafe impl Send for Ready {}
-// SAFETY: as above; the value is immutable after construction.
+// SAFETY: as above; the only mutable field has a lock.
 unsafe impl Sync for Ready {}
 
 /// Context guard: makes a device's context current until dropped, so that launches go to the tensors' device.
@@ -100,13 +102,17 @@ impl Drop for Uncaptured {
     }
 }
 
-/// Returns the device's state. The first call loads every kernel, so later calls, captured or not, load nothing.
+/// Locks a cache, which a panic cannot leave inconsistent.
+fn locked<T>(cache: &Mutex<T>) -> MutexGuard<'_, T> {
+    cache
+        .lock()
+        .unwrap_or_else(|poisoned| poisoned.into_inner())
+}
+
+/// Returns the device's state.
 fn ready(op: &'static str, device: i32) -> Result<&'static Ready> {
     static DEVICES: OnceLock<Mutex<HashMap<i32, &'static Ready>>> = OnceLock::new();
-    let devices = DEVICES.get_or_init(Mutex::default);
-    let mut devices = devices
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner());
+    let mut devices = locked(DEVICES.get_or_init(Mutex::default));
     if let Some(ready) = devices.get(&device) {
         return Ok(ready);
     }
@@ -133,7 +139,7 @@ fn ready(op: &'static str, device: i32) -> Result<&'static Ready> {
     }
     let _uncaptured = Uncaptured::new();
     // Leaked on purpose: torch keeps the primary context for as long as the process lives.
-    let ready: &'static Ready = Box::leak(Box::new(load(op, device)?));
+    let ready: &'static Ready = Box::leak(Box::new(open(op, device)?));
     devices.insert(device, ready);
     Ok(ready)
 }
@@ -160,7 +166,7 @@ fn attribute(op: &'static str, device: i32, which: sys::CUdevice_attribute) -> R
     Ok(value)
 }
 
-fn load(op: &'static str, ordinal: i32) -> Result<Ready> {
+fn open(op: &'static str, ordinal: i32) -> Result<Ready> {
     use sys::CUdevice_attribute as Attribute;
     let mut device = 0;
     // SAFETY: writes the handle.
@@ -172,54 +178,6 @@ fn load(op: &'static str, ordinal: i32) -> Result<Ready> {
     checked(op, "cuDevicePrimaryCtxRetain", unsafe {
         sys::cuDevicePrimaryCtxRetain(&mut context, device)
     })?;
-    let _current = Current::of(op, context)?;
-    let libraries = libraries(op, device)?;
-    let largest = attribute(
-        op,
-        device,
-        Attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN,
-    )?;
-    let mut functions = HashMap::new();
-    let kernels = libraries
-        .iter()
-        .zip(resources::FATBINS)
-        .flat_map(|(library, (_, names))| names.iter().map(move |name| (library.0, *name)));
-    for (library, name) in kernels {
-        let symbol = CString::new(name).map_err(|_| Error::Internal {
-            op,
-            what: format!("{name:?} is not a symbol"),
-        })?;
-        let (mut kernel, mut function) = (null_mut(), null_mut());
-        // SAFETY: `symbol` is NUL-terminated; the driver writes the handle.
-        checked(op, name, unsafe {
-            sys::cuLibraryGetKernel(&mut kernel, library, symbol.as_ptr())
-        })
-        .map_err(|found| no_code(op, device, found))?;
-        // SAFETY: a kernel of this library; its code is loaded into the current context here, not at the first launch.
-        checked(op, name, unsafe {
-            sys::cuKernelGetFunction(&mut function, kernel)
-        })
-        .map_err(|found| no_code(op, device, found))?;
-        let mut used = 0;
-        // SAFETY: writes one int for a function of the current context.
-        checked(op, name, unsafe {
-            sys::cuFuncGetAttribute(
-                &mut used,
-                sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES,
-                function,
-            )
-        })?;
-        // Dynamic shared memory above 48 KB requires this opt-in; all kernels stay below 99 KB.
-        // SAFETY: a function of the current context.
-        checked(op, name, unsafe {
-            sys::cuFuncSetAttribute(
-                function,
-                sys::CUfunction_attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES,
-                largest - used,
-            )
-        })?;
-        functions.insert(name, function);
-    }
     let processors = attribute(
         op,
         device,
@@ -231,55 +189,113 @@ fn load(op: &'static str, ordinal: i32) -> Result<Ready> {
         Attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_MULTIPROCESSOR,
     )?;
     Ok(Ready {
+        device,
         context,
         processors: processors.max(1) as usize,
         shared_memory: shared_memory.max(0) as usize,
-        functions,
+        functions: Mutex::default(),
     })
 }
 
-struct Library(sys::CUlibrary);
-// SAFETY: a handle of the driver, which any thread may use.
-unsafe impl Send for Library {}
-// SAFETY: as above.
-unsafe impl Sync for Library {}
+impl Ready {
+    /// Returns a kernel. The first call for a file of `kernels/` loads all its kernels, so a file that this device refuses
+    /// does not affect the others. The device's context must be current.
+    fn function(&self, op: &'static str, name: &str) -> Result<sys::CUfunction> {
+        let mut functions = locked(&self.functions);
+        if let Some(&function) = functions.get(name) {
+            return Ok(function);
+        }
+        let has_it = |(_, names): &(_, &[&str])| names.contains(&name);
+        let Some(file) = resources::FATBINS.iter().position(has_it) else {
+            return Err(Error::Internal {
+                op,
+                what: format!("no kernel is called {name}"),
+            });
+        };
 
-impl Drop for Library {
-    fn drop(&mut self) {
-        // SAFETY: the library is loaded and no kernel handle refers to it: libraries in use are never dropped.
-        let _ = unsafe { sys::cuLibraryUnload(self.0) };
+        let _uncaptured = Uncaptured::new();
+        let explained = |found| no_code(op, self.device, found);
+        let library = library(op, file).map_err(explained)?;
+        for &each in resources::FATBINS[file].1 {
+            functions.insert(each, self.load(op, library, each).map_err(explained)?);
+        }
+        Ok(functions[name])
+    }
+
+    /// Loads a kernel into the current context, and allows it all shared memory.
+    fn load(&self, op: &'static str, library: Library, name: &str) -> Result<sys::CUfunction> {
+        use sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN;
+        use sys::CUfunction_attribute as Attribute;
+        let symbol = CString::new(name).map_err(|_| Error::Internal {
+            op,
+            what: format!("{name:?} is not a symbol"),
+        })?;
+        let (mut kernel, mut function) = (null_mut(), null_mut());
+        // SAFETY: `symbol` is NUL-terminated; the driver writes the handle.
+        checked(op, name, unsafe {
+            sys::cuLibraryGetKernel(&mut kernel, library.0, symbol.as_ptr())
+        })?;
+        // SAFETY: a kernel of this library; its code is loaded into the current context here, not at the first launch.
+        checked(op, name, unsafe {
+            sys::cuKernelGetFunction(&mut function, kernel)
+        })?;
+
+        let mut used = 0;
+        // SAFETY: writes one int for a function of the current context.
+        checked(op, name, unsafe {
+            sys::cuFuncGetAttribute(
+                &mut used,
+                Attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES,
+                function,
+            )
+        })?;
+        // Dynamic shared memory above 48 KB requires this opt-in; all kernels stay below 99 KB.
+        let largest = attribute(
+            op,
+            self.device,
+            CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN,
+        )?;
+        // SAFETY: a function of the current context.
+        checked(op, name, unsafe {
+            sys::cuFuncSetAttribute(
+                function,
+                Attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES,
+                largest - used,
+            )
+        })?;
+        Ok(function)
     }
 }
 
-/// Loads the fatbins as CUDA libraries, shared by all devices.
-fn libraries(op: &'static str, device: i32) -> Result<&'static [Library]> {
-    static LIBRARIES: OnceLock<Vec<Library>> = OnceLock::new();
-    if let Some(libraries) = LIBRARIES.get() {
-        return Ok(libraries);
+/// A loaded fatbin. It is never unloaded.
+#[derive(Clone, Copy)]
+struct Library(sys::CUlibrary);
+// SAFETY: a handle of the driver, which any thread may use.
+unsafe impl Send for Library {}
+
+/// Returns the fatbin with this index as a CUDA library, which all devices share.
+fn library(op: &'static str, file: usize) -> Result<Library> {
+    static LIBRARIES: OnceLock<Mutex<HashMap<usize, Library>>> = OnceLock::new();
+    let mut libraries = locked(LIBRARIES.get_or_init(Mutex::default));
+    if let Some(&library) = libraries.get(&file) {
+        return Ok(library);
     }
-    let load = |code: &'static [u8]| {
-        let mut library = null_mut();
-        // SAFETY: a whole fatbin, aligned, that lives as long as the process; no options.
-        checked(op, "loading the kernels", unsafe {
-            sys::cuLibraryLoadData(
-                &mut library,
-                code.as_ptr().cast(),
-                null_mut(),
-                null_mut(),
-                0,
-                null_mut(),
-                null_mut(),
-                0,
-            )
-        })
-        .map(|()| Library(library))
-        .map_err(|found| no_code(op, device, found))
-    };
-    let loaded = resources::FATBINS
-        .iter()
-        .map(|(code, _)| load(&code.0))
-        .collect::<Result<_>>()?;
-    Ok(LIBRARIES.get_or_init(|| loaded))
+    let mut handle = null_mut();
+    // SAFETY: a whole fatbin, aligned, that lives as long as the process; no options.
+    checked(op, "loading the kernels", unsafe {
+        sys::cuLibraryLoadData(
+            &mut handle,
+            resources::FATBINS[file].0.0.as_ptr().cast(),
+            null_mut(),
+            null_mut(),
+            0,
+            null_mut(),
+            null_mut(),
+            0,
+        )
+    })?;
+    libraries.insert(file, Library(handle));
+    Ok(Library(handle))
 }
 
 /// Adds the device's and the build's architectures to a load error, since a mismatch is the likely cause.
@@ -303,9 +319,9 @@ fn no_code(op: &'static str, device: i32, found: Error) -> Error {
     }
 }
 
-/// The files of `kernels/` as PTX.
+/// The files of `kernels/` as PTX, with the architecture of each.
 #[cfg(feature = "executor")]
-pub fn ptx() -> &'static [&'static str] {
+pub fn ptx() -> &'static [(u32, &'static str)] {
     resources::PTX
 }
 
@@ -344,13 +360,8 @@ pub unsafe fn launch(
     launch: &Launch<'_>,
 ) -> Result<()> {
     let ready = ready(op, device)?;
-    let Some(&function) = ready.functions.get(launch.kernel) else {
-        return Err(Error::Internal {
-            op,
-            what: format!("no kernel is called {}", launch.kernel),
-        });
-    };
     let _current = Current::of(op, ready.context)?;
+    let function = ready.function(op, launch.kernel)?;
     let mut params = [launch.params.cast_mut()];
     let [x, y, z] = launch.grid.map(|n| n as u32);
     // SAFETY: the function belongs to the current context. The caller guarantees the type of its single parameter, which the

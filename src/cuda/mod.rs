@@ -8,6 +8,7 @@
 //! | [`buffer`] | sideband_accumulate_, sideband_stats, sideband_drain_, buffer_variance |
 //! | [`wire`] | wire_pack, wire_unpack |
 //! | [`sparse`] | sparse_pack, sparse_add_ |
+//! | [`gated`], [`rope`], [`softmax_gradient`] | the operators of a decoder layer with these names |
 //! | [`params`] | shared kernel parameter structs |
 //! | [`plan`] | the launches of a layer, recorded instead of run |
 //! | [`tile`] | the block sizes, read from `kernels/` at build time |
@@ -21,10 +22,13 @@
 
 pub mod buffer;
 pub mod experts;
+pub mod gated;
 pub mod lora;
 pub mod params;
 pub mod plan;
+pub mod rope;
 mod row_weights;
+pub mod softmax_gradient;
 pub mod sparse;
 pub mod wire;
 
@@ -124,5 +128,8 @@ pub fn kernel_names() -> Vec<String> {
     names.extend(buffer::kernel_names());
     names.extend(wire::kernel_names());
     names.extend(sparse::kernel_names());
+    for stem in ["gated", "gated_backward", "rope", "softmax_gradient"] {
+        names.extend(["bf16", "f16", "f32"].map(|dtype| format!("tsugi_{stem}_{dtype}")));
+    }
     names
 }

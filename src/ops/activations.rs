@@ -10,13 +10,15 @@ use std::ops::Range;
 /// Elements below which a second thread costs more than it saves.
 const GRAIN: usize = 1 << 15;
 
-/// Checks an operator's first activation, which has `N + 1` dimensions, or any positive number if `N` is 1.
-pub(super) fn rows<'a, const N: usize>(
+/// Checks an operator's first activation, on any device. It has `leading + 1` dimensions, or any positive number if
+/// `leading` is 1.
+pub(crate) fn check_first(
     op: &'static str,
     name: &str,
-    tensor: &TensorRef<'a>,
+    tensor: &TensorRef<'_>,
+    leading: usize,
     layout: &str,
-) -> Result<Rows<'a, N>> {
+) -> Result<()> {
     let (dtype, sizes) = (tensor.dtype(), tensor.sizes());
     if !matches!(dtype, DType::F32 | DType::BF16 | DType::F16) {
         refuse!(
@@ -24,20 +26,35 @@ pub(super) fn rows<'a, const N: usize>(
             "{name} is {dtype}; it must be float32, bfloat16 or float16"
         );
     }
-    if sizes.is_empty() || N > 1 && sizes.len() != N + 1 {
+    if sizes.is_empty() || leading > 1 && sizes.len() != leading + 1 {
         refuse!(op, "{name} is {}; it must be {layout}", shape(sizes));
     }
-    rows_like(op, name, tensor, dtype, sizes)
+    Ok(())
 }
 
-/// Checks an activation whose dtype and sizes follow from the other arguments.
-pub(super) fn rows_like<'a, const N: usize>(
+/// Checks a tensor that has the dtype and the device of `first`, and these sizes.
+pub(crate) fn check_like(
     op: &'static str,
     name: &str,
-    tensor: &TensorRef<'a>,
+    tensor: &TensorRef<'_>,
+    first: &TensorRef<'_>,
+    sizes: &[i64],
+) -> Result<()> {
+    check_shape(op, name, tensor, first.dtype(), sizes)?;
+    if tensor.device() != first.device() {
+        let (found, wanted) = (tensor.device(), first.device());
+        refuse!(op, "{name} is on {found}; it must be on {wanted}");
+    }
+    Ok(())
+}
+
+fn check_shape(
+    op: &'static str,
+    name: &str,
+    tensor: &TensorRef<'_>,
     dtype: DType,
     sizes: &[i64],
-) -> Result<Rows<'a, N>> {
+) -> Result<()> {
     if tensor.dtype() != dtype {
         refuse!(op, "{name} is {}; it must be {dtype}", tensor.dtype());
     }
@@ -45,6 +62,29 @@ pub(super) fn rows_like<'a, const N: usize>(
         let found = shape(tensor.sizes());
         refuse!(op, "{name} is {found}; it must be {}", shape(sizes));
     }
+    Ok(())
+}
+
+/// Returns the rows of an operator's first activation on the CPU. See [`check_first`].
+pub(super) fn rows<'a, const N: usize>(
+    op: &'static str,
+    name: &str,
+    tensor: &TensorRef<'a>,
+    layout: &str,
+) -> Result<Rows<'a, N>> {
+    check_first(op, name, tensor, N, layout)?;
+    rows_like(op, name, tensor, tensor.dtype(), tensor.sizes())
+}
+
+/// Returns the rows of an activation on the CPU whose dtype and sizes follow from the other arguments.
+pub(super) fn rows_like<'a, const N: usize>(
+    op: &'static str,
+    name: &str,
+    tensor: &TensorRef<'a>,
+    dtype: DType,
+    sizes: &[i64],
+) -> Result<Rows<'a, N>> {
+    check_shape(op, name, tensor, dtype, sizes)?;
     Rows::new(tensor).ok_or_else(|| {
         let (strides, device) = (tensor.strides(), tensor.device());
         let what = format!(

@@ -11,16 +11,28 @@ use crate::tensor::TensorRef;
 
 pub const OP: &str = "_gated";
 pub const BACKWARD: &str = "_gated_backward";
+pub(crate) const LAYOUT: &str = "[..., features]";
 
 /// A function of the form `x sigmoid(z(x))`.
-#[derive(Clone, Copy)]
-enum Activation {
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Activation {
     Silu,
     /// The tanh approximation of GELU, since `(1 + tanh(u)) / 2 = sigmoid(2 u)`.
     Gelu,
 }
 
 impl Activation {
+    pub(crate) fn checked(op: &'static str, kind: i64) -> Result<Self> {
+        match kind {
+            0 => Ok(Activation::Silu),
+            1 => Ok(Activation::Gelu),
+            _ => refuse!(
+                op,
+                "kind is {kind}; it must be 0 for SiLU or 1 for tanh-GELU"
+            ),
+        }
+    }
+
     /// Returns the function's value and derivative.
     #[inline(always)]
     fn at<S: Simd>(self, simd: S, x: Vector<S>) -> (Vector<S>, Vector<S>) {
@@ -58,16 +70,9 @@ impl<'a> Gated<'a> {
         Ok(Gated {
             op,
             sizes: gate.sizes(),
-            gate: rows(op, "gate", gate, "[..., features]")?,
+            gate: rows(op, "gate", gate, LAYOUT)?,
             up: rows_like(op, "up", up, gate.dtype(), gate.sizes())?,
-            activation: match kind {
-                0 => Activation::Silu,
-                1 => Activation::Gelu,
-                _ => refuse!(
-                    op,
-                    "kind is {kind}; it must be 0 for SiLU or 1 for tanh-GELU"
-                ),
-            },
+            activation: Activation::checked(op, kind)?,
         })
     }
 

@@ -12,7 +12,7 @@
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
-mod activations;
+pub(crate) mod activations;
 pub mod arguments;
 pub mod attention;
 pub mod buffer_variance;

@@ -3,12 +3,13 @@
 //! Both products are rounded to the dtype, so the results are bitwise those of transformers' `apply_rotary_pos_emb` and of its
 //! autograd.
 
-use super::activations::{parallel_rows, rows, rows_like};
+use super::activations::{check_first, parallel_rows, rows_like};
 use crate::cpu::num::Stored;
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::tensor::TensorRef;
+use std::ops::Range;
 
 pub const OP: &str = "_rope";
 
@@ -18,24 +19,59 @@ pub struct Rope<'a> {
     sin: Rows<'a, 2>,
 }
 
+/// Checks x on any device, and returns the sizes that `cos` and `sin` must have.
+pub(crate) fn angle_sizes(x: &TensorRef<'_>, cos: &TensorRef<'_>) -> Result<[i64; 3]> {
+    check_first(OP, "x", x, 3, "[batch, heads, length, head_dim]")?;
+    let is_shared = cos.sizes().first() == Some(&1);
+    let batch = if is_shared { 1 } else { x.sizes()[0] };
+    Ok([batch, x.sizes()[2], x.sizes()[3]])
+}
+
+/// The strides of the result for a checked x, in the memory order [batch, length, heads, head_dim] that attention reads.
+pub fn result_strides(x_sizes: &[i64]) -> [i64; 4] {
+    let [heads, length, width] = [1, 2, 3].map(|dimension| x_sizes[dimension].max(1));
+    [length * heads * width, width, heads * width, 1]
+}
+
+/// Consecutive features of the result, and what is added to their product with the cosines.
+pub(crate) struct Part {
+    pub features: Range<usize>,
+    /// The first of the features of x, and the first of the sines, whose products are added with this sign.
+    pub other: usize,
+    pub angle: usize,
+    pub sign: f32,
+}
+
+/// rotate_half(x) is [-x[half..], x[..half]]. Its two parts differ in length if the width is odd.
+#[inline(always)]
+pub(crate) fn parts(width: usize, inverse: bool) -> [Part; 2] {
+    let (half, rest) = (width / 2, width.div_ceil(2));
+    let part = |features, other, angle, sign| Part {
+        features,
+        other,
+        angle,
+        sign,
+    };
+    match inverse {
+        false => [
+            part(0..rest, half, 0, -1.0),
+            part(rest..width, 0, rest, 1.0),
+        ],
+        true => [
+            part(0..half, rest, rest, 1.0),
+            part(half..width, 0, 0, -1.0),
+        ],
+    }
+}
+
 impl<'a> Rope<'a> {
     pub fn check([x, cos, sin]: &[TensorRef<'a>; 3]) -> Result<Self> {
-        let x = rows(OP, "x", x, "[batch, heads, length, head_dim]")?;
-        let [batch, _, length] = x.sizes();
-        let is_shared = cos.sizes().first() == Some(&1);
-        let sizes = [if is_shared { 1 } else { batch }, length, x.width()].map(|size| size as i64);
+        let sizes = angle_sizes(x, cos)?;
         Ok(Rope {
-            x,
+            x: rows_like(OP, "x", x, x.dtype(), x.sizes())?,
             cos: rows_like(OP, "cos", cos, x.dtype(), &sizes)?,
             sin: rows_like(OP, "sin", sin, x.dtype(), &sizes)?,
         })
-    }
-
-    /// The result's strides, for the memory order [batch, length, heads, head_dim] that attention reads.
-    pub fn strides(&self) -> [i64; 4] {
-        let [_, heads, length] = self.x.sizes().map(|size| size.max(1) as i64);
-        let width = self.x.width().max(1) as i64;
-        [length * heads * width, width, heads * width, 1]
     }
 
     pub fn run(&self, isa: Isa, inverse: bool, out: RowsMut<'_, 3>) -> Result<()> {
@@ -69,21 +105,15 @@ fn rotate<S: Simd, E: Stored>(
     inverse: bool,
     out: &mut [E],
 ) {
-    // rotate_half(x) is [-x[half..], x[..half]]. Its two parts differ in length if the width is odd.
-    let (half, rest) = (x.len() / 2, x.len().div_ceil(2));
-    // For each part: its elements, and the start of the elements of x and of sin that are added to them, with their sign.
-    let parts = match inverse {
-        false => [(0..rest, half, 0, -1.0), (rest..x.len(), 0, rest, 1.0)],
-        true => [(0..half, rest, rest, 1.0), (half..x.len(), 0, 0, -1.0)],
-    };
-    for (part, x_start, sin_start, sign) in parts {
-        let (other, sin) = (&x[x_start..][..part.len()], &sin[sin_start..][..part.len()]);
-        let (x, cos, out) = (&x[part.clone()], &cos[part.clone()], &mut out[part]);
+    for part in parts(x.len(), inverse) {
+        let (own, count) = (part.features.clone(), part.features.len());
+        let (other, sin) = (&x[part.other..][..count], &sin[part.angle..][..count]);
+        let (x, cos, out) = (&x[own.clone()], &cos[own.clone()], &mut out[own]);
         for_vectors!(simd, at in out.len() => {
             let straight = (simd.load(&x[at]) * simd.load(&cos[at])).round::<E>();
             let crossed = (simd.load(&other[at]) * simd.load(&sin[at])).round::<E>();
             crossed
-                .mul_add(simd.splat(sign), straight)
+                .mul_add(simd.splat(part.sign), straight)
                 .store(&mut out[at]);
         });
     }

@@ -1,15 +1,16 @@
 //! `_softmax_gradient`: `scale (softmax - one_hot)`, with the cross-entropy of each row and the statistics that TRL logs.
 
-use super::activations::{parallel_rows, rows};
+use super::activations::{check_first, parallel_rows, rows};
 use crate::cpu::num::Stored;
 use crate::cpu::room;
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::refuse;
-use crate::tensor::{DType, Device, TensorRef, shape};
+use crate::tensor::{DType, Mat, TensorRef, shape};
 
 pub const OP: &str = "_softmax_gradient";
+const LAYOUT: &str = "[rows, classes]";
 
 /// Results per row: the loss, the entropy, `log sum p^2`, the mean logit, and 1 if the target is the first largest logit.
 pub const STATISTICS: usize = 5;
@@ -22,22 +23,31 @@ pub struct SoftmaxGradient<'a> {
     targets: Vec<usize>,
 }
 
+/// Checks the arguments on any device, except for the targets' values. Returns the targets as one row.
+pub(crate) fn check_arguments(logits: &TensorRef<'_>, targets: &TensorRef<'_>) -> Result<Mat> {
+    let &[count, _] = logits.sizes() else {
+        let found = shape(logits.sizes());
+        refuse!(OP, "logits is {found}; it must be {LAYOUT}");
+    };
+    check_first(OP, "logits", logits, 1, LAYOUT)?;
+
+    let (dtype, sizes, device) = (targets.dtype(), targets.sizes(), targets.device());
+    let is_valid = dtype == DType::I64 && sizes == [count] && device == logits.device();
+    let Some(targets) = targets.rows().filter(|_| is_valid) else {
+        let (found, wanted) = (shape(sizes), logits.device());
+        refuse!(
+            OP,
+            "targets is {dtype} {found} on {device}; it must be int64 [{count}] on {wanted}"
+        );
+    };
+    Ok(targets)
+}
+
 impl<'a> SoftmaxGradient<'a> {
     pub fn check(logits: &TensorRef<'a>, targets: &TensorRef<'_>) -> Result<Self> {
-        let &[count, classes] = logits.sizes() else {
-            let found = shape(logits.sizes());
-            refuse!(OP, "logits is {found}; it must be [rows, classes]");
-        };
-        let logits = rows::<1>(OP, "logits", logits, "[rows, classes]")?;
-        let (dtype, sizes, device) = (targets.dtype(), targets.sizes(), targets.device());
-        let is_valid = dtype == DType::I64 && sizes == [count] && device == Device::Cpu;
-        let Some(targets) = targets.rows().filter(|_| is_valid) else {
-            let found = shape(sizes);
-            refuse!(
-                OP,
-                "targets is {dtype} {found} on {device}; it must be int64 [{count}] on cpu"
-            );
-        };
+        let targets = check_arguments(logits, targets)?;
+        let classes = logits.last() as i64;
+        let logits = rows::<1>(OP, "logits", logits, LAYOUT)?;
         let mut checked = room(OP, targets.cols)?;
         for row in 0..targets.cols {
             // SAFETY: the element is inside the tensor, which is int64.

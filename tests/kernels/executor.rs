@@ -1,6 +1,8 @@
 //! Runs the CUDA launch code of `src/cuda/` on the host executor, with the same parameters, grids and scratch memory as on a
 //! GPU. Results for the cases of `tests/support/cases.py` are compared with an fp64 CPU reference.
 
+mod decoder;
+
 #[cfg(feature = "cuda")]
 use super::ptx;
 use super::{build, sampling::sample};
@@ -94,9 +96,9 @@ struct Executor {
 enum Code {
     /// The C++ source, run by `kernels/simt.h`.
     Source,
-    /// The PTX that nvcc generated.
+    /// The PTX that nvcc generated for this architecture.
     #[cfg(feature = "cuda")]
-    Ptx,
+    Ptx(u32),
 }
 
 /// Shortens "tsugi_lora_experts_shrink_bf16_f32_r16" to "experts_shrink".
@@ -122,10 +124,10 @@ impl Default for Executor {
 impl Machine for Executor {
     unsafe fn launch(&self, op: &'static str, launch: &Launch<'_>) -> Result<()> {
         #[cfg(feature = "cuda")]
-        if let Code::Ptx = self.code {
+        if let Code::Ptx(architecture) = self.code {
             self.kernels.borrow_mut().push(stem(launch.kernel));
             // SAFETY: guaranteed by the caller.
-            unsafe { ptx::run(launch) };
+            unsafe { ptx::run(architecture, launch) };
             return Ok(());
         }
         let idle = IDLE.lock().unwrap().pop();
@@ -1431,7 +1433,7 @@ fn sparse_messages_and_sums_have_the_bits_of_the_cpu() {
 #[test]
 fn sparse_ptx_has_the_bits_of_the_cpu() {
     sparse_messages_on(&Executor {
-        code: Code::Ptx,
+        code: Code::Ptx(80),
         processors: 1,
         ..Executor::default()
     });
@@ -1517,7 +1519,7 @@ fn more_adapters_than_a_launch_takes_is_an_error() {
 fn ptx_of_every_kernel_matches_the_reference() {
     fn machine() -> Executor {
         Executor {
-            code: Code::Ptx,
+            code: Code::Ptx(80),
             ..Executor::default()
         }
     }
@@ -1552,25 +1554,33 @@ fn ptx_of_every_kernel_matches_the_reference() {
         let dropout = mixture(&[3, 5], 0, 7, 9, &[3], 0.5, true);
         each_mixture::<X, P>(&[dropout], &machine, false);
     }
-    let parts: [fn(); 7] = [
+    /// The kernels other than LoRA's.
+    fn others(architecture: u32) {
+        let machine = &Executor {
+            code: Code::Ptx(architecture),
+            ..Executor::default()
+        };
+        buffer_on::<bf16, f32>(machine);
+        buffer_on::<f16, f64>(machine);
+        buffer_on::<f16, bf16>(machine);
+        buffer_on::<f32, f16>(machine);
+        variance_on::<bf16>(machine);
+        variance_on::<f16>(machine);
+        variance_on::<f32>(machine);
+        variance_on::<f64>(machine);
+        messages_on(machine);
+        sparse_messages_on(machine);
+        decoder::decoder_on(machine);
+    }
+    let parts: [fn(); 8] = [
         layers::<f64, f64>,
         layers::<f32, f32>,
         layers::<bf16, bf16>,
         layers::<bf16, f32>,
         layers::<f16, f16>,
         layers::<f16, f32>,
-        || {
-            buffer_on::<bf16, f32>(&machine());
-            buffer_on::<f16, f64>(&machine());
-            buffer_on::<f16, bf16>(&machine());
-            buffer_on::<f32, f16>(&machine());
-            variance_on::<bf16>(&machine());
-            variance_on::<f16>(&machine());
-            variance_on::<f32>(&machine());
-            variance_on::<f64>(&machine());
-            messages_on(&machine());
-            sparse_messages_on(&machine());
-        },
+        || others(80),
+        || others(75),
     ];
     std::thread::scope(|scope| {
         for part in parts {
@@ -1579,7 +1589,10 @@ fn ptx_of_every_kernel_matches_the_reference() {
     });
     let missing: Vec<String> = kernel_names()
         .into_iter()
-        .filter(|name| !ptx::has_run(name))
+        .filter(|name| {
+            let has_run_on_oldest = name.starts_with("tsugi_lora_") || ptx::has_run(75, name);
+            !(ptx::has_run(80, name) && has_run_on_oldest)
+        })
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

@@ -116,6 +116,12 @@ fn wire_kernels() {
     passes_sanitized("wire");
 }
 
+#[test]
+#[ignore = "long: all edge cases, under the sanitizers"]
+fn decoder_kernels() {
+    passes_sanitized("decoder");
+}
+
 /// The CPU and CUDA dropout masks are bitwise identical.
 #[test]
 fn masks_match_the_cpu() {

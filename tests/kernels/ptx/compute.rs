@@ -16,6 +16,25 @@ fn of_i(value: i32) -> u64 {
     value as u32 as u64
 }
 
+/// Rounds towards zero.
+pub fn truncated(exact: f64) -> f32 {
+    let near = exact as f32;
+    if f64::from(near).abs() > exact.abs() && near.is_finite() {
+        return f32::from_bits(near.to_bits() - 1);
+    }
+    near
+}
+
+/// The result of an `.approx.ftz` instruction, with the largest error that the ISA allows, in units in the last place.
+/// Results of exactly 1 stay exact.
+fn approximated(exact: f32, units: u32) -> u64 {
+    match exact {
+        _ if exact.is_subnormal() => 0,
+        _ if exact.is_normal() && exact != 1.0 => (exact.to_bits() + units).into(),
+        _ => of_f(exact),
+    }
+}
+
 /// Packs two 16-bit halves into a word.
 fn of_halves([low, high]: [u16; 2]) -> u64 {
     u64::from(low) | u64::from(high) << 16
@@ -173,6 +192,7 @@ pub fn function(name: &str) -> Option<Function> {
         "cvt.s64.s32" => |v| i64::from(v[0] as i32) as u64,
         "cvt.s32.s8" => |v| of_i(i32::from(v[0] as i8)),
         "cvt.rn.f32.s32" => |v| of_f(v[0] as i32 as f32),
+        "cvt.rn.f32.s64" => |v| of_f(v[0] as i64 as f32),
         "cvt.rn.f32.u32" => |v| of_f(v[0] as u32 as f32),
         "cvt.rn.f64.s32" => |v| f64::from(v[0] as i32).to_bits(),
         "cvt.f64.f32" => |v| f64::from(f(v[0])).to_bits(),
@@ -186,10 +206,14 @@ pub fn function(name: &str) -> Option<Function> {
         // Floating-point arithmetic.
         "add.f32" => |v| of_f(f(v[0]) + f(v[1])),
         "sub.f32" => |v| of_f(f(v[0]) - f(v[1])),
-        "mul.f32" => |v| of_f(f(v[0]) * f(v[1])),
+        "add.rz.f32" => |v| of_f(truncated(f64::from(f(v[0])) + f64::from(f(v[1])))),
+        "neg.f32" => |v| of_f(-f(v[0])),
+        "mul.f32" | "mul.rn.f32" => |v| of_f(f(v[0]) * f(v[1])),
         "fma.rn.f32" => |v| of_f(f(v[0]).mul_add(f(v[1]), f(v[2]))),
         "div.rn.f32" => |v| of_f(f(v[0]) / f(v[1])),
         "rcp.rn.f32" => |v| of_f(1.0 / f(v[0])),
+        "rcp.approx.ftz.f32" => |v| approximated(1.0 / f(v[0]), 1),
+        "ex2.approx.ftz.f32" => |v| approximated(f(v[0]).exp2(), 2),
         "min.f32" => |v| of_f(f(v[0]).min(f(v[1]))),
         "max.f32" => |v| of_f(f(v[0]).max(f(v[1]))),
         "add.f64" => |v| (d(v[0]) + d(v[1])).to_bits(),

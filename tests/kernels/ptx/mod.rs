@@ -114,25 +114,30 @@ enum Multiply {
     F64,
 }
 
-/// Cache of the parsed kernels.
-static READ: Mutex<BTreeMap<String, Arc<Kernel>>> = Mutex::new(BTreeMap::new());
+/// Cache of the parsed kernels, by architecture and name.
+static READ: Mutex<BTreeMap<(u32, String), Arc<Kernel>>> = Mutex::new(BTreeMap::new());
 
-pub fn has_run(name: &str) -> bool {
-    READ.lock().unwrap().contains_key(name)
+pub fn has_run(architecture: u32, name: &str) -> bool {
+    let key = (architecture, name.to_owned());
+    READ.lock().unwrap().contains_key(&key)
 }
 
-fn kernel(name: &str) -> Arc<Kernel> {
-    let mut read = READ.lock().unwrap();
-    let made = || Arc::new(read::kernel(driver::ptx(), name));
-    read.entry(name.to_owned()).or_insert_with(made).clone()
+fn kernel(architecture: u32, name: &str) -> Arc<Kernel> {
+    let made = || {
+        let files = driver::ptx().iter().filter(|file| file.0 == architecture);
+        let files: Vec<&str> = files.map(|file| file.1).collect();
+        Arc::new(read::kernel(&files, name))
+    };
+    let (mut read, key) = (READ.lock().unwrap(), (architecture, name.to_owned()));
+    read.entry(key).or_insert_with(made).clone()
 }
 
-/// Runs a launch.
+/// Runs a launch on the PTX for this architecture.
 ///
 /// # Safety
 /// As for `Machine::launch`: the parameters are those of this kernel, and every address in them is valid for it.
-pub unsafe fn run(launch: &Launch<'_>) {
-    let kernel = kernel(launch.kernel);
+pub unsafe fn run(architecture: u32, launch: &Launch<'_>) {
+    let kernel = kernel(architecture, launch.kernel);
     assert_eq!(launch.params_bytes, kernel.parameter, "{}", launch.kernel);
     assert!(launch.threads.is_multiple_of(32));
     let [x, y, z] = launch.grid;

@@ -1,6 +1,7 @@
 //! Executes a warp of 32 threads. The threads with the lowest program counter run first, so divergent threads reconverge
 //! where their paths join.
 
+use super::compute::truncated;
 use super::{At, Carry, Kernel, Multiply, OfWarp, Shuffle, Slot, Space, Special, What};
 use half::{bf16, f16};
 use std::collections::VecDeque;
@@ -382,6 +383,7 @@ impl<'a> Warp<'a> {
                     Multiply::F64 => products.fold(f64::from_bits(given), Add::add).to_bits(),
                     _ => {
                         let given = f64::from(f32::from_bits(given as u32));
+                        // Tensor cores truncate instead of rounding.
                         truncated(products.fold(given, Add::add)).to_bits().into()
                     }
                 };
@@ -391,13 +393,4 @@ impl<'a> Warp<'a> {
             self.slots[*slot] = sum;
         }
     }
-}
-
-/// Tensor cores truncate instead of rounding.
-fn truncated(sum: f64) -> f32 {
-    let near = sum as f32;
-    if f64::from(near).abs() > sum.abs() && near.is_finite() {
-        return f32::from_bits(near.to_bits() - 1);
-    }
-    near
 }
