@@ -1,7 +1,7 @@
 """Memory of training: what a decoder saves for the backward pass, and the peak of ``train`` on the CPU and on a stand-in GPU.
 
 The stand-in (tests/support/stand_in) runs torch's allocator and its choice of kernels, but no kernel, so it measures sizes only. Its
-LoRA layers are PEFT's on sm_75, and this package's from sm_80 on if the build has CUDA kernels. The large models have the shapes
+LoRA layers run on torch's matmuls on sm_75, and on this package's from sm_80 on if the build has CUDA kernels. The large models have the shapes
 of the real ones, weights of zero, and a tokenizer of bytes. Every token is trained, and ``train`` gets no memory options.
 """
 
@@ -21,7 +21,7 @@ from tsugi_kpool.cli.workload import silence_transformers
 
 #: The model, whether it is loaded in NF4, the tokens of an example, the compute capability, and the GPU's GiB.
 GPU_CASES = [
-    *(("Llama-3.1-8B", True, 16000, capability, 14.7) for capability in (86, 75)),
+    *(("Llama-3.1-8B", True, 32000, capability, 14.7) for capability in (86, 75)),
     *(("Llama-3.2-1B", False, 8192, capability, 5.0) for capability in (86, 75)),
 ]
 

@@ -14,11 +14,13 @@ from tsugi_kpool.backend.rewrites import attention, grants, loss, mlp, norm, rop
 @pytest.fixture(params=["kernels", "torch"])
 def device_kind(request, monkeypatch):
     """Runs a test on the CPU's kernels, and on the code that every other device uses. Tiny tensors take the same paths."""
-    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     if request.param == "torch":
-        for module in (attention, loss, mlp, norm, rope, trl_head):
+        for module in (attention, norm, trl_head):
             monkeypatch.setattr(module, "has_cpu_kernels", lambda *_: False)
+        for module in (loss, mlp, rope):
+            monkeypatch.setattr(module, "has_kernels", lambda *_: False)
         monkeypatch.setattr(attention, "has_kernel", lambda _: False)
     return request.param
 

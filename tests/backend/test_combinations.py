@@ -51,7 +51,7 @@ def draw_batch(draw):
 def test_combination_matches_peft(case, monkeypatch, tmp_path):
     from trl.trainer.utils import add_fused_lm_head
 
-    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
     draw = random.Random(f"{sampling.SEED} {case}")

@@ -13,7 +13,7 @@ from tsugi_kpool.backend.rewrites import grants, head, loss
 
 @pytest.fixture(autouse=True)
 def small_tensors_are_rewritten(monkeypatch):
-    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
 

@@ -45,7 +45,7 @@ def seeded_step(model, batch):
 @pytest.mark.timeout(1800)
 @pytest.mark.filterwarnings("ignore")
 def test_every_architecture(monkeypatch):
-    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
     tested, packed, chunked, wrong = 0, 0, 0, {}
 

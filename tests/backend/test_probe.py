@@ -34,7 +34,7 @@ ALL_REWRITES = dict.fromkeys(("RMSNorm", "gated MLP", "RoPE", "attention"), "")
 
 @pytest.fixture(autouse=True)
 def small_tensors_are_rewritten(monkeypatch):
-    monkeypatch.setitem(grants.MIN_ELEMENTS, True, 0)
+    monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
 
 

@@ -37,7 +37,7 @@ def saved_per_unit(model):
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("layers", ["fused", "PEFT's", "torch's under autocast"])
 def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
-    """PEFT's layers are those of a T4, a Mac and the pure Python wheel. They cast each input once per layer."""
+    """PEFT's layers are those of the pure Python wheel on a CPU. They cast each input once per layer."""
     model = adapted(dtype=torch.bfloat16, lora={"target_modules": "all-linear"}, num_hidden_layers=8, **SMOL)
     if device_kind == "torch":  # only a CPU without bfloat16 instructions runs torch's attention in float32
         monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset())
@@ -45,6 +45,7 @@ def test_saves_at_most_25_bytes(layers, device_kind, monkeypatch):  # noqa: F811
         monkeypatch.setattr("tsugi_kpool.backend.plan.DEVICE_TYPES", DEVICE_TYPES - {"cpu"})
     elif layers != "fused":
         monkeypatch.setattr(linear, "LAUNCHED", {"cpu"})
+        monkeypatch.setattr(linear, "refuse_device", lambda _: "no kernels")
     with (
         torch.autocast("cpu", enabled="autocast" in layers),
         pytest.warns() if layers == "PEFT's" else torch.enable_grad(),
@@ -143,14 +144,16 @@ def test_replaced_forward_is_respected(monkeypatch):
     assert torch.equal(model(**BATCH).loss, by_class) and by_class != before
 
 
-def test_wide_mlp_runs_in_slices(monkeypatch):
+def test_wide_mlp_runs_in_slices(monkeypatch, device_kind):  # noqa: F811
+    """On a GPU, it does so only under checkpointing."""
     model, rows = adapted(lora={"target_modules": "all-linear"}), []
     want = step(model, BATCH)[1]
     monkeypatch.setattr(mlp, "MAX_ELEMENTS", 2 * 50 * 64)
     use_backend(model, packing=False)
     step(model, BATCH)  # which also runs the probe
     monkeypatch.setattr(mlp, "_gated", lambda *args, plain=mlp._gated: rows.append(args[2].shape[1]) or plain(*args))
-    assert error(step(model, BATCH)[1], want) < 2e-4 and rows == [43, 43, 42] * 2
+    assert error(step(model, BATCH)[1], want) < 2e-4
+    assert rows == ([43, 43, 42] if device_kind == "kernels" else [128]) * 2
 
 
 @pytest.mark.sample(3)

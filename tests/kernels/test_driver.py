@@ -28,8 +28,8 @@ pytestmark = [
 ]
 
 
-def run(folder: Path, *arguments: str, driver: str = "", **more: str) -> str:
-    environment = stand_in.environment(folder, driver) | more
+def run(folder: Path, *arguments: str, driver: str = "", runtime: str = "", **more: str) -> str:
+    environment = stand_in.environment(folder, driver, runtime) | more
     done = subprocess.run([sys.executable, *arguments], env=environment, cwd=HERE, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
     return done.stdout.splitlines()[-1]
@@ -72,24 +72,39 @@ report = use_backend(model)
 for device in ("cuda:0", "cuda:1"):
     model.to(device)(torch.ones(3, 12, device=device, requires_grad=True)).sum().backward()
     torch.cuda.synchronize(device)
-print(json.dumps([len(tries), report.fast_calls, report.fallback_calls]))
+print(json.dumps([len(tries), report.fast_calls, report.layers[0].op, report.layers[0].reason]))
 """
 
 
-def test_kernel_fault_falls_back_to_peft(tmp_path):
+def test_kernel_fault_falls_back_to_torch(tmp_path):
     """The fault corrupts the CUDA context of a subprocess only, and the result is cached for later processes."""
     for attempt, faults in enumerate(("lora_x_pass", "none")):
         folder = tmp_path / str(attempt)
         folder.mkdir()
         cache = str(tmp_path / "cache")
         said = run(folder, "-c", FAULTY, STAND_IN_FAULTS=faults, XDG_CACHE_HOME=cache)
-        tries, fast, left = json.loads(said)
-        ((reason, calls),) = left.items()
-        assert (tries, fast, calls) == (1 - attempt, 0, 4)
+        *outcome, reason = json.loads(said)
+        assert outcome == [1 - attempt, 4, "addmm"]
         assert reason.startswith("the kernels fail on stand-in (float32 with float32 adapters)"), reason
         assert "an illegal memory access was encountered" in reason
     (kept,) = (tmp_path / "cache" / "tsugi-kpool").glob("stand-in-*.json")
-    assert json.loads(kept.read_text())["fault"] == reason
+    assert json.loads(kept.read_text())["faults"] == {"LoRA": reason}
+
+
+ON_A_T4 = """
+import json, torch
+from tsugi_kpool.ops import selftest_cases
+x = torch.empty(8, 64, device="cuda")
+torch.ops.tsugi._gated(x, x, 0)
+verdict = selftest_cases.run_selftest(x.device)
+torch.ops.tsugi.wire_pack(x, x, 4)
+print(json.dumps([verdict.lasting, verdict.fault]))
+"""
+
+
+def test_a_t4_refuses_only_the_lora_kernels(tmp_path):
+    is_lasting, fault = json.loads(run(tmp_path, "-c", ON_A_T4, runtime="-DCAPABILITY=75"))
+    assert is_lasting and "no kernel image is available" in fault and "compute capability 7.5" in fault
 
 
 @pytest.mark.sample(1, of="errors of the driver")

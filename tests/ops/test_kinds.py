@@ -13,7 +13,7 @@ from tsugi_kpool.ops.selftest_cases import Verdict
 
 DEVICE = torch.device("cuda:0")
 KIND = {"device": "NVIDIA H200", "driver": "580", "torch": "2.11", "build": "a"}
-PASSES = """echo '{"name": "NVIDIA H200", "fault": null, "lasting": true}'"""
+PASSES = """echo '{"name": "NVIDIA H200", "family": "LoRA", "fault": null, "lasting": true}'"""
 HANGS = "exec sleep 60"
 
 
@@ -24,7 +24,12 @@ def tries(monkeypatch, tmp_path):
     tried = []
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(kinds, "_kind", lambda device: dict(KIND))
-    monkeypatch.setattr(kinds, "_run_subprocess", lambda device, name: tried.append(name) or found[-1])
+
+    def run(device, name, families):
+        tried.append(name)
+        return {families[0]: found[-1]} if found[-1] else {}
+
+    monkeypatch.setattr(kinds, "_run_subprocess", run)
     forget(monkeypatch)
     return tried, found
 
@@ -36,12 +41,12 @@ def subprocess_runs(monkeypatch, tmp_path):
     monkeypatch.setattr(kinds, "_kind", lambda device: dict(KIND))
     monkeypatch.setattr(kinds.sys, "executable", str(tmp_path / "python"))
 
-    def verdict(command):
-        monkeypatch.setattr(kinds, "TIME_LIMIT_S", 0.2 if command == HANGS else 60.0)
+    def verdict(command, family="LoRA"):
+        monkeypatch.setattr(kinds, "TIME_LIMIT_S", 0.5 if HANGS in command else 60.0)
         (tmp_path / "python").write_text(f"#!/bin/sh\nulimit -c 0\n{command}\n")
         (tmp_path / "python").chmod(0o755)
         forget(monkeypatch)
-        return kinds.verdict_on(DEVICE)
+        return kinds.verdict_on(DEVICE, family)
 
     return verdict
 
@@ -108,7 +113,7 @@ def test_inconclusive_verdict_is_not_cached(tries, verdict):
 def test_concurrent_ranks_test_once(tries, monkeypatch):
     """Threads stand in for ranks, since each opens the file separately."""
     tried, found = tries
-    monkeypatch.setattr(kinds, "_run_subprocess", lambda *_: time.sleep(0.2) or tried.append(1) or found[-1])
+    monkeypatch.setattr(kinds, "_run_subprocess", lambda *_: time.sleep(0.2) or tried.append(1) or {"LoRA": found[-1]})
     started = [threading.Thread(target=kinds.verdict_on, args=(DEVICE,)) for _ in range(4)]
     for one in started:
         one.start()
@@ -127,7 +132,7 @@ def test_external_kill_is_not_cached(subprocess_runs, command):
 
 @pytest.mark.parametrize("name", ["SEGV", "ABRT", "BUS", "ILL", "FPE"])
 def test_crash_is_cached(subprocess_runs, name):
-    crashed = Verdict(f"the self-test crashed on NVIDIA H200 with SIG{name}", lasting=True)
+    crashed = Verdict(f"the self-test of the LoRA kernels crashed on NVIDIA H200 with SIG{name}", lasting=True)
     assert subprocess_runs(f"kill -{name} $$") == subprocess_runs(PASSES) == crashed
 
 
@@ -137,3 +142,16 @@ def test_only_a_second_timeout_is_cached(subprocess_runs, timeouts):
         verdict = subprocess_runs(HANGS)
         assert verdict.lasting and "timed out" in verdict.fault, "this process must not run kernels that may hang"
     assert subprocess_runs(PASSES).fault == (None if timeouts == 1 else verdict.fault)
+
+
+@pytest.mark.parametrize("ending", ["kill -SEGV $$", HANGS])
+def test_each_family_has_its_own_verdict(subprocess_runs, ending):
+    """The first subprocess ends in its third family, which is not blamed before it has had a subprocess of its own."""
+    passed, wrong = Verdict(None, lasting=True), Verdict("wrong", lasting=True)
+    fails = PASSES.replace("LoRA", "wire").replace("null", '"wrong"')
+    assert subprocess_runs(f"echo a warning; {PASSES}; {fails}; {ending}") == passed
+    assert (subprocess_runs("exit 1"), subprocess_runs("exit 1", "wire")) == (passed, wrong)
+
+    assert subprocess_runs("exit 1", "sparse") is None
+    assert "the self-test of the sparse kernels" in subprocess_runs(ending, "sparse").fault
+    assert subprocess_runs("exit 1") == passed

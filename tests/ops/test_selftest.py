@@ -38,6 +38,12 @@ def fresh_state(monkeypatch):
     calls.warned.clear()
 
 
+@pytest.fixture(autouse=True)
+def replaceable_operators(monkeypatch):
+    """Make the self-test call the functions that the layers call, so that one patch breaks both."""
+    monkeypatch.setattr(selftest_cases, "OPERATORS", ops)
+
+
 def patch(monkeypatch, name, wrong, module=ops):
     """Make an operator return ``wrong(result)``."""
     right = getattr(module, name)

@@ -300,6 +300,23 @@ def check_wire(device: str = "cuda") -> None:
         assert torch.equal(on_device.cpu(), values), numel
 
 
+def check_decoder_kernels_beyond_32_bit_offsets(device: str = "cuda") -> None:
+    """The last rows of a tensor of over 2^31 elements give what they give alone. It needs 8.1 GiB."""
+    if torch.cuda.mem_get_info(device)[0] < 9 * 2**30:
+        return
+    x = torch.randn(2**15 + 2, 2**16, dtype=torch.float16, device=device)
+    angles = torch.randn(1, len(x), 128, dtype=torch.float16, device=device)
+    targets, tsugi = torch.arange(len(x), device=device), torch.ops.tsugi
+
+    def rope(x: Tensor) -> Tensor:
+        heads, last = x.view(1, len(x), -1, 128).transpose(1, 2), angles[:, -len(x) :]
+        return tsugi._rope(heads, last, last, False).transpose(1, 2)[0]
+
+    calls = rope, lambda x: tsugi._gated(x, x, 0), lambda x: tsugi._softmax_gradient(x, targets[-len(x) :], 64.0)[0]
+    for index, call in enumerate(calls):
+        assert torch.equal(call(x)[-2:], call(x[-2:])), index
+
+
 def moved(value, device: str):
     """Move an operator argument to the device."""
     if isinstance(value, list):

@@ -7,13 +7,14 @@ import json
 import sys
 import traceback
 from pathlib import Path
+from unittest import mock
 
 import torch
 
 from support.cuda_checks import readers
 from support.stand_in import Driver
 from tsugi_kpool import _native, ops, use_backend
-from tsugi_kpool.ops import selftest, selftest_cases
+from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
 
 driver = Driver()
 NO_BINARY_FOR_GPU, UNSUPPORTED_PTX, INVALID_VALUE = 209, 222, 1
@@ -55,12 +56,12 @@ def check_a_kernel_that_cannot_be_loaded_is_named_and_what_was_loaded_is_tried_a
     driver.fail("", 0)
 
 
-def check_the_first_call_loads_every_kernel_once_outside_of_captures():
+def check_the_first_call_loads_its_kernels_once_outside_of_captures():
     calls = driver.calls_of(lambda: ops.lora_linear(*layer()))
     loads = [call for call in calls if call[0] == "cuLibraryLoadData"]
     assert all(call[1] == "1" for call in loads), "loading must not be recorded by a graph capture"
     functions = [call[1] for call in calls if call[0] == "cuKernelGetFunction"]
-    assert sorted(functions) == sorted(_native.kernel_names())
+    assert len(set(functions)) == len(functions) > 0 and all(name.startswith("tsugi_lora_") for name in functions)
     assert driver.contexts == 0 and driver.capture_mode == 0
     # Each kernel opts in to the maximum shared memory per block, minus its static shared memory.
     limits = {call[1]: int(call[2]) for call in calls if call[0] == "cuFuncSetAttribute"}
@@ -187,12 +188,51 @@ def check_the_trial_launches_every_kernel_that_a_layer_can():
     check_a_step_launches_what_is_planned_on_torchs_stream()
 
 
+def check_the_self_tests_launch_every_other_kernel():
+    device, tried = torch.device("cuda:0"), set()
+    for cases in selftest_families.CASES.values():
+        for case in cases(device):
+            tried |= {launch[0] for launch in launches(lambda: case.ours(*(x.to(device) for x in case.inputs)))}
+    assert tried == {name for name in _native.kernel_names() if not name.startswith("tsugi_lora_")}
+
+
+def check_the_self_test_keeps_the_faster_kernels():
+    device = torch.device("cuda:0")
+    assert [selftest_families.time_family(device, name) for name in ("gated", "rope", "loss")] == [(1e-3, 1e-3)] * 3
+    with mock.patch.dict(selftest_families.CASES, gated=lambda _: []):
+        assert selftest_families.run_family(device, "gated").fault is None
+        with mock.patch.object(selftest_families, "time_family", lambda *_: (3e-4, 2e-4)):
+            verdict = selftest_families.run_family(device, "gated")
+    assert (
+        verdict.lasting and verdict.fault == "the gated kernels are slower on stand-in: 300 us against torch's 200 us"
+    )
+
+
+def check_a_family_that_fails_falls_back_alone():
+    device = torch.device("cuda:0")
+    values, stats = torch.ones(2, 512, device=device), torch.zeros(8, dtype=torch.float64, device=device)
+    calls = {
+        "wire": lambda: ops.wire_unpack(ops.wire_pack(values, values, 4)[0][None], 1024, 4),
+        "sparse": lambda: ops.sparse_add_(values, ops.sparse_pack(values, 64)[0]),
+        "accumulation": lambda: (
+            ops.sideband_accumulate_([values], stats, [values * 1]),
+            ops.sideband_stats([values], stats),
+            ops.sideband_drain_([values], stats, [values * 1], 1.0),
+        ),
+        "variance": lambda: ops.buffer_variance(values, 2),
+    }
+    for failing in calls:
+        selftest._faults.update({(device, family): "wrong" if family == failing else None for family in calls})
+        assert [family for family, call in calls.items() if not launches(call)] == [failing]
+    selftest._faults.clear()
+
+
 def check_the_first_call_on_a_device_may_be_a_compiled_one():
     asked = []
     model = readers().to(torch.bfloat16)
     x = torch.empty(16, 2048, device="cuda", dtype=torch.bfloat16)
     with use_backend(model, "tsugi"):
-        right, selftest.lasting_fault = selftest.lasting_fault, asked.append
+        right, selftest.lasting_fault = selftest.lasting_fault, lambda device, family: asked.append(device)
         try:
             torch.compile(model.to("cuda"), backend="eager", fullgraph=True)(x)
         finally:

@@ -14,17 +14,9 @@ from torch import Tensor
 from tsugi_kpool import reference
 
 FLOATS = (torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.float16)
-#: Internal operators with only a CPU kernel. tests/ops/test_decoder_kernels.py has their arguments.
-CPU_ONLY = (
-    "_attention",
-    "_attention_backward",
-    "_gated",
-    "_gated_backward",
-    "_rms_norm",
-    "_rms_norm_backward",
-    "_rope",
-    "_softmax_gradient",
-)
+#: The internal operators of a decoder layer. tests/ops/test_decoder_kernels.py has their arguments.
+CPU_ONLY = ("_attention", "_attention_backward", "_rms_norm", "_rms_norm_backward")
+OF_DECODER = (*CPU_ONLY, "_gated", "_gated_backward", "_rope", "_softmax_gradient")
 
 
 def parameters(op: str) -> list[str]:

@@ -18,17 +18,8 @@ import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from support import stand_in
+from support.llamas import SHAPES
 from tsugi_kpool import FinetuneConfig, finetune
-from tsugi_kpool.ops import selftest
-
-_LLAMA = dict(num_attention_heads=32, num_key_value_heads=8, vocab_size=128256, max_position_embeddings=2**17)
-SHAPES: dict[str, dict[str, Any]] = {
-    "Llama-3.2-1B": _LLAMA
-    | dict(num_hidden_layers=16, hidden_size=2048, intermediate_size=8192, tie_word_embeddings=True),
-    "Llama-3.1-8B": _LLAMA | dict(num_hidden_layers=32, hidden_size=4096, intermediate_size=14336),
-    "tiny": _LLAMA | dict(num_hidden_layers=2, hidden_size=512, intermediate_size=2048, vocab_size=512),
-    "0.9 GiB": _LLAMA | dict(num_hidden_layers=8, hidden_size=2048, intermediate_size=8192, vocab_size=512),
-}
 
 
 def write_model(name: str, folder: Path, dtype: str) -> None:
@@ -79,8 +70,8 @@ def train() -> None:
         torch.cuda.device_count = lambda: gpus
         for device in (torch.device("cuda", index) for index in range(gpus)):
             torch.cuda.set_per_process_memory_fraction(gib * 2**30 / torch.cuda.mem_get_info()[1], device)
-            # No kernel computes, so the self-test cannot pass, and the scan of CUB would not end.
-            selftest._faults[device] = None if torch.cuda.get_device_capability() >= (8,) else "too old"
+        stand_in.pass_self_tests()
+        # No kernel computes, so the scan of CUB would not end.
         cumsum = torch.Tensor.cumsum
         torch.Tensor.cumsum = lambda x, *args, **kwargs: x.long() if x.is_cuda else cumsum(x, *args, **kwargs)
     finetune(FinetuneConfig(**fields), callbacks=[Peak(channel)], verbose=True)

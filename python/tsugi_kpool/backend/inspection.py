@@ -10,6 +10,7 @@ from torch import nn
 
 from .. import ops
 from ..ops import selftest
+from . import linear
 from .calls import CALLS
 from .frozen import frozen_layers, is_experts, kernel_of
 from .kinds import KINDS, SUBCLASSES, Kind
@@ -31,7 +32,7 @@ def read_plan(layer: nn.Module) -> tuple[Kind, Plan | str]:
 
 def unsupported_reason(layer: nn.Module, inside_attention: bool) -> str | None:
     """Return why this LoRA layer can never be accelerated, or None."""
-    if not ops.available():
+    if not (ops.available() or _has_matmuls(layer)):
         return ops.unavailable_reason
     cls: Any = original_class(layer)
     kind = KINDS.get(class_name(cls))
@@ -48,9 +49,21 @@ def unsupported_reason(layer: nn.Module, inside_attention: bool) -> str | None:
             return "forward is replaced on the instance (X-LoRA or a patch)"
     if reason := kind.refuse_layer(layer):
         return reason
+    fault = kernel_fault(layer)
+    return None if _has_matmuls(layer) else fault
+
+
+def kernel_fault(layer: nn.Module) -> str | None:
+    """Return why the kernels have failed the self-test on this layer's device, or None."""
     # Compiled models do not check the self-test on every call. If it could not run yet, later calls retry it.
     where = next((p.device for p in layer.parameters() if p.device.type in DEVICE_TYPES), None)
     return None if where is None else selftest.lasting_fault("cpu" if where.type == "cpu" else where)
+
+
+def _has_matmuls(layer: nn.Module) -> bool:
+    """Return whether torch's matmuls can stand in for the kernels, which holds for a linear layer on a GPU."""
+    is_linear = isinstance(KINDS.get(class_name(original_class(layer))), linear.LinearKind)
+    return is_linear and any(p.device.type in linear.LAUNCHED for p in layer.parameters())
 
 
 @dataclass(frozen=True)
@@ -129,9 +142,11 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
     if CALLS not in module.__dict__:
         return None, ""
     devices = {p.device.type for p in module.parameters()}
-    if devices and not devices & {*DEVICE_TYPES, "meta"}:
-        return None, f"this build has no kernels for {min(devices)}"
     kind, plan = read_plan(module)
+    has_kernels = not devices or devices & {*DEVICE_TYPES, "meta"}
+    if absent := kernel_fault(module) if has_kernels else f"this build has no kernels for {min(devices)}":
+        by_torch = _has_matmuls(module) and isinstance(plan, linear.LinearPlan) and plan.gate is None
+        return "addmm" if by_torch else None, absent
     if isinstance(plan, Plan):
         return plan.op, ""
     return (kind.idle_op(module) if plan in IDLE else None), plan

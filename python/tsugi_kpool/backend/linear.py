@@ -5,15 +5,26 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
 from .. import ops
-from ..ops import autograd
-from . import shared_input
+from . import dequantized, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
-from .plan import UNCOMMON, Adapters, Plan, device_type, is_autocast, is_dense, read_adapters, refuse_input, weight_of
+from .plan import (
+    UNCOMMON,
+    Adapters,
+    Plan,
+    device_type,
+    is_autocast,
+    is_dense,
+    read_adapters,
+    refuse_call,
+    refuse_device,
+    refuse_hooks,
+    refuse_operands,
+    weight_of,
+)
 from .quantized import int8_passes, lora_without_grad
 from .replicated import ReplicatedPlan
 from .rows import ARROW, MIXED, Gate, Runs, is_gated, onto_runs, read_arrow, read_gate
@@ -63,6 +74,7 @@ class LinearPlan(Plan):
     gate: Gate | None = None
     offset: Tensor | None = None  # the sum of the adapters' scaled biases
     shares: bool = False  # x may be shared with sibling layers; requires one group with all of the layer's adapters
+    has_kernels: bool = True  # whether the device runs the LoRA kernels; set by refuse()
 
     @classmethod
     def of(cls, base: Any, widen: bool, adapters: list[Adapter]) -> Any:
@@ -83,27 +95,63 @@ class LinearPlan(Plan):
         return "lora_linear" if self.dense else "lora_delta"
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
-        return refuse_input(layer, x, self.groups[0][0][0])
+        if reason := refuse_hooks() or refuse_call(x):
+            return reason
+        if reason := refuse_device(x):
+            self.has_kernels = False
+            if self.gate is not None or device_type(x) not in LAUNCHED or not ops.is_eager():
+                return reason
+        return refuse_operands(layer, x, self.groups[0][0][0])
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
+        if not self.has_kernels or self._is_launch_bound(layer, x):
+            return self._by_torch(x)
         weights = None if self.gate is None else self.gate.weights(layer, x)
-        if not self.dense or isinstance(weights, Runs):
+        if isinstance(weights, Runs) or (frozen := self._frozen(x)) is None:
             if self.shares and weights is None and self.groups[0][3] == 0.0 and not torch.is_grad_enabled():
                 if (y := lora_without_grad(self.base, x, *self.groups[0][:3])) is not None:
                     return y
             return self.add(self.base(x), x, weights, layer)
         (A, B, scaling, p), *others = self.groups
-        weight, bias = weight_of(self.base), self.base._parameters["bias"]
-        if self.offset is not None:
-            bias = (self.offset if bias is None else bias + self.offset).to(weight.dtype)
-        if self.shares and len(A) == 1 and p == 0.0 and weights is None and _is_launch_bound(x, weight, A[0]):
-            return by_torch(x, weight, bias, A[0], B[0], scaling[0])
+        weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
         rng = None if p == 0.0 else ops.draw_rng(x.device)
         reader, int8 = layer if self.shares else None, int8_passes(self.base, x)
         y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader, int8=int8)
         for group in others:
             y = _onto(y, x, False, group)
-        return y
+        return self._in_base_dtype(y, x)
+
+    def _in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
+        """bitsandbytes returns the dtype of its input, even under autocast."""
+        return y if self.dense or y.dtype is x.dtype else y.to(x.dtype)
+
+    def _frozen(self, x: Tensor) -> tuple[Any, Tensor | None] | None:
+        """Return the base layer's weight and bias, or None if it must be called."""
+        if self.dense:
+            return weight_of(self.base), self.base._parameters["bias"]
+        has_many_rows = device_type(x) in LAUNCHED and x.shape[:-1].numel() >= dequantized.MIN_ROWS
+        return dequantized.read_weight(self.base, x) if has_many_rows and ops.is_eager() else None
+
+    def _with_offset(self, bias: Tensor | None, dtype: torch.dtype) -> Tensor | None:
+        if self.offset is None:
+            return bias
+        return (self.offset if bias is None else bias + self.offset).to(dtype)
+
+    def _is_launch_bound(self, layer: Any, x: Tensor) -> bool:
+        """With one adapter that needs no cast, torch's matmuls have the lowest launch overhead."""
+        A, _, _, dropout_p = self.groups[0]
+        device = device_type(x)
+        if device not in LAUNCHED or not self.shares or self.gate is not None or len(A) > 1 or dropout_p:
+            return False
+        dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
+        return A[0].dtype is dtype and 0 < x.numel() * layer.out_features <= _SHORT and ops.is_eager()
+
+    def _by_torch(self, x: Tensor) -> Tensor:
+        if (frozen := self._frozen(x)) is not None:
+            weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
+            return self._in_base_dtype(matmuls.lora_linear(x, weight, bias, self.groups), x)
+        y = matmuls.lora_delta(self.base, x, self.groups)
+        return y if self.offset is None else (y + self.offset).to(y.dtype)
 
     def add(self, y: Tensor, x: Tensor, weights: Tensor | Runs | None = None, layer: Any = None) -> Tensor:
         """Return y plus the adapters' output for x."""
@@ -114,29 +162,10 @@ class LinearPlan(Plan):
         return y
 
 
-#: Device types on which small layers are bound by kernel launch overhead.
-LAUNCHED = frozenset({"cuda"})
+#: Device types that launch kernels. Small layers are bound by that, and large ones by their passes over memory.
+LAUNCHED = frozenset({"cuda", "mps", "xpu"})
 #: The largest launch-bound frozen matmul, in multiply-adds: about 0.1 ms for forward and backward on an H100.
 _SHORT = 1 << 34
-
-
-def _is_launch_bound(x: Tensor, weight: Tensor, a: Tensor) -> bool:
-    return (
-        device_type(x) in LAUNCHED
-        and 0 < x.numel() * weight.shape[0] <= _SHORT
-        and (a.dtype is x.dtype or is_autocast(x))
-        and ops.is_eager()
-    )
-
-
-def by_torch(x: Tensor, weight: Tensor, bias: Tensor | None, a: Tensor, b: Tensor, s: float) -> Tensor:
-    """Compute W x + bias + s B A x with torch's matmuls, which have the lowest launch overhead for one adapter."""
-    rows = x.reshape(-1, x.shape[-1])
-    y, h = F.linear(rows, weight, bias), F.linear(rows, a)
-    # Not in place if a dispatch mode may have cached y (selective checkpointing), or if autocast must cast the
-    # operands.
-    add = torch.addmm if autograd.in_dispatch_mode() or is_autocast(x) else Tensor.addmm_
-    return add(y, h, b.t(), alpha=s).view(*x.shape[:-1], weight.shape[0])
 
 
 def _onto(

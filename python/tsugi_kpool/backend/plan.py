@@ -245,36 +245,59 @@ def is_ordinary_call() -> bool:
     return ops.is_eager() and not (forward_ad._current_level >= 0 or _tracing_state() or refuse_hooks())
 
 
-def refuse_context(x: Any) -> str | None:
-    """Return why the operators cannot take this input in the current execution context, or None."""
+def is_capturing() -> bool:
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
+def refuse_call(x: Any) -> str | None:
+    """Return why this input in the current execution context must be left to the libraries, on any device, or None."""
     if (type(x) is not Tensor and type(x) is not Parameter) or x.layout is not _strided or x.is_nested:
         return "the input is not a plain strided tensor"
+    if _is_compiling():
+        # An exported program must run where this package is not installed.
+        return _TRACE if _is_exporting() else None
+    if forward_ad._current_level >= 0 or _interpreter_stack() is not None:
+        return "inside a torch.func transform or forward-mode differentiation"
+    return _TRACE if _tracing_state() is not None else None
+
+
+def refuse_device(x: Tensor, family: str = selftest.LORA) -> str | None:
+    """Return why a family of kernels cannot run on this tensor's device, or None. The CPU has one verdict for all."""
     device = device_type(x)
     if device not in DEVICE_TYPES:
         return f"no kernel for device type {device!r}"
+    family = selftest.LORA if device == "cpu" else family
     if _is_compiling():
-        # An exported program must run where this package is not installed.
-        if _is_exporting():
-            return _TRACE
         # The first call on a device, which triggers the self-test, may be compiled.
-        return selftest.fault_when_compiled(device, x.device.index)
-    if forward_ad._current_level >= 0 or _interpreter_stack() is not None:
-        return "inside a torch.func transform or forward-mode differentiation"
-    if _tracing_state() is not None:
-        return _TRACE
-    return selftest.fault("cpu" if device == "cpu" else x.device)
+        return selftest.fault_when_compiled(device, x.device.index, family)
+    return selftest.fault("cpu" if device == "cpu" else x.device, family)
+
+
+def refuse_context(x: Any) -> str | None:
+    """Return why the LoRA operators cannot take this input in the current execution context, or None."""
+    return refuse_call(x) or refuse_device(x)
+
+
+def has_kernels(family: str, *tensors: Tensor) -> bool:
+    """Return whether a family of a decoder layer's kernels takes these tensors, which must have one dtype and device."""
+    first = tensors[0]
+    dtype, device = first.dtype, first.device
+    is_alike = dtype in FLOATS and all(x.dtype is dtype and x.device == device and not refuse_call(x) for x in tensors)
+    return is_alike and refuse_device(first, family) is None
 
 
 def has_cpu_kernels(*tensors: Tensor) -> bool:
-    """Return whether the kernels of a decoder layer take these tensors, which must have one dtype."""
-    dtype = tensors[0].dtype
-    return dtype in FLOATS and all(x.is_cpu and x.dtype is dtype and not refuse_context(x) for x in tensors)
+    """Like :func:`has_kernels`, for those that exist only for the CPU."""
+    return tensors[0].is_cpu and has_kernels(selftest.LORA, *tensors)
 
 
 def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
     """Return why the operators cannot take this input with adapters of ``a``'s dtype and device, or None."""
-    if refused := refuse_hooks() or refuse_context(x):
-        return refused
+    return refuse_hooks() or refuse_context(x) or refuse_operands(layer, x, a)
+
+
+def refuse_operands(layer: nn.Module, x: Tensor, a: Tensor) -> str | None:
+    """Return why this input does not go with adapters of ``a``'s dtype and device, or None."""
     x_dtype, dtype = x.dtype, a.dtype
     if a.device != x.device:
         return "the adapters are on another device than the input"

@@ -25,7 +25,7 @@ class LayerReport:
     active: int = 0  # number of active adapters
     ranks: tuple[int, ...] = ()  # of the active adapters, or of all adapters if none is active
     op: str | None = None  # such as "lora_linear" or "lora_linear (DoRA)"; None if not accelerated
-    reason: str = ""  # why the layer falls back to PEFT or is idle; empty otherwise
+    reason: str = ""  # why the layer falls back to PEFT or to torch's "addmm", or is idle; empty otherwise
     parameter: str | None = None  # the parameter that a lora.ParamWrapper adapts
     fast_calls: int = 0
     fallback_calls: dict[str, int] = field(default_factory=dict)  # reason -> calls that ran PEFT's forward

@@ -32,6 +32,7 @@ _WORTH_IT = 1 << 14
 _READS_ONCE, _LARGE = frozenset({"cuda"}), 1 << 24
 #: Kernel limits: columns of H per pass over x, and adapters per call.
 _MOST_COLUMNS, _MOST_ADAPTERS = 128, 64
+_MOST_FLOAT32_COLUMNS = 32
 
 
 @dataclass
@@ -147,20 +148,28 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
     return readers
 
 
+def _keeps_float32(x: Tensor, A: list[Tensor]) -> bool:
+    """Return whether adapters skip autocast. At a low rank, the casts cost a GPU more than reading float32."""
+    is_wide = x.is_cuda and A[0].dtype is torch.float32 and torch.is_autocast_enabled("cuda")
+    return is_wide and sum([a.shape[0] for a in A]) <= _MOST_FLOAT32_COLUMNS
+
+
 def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
-    """Apply the layer to x, continuing the previous layer's chain if it had the same input."""
+    """Apply the layer to x in eager mode, continuing the previous layer's chain if it had the same input."""
     weight, bias, A, B, scaling, dropout_p, rng, row_weights = others
     cast = autocast.caster(device_type(x)) if is_autocast(x) else lambda value: value
-    weight, bias = cast(weight), cast(bias)
+    weight, bias = cast(weight), None if bias is None else cast(bias)
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))
-    chained, is_large, h = x.numel() >= _WORTH_IT, x.numel() >= _LARGE and device_type(x) in _READS_ONCE, None
+    chained = x.numel() >= _WORTH_IT and x.requires_grad and torch.is_grad_enabled()
+    keeps_float32, h = _keeps_float32(x, A), None
+    is_large = not keeps_float32 and x.numel() >= _LARGE and device_type(x) in _READS_ONCE
     if is_large and layer is not None and dropout_p == 0.0 and row_weights is None and not autograd.in_dispatch_mode():
         h = _compute_h(layer, A, shared, cast)
     if h is not None:
         y, shared.x = autograd.expand(base, shared.x, weight, bias, h, scaling, *cast(B))
     else:
         settings = scaling, dropout_p, len(A), chained, int8
-        factors = *cast(A), *cast(B)
+        factors = (*A, *B) if keeps_float32 else (*cast(A), *cast(B))
         y, _, *x_alias = autograd.differentiable(base, shared.x, weight, bias, rng, row_weights, settings, *factors)
         shared.x = x_alias[0] if chained else shared.x
     if chained:
@@ -170,8 +179,9 @@ def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *
 
 def lora_linear(x: Tensor, *others: Any, layer: nn.Module | None = None, int8: str = "off") -> Tensor:
     """Like ``ops.lora_linear``, but share x. Sharing H too requires ``layer``, which has exactly these adapters."""
-    if not _is_trained(x):
-        return frozen.lora_linear(x, *others, int8=int8)
+    # With or without gradients, the adapters are rounded alike.
+    if not (_is_trained(x) or (ops.is_eager() and _keeps_float32(x, others[2]))):
+        return frozen.lora_linear(x, autograd.matrix_of(others[0]), *others[1:], int8=int8)
     return _apply(layer, int8, None, x, *others)
 
 

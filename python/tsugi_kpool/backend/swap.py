@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops.selftest import dtype_name
+from ..ops.selftest_cases import NO_CODE
 from ..util.warn import warn_user
 from . import injection, inspection
 from .calls import CALLS, Calls, DecoderCalls, warned
@@ -118,6 +119,8 @@ def use_backend(
         warn_user(_no_lora_warning(model, tuner_layers))
     for message in () if ops.is_pure_python() else messages:
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
+    if fault := _unexpected_fault(accelerated):
+        warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
     if layers or options:
         injection.swap_other_layers(model)
     if options:
@@ -127,6 +130,12 @@ def use_backend(
         warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
+
+
+def _unexpected_fault(layers: list[nn.Module]) -> str | None:
+    """Return why the kernels have failed on a GPU of these layers, unless it is simply older than they need."""
+    faults = filter(None, map(inspection.kernel_fault, layers))
+    return next((fault for fault in faults if NO_CODE not in fault), None)
 
 
 def _set_options(model: nn.Module, options: dict[str, bool]) -> None:

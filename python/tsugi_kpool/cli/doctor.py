@@ -21,6 +21,7 @@ from ..backend.plan import DEVICE_TYPES
 from ..backend.swap import use_backend
 from ..ops import selftest
 from ..ops.selftest import dtype_name
+from ..ops.selftest_cases import NO_CODE
 from .bench import checkout
 from .common import CommandError, colored
 from .machine import cpu_flags, gpus, processor, threads, version
@@ -147,6 +148,9 @@ def check_layer(device: str, dtype: torch.dtype, adapter_dtype: torch.dtype) -> 
     error = ((result.double() - expected.double()).norm() / expected.double().norm()).item()
     if error > 4 * torch.finfo(dtype).eps:
         return False, False, f"WRONG: differs from PEFT's result by {error:.1e}"
+    if fails_self_test(device):
+        fault = str(selftest.fault(torch.device(device)))
+        return True, NO_CODE in fault, f"computed with torch's matmuls: {fault}"
     return True, True, f"accelerated; {f'within {error:.1e} of' if error else 'the same as'} PEFT's result"
 
 

@@ -1,6 +1,7 @@
 """Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
 
 import ctypes
+import inspect
 import os
 import platform
 import weakref
@@ -30,10 +31,16 @@ class MemoryPlan:
     def __init__(self, collator: Collator, config: FinetuneConfig, longest: int):
         model, self._collator, self._config, self._longest = collator.model, collator, config, longest
         device = model.device
-        self.free, saved, fitting, self._most = _capacity(model, longest)
-        self.is_checkpointed = False
-        if config.gradient_checkpointing or fitting < max(longest, config.micro_batch_tokens or 0):
-            fitting = self._most if self._checkpoint() else fitting
+        capacity = _capacity(model, longest)
+        self.free, saved, fitting = capacity.free, capacity.saved_per_token, capacity.plain
+        self._most = max(capacity.checkpointed, capacity.offloaded)
+        self.is_checkpointed = self.is_offloaded = False
+
+        needed = max(longest, config.micro_batch_tokens or 0)
+        if (config.gradient_checkpointing or fitting < needed) and self._checkpoint():
+            fitting = capacity.checkpointed
+        if fitting < needed and self._offload():
+            fitting = capacity.offloaded
         # A power of two does not follow every change of the free memory, which would change the rounding.
         tokens = min(2 ** (max(fitting, 1).bit_length() - 1), _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"]))
         collator.max_tokens = config.micro_batch_tokens or tokens
@@ -43,7 +50,8 @@ class MemoryPlan:
 
     def __str__(self) -> str:
         checkpointing = ", with --gradient-checkpointing" * self.is_checkpointed
-        return f"{self._collator.max_tokens:,} tokens per pass{checkpointing}"
+        offloading = ", offloaded to the CPU" * self.is_offloaded
+        return f"{self._collator.max_tokens:,} tokens per pass{checkpointing}{offloading}"
 
     def _checkpoint(self) -> bool:
         """Turn checkpointing on, and return whether that has changed anything."""
@@ -53,6 +61,15 @@ class MemoryPlan:
             self.is_checkpointed = True
         return self.is_checkpointed != before
 
+    def _offload(self) -> bool:
+        """Keep the checkpointed inputs of the layers in the host's memory, and return whether that has changed anything."""
+        model = self._collator.model
+        if self.is_offloaded or not self.is_checkpointed or _offloadable_tokens(model) < self._longest:
+            return False
+        model.gradient_checkpointing_enable({"use_reentrant": False}, offload=True)
+        self.is_offloaded = True
+        return True
+
     def reduce(self, lengths: list[int]) -> bool:
         """After examples of these lengths have run out of memory, plan smaller passes. Return False if there are none."""
         tokens = min(self._collator.max_tokens, sum(lengths))
@@ -60,7 +77,7 @@ class MemoryPlan:
             self._collator.max_tokens = max(tokens // 2, max(lengths))
             return True
         self._longest = max(lengths)
-        return self._checkpoint()
+        return self._checkpoint() or self._offload()
 
     def remedy(self) -> str:
         """Say what would fit."""
@@ -75,27 +92,44 @@ class MemoryPlan:
 class _Capacity(NamedTuple):
     free: int
     saved_per_token: float
-    #: The tokens that fit in a pass without and with gradient checkpointing.
+    #: The tokens that fit in a pass without gradient checkpointing, with it, and with its checkpoints on the host.
     plain: int
     checkpointed: int
+    offloaded: int
 
 
 def _capacity(model: Any, longest: int) -> _Capacity:
     text, free = model.config.get_text_config(), free_memory(model)
     fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
     fixed += 14 * text.vocab_size * min(head.chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
-    room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model)
+    room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model, longest)
 
     # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
-    inputs = text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
-    layer = 2 * saved / text.num_hidden_layers
-    return _Capacity(free, saved, int(room / (saved + layer)), int(room / (inputs + layer)))
+    inputs, layer = _input_bytes(model), 2 * saved / text.num_hidden_layers
+    offloaded = min(int(room / (inputs / text.num_hidden_layers + layer)), _offloadable_tokens(model))
+    return _Capacity(free, saved, int(room / (saved + layer)), int(room / (inputs + layer)), offloaded)
+
+
+def _input_bytes(model: Any) -> int:
+    """Return the bytes per token of all layers' inputs."""
+    text = model.config.get_text_config()
+    return text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
+
+
+def _offloadable_tokens(model: Any) -> int:
+    """Return the tokens whose checkpoints fit in the host's memory, or 0 if they cannot be moved there."""
+    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
+    if model.device.type != "cuda" or "offload" not in inspect.signature(enable).parameters:
+        return 0
+    # torch rounds each pinned allocation up to a power of two.
+    fitting = int(_PLANNED * _free_host_memory(0) / _input_bytes(model))
+    return 2 ** (fitting.bit_length() - 1) if fitting > 0 else 0
 
 
 def longest_example(model: Any) -> int:
     """Return the tokens of the longest example that can be trained in the free memory."""
     capacity = _capacity(model, _MAX_TOKENS["other"])
-    return capacity.checkpointed if model.supports_gradient_checkpointing else capacity.plain
+    return max(capacity.checkpointed, capacity.offloaded) if model.supports_gradient_checkpointing else capacity.plain
 
 
 def free_memory(model: Any) -> int:
@@ -108,15 +142,20 @@ def free_memory(model: Any) -> int:
     if device.type != "cpu":
         devices = devices_of(model)  # which have similar parts of a model that is split
         return len(devices) * min(map(free_bytes_on, devices))
+    return _free_host_memory(sum(p.nbytes for p in model.parameters()))
+
+
+def _free_host_memory(weight_bytes: int) -> int:
     memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     total = min(memory.total, memory_limit() or memory.total)
     # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.
-    return min(memory.available // processes, total // processes - sum(p.nbytes for p in model.parameters()) - 2**30)
+    return min(memory.available // processes, total // processes - weight_bytes - 2**30)
 
 
-def saved_per_token(model: Any) -> float:
+def saved_per_token(model: Any, longest: int) -> float:
     """Measure the bytes per token that the decoder saves for the backward pass. The probe keeps none of them."""
-    tokens, sizes = 64 if model.device.type == "cpu" else 1024, []
+    # On a GPU, only long passes drop the products of their MLPs.
+    tokens, sizes = 64 if model.device.type == "cpu" else min(max(longest, 1024), _MAX_TOKENS["other"]), []
     text = model.config.get_text_config()
     positions = getattr(text, "max_position_embeddings", None) or 0
     tokens = min(tokens, positions - 2) if positions > 2 else tokens  # RoBERTa's positions start at 2

@@ -14,7 +14,8 @@ adapter has its own mask, as in PEFT. The rate is rounded to a multiple of 1/655
 exact keep probability.
 
 The operators that local SGD uses, such as :func:`wire_pack`, also run without the native library and on any device, with
-the same results. The others need the library, and CPU or CUDA tensors.
+the same results. The others need the library, and CPU or CUDA tensors. On a GPU, the operators of local SGD and of the
+gradient buffer use their kernels only if those pass the self-test.
 """
 
 import functools
@@ -26,9 +27,10 @@ from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
-from . import autocast, autograd, experts, fakes, linears, reference
+from . import autocast, autograd, experts, fakes, linears, reference, selftest
 
 __all__ = [
     "available",
@@ -90,33 +92,54 @@ def require_native(what: str) -> None:
 
 _Function = TypeVar("_Function", bound=Callable)
 _PORTABLE: set[str] = set()
+_HAS_CUDA = available() and torch._C._dispatch_has_kernel_for_dispatch_key("tsugi::wire_pack", "CUDA")
 
 
-def _portable(function: _Function) -> _Function:
+def _has_kernel(family: str, tensor: Tensor) -> bool:
+    """Return whether a family of operators runs on this tensor's device. Only the device can tell, not the build."""
+    if not tensor.is_cuda:
+        return tensor.is_cpu or tensor.is_meta
+    if not _HAS_CUDA:
+        return False
+    if torch.compiler.is_compiling():
+        return selftest.fault_when_compiled("cuda", tensor.device.index, family) is None
+    return is_fake(tensor) or selftest.fault(tensor.device, family) is None
+
+
+def _portable(family: str) -> Callable[[_Function], _Function]:
     """Make an operator work in every build and on every device. It may mutate only its first argument.
 
     Without the native library, the reference implementation runs. On a device without a kernel, the operator runs on CPU
     copies, so that the result does not depend on that device's rounding.
     """
-    name = function.__name__
-    _PORTABLE.add(name)
-    has_cuda = available() and torch._C._dispatch_has_kernel_for_dispatch_key(f"tsugi::{name}", "CUDA")
-    direct = {"cpu", "meta", "cuda"} if has_cuda else {"cpu", "meta"}
 
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        kernel = function if available() else torch.no_grad()(getattr(reference, name))
-        devices = [value.device for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
-        if not devices or devices[0].type in direct:
-            return kernel(*args, **kwargs)
-        given = inspect.signature(function).bind(*args, **kwargs).args
-        copies = tree_map_only(Tensor, Tensor.cpu, given)
-        results = kernel(*copies)
-        if name.endswith("_"):
-            given[0].copy_(copies[0])
-        return tree_map_only(Tensor, lambda result: result.to(devices[0]), results)
+    def decorate(function: _Function) -> _Function:
+        name = function.__name__
+        _PORTABLE.add(name)
 
-    return cast(_Function, call)
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            kernel = function if available() else torch.no_grad()(getattr(reference, name))
+            first = next((value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)), None)
+            if first is None or _has_kernel(family, first):
+                return kernel(*args, **kwargs)
+            given = inspect.signature(function).bind(*args, **kwargs).args
+            copies = tree_map_only(Tensor, Tensor.cpu, given)
+            results = kernel(*copies)
+            if name.endswith("_"):
+                given[0].copy_(copies[0])
+            return tree_map_only(Tensor, lambda result: result.to(first.device), results)
+
+        return cast(_Function, call)
+
+    return decorate
+
+
+def _operator(name: str, family: str, tensor: Tensor) -> Callable:
+    """Return an operator, or its reference implementation if ``tensor`` is on a GPU that cannot run it."""
+    if isinstance(tensor, Tensor) and tensor.is_cuda and not _has_kernel(family, tensor):
+        return torch.no_grad()(getattr(reference, name))
+    return getattr(torch.ops.tsugi, name).default
 
 
 def draw_rng(device: torch.device | str = "cpu") -> Tensor:
@@ -293,7 +316,7 @@ def sideband_accumulate_(
         >>> S, stats = [torch.zeros(4, 64)], torch.zeros(8, dtype=torch.float64)
         >>> ops.sideband_accumulate_(S, stats, [A.grad])
     """
-    torch.ops.tsugi.sideband_accumulate_.default(sum, stats, grad, weight, zero_grad)
+    _operator("sideband_accumulate_", "accumulation", stats)(sum, stats, grad, weight, zero_grad)
 
 
 def sideband_stats(sum: Sequence[Tensor], stats: Tensor) -> Tensor:
@@ -302,12 +325,12 @@ def sideband_stats(sum: Sequence[Tensor], stats: Tensor) -> Tensor:
     V = (Q - ||S||^2 / n) / (n - n2 / n) is the total unbiased variance of one snapshot, infinite while m < 2.
     P = ||S / n||^2 is the squared norm of the mean.
     """
-    return torch.ops.tsugi.sideband_stats.default(sum, stats)
+    return _operator("sideband_stats", "accumulation", stats)(sum, stats)
 
 
 def sideband_drain_(sum: Sequence[Tensor], stats: Tensor, grad: Sequence[Tensor], scale: float) -> None:
     """Write grad = scale S in grad's dtype for a FIRE, then zero S and stats. ``scale`` = 1 / n gives the mean."""
-    torch.ops.tsugi.sideband_drain_.default(sum, stats, grad, scale)
+    _operator("sideband_drain_", "accumulation", stats)(sum, stats, grad, scale)
 
 
 def buffer_variance(ring: Tensor, filled: int) -> Tensor:
@@ -315,10 +338,10 @@ def buffer_variance(ring: Tensor, filled: int) -> Tensor:
 
     The result is a float64 scalar on ring's device: +inf for fewer than two rows, NaN if numel is 0.
     """
-    return torch.ops.tsugi.buffer_variance.default(ring, filled)
+    return _operator("buffer_variance", "variance", ring)(ring, filled)
 
 
-@_portable
+@_portable("wire")
 def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     """Quantize ``sum`` + ``rest`` for communication, with error feedback.
 
@@ -338,7 +361,7 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     return torch.ops.tsugi.wire_pack.default(sum, rest, bits)
 
 
-@_portable
+@_portable("wire")
 def wire_unpack(codes: Tensor, numel: int, bits: int) -> Tensor:
     """Dequantize one message per rank and return their sum, float32 [numel], bitwise identical on every processor.
 
@@ -347,7 +370,7 @@ def wire_unpack(codes: Tensor, numel: int, bits: int) -> Tensor:
     return torch.ops.tsugi.wire_unpack.default(codes, numel, bits)
 
 
-@_portable
+@_portable("sparse")
 def sparse_pack(values: Tensor, nbytes: int) -> tuple[Tensor, Tensor]:
     """Pack the blocks of 8 values whose mean magnitude exceeds a threshold, the lowest at which they fit into ``nbytes``.
 
@@ -368,7 +391,7 @@ def sparse_pack(values: Tensor, nbytes: int) -> tuple[Tensor, Tensor]:
     return torch.ops.tsugi.sparse_pack.default(values, nbytes)
 
 
-@_portable
+@_portable("sparse")
 def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
     """Add ``factor`` times the values in a :func:`sparse_pack` message to ``sum``, bitwise identically on every device.
 

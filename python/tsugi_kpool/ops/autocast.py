@@ -13,7 +13,7 @@ def caster(device_type: str) -> Callable[[Any], Any]:
     dtype = torch.get_autocast_dtype(device_type)
 
     def cast(value: Any) -> Any:
-        if isinstance(value, Tensor):
+        if isinstance(value, Tensor) and value.dtype is not dtype:
             # float64 is left alone, as autocast does everywhere.
             eligible = value.is_floating_point() and value.dtype != torch.float64 and value.device.type == device_type
             return value.to(dtype) if eligible else value

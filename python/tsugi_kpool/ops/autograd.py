@@ -4,6 +4,7 @@ import functools
 import re
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import torch
@@ -122,6 +123,24 @@ def unshared_refcounts(per_call: int) -> tuple[int, int]:
     return found[-1]
 
 
+@dataclass(frozen=True)
+class LazyWeight:
+    """A frozen weight that is made anew for each pass instead of being saved, such as a quantized one."""
+
+    dtype: torch.dtype
+    make: Callable[[], Tensor]
+
+
+def matrix_of(weight: Any) -> Any:
+    return weight.make() if type(weight) is LazyWeight else weight
+
+
+def _saved_weight(ctx, weight):
+    """Return what ``save_for_backward`` keeps of a weight. ``ctx.lazy`` keeps the rest."""
+    ctx.lazy = weight if type(weight) is LazyWeight else None
+    return None if ctx.lazy else weight
+
+
 class _LoraApply(torch.autograd.Function):
     """Computes (y, h) for ``lora_linear`` and ``lora_delta`` with ``_lora_apply`` and ``_lora_backward``.
 
@@ -142,7 +161,20 @@ class _LoraApply(torch.autograd.Function):
     def forward(ctx, base, x, weight, bias, rng, row_weights, settings, *adapters):
         scaling, dropout_p, count, chained, ctx.int8 = settings
         A, B, need = adapters[:count], adapters[count:], ctx.needs_input_grad
-        args = (base, x, weight, bias, A, B, scaling, dropout_p, rng, row_weights, need[5], ctx.int8 == "all")
+        args = (
+            base,
+            x,
+            matrix_of(weight),
+            bias,
+            A,
+            B,
+            scaling,
+            dropout_p,
+            rng,
+            row_weights,
+            need[5],
+            ctx.int8 == "all",
+        )
         try:
             y, h = overload("_lora_apply")(*args)  # falls through the autograd keys
         except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
@@ -161,7 +193,7 @@ class _LoraApply(torch.autograd.Function):
         ctx.save_for_backward(
             x if need_A else None,
             h if need_B or need_weights else None,
-            weight,
+            _saved_weight(ctx, weight),
             rng if need_dh else None,
             row_weights,
             *(adapters[:count] if need_x else none),
@@ -177,8 +209,9 @@ class _LoraApply(torch.autograd.Function):
 
     @staticmethod
     def _kept(ctx):
-        x, *others = ctx.saved_tensors
-        return (x if x is None or not ctx.is_moe or ctx.rows is None else x[ctx.rows], *others)
+        x, h, weight, *others = ctx.saved_tensors
+        x = x if x is None or not ctx.is_moe or ctx.rows is None else x[ctx.rows]
+        return (x, h, matrix_of(ctx.lazy or weight), *others)
 
     @staticmethod
     def backward(ctx, grad, grad_of_h, onto=None):
@@ -305,8 +338,8 @@ class _LoraExpand(torch.autograd.Function):
         y = x.new_empty((*x.shape[:-1], B[0].shape[0]))
         overload("_lora_expand_over_")(y, bias if base is None else base, h, B, scaling)
         if base is None:
-            y.view(-1, y.shape[-1]).addmm_(x.reshape(-1, x.shape[-1]), weight.t())
-        ctx.save_for_backward(h if True in ctx.needs_input_grad[6:] else None, weight, *B)
+            y.view(-1, y.shape[-1]).addmm_(x.reshape(-1, x.shape[-1]), matrix_of(weight).t())
+        ctx.save_for_backward(h if True in ctx.needs_input_grad[6:] else None, _saved_weight(ctx, weight), *B)
         ctx.scaling = tuple(scaling)
         ctx.set_materialize_grads(False)
         return y, x.detach()
@@ -327,7 +360,7 @@ class _LoraExpand(torch.autograd.Function):
             dh, of_B = native(overload("_lora_expand_backward"), grad, h, B, ctx.scaling, need_h)
             dB = of_B or dB
         dx = onto
-        if need_x and weight is not None:
+        if need_x and (weight := matrix_of(ctx.lazy or weight)) is not None:
             in_place = not composed and onto is not None and is_unshared(onto)
             if in_place and onto.is_contiguous():
                 onto.view(-1, onto.shape[-1]).addmm_(grad.reshape(-1, grad.shape[-1]), weight)

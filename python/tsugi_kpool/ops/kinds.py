@@ -1,4 +1,4 @@
-"""Run the self-test for a GPU model in a subprocess, and cache the verdict on disk.
+"""Run the self-test for a GPU model in a subprocess, and cache its verdicts on disk.
 
 An illegal memory access disables CUDA for the whole process, including PEFT's layers, so the first run on a GPU model must not
 happen in the user's process. Verdicts are stored in ``~/.cache/tsugi-kpool`` (``XDG_CACHE_HOME``), one file per combination of
@@ -14,14 +14,15 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
 import torch
 
-from .. import ops
-from .selftest_cases import Verdict
+from . import varlen
+from .selftest_cases import LORA, Verdict, native_library
+from .selftest_families import FAMILIES
 
 PACKAGE = Path(__file__).resolve().parents[1]
 DRIVER = Path("/proc/driver/nvidia/version")
@@ -30,40 +31,53 @@ TIME_LIMIT_S = 300.0  # the first call on a device can take a minute
 #: Signals that mean a crash. Others, such as SIGKILL and SIGTERM, come from outside and say nothing about the device.
 CRASHES = [each for each in signal.Signals if each.name in ("SIGSEGV", "SIGABRT", "SIGBUS", "SIGILL", "SIGFPE")]
 
-#: In-process cache by file, which also covers files that cannot be written.
-_known: dict[Path, Verdict] = {}
+#: In-process cache by file and family, which also covers files that cannot be written.
+_known: dict[tuple[Path, str], Verdict] = {}
 
 
-def verdict_on(device: torch.device) -> Verdict | None:
+def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
     """Return the cached verdict for this GPU model, or run the self-test. Return None if the subprocess gives no verdict."""
     kind = _kind(device)
     digest = hashlib.blake2b(json.dumps(kind).encode(), digest_size=8).hexdigest()
     path = cache_folder() / f"{re.sub('[^A-Za-z0-9]+', '-', kind['device'])}-{digest}.json"
-    if path in _known:
-        return _known[path]
+    if (path, family) in _known:
+        return _known[path, family]
+
     with _locked(path) as file:
         stored = _read(file)
-        try:
-            verdict = Verdict(stored["fault"], True) if "fault" in stored else _run_subprocess(device, kind["device"])
-        except subprocess.TimeoutExpired:
-            # One timeout may be due to load, so it disables the kernels only in this process.
-            fault = f"the self-test timed out on {kind['device']} after {TIME_LIMIT_S:.0f} s"
-            if stored.get("timed_out"):
-                fault += f", twice; delete {path} to run it again"
-            _write(file, {**kind, "fault": fault} if stored.get("timed_out") else {**kind, "timed_out": True})
-            verdict = Verdict(fault, lasting=True)
-        else:
-            if "fault" not in stored and verdict is not None and verdict.lasting:
-                _write(file, {**kind, "fault": verdict.fault})
-    if verdict is not None and verdict.lasting:
-        _known[path] = verdict
-    return verdict
+        faults, timed_out = stored.get("faults", {}), stored.get("timed_out", [])
+        found = {name: Verdict(fault, lasting=True) for name, fault in faults.items()}
+        if family not in found:
+            # A subprocess takes seconds to start, so it goes on to test the other families.
+            others = [name for name in _families() if name not in (family, *found, *timed_out)]
+            try:
+                found |= _run_subprocess(device, kind["device"], [family, *others])
+                faults = {name: verdict.fault for name, verdict in found.items() if verdict.lasting}
+            except subprocess.TimeoutExpired:
+                # One timeout may be due to load, so it disables the kernels only in this process.
+                fault = (
+                    f"the self-test of the {family} kernels timed out on {kind['device']} after {TIME_LIMIT_S:.0f} s"
+                )
+                if family in timed_out:
+                    fault = faults[family] = f"{fault}, twice; delete {path} to run it again"
+                found[family], timed_out = Verdict(fault, lasting=True), sorted({*timed_out, family})
+            _write(file, {**kind, "faults": faults, "timed_out": timed_out})
+
+    _known.update({(path, name): verdict for name, verdict in found.items() if verdict.lasting})
+    return found.get(family)
+
+
+def _families() -> Sequence[str]:
+    """Return the families that this build can run. The attention kernels are torch's."""
+    library = native_library()
+    return FAMILIES if library and library.build_info()["cuda_kernels"] else ["attention"]
 
 
 def _kind(device: torch.device) -> dict[str, str]:
     """Return everything that a verdict depends on."""
     driver = DRIVER.read_text().splitlines()[0] if DRIVER.exists() else ""
-    build = hashlib.blake2b(Path(ops.native.__file__).read_bytes(), digest_size=16).hexdigest()
+    files = [Path(str(module.__file__)) for module in (varlen, native_library()) if module]
+    build = hashlib.blake2b(b"".join(map(Path.read_bytes, files)), digest_size=16).hexdigest()
     return {"device": torch.cuda.get_device_name(device), "driver": driver, "torch": torch.__version__, "build": build}
 
 
@@ -75,14 +89,15 @@ def cache_folder() -> Path:
 @contextlib.contextmanager
 def _locked(path: Path) -> Iterator[IO[str]]:
     """Open and lock the file, so that only one of many ranks runs the test. Yield a buffer if it cannot be created."""
-    import fcntl  # not on Windows, which has no kernels to test
-
     with contextlib.ExitStack() as stack:
         file: IO[str] = io.StringIO()
         with contextlib.suppress(OSError):
             path.parent.mkdir(parents=True, exist_ok=True)
             file = stack.enter_context(path.open("a+"))
-            fcntl.flock(file, fcntl.LOCK_EX)
+            if sys.platform != "win32":  # there, each rank runs the test
+                import fcntl
+
+                fcntl.flock(file, fcntl.LOCK_EX)
         yield file
 
 
@@ -101,24 +116,40 @@ def _write(file: IO[str], entry: dict[str, Any]) -> None:
         file.flush()
 
 
-def _run_subprocess(device: torch.device, name: str) -> Verdict | None:
+def _run_subprocess(device: torch.device, name: str, families: Sequence[str]) -> dict[str, Verdict]:
+    """Test these families in order, and return the verdicts up to the first one that ends the subprocess.
+
+    Raises:
+        subprocess.TimeoutExpired: If the first family has no verdict in time.
+    """
     if not sys.executable:  # embedded Python
-        return None
+        return {}
     paths = os.pathsep.join(map(os.path.abspath, sys.path))
     # Keep torch from autoloading extensions, including ours, which may patch PEFT.
     environment = {**os.environ, "PYTHONPATH": paths, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
-    command = [sys.executable, "-m", "tsugi_kpool.ops.selftest_cases", str(device)]
+    command = [sys.executable, "-m", "tsugi_kpool.ops.selftest_families", str(device), *families]
     try:
-        done = subprocess.run(
-            command, env=environment, cwd=PACKAGE.parent, capture_output=True, text=True, timeout=TIME_LIMIT_S
-        )
+        done = subprocess.run(command, env=environment, cwd=PACKAGE.parent, capture_output=True, timeout=TIME_LIMIT_S)
+    except subprocess.TimeoutExpired as timeout:
+        if found := _verdicts_in(timeout.stdout or b"", name):
+            return found
+        raise
     except OSError:
-        return None
-    if -done.returncode in CRASHES and "bad_alloc" not in done.stderr:  # C++ aborts when it runs out of memory
-        return Verdict(f"the self-test crashed on {name} with {signal.Signals(-done.returncode).name}", lasting=True)
-    try:
-        answer = json.loads(done.stdout.splitlines()[-1])
-    except (ValueError, IndexError):
-        return None
-    # The subprocess may see different devices, and so have tested another one.
-    return Verdict(answer["fault"], answer["lasting"]) if answer["name"] == name else None
+        return {}
+
+    found = _verdicts_in(done.stdout, name)
+    has_crashed = -done.returncode in CRASHES and b"bad_alloc" not in done.stderr  # C++ aborts without memory
+    if has_crashed and not found:  # a later family may have crashed because of an earlier one, and gets its own run
+        how = signal.Signals(-done.returncode).name
+        return {families[0]: Verdict(f"the self-test of the {families[0]} kernels crashed on {name} with {how}", True)}
+    return found
+
+
+def _verdicts_in(output: bytes, name: str) -> dict[str, Verdict]:
+    found = {}
+    for line in output.splitlines():
+        with contextlib.suppress(ValueError, KeyError, TypeError):  # other libraries print too
+            answer = json.loads(line)
+            if answer["name"] == name:  # the subprocess may see different devices, and so have tested another one
+                found[answer["family"]] = Verdict(answer["fault"], answer["lasting"])
+    return found

@@ -1,15 +1,15 @@
 """Test the kernels once per device before any layer uses them.
 
-Kernel selection depends on the hardware, and no build has run on all of it. If the kernels fail or disagree with plain torch in
-float64, layers on that device fall back to PEFT. The cases are in ``selftest_cases.py``. GPUs are tested in a subprocess where
-possible (``kinds.py``).
+Kernel selection depends on the hardware, and no build has run on all of it. Kernels that fail or disagree with plain torch in
+float64 are not used on that device. A GPU has a verdict for each family of kernels (``selftest_families.py``), and is tested in
+a subprocess where possible (``kinds.py``).
 
 The test is isolated from its caller:
 
 - It runs in its own thread, because inference mode, autocast, dispatch and function modes, functorch transforms, tracing and
   saved-tensor hooks are thread-local.
 - Its OpenMP threads exit with that thread. If the caller's thread owned them, a later fork would deadlock.
-- It calls the backward operators directly, because autograd's device threads would also forbid a later fork.
+- On the CPU, it calls the backward operators directly, because autograd's device threads would also forbid a later fork.
 - It uses its own random generator, and explicit dtypes and devices.
 
 Only faults of the kernels are remembered permanently. After a transient failure, such as running out of memory, the test is
@@ -25,10 +25,12 @@ from pathlib import Path
 
 import torch
 
+from ..util.warn import warn_user
 from . import kinds
-from .selftest_cases import Verdict, describe, dtype_name, inconclusive, run_selftest
+from .selftest_cases import LORA, Verdict, describe, dtype_name, inconclusive, run_selftest
+from .selftest_families import run_family
 
-__all__ = ["dtype_name", "fault", "fault_when_compiled", "lasting_fault"]
+__all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "lasting_fault"]
 
 _WAIT_S = 5.0  # threads normally exit within 30 ms, even under heavy load
 _FIRST_BACKOFF_S = 1.0
@@ -44,54 +46,63 @@ class _Backoff:
     seconds: float
 
 
-#: Permanent verdicts by device; None means passed. There is no lock, which a fork could inherit in the locked state: threads
-#: that race both run the test and store the same result.
-_faults: dict[torch.device | str, str | None] = {}
-_backoffs: dict[torch.device | str, _Backoff] = {}
+#: A device for the LoRA kernels, or else a device and a family.
+_Key = torch.device | str | tuple[torch.device | str, str]
+#: Permanent verdicts; None means passed. There is no lock, which a fork could inherit in the locked state: threads that race
+#: both run the test and store the same result.
+_faults: dict[_Key, str | None] = {}
+_backoffs: dict[_Key, _Backoff] = {}
 
 
-def fault(device: torch.device | str) -> str | None:
-    """Return why the kernels cannot be used on ``device`` now, or None. The first call runs the self-test."""
-    if device in _faults:
-        return _faults[device]
-    backoff = _backoffs.get(device)
+def _key(device: torch.device | str, family: str) -> _Key:
+    return device if family == LORA else (device, family)
+
+
+def fault(device: torch.device | str, family: str = LORA) -> str | None:
+    """Return why a family of kernels cannot be used on ``device`` now, or None. The first call runs its self-test."""
+    key = _key(device, family)
+    if key in _faults:
+        return _faults[key]
+    backoff = _backoffs.get(key)
     if backoff is not None and time.monotonic() < backoff.end:
         return backoff.fault
     on_cuda = str(device).startswith("cuda")
-    verdict = kinds.verdict_on(torch.device(device)) if on_cuda else None
+    verdict = kinds.verdict_on(torch.device(device), family) if on_cuda else None
     if verdict is None or not verdict.lasting:  # the subprocess may have lacked memory or access to the device
         if on_cuda and torch.cuda.is_current_stream_capturing():
             # Another thread's allocations would invalidate the capture.
             return inconclusive(device, "a CUDA graph is being captured; run the model once before capturing").fault
-        verdict = _run_in_thread(device)
+        verdict = _run_in_thread(device, family)
     if verdict.broken:
         raise RuntimeError(
             f'{verdict.fault}. CUDA is now unusable in this process. Restart it with use_backend(model, "peft")'
         )
     if verdict.lasting:
-        _faults[device] = verdict.fault
+        _faults[key] = verdict.fault
+        if verdict.fault and family != LORA:  # the backend reports on its layers
+            warn_user(f"tsugi_kpool falls back to torch: {verdict.fault}")
     else:
         seconds = _FIRST_BACKOFF_S if backoff is None else 2 * backoff.seconds
-        _backoffs[device] = _Backoff(verdict.fault, time.monotonic() + seconds, seconds)
+        _backoffs[key] = _Backoff(verdict.fault, time.monotonic() + seconds, seconds)
     return verdict.fault
 
 
-def lasting_fault(device: torch.device | str) -> str | None:
+def lasting_fault(device: torch.device | str, family: str = LORA) -> str | None:
     """Like :func:`fault`, but return None after a transient failure."""
-    fault(device)
-    return _faults.get(device)
+    fault(device, family)
+    return _faults.get(_key(device, family))
 
 
-def fault_when_compiled(device_type: str, index: int | None) -> str | None:
+def fault_when_compiled(device_type: str, index: int | None, family: str = LORA) -> str | None:
     """Like :func:`lasting_fault`, for traced code. ``torch.compile`` calls it once and treats the result as a constant."""
-    return lasting_fault("cpu" if device_type == "cpu" else torch.device(device_type, index or 0))
+    return lasting_fault("cpu" if device_type == "cpu" else torch.device(device_type, index or 0), family)
 
 
 # Equivalent to torch.compiler.assume_constant_result, without importing the compiler.
 fault_when_compiled._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
-def _run_in_thread(device: torch.device | str) -> Verdict:
+def _run_in_thread(device: torch.device | str, family: str) -> Verdict:
     outcome: list[Verdict | BaseException] = []
 
     def run() -> None:
@@ -99,7 +110,8 @@ def _run_in_thread(device: torch.device | str) -> Verdict:
         with contextlib.suppress(OSError):  # Linux only
             Path("/proc/thread-self/comm").write_text(name)
         try:
-            outcome.append(run_selftest(torch.device(device)))
+            where = torch.device(device)
+            outcome.append(run_selftest(where) if family == LORA else run_family(where, family))
         except BaseException as error:
             outcome.append(error)
 

@@ -1,21 +1,21 @@
-"""The self-test's cases: every kernel that a training step can launch, compared with plain torch in float64.
+"""The self-test's cases for LoRA: every kernel that a layer can launch, compared with plain torch in float64."""
 
-``python -m tsugi_kpool.ops.selftest_cases DEVICE`` prints the verdict as JSON. ``kinds.py`` uses this to test GPUs in a subprocess.
-"""
-
-import json
+import functools
 import sys
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from .. import ops
 from ..util.texts import first_line
 from . import reference
+
+#: The family of these kernels. ``selftest_families.py`` has the others.
+LORA = "LoRA"
+OPERATORS: ModuleType = torch.ops.tsugi
 
 
 @dataclass(frozen=True)
@@ -54,6 +54,13 @@ MULTIPROCESSORS = 4
 #: One pair for each kernel variant, which handle a total rank of up to 16, 32, 64 and 128.
 RANKS = ((8, 3), (16, 11), (40, 10), (64, 30))
 SCALING, DROPOUT = (2.0, 0.5), 0.25
+#: The driver's error for a GPU that is too old for a kernel.
+NO_CODE = "CUDA_ERROR_NO_BINARY_FOR_GPU"
+
+
+def native_library() -> ModuleType | None:
+    """Return the native library, if ``ops`` could load it."""
+    return sys.modules.get("tsugi_kpool._native")
 
 
 def dtype_name(dtype: torch.dtype) -> str:
@@ -82,7 +89,7 @@ class Layer:
         self.expected = self.run(reference, torch.float64, torch.float64)
 
     def run(self, module: ModuleType, dtype: torch.dtype, adapter_dtype: torch.dtype) -> list[Tensor]:
-        """Return all results, computed by ``module`` (``ops`` or ``reference``), in a fixed order."""
+        """Return all results, computed by ``module`` (:data:`OPERATORS` or ``reference``), in a fixed order."""
         x, grad, weight, bias = (t.to(dtype) for t in (self.x, self.grad, self.weight, self.bias))
         A, B = ([t.to(adapter_dtype) for t in factors] for factors in (self.A, self.B))
         y = module.lora_linear(x, weight, bias, A, B, SCALING, *self.dropout)
@@ -157,53 +164,74 @@ def _shared_input_results(
 
 def cases(device: torch.device) -> Iterator[tuple[Layer, Dtypes]]:
     """Yield the test cases for a device."""
-    on_cuda = device.type == "cuda"
+    planner = native_library() if device.type == "cuda" else None
     layers = [(SMALL, RANKS[0], DROPOUT), (SMALL, RANKS[0], 0.0)]
-    if on_cuda:
+    if device.type == "cuda":
         layers += [(LARGE, ranks, dropout_p) for ranks in RANKS for dropout_p in (DROPOUT, 0.0)]
     try:
         for size, ranks, dropout_p in layers:
-            if on_cuda:
-                ops.native.plan_for(MULTIPROCESSORS if size is LARGE else 0)
+            if planner:
+                planner.plan_for(MULTIPROCESSORS if size is LARGE else 0)
             layer = Layer(device, size, ranks, dropout_p)
             yield from ((layer, dtypes) for dtypes in DTYPES)
     finally:
-        if on_cuda:
-            ops.native.plan_for(0)
+        if planner:
+            planner.plan_for(0)
 
 
 def run_selftest(device: torch.device) -> Verdict:
     """Run all cases. A failing CUDA kernel can make the device unusable in this process."""
-    name = torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
     for layer, dtypes in cases(device):
-        try:
-            error = layer.error(ops, dtypes)
-        except RuntimeError as failure:
-            if _is_out_of_memory(failure):
-                return inconclusive(name, describe(failure))
-            fault = f"the kernels fail on {name} ({dtypes}): {first_line(failure)}"
-            if device.type == "cuda" and _is_broken(device):
-                return Verdict(fault, lasting=True, broken=True)
-        else:
-            if error <= dtypes.limit:  # False for NaN
-                continue
-            fault = f"the kernels give wrong results on {name}: {dtypes} differ from torch's result by {error:.1e}"
-        # If plain torch fails in the same way, the kernels are not to blame.
-        reason = _reference_failure(layer, dtypes)
-        return Verdict(fault, lasting=True) if reason is None else inconclusive(name, reason)
+        errors = (functools.partial(layer.error, module, dtypes) for module in (OPERATORS, reference))
+        if verdict := judge(device, "the kernels", str(dtypes), dtypes.limit, *errors):
+            return verdict
     return Verdict(None, lasting=True)
+
+
+def judge(
+    device: torch.device,
+    kernels: str,
+    case: str,
+    limit: float,
+    our_error: Callable[[], float],
+    torch_error: Callable[[], float],
+) -> Verdict | None:
+    """Run one case, and return the verdict if it fails."""
+    name = device_name(device)
+    try:
+        error = our_error()
+    except RuntimeError as failure:
+        if _is_out_of_memory(failure):
+            return inconclusive(name, describe(failure))
+        fault = f"{kernels} fail on {name} ({case}): {first_line(failure)}"
+        if device.type == "cuda" and _is_broken(device):
+            return Verdict(fault, lasting=True, broken=True)
+        if NO_CODE in str(failure):
+            return Verdict(fault, lasting=True)
+    else:
+        if error <= limit:  # False for NaN
+            return None
+        fault = f"{kernels} give wrong results on {name}: {case} differ from torch's result by {error:.1e}"
+
+    # If plain torch fails in the same way, the kernels are not to blame.
+    reason = _reference_failure(case, limit, torch_error)
+    return Verdict(fault, lasting=True) if reason is None else inconclusive(name, reason)
+
+
+def device_name(device: torch.device) -> str:
+    return torch.cuda.get_device_name(device) if device.type == "cuda" else str(device)
 
 
 def inconclusive(device: torch.device | str, reason: str) -> Verdict:
     return Verdict(f"the self-test could not run on {device}: {reason}", lasting=False)
 
 
-def _reference_failure(layer: Layer, dtypes: Dtypes) -> str | None:
+def _reference_failure(case: str, limit: float, torch_error: Callable[[], float]) -> str | None:
     try:
-        error = layer.error(reference, dtypes)
+        error = torch_error()
     except RuntimeError as failure:
-        return f"plain torch also fails ({dtypes}): {describe(failure)}"
-    return None if error <= dtypes.limit else f"plain torch is also inaccurate: {dtypes} differ by {error:.1e}"
+        return f"plain torch also fails ({case}): {describe(failure)}"
+    return None if error <= limit else f"plain torch is also inaccurate: {case} differ by {error:.1e}"
 
 
 def _is_broken(device: torch.device) -> bool:
@@ -223,9 +251,3 @@ def _is_out_of_memory(failure: RuntimeError) -> bool:
 
 def describe(error: Exception) -> str:
     return f"{type(error).__name__}: {first_line(error)}" if str(error) else type(error).__name__
-
-
-if __name__ == "__main__":
-    gpu = torch.device(sys.argv[1])
-    verdict = run_selftest(gpu)
-    print(json.dumps({"name": torch.cuda.get_device_name(gpu), **asdict(verdict)}))

@@ -12,6 +12,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import torch
+
+from tsugi_kpool.ops import selftest
+from tsugi_kpool.ops.selftest_cases import NO_CODE
+from tsugi_kpool.ops.selftest_families import CASES
+
 HERE = Path(__file__).parent
 
 
@@ -21,10 +27,11 @@ def headers() -> Path | None:
     return next(found, None)
 
 
-def environment(folder: Path, driver: str = "", runtime: str = "") -> dict[str, str]:
+def environment(folder: Path, driver: str = "", runtime: str = "", counts: bool = False) -> dict[str, str]:
     """Build the mocks into ``folder`` and return a subprocess environment.
 
-    ``driver`` has compiler flags such as ``-DOLD_DRIVER``, and ``runtime`` such as ``-DCAPABILITY=75 -DSIZES_ONLY``.
+    ``driver`` has compiler flags such as ``-DOLD_DRIVER``, and ``runtime`` such as ``-DCAPABILITY=75 -DSIZES_ONLY``,
+    which the driver gets too. ``counts`` adds counts.c, for ``values.py``.
     """
 
     def build(source: str, library: str, *options: str) -> None:
@@ -32,14 +39,25 @@ def environment(folder: Path, driver: str = "", runtime: str = "") -> dict[str, 
         subprocess.run([*command, "-o", folder / library, HERE / source], check=True)
 
     build("runtime.c", "libruntime.so", *runtime.split())
-    build("driver.c", "libcuda.so.1", *driver.split())
+    build("driver.c", "libcuda.so.1", *driver.split(), *runtime.split())
+    preloaded = [folder / "libruntime.so"]
+    if counts:
+        build("counts.c", "libcounts.so")
+        preloaded.insert(0, folder / "libcounts.so")
     (folder / "libcuda.so").symlink_to("libcuda.so.1")
     paths = {
-        "LD_PRELOAD": str(folder / "libruntime.so"),
+        "LD_PRELOAD": ":".join(map(str, preloaded)),
         "LD_LIBRARY_PATH": str(folder),
         "XDG_CACHE_HOME": str(folder / "cache"),
     }
     return {**os.environ, **paths, "CUDA_VISIBLE_DEVICES": "0,1"}
+
+
+def pass_self_tests() -> None:
+    """Give the mock devices the verdicts of real ones, because no kernel computes."""
+    for device in (torch.device("cuda", index) for index in range(torch.cuda.device_count())):
+        selftest._faults.update({(device, family): None for family in CASES})
+        selftest._faults[device] = None if torch.cuda.get_device_capability(device) >= (8,) else NO_CODE
 
 
 class Driver:

@@ -1,17 +1,21 @@
 // A mock of NVIDIA's driver, libcuda.so.1, with the functions that src/cuda/driver.rs calls.
 //
-// It runs no kernels, but enforces the driver's rules (a function belongs to the context it was loaded in, a block's shared
-// memory is limited to the opt-in size) and returns the real error codes. Tests read the call log and inject failures through
+// It runs no kernels, but enforces the driver's rules (a fatbin needs code for the device, a function belongs to the context
+// it was loaded in, a block's shared memory is limited to the opt-in size) and returns the real error codes. Tests read the call log and inject failures through
 // the stand_in_* functions.
 
 #include <cuda.h>
 #include <stdarg.h>
+#include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
 #define DEVICES 8
-#define OPT_IN (227 * 1024)
+#ifndef CAPABILITY
+#define CAPABILITY 90
+#endif
+#define OPT_IN ((CAPABILITY == 75 ? 64 : CAPABILITY == 80 ? 163 : CAPABILITY == 90 || CAPABILITY == 100 ? 227 : 99) * 1024)
 #define STATIC_SHARED 64
 
 struct CUctx_st {
@@ -22,6 +26,7 @@ struct CUlib_st {
 };
 struct CUkern_st {
   char name[96];
+  CUlibrary library;
 };
 struct CUfunc_st {
   const char* name;
@@ -132,16 +137,16 @@ CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute which, CUdevice dev
       *value = OPT_IN;
       return CUDA_SUCCESS;
     case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_MULTIPROCESSOR:
-      *value = 228 * 1024;
+      *value = OPT_IN + (CAPABILITY >= 80 ? 1024 : 0);
       return CUDA_SUCCESS;
     case CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT:
       *value = 132;
       return CUDA_SUCCESS;
     case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR:
-      *value = 9;
+      *value = CAPABILITY / 10;
       return CUDA_SUCCESS;
     case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR:
-      *value = 0;
+      *value = CAPABILITY % 10;
       return CUDA_SUCCESS;
     default:
       return CUDA_ERROR_INVALID_VALUE;
@@ -202,23 +207,28 @@ CUresult cuLibraryLoadData(
   return CUDA_SUCCESS;
 }
 
-CUresult cuLibraryUnload(CUlibrary library) {
-  CALLED("%s", "");
-  free(library);
+CUresult cuLibraryGetKernel(CUkernel* kernel, CUlibrary library, const char* name) {
+  CALLED("%s", name);
+  *kernel = calloc(1, sizeof **kernel);
+  (*kernel)->library = library;
+  snprintf((*kernel)->name, sizeof (*kernel)->name, "%s", name);
   return CUDA_SUCCESS;
 }
 
-CUresult cuLibraryGetKernel(CUkernel* kernel, CUlibrary library, const char* name) {
-  (void)library;
-  CALLED("%s", name);
-  *kernel = calloc(1, sizeof **kernel);
-  snprintf((*kernel)->name, sizeof (*kernel)->name, "%s", name);
-  return CUDA_SUCCESS;
+// Machine code runs on later devices of its major version, and PTX on all later ones. tools/machine_code.py reads the same fields.
+static int has_code(const char* fatbin) {
+  const char* const end = fatbin + 16 + *(const uint64_t*)(fatbin + 8);
+  for (const char* image = fatbin + 16; image < end; image += *(const uint32_t*)(image + 4) + *(const uint64_t*)(image + 8)) {
+    const int is_ptx = *(const uint16_t*)image == 1, made_for = *(const int32_t*)(image + 28);
+    if (made_for <= CAPABILITY && (is_ptx || made_for / 10 == CAPABILITY / 10)) return 1;
+  }
+  return 0;
 }
 
 CUresult cuKernelGetFunction(CUfunction* function, CUkernel kernel) {
   CALLED("%s", kernel->name);
   if (!depth) return CUDA_ERROR_INVALID_CONTEXT;
+  if (!has_code(kernel->library->code)) return CUDA_ERROR_NO_BINARY_FOR_GPU;
   *function = malloc(sizeof **function);
   **function = (struct CUfunc_st){kernel->name, stack[depth - 1], 48 * 1024 - STATIC_SHARED};
   return CUDA_SUCCESS;

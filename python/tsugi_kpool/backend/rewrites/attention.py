@@ -1,8 +1,8 @@
 """Wraps the ``"sdpa"`` attention function of transformers, for packed batches and accelerated decoders.
 
-Causal attention on the CPU runs on this package's kernel, which reads a packed batch in place. Elsewhere, a packed
-batch is gathered into rows for torch. Where the CPU emulates 16-bit arithmetic, torch's backward kernel takes about 7
-times as long as in float32, so its attention then runs in float32.
+Causal attention on the CPU runs on this package's kernel, which reads a packed batch in place. On CUDA, torch's
+variable-length kernels read it. Otherwise it is gathered into rows for torch. Where the CPU emulates 16-bit arithmetic,
+torch's backward kernel takes about 7 times as long as in float32, so its attention then runs in float32.
 """
 
 import functools
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from ...ops import selftest, varlen
 from ...ops.autograd import must_be_composed, native, overload
 from .. import frozen
 from ..calls import has_swapped_child
@@ -80,11 +81,12 @@ def install() -> None:
         states = query, key, value
         is_causal = getattr(module, "is_causal", True) if options.get("is_causal") is None else options["is_causal"]
         is_accelerated = layout is not None or has_swapped_child(module)  # a grant outlives a switch back to PEFT
-        uses_kernel = is_causal and is_accelerated and module in granted and _fits_kernel(*states, options)
+        is_usual = is_causal and is_accelerated and module in granted and _has_usual_scores(options)
+        uses_kernel = is_usual and _fits_kernel(*states, options)
         if layout is not None:
             if not is_causal:  # which ends the probe, so that no real pass gets here
                 raise RuntimeError("a packed batch needs causal attention")
-            return _packed(states, layout, options, None if uses_kernel else by_torch), None
+            return _packed(states, layout, options, by_torch, is_usual, uses_kernel), None
 
         if is_causal and attention_mask is None and query.shape[2] == key.shape[2] >= _MIN_QUERIES:
             if uses_kernel:
@@ -97,7 +99,7 @@ def install() -> None:
 
 
 def verify() -> None:
-    """Raise :class:`Mismatch` unless the kernel computes what the library's attention function does."""
+    """Raise :class:`Mismatch` unless the kernels compute what the library's attention function does."""
     original = vars(_registered())["_tsugi_original"]
     module = nn.Module()
     vars(module).update(is_causal=True, num_key_value_groups=2)
@@ -105,8 +107,10 @@ def verify() -> None:
     states = [3 * noise(2, heads, 20, 8, seed=seed) for seed, heads in enumerate((4, 2, 2))]
     options = {"dropout": 0.0, "scaling": 0.3}
 
-    def ours(*states: Tensor) -> Tensor:
-        return _on_cpu(states, None, options)
+    def ours(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        if has_cpu_kernels(q, k, v):
+            return _on_cpu((q, k, v), None, options)
+        return F.scaled_dot_product_attention(q, k, v, is_causal=True, scale=0.3, enable_gqa=True).transpose(1, 2)
 
     def theirs(*states: Tensor) -> Tensor:
         return original(module, *states, None, **options)[0]
@@ -115,10 +119,18 @@ def verify() -> None:
         raise Mismatch
 
 
+def _has_usual_scores(options: Options) -> bool:
+    # Soft-capping, sinks and biases all arrive as floating-point options.
+    others = (value for name, value in options.items() if name not in ("scaling", "dropout"))
+    return not any(x.is_floating_point() if isinstance(x, Tensor) else type(x) is float and x for x in others)
+
+
+def _scale_of(query: Tensor, options: Options) -> float:
+    return query.shape[3] ** -0.5 if options.get("scaling") is None else options["scaling"]
+
+
 def _fits_kernel(query: Tensor, key: Tensor, value: Tensor, options: Options) -> bool:
-    # Dropout, soft-capping, sinks and biases all arrive as floating-point options.
-    others = (value for name, value in options.items() if name != "scaling")
-    if any(each.is_floating_point() if isinstance(each, Tensor) else type(each) is float and each for each in others):
+    if options.get("dropout") or not query.is_cpu:
         return False
     if not torch.backends.cuda.flash_sdp_enabled():  # the user has chosen another of torch's kernels, also for the CPU
         return False
@@ -128,17 +140,34 @@ def _fits_kernel(query: Tensor, key: Tensor, value: Tensor, options: Options) ->
     return has_shape and all(has_cpu_kernels(*group) for group in groups)
 
 
-def _packed(states: Sequence[Tensor], layout: Layout, options: Options, by_torch: Attend | None) -> Tensor:
-    """Attend within each sequence of a packed batch, with torch or else with the kernel."""
+def _packed(
+    states: Sequence[Tensor], layout: Layout, options: Options, by_torch: Attend, is_usual: bool, uses_kernel: bool
+) -> Tensor:
+    """Attend within each sequence of a packed batch."""
     isolated = len(layout.kept) - layout.ends[-1]
     if isolated:
         states = [each[:, :, :-isolated] for each in states]
 
-    if by_torch is None:
+    output = None
+    if uses_kernel:
         output = _on_cpu(states, layout, options)
-    else:
+    elif is_usual and not layout.is_rectangular:  # equal rows are a view, for which torch has the most kernels
+        output = _without_padding(states, layout, options)
+    if output is None:
         output = _in_rows(by_torch, states, layout, options.get("sliding_window"))
     return F.pad(output, (0, 0, 0, 0, 0, isolated)) if isolated else output
+
+
+def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | None:
+    """Attend with one of torch's variable-length kernels, or return None if none applies."""
+    dtype, window = _compute_dtype(states[0]), options.get("sliding_window") or 0
+    query, key, value = (each.to(dtype) for each in states)
+    settings = varlen.Options(_scale_of(query, options), window * (window < layout.longest), options.get("dropout", 0))
+
+    kernel = varlen.find_kernel(query, key, value, settings)
+    if kernel is None or selftest.fault(query.device, "attention"):
+        return None
+    return varlen.attend(kernel, (query, key, value), layout.segments(query.device), settings)
 
 
 @dataclass(frozen=True)
@@ -174,8 +203,8 @@ class _Problem:
 
 
 def _on_cpu(states: Sequence[Tensor], layout: Layout | None, options: Options) -> Tensor:
-    rows, _, length, width = states[0].shape
-    scale = width**-0.5 if options.get("scaling") is None else options["scaling"]
+    rows, _, length, _ = states[0].shape
+    scale = _scale_of(states[0], options)
     window = options.get("sliding_window") if layout else None  # a padded batch whose window matters has a mask
     problem = _Problem(layout, rows, length, scale, window or 0)
 
@@ -214,7 +243,7 @@ class _CausalAttention(torch.autograd.Function):
 def _in_rows(attend: Attend, states: Sequence[Tensor], layout: Layout, window: int | None) -> Tensor:
     """Gather packed states [1, heads, tokens, width] into one row per sequence, attend, and pack the result again."""
     to_rows, from_rows = layout.as_rows
-    rows = (_select(each[0].transpose(0, 1), to_rows).unflatten(0, (-1, layout.longest)) for each in states)
+    rows = (_select(each.squeeze(0).transpose(0, 1), to_rows).unflatten(0, (-1, layout.longest)) for each in states)
     query, key, value = (each.transpose(1, 2) for each in rows)
 
     # Causal attention ignores the padding, because it follows all real tokens of its row.

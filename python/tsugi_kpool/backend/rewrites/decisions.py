@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
+from ... import ops
 from ..calls import CALLS
 from ..plan import original_class
 from . import attention, head, mlp, norm, packing, provenance, rope
@@ -67,6 +68,9 @@ class DecoderDecisions(Decisions):
         self.windows = _windows_of([modules[index] for index in survey.settings])
         self.recomputes = all(isinstance(modules[index], nn.Embedding) for index in self._foreign)
         self.has_dropout = any(_drops(modules[index]) for index in survey.settings)
+        # On a GPU, slices cost time. Only under checkpointing are an MLP's temporary tensors much of the memory.
+        is_checkpointed = any(vars(modules[index]).get("gradient_checkpointing") for index in survey.settings)
+        self._savings = mlp.Savings(self.recomputes and (on_cpu or is_checkpointed), self.recomputes and not on_cpu)
 
         self._no_attention = _refuse_attention(modules[0])
         no_masks = provenance.foreign_function(registered_functions())
@@ -99,14 +103,14 @@ class DecoderDecisions(Decisions):
 
         if is_swapped and norm.is_norm(cls):
             kind = NORMS
-            verdict = self._refuse_code(index) or self._probe(key, lambda: norm.verify(module, self.on_cpu))
+            verdict = self._refuse_code(index) or self._probe(key, lambda: norm.verify(module))
         elif is_swapped and mlp.is_mlp(cls) and mlp.is_gated(module):
             kind = MLPS
             verdict = self._decide_mlp(module, key, index, indexes[module.get_submodule("act_fn")])
-        elif is_swapped and rope.is_rotary(cls) and self.on_cpu:
+        elif is_swapped and rope.is_rotary(cls) and ops.available():
             kind = ROPE
             verdict = self._refuse_code(index, cls.__module__) or self._probe(cls, lambda: rope.verify(module))
-        elif "is_causal" in vars(module) and self.on_cpu:
+        elif "is_causal" in vars(module):
             kind = ATTENTION
             verdict = self._no_attention or self._probe(ATTENTION, attention.verify)
         else:
@@ -122,7 +126,7 @@ class DecoderDecisions(Decisions):
         if reason := self._refuse_code(index) or self._refuse_code(activation, "transformers.activations"):
             return reason
         key = (*key, self.survey.classes[activation], *self.survey.settings.get(activation, ()))
-        return self._probe(key, lambda: mlp.verify(module, self.on_cpu, may_slice=self.recomputes))
+        return self._probe(key, lambda: mlp.verify(module, self._savings))
 
     def _refuse_code(self, index: int, *module_names: str) -> str | None:
         """Return why a module, or a function that it may call, is not the libraries' own, or None."""

@@ -14,7 +14,7 @@ from transformers.utils import ModelOutput
 
 from ...ops.autograd import must_be_composed
 from ..calls import CALLS, DecoderCalls
-from ..plan import is_ordinary_call, original_class
+from ..plan import is_capturing, is_ordinary_call, original_class
 from . import attention
 from .callers import Caller, caller_of
 from .decisions import DecoderDecisions, decide_decoder
@@ -35,7 +35,7 @@ _UNUSED = (
 )
 #: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
 _OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
-#: The share of the positions from which packing pays for the copies that torch's attention then needs.
+#: The share of the positions from which packing, or sharing prefixes, pays for its copies on a GPU.
 _MIN_SAVING = 0.1
 
 _GENERATES = "the pass generates with a cache"
@@ -76,10 +76,6 @@ def _parameters(method: Callable[..., object]) -> list[str]:
     return [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD][1:]
 
 
-def is_capturing() -> bool:
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
-
-
 def decoder_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
     """Return the forward that replaces that of a decoder class."""
 
@@ -116,7 +112,8 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
     calls.rewrites = decisions.outcomes
     layout = _refuse_call(decoder, calls, inputs) or _plan(decoder, calls, decisions, inputs, caller, device)
 
-    with dropping_results() if decisions.recomputes else contextlib.nullcontext():
+    # On a GPU, hooks on every saved tensor would cost too much host time. There, only the MLPs drop their products.
+    with dropping_results() if decisions.recomputes and device.type == "cpu" else contextlib.nullcontext():
         if isinstance(layout, str):
             count_fallback(calls, layout, positions)
             on_device = {name: upload(inputs[name], device) for name in _INPUTS if type(inputs.get(name)) is Tensor}
@@ -192,6 +189,8 @@ def _plan(
 
     windows = tuple(window for window in decisions.windows if window < batch.real.shape[1])
     layout = batch.layout(device, not decisions.has_dropout, isolated)
+    if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not attention.has_kernel(device):
+        layout = batch.layout(device, False, isolated)
     if not (calls.packing or _pays_off(layout, bool(windows))):
         return "packing would save too little"
 

@@ -10,9 +10,8 @@ from torch import Tensor, nn
 from ..calls import CALLS
 from ..plan import is_ordinary_call
 
-#: Elements from which a rewrite pays off, on the CPU and elsewhere. On a GPU, smaller calls are bound by their
-#: launches, and need little memory anyway.
-MIN_ELEMENTS = {True: 2**14, False: 2**20}
+#: Elements from which a rewrite pays off.
+MIN_ELEMENTS = 2**14
 #: Computes a module's forward for one tensor.
 Compute = Callable[[nn.Module, Tensor], Tensor]
 
@@ -34,7 +33,7 @@ def block_forward(plain: type[nn.Module]) -> Callable[..., object]:
     @functools.wraps(plain.forward)
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         x = args[0] if len(args) == 1 and not kwargs else None
-        if type(x) is Tensor and CALLS in self.__dict__ and is_ordinary_call() and x.numel() >= MIN_ELEMENTS[x.is_cpu]:
+        if type(x) is Tensor and CALLS in self.__dict__ and is_ordinary_call() and x.numel() >= MIN_ELEMENTS:
             grant = granted.get(self)
             if grant is not None and grant.compute is not None and grant.replaces is plain.forward:
                 return grant.compute(self, x)

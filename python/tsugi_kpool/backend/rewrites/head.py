@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,10 +27,22 @@ from .probe import Mismatch, agree, noise
 from .twin import TwinBuilder
 
 #: The gradient is computed for the loss times this, so that small probabilities do not underflow in float16.
-_SCALE = 2**10
-#: Maps rows of hidden states and their targets to a differentiable sum, its term for each row, and more values per row.
-PerRow = Callable[[Tensor, Tensor], Sequence[Tensor]]
-#: Maps all hidden states to the values of a :data:`PerRow` function, without the sum.
+SCALE = 2**10
+
+
+class Chunk(NamedTuple):
+    """What a function has computed from some rows of hidden states."""
+
+    #: A differentiable result, and its gradient for :data:`SCALE` times the sum of the first value.
+    output: Tensor
+    grad: Tensor
+    #: Values for each row.
+    values: Sequence[Tensor]
+
+
+#: Computes a chunk from rows of hidden states and their targets.
+PerRow = Callable[[Tensor, Tensor], Chunk]
+#: Maps all hidden states to the values of a :data:`PerRow` function.
 Whole = Callable[[Tensor], Sequence[Tensor | None]]
 
 
@@ -54,7 +67,8 @@ class Split:
     def __init__(self, model: PreTrainedModel, inputs: Inputs, call: Callable[..., ModelOutput] | None = None):
         self._model = model
         self._forward = model.forward if call else functools.partial(original_class(model).forward, model)
-        self._targets = targets_of(inputs)
+        # Reading them later would wait for the decoder's work on a GPU.
+        self._targets = targets_of(inputs).contiguous().cpu()
         self._inputs = {name: value for name, value in inputs.items() if name not in ("labels", "shift_labels")}
 
         self.decoded: ModelOutput | None = None
@@ -107,30 +121,53 @@ class Split:
         """Return the model's output with ``logits=None``, and with its summed loss divided by ``count``."""
         hidden, targets = self.trained()
         count = len(targets) if count is None else count
-        size = chunk_rows(self.output.logits.shape[-1], hidden.device)
 
-        if len(targets) <= size:  # the loss kernel runs only once if it knows the divisor
-            total = self._losses(hidden, targets, count)[0]
+        logits = self.output.logits
+        is_class = (self._targets >= 0) & (self._targets < logits.shape[-1])
+        are_valid = int(is_class.sum()) == len(targets)  # otherwise torch reports them
+        is_fused = are_valid and targets.dtype is torch.int64 and loss.has_kernel(logits)
+
+        size = chunk_rows(logits.shape[-1], hidden.device)
+        if is_fused and not hidden.is_cpu:  # without float32 copies, fewer chunks fit the same memory
+            size *= 2
+
+        # The loss kernel runs only once if it knows the divisor, for which the host would wait on a GPU.
+        if len(targets) <= size and (hidden.is_cpu or not is_fused):
+            total = self._loss(hidden, targets, count)
         else:
             recomputing = functools.partial(self._recomputing, targets, size)
             # The logits of no token need a gradient only if a parameter after the decoder does.
-            if self.output.logits.requires_grad:
+            if logits.requires_grad:
                 (each,) = recomputing(hidden)
             else:
-                (each,) = ByChunks.apply(hidden, targets, size, self._losses, recomputing)
+                per_row = self._by_kernel if is_fused else self._by_torch
+                (each,) = ByChunks.apply(hidden, targets, size, per_row, recomputing)
             total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)
         return type(self.output)(**{**self.output, "loss": total, "logits": None})
 
-    def _losses(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> list[Tensor]:
+    def _loss(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> Tensor:
         logits, targets = self.logits_of(hidden), targets.contiguous()
-        total = self._model.loss_function(
+        return self._model.loss_function(
             logits, targets, logits.shape[-1], num_items_in_batch=divisor, shift_labels=targets
         )
-        return [total, (total / len(hidden)).expand(len(hidden))]
+
+    def _by_kernel(self, hidden: Tensor, targets: Tensor) -> Chunk:
+        logits = self.logits_of(hidden)
+        gradient, statistics = loss.softmax_gradient(logits, targets.to(logits.device), SCALE)
+        return Chunk(logits, gradient, [statistics[:, 0]])
+
+    def _by_torch(self, hidden: Tensor, targets: Tensor) -> Chunk:
+        total = self._loss(hidden, targets)
+        return Chunk(total, torch.full_like(total, SCALE), [_spread(total, len(hidden))])
 
     def _recomputing(self, targets: Tensor, size: int, hidden: Tensor) -> list[Tensor]:
         chunks = zip(hidden.split(size), targets.split(size))
-        return [torch.cat([checkpoint(self._losses, *chunk, use_reentrant=False)[1] for chunk in chunks])]
+        totals = (_spread(checkpoint(self._loss, *chunk, use_reentrant=False), len(chunk[0])) for chunk in chunks)
+        return [torch.cat([*totals])]
+
+
+def _spread(total: Tensor, rows: int) -> Tensor:
+    return (total / rows).expand(rows)
 
 
 def refuse_call(model: PreTrainedModel, inputs: Inputs) -> str | None:
@@ -234,9 +271,10 @@ class ByChunks(torch.autograd.Function):
         # The hooks of checkpointing and offloading must not see what is saved here.
         with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
             for rows, labels in zip(hidden.detach().tensor_split(count), targets.tensor_split(count)):
-                total, *found = function(rows.requires_grad_(needs_gradient), labels)
-                gradients += torch.autograd.grad(total * _SCALE, rows) if needs_gradient else [rows]
-                values.append([value.detach() for value in found])
+                chunk = function(rows.requires_grad_(needs_gradient), labels)
+                gradients += torch.autograd.grad(chunk.output, rows, chunk.grad) if needs_gradient else [rows]
+                values.append([value.detach() for value in chunk.values])
+                del chunk  # before the next logits are allocated
 
         device = hidden.device.type
         ctx.save_for_backward(hidden, torch.cat(gradients))
@@ -250,7 +288,7 @@ class ByChunks(torch.autograd.Function):
         hidden, gradient = ctx.saved_tensors
         is_twice = torch.is_grad_enabled()
         if grads[0] is not None and not is_twice and all(grad is None for grad in grads[1:]):
-            weights = (grads[0] / _SCALE).to(hidden.device)
+            weights = (grads[0] / SCALE).to(hidden.device)
             return (gradient * weights[:, None]).to(hidden.dtype), None, None, None, None
 
         with torch.enable_grad(), torch.autocast(*ctx.autocast):

@@ -6,6 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ...ops.varlen import Segments
+
 
 def upload(values: Tensor | np.ndarray, device: torch.device) -> Tensor:
     """Move values to a device. A copy from the host does not wait for a GPU's queue."""
@@ -53,6 +55,7 @@ class Layout:
         self.sequences = [source[own] for own in sequences]
         self.longest = max(map(len, sequences))
         self.device = device
+        self._segments: dict[torch.device, Segments] = {}
 
     def _merge_prefixes(self, sequences: list[np.ndarray], keys: np.ndarray, source: np.ndarray) -> np.ndarray:
         """Build the forest and fill ``source``. Return the flat indexes of the forest's tokens."""
@@ -83,13 +86,30 @@ class Layout:
 
     def unpack(self, packed: Tensor) -> Tensor:
         """Turn [1, tokens, width] into [rows, length, width], with zeros for padding."""
-        rows = torch.cat((packed[0], packed.new_zeros(1, packed.shape[2])))
+        rows = torch.cat((packed.squeeze(0), packed.new_zeros(1, packed.shape[2])))
         return rows.index_select(0, upload(self.source.ravel(), rows.device)).unflatten(0, self.source.shape)
+
+    @functools.cached_property
+    def shared(self) -> int:
+        """The number of tokens that common prefixes save."""
+        return sum(map(len, self.sequences)) - self.ends[-1]
+
+    @property
+    def is_rectangular(self) -> bool:
+        """Whether the forest's tokens are rows of one length."""
+        return not self.shared and self.ends[-1] == len(self.sequences) * self.longest
+
+    def segments(self, device: torch.device) -> Segments:
+        """Describe the forest for torch's attention. The layers of a model may be on several devices."""
+        if device not in self._segments:
+            with torch.inference_mode(False):
+                self._segments[device] = Segments.of(self.ends, self.parents, device)
+        return self._segments[device]
 
     @functools.cached_property
     def as_rows(self) -> tuple[Tensor | None, Tensor | None]:
         """Indexes from the forest's tokens to one right-padded row per sequence and back, or None for a view."""
-        if self.ends[-1] == sum(map(len, self.sequences)) == len(self.sequences) * self.longest:
+        if self.is_rectangular:
             return None, None
 
         to_rows = np.zeros((len(self.sequences), self.longest), np.int64)

@@ -1,4 +1,4 @@
-"""The causal language modeling loss of transformers on the CPU, without float32 copies of the logits.
+"""The causal language modeling loss of transformers, without float32 copies of the logits.
 
 transformers allocates up to four float32 tensors of the logits' size per step. Here one kernel computes the loss and
 its gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models only.
@@ -17,8 +17,9 @@ from torch import Tensor, nn
 from ... import ops
 from ...ops import autograd
 from ..calls import has_swapped_child
-from ..plan import has_cpu_kernels
+from ..plan import has_kernels, is_capturing
 from . import provenance
+from .layout import upload
 from .probe import Mismatch, functions_agree, noise, run_probe
 
 #: The parameters of the function that this module reimplements. If they differ, it is left alone.
@@ -33,12 +34,22 @@ class _Loss(functools.partial[Tensor]):
     """Wraps ``ForCausalLMLoss``. A model that has stored it is pickled with that function instead."""
 
     def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        applies = has_cpu_kernels(logits) and logits.numel() >= _MIN_LOGITS and is_usual(self)
+        applies = logits.numel() >= _MIN_LOGITS and has_kernel(logits) and is_usual(self)
         result = _causal_lm_loss(logits, *args, **kwargs) if applies else None
         return self.func(logits, *args, **kwargs) if result is None else result
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, (self.func,)
+
+
+def has_kernel(logits: Tensor) -> bool:
+    """The host reads the labels, which it may not do while a CUDA graph is captured."""
+    return not is_capturing() and has_kernels("loss", logits)
+
+
+def softmax_gradient(logits: Tensor, targets: Tensor, scale: float) -> tuple[Tensor, Tensor]:
+    """Return the gradient of the summed loss times ``scale``, and each row's statistics. The first is its loss."""
+    return autograd.below_autograd(autograd.overload("_softmax_gradient"), logits, targets, scale)
 
 
 def install(model_class: Any, original: Callable) -> None:
@@ -85,7 +96,7 @@ def _verify(original: Callable[..., Tensor]) -> None:
         return torch.stack([function(logits, labels, 16), with_count])
 
     both = functools.partial(losses, _causal_lm_loss), functools.partial(losses, original)
-    if has_cpu_kernels(logits) and not functions_agree(*both, [logits]):
+    if has_kernel(logits) and not functions_agree(*both, [logits]):
         raise Mismatch
 
 
@@ -110,35 +121,35 @@ def _causal_lm_loss(
         return None
     divisor = torch.as_tensor(count if num_items_in_batch is None else num_items_in_batch, device="cpu")
     scale = _SCALE / 2 / (math.frexp(divisor.item())[0] or 1)  # so that the backward pass multiplies by a power of 2
-    return CrossEntropySum.apply(logits, targets, is_ignored, scale)[0] / divisor
+    return _CrossEntropySum.apply(logits, targets, is_ignored, scale) / upload(divisor, logits.device)
 
 
 def _differentiate(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> list[Tensor]:
-    """Return the gradient of the logits times ``scale``, and the statistics of ``_softmax_gradient``."""
-    ignored, op = is_ignored.nonzero().flatten(), autograd.overload("_softmax_gradient")
-    return [each.index_fill_(0, ignored, 0) for each in autograd.below_autograd(op, logits, targets, scale)]
+    """Like :func:`softmax_gradient`, with zeros for the ignored rows. The labels are on the host."""
+    ignored = upload(is_ignored.nonzero().flatten(), logits.device)
+    return [x.index_fill_(0, ignored, 0) for x in softmax_gradient(logits, upload(targets, logits.device), scale)]
 
 
-class CrossEntropySum(torch.autograd.Function):
-    """The summed cross entropy of the rows that are not ignored, and the statistics of each row."""
+class _CrossEntropySum(torch.autograd.Function):
+    """The summed cross entropy of the rows that are not ignored."""
 
     @staticmethod
-    def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float = _SCALE) -> Any:
+    def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> Tensor:
         gradient, statistics = _differentiate(logits, targets, is_ignored, scale)
-        ctx.mark_non_differentiable(statistics)
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
         ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
-        return statistics[:, 0].sum(), statistics
+        return statistics[:, 0].sum()
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor, _: Any) -> tuple[Tensor, None, None, None]:
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None, None]:
         if ctx.kept is None:
             raise RuntimeError("Trying to backward through the graph a second time; specify retain_graph=True")
         gradient, logits, version, targets, is_ignored, scale = ctx.kept
         if torch.is_grad_enabled():  # create_graph=True
             if logits._version != version:
                 raise RuntimeError("the logits were modified in place, but backward with create_graph=True needs them")
-            total = F.cross_entropy(logits.float(), targets.masked_fill(is_ignored, -100), reduction="sum")
+            labels = upload(targets.masked_fill(is_ignored, -100), logits.device)
+            total = F.cross_entropy(logits.float(), labels, reduction="sum")
             return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None, None
         if autograd.must_be_composed(grad, None):
             return (gradient.float() * (grad / scale)).to(gradient.dtype), None, None, None

@@ -14,11 +14,11 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ..calls import CALLS, DecoderCalls
-from ..plan import is_ordinary_call, original_class
+from ..plan import is_capturing, is_ordinary_call, original_class
 from . import trl_head
 from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, positions_read, targets_of
 from .decisions import has_usual_head, refuse_head
-from .decoder import REPLICA, by_name, count_fallback, is_capturing
+from .decoder import REPLICA, by_name, count_fallback
 from .head import Split
 from .packing import Inputs, tokens_of
 from .provenance import hooks_of, wraps_class_forward

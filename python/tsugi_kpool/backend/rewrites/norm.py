@@ -1,6 +1,7 @@
 """RMSNorm that saves only its input for the backward pass (``recompute.py``).
 
-The module's own code computes it. On the CPU, a fused kernel replaces that code if the probe finds the two equal.
+If the probe finds that a module computes the usual formula, a fused kernel replaces its code: this package's on the
+CPU, and torch's elsewhere.
 """
 
 import functools
@@ -8,6 +9,7 @@ import itertools
 from typing import NamedTuple
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...ops.autograd import below_autograd, overload
@@ -15,7 +17,7 @@ from ..plan import has_cpu_kernels, original_class
 from .grants import Compute
 from .probe import Mismatch, functions_agree, noise
 from .provenance import hooks_of
-from .recompute import Kernels, recomputed
+from .recompute import Kernels, pays_off, recomputed
 from .twin import TwinBuilder
 
 
@@ -30,7 +32,7 @@ def is_norm(cls: type) -> bool:
     return cls.__name__.endswith("RMSNorm")
 
 
-def verify(module: nn.Module, on_cpu: bool) -> Compute:
+def verify(module: nn.Module) -> Compute:
     """Return the rewritten forward of a norm, or raise :class:`Mismatch`."""
     if module._modules or [*module._parameters] != ["weight"] or module._parameters["weight"] is None:
         raise Mismatch("it has other parameters than one weight")
@@ -44,7 +46,7 @@ def verify(module: nn.Module, on_cpu: bool) -> Compute:
         raise Mismatch
 
     numbers = [value for value in vars(twin).values() if type(value) is float]
-    has_kernel = on_cpu and has_cpu_kernels(x) and weight.ndim == 1 and _keeps_dtype(twin, x, weight)
+    has_kernel = weight.ndim == 1 and _keeps_dtype(twin, x, weight)
     for formula in itertools.starmap(Formula, itertools.product(numbers if has_kernel else (), (False, True))):
         if functions_agree(functools.partial(_norm, formula, twin), twin.forward, [x]):
             return functools.partial(_norm, formula)
@@ -69,10 +71,23 @@ def _norm(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
     if weight is None or hooks_of(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False):
         return original_class(module).forward(module, x)
 
-    kernels = None
-    if formula and not weight.requires_grad and weight.shape == x.shape[-1:] and has_cpu_kernels(x, weight):
-        kernels = _kernels(formula)
-    return recomputed(functools.partial(_own_code, module), (x, weight), kernels)
+    own_code = functools.partial(_own_code, module)
+    if not formula or weight.shape != x.shape[-1:] or weight.dtype is not x.dtype:
+        return recomputed(own_code, (x, weight), None) if pays_off(x) else own_code(x, weight)
+    if not weight.requires_grad and has_cpu_kernels(x, weight):
+        return recomputed(own_code, (x, weight), _kernels(formula))
+
+    # On a GPU, torch's kernel saves only its input too.
+    by_torch = functools.partial(_by_torch, formula)
+    return recomputed(by_torch, (x, weight), None) if x.is_cpu else by_torch(x, weight)
+
+
+def _by_torch(formula: Formula, x: Tensor, weight: Tensor) -> Tensor:
+    with torch._C._DisableAutocast():  # which would compute and return float32
+        if not formula.add_one:
+            return F.rms_norm(x, weight.shape, weight, formula.eps)
+        normalized = F.rms_norm(x, weight.shape, None, formula.eps)
+        return torch.addcmul(normalized, normalized, weight)  # 1 + weight would lose digits in 16 bits
 
 
 def _kernels(formula: Formula) -> Kernels:

@@ -20,6 +20,13 @@ _COPIES = frozenset({"ToCopyBackward0", "ViewBackward0", "UnsafeViewBackward0"})
 _NODE = "_tsugi_node"
 #: A kernel for a function, and one that takes the result's gradient and the inputs, and returns the inputs' gradients.
 Kernels = tuple[Callable[..., Tensor], Callable[..., tuple[Tensor | None, ...]]]
+#: The elements of a result from which its memory matters on a GPU. Smaller calls are bound by the host's time.
+_MIN_ELEMENTS = 2**24
+
+
+def pays_off(x: Tensor) -> bool:
+    """Return whether a result of this size should be computed again."""
+    return x.is_cpu or x.numel() >= _MIN_ELEMENTS
 
 
 def recomputed(function: Callable[..., Tensor], inputs: tuple[Tensor, ...], kernels: Kernels | None) -> Tensor:
@@ -71,6 +78,12 @@ def dropping_results() -> torch.autograd.graph.saved_tensors_hooks:
 
     pack.__dict__["outer"] = outer
     return torch.autograd.graph.saved_tensors_hooks(pack, lambda restore: restore())
+
+
+def is_checkpointing() -> bool:
+    """Return whether this call is inside torch's non-reentrant ``checkpoint``, in either pass."""
+    hooks = autograd.saved_tensors_hooks()
+    return hooks is not None and getattr(hooks[0], "__module__", None) == "torch.utils.checkpoint"
 
 
 def other_hooks() -> Any:

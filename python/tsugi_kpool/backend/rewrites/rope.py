@@ -1,4 +1,4 @@
-"""Rotary position embeddings on a CPU kernel, whose results are bitwise those of transformers' function.
+"""Rotary position embeddings on a fused kernel, whose results are bitwise those of transformers' function.
 
 ``apply_rotary_pos_emb`` is shared by all models of a family. An accelerated model marks its cosines, which reach every
 layer.
@@ -14,7 +14,7 @@ from torch.autograd.function import FunctionCtx
 
 from ...ops.autograd import below_autograd, must_be_composed, overload
 from ..calls import CALLS
-from ..plan import has_cpu_kernels, is_ordinary_call, original_class
+from ..plan import has_kernels, is_ordinary_call, original_class
 from .grants import granted
 from .probe import Mismatch, functions_agree, noise
 
@@ -74,10 +74,10 @@ def verify(module: nn.Module) -> None:
 
 
 def _apply(original: Rotate, *args: Tensor, **kwargs: object) -> tuple[Tensor, Tensor]:
-    if is_ordinary_call() and len(args) == 4 and not kwargs and hasattr(args[2], _MARK) and has_cpu_kernels(*args):
+    if is_ordinary_call() and len(args) == 4 and not kwargs and hasattr(args[2], _MARK):
         q, k, cos, sin = args
         fits = q.ndim == 4 and cos.shape[1:] == q.shape[2:] == k.shape[2:]
-        if fits and not (cos.requires_grad or sin.requires_grad):
+        if fits and not (cos.requires_grad or sin.requires_grad) and has_kernels("rope", *args):
             return _rotate(q, k, cos, sin)
     return original(*args, **kwargs)
 

@@ -111,14 +111,14 @@ def _by_chunks(theirs: LogProbs, arguments: _Arguments) -> Sequence[Tensor | Non
     weight = arguments.weight.to(dtype)
     bias = None if arguments.bias is None else arguments.bias.to(dtype)
 
-    def per_row(rows: Tensor, labels: Tensor) -> list[Tensor]:
+    def per_row(rows: Tensor, labels: Tensor) -> head.Chunk:
         logits = frozen._product(rows.to(dtype), weight, bias)
         if cap is not None or scale != 1 or arguments.temperature != 1:
             logits = logits.float() * scale
             logits = logits if cap is None else cap * torch.tanh(logits / cap)
             logits = logits / arguments.temperature
-        total, statistics = loss.CrossEntropySum.apply(logits, labels, labels < 0)
-        return [-total, -statistics[:, 0], *statistics[:, 1:].unbind(1)]
+        gradient, statistics = loss.softmax_gradient(logits, labels, -head.SCALE)
+        return head.Chunk(logits, gradient, [-statistics[:, 0], *statistics[:, 1:].unbind(1)])
 
     def whole(hidden: Tensor) -> Sequence[Tensor | None]:
         return theirs(*arguments._replace(hidden=hidden))

@@ -1,0 +1,294 @@
+"""The self-test of each family of GPU kernels. Each has its own verdict, so a fault in one leaves the others in use.
+
+``python -m tsugi_kpool.ops.selftest_families DEVICE FAMILY ...`` prints one verdict per line as JSON. ``kinds.py`` uses
+this to test GPUs in a subprocess. The cases of the LoRA kernels are in ``selftest_cases.py``.
+"""
+
+import contextlib
+import functools
+import json
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from types import ModuleType
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from . import reference, varlen
+from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
+
+#: Maps inputs on one device to results.
+Function = Callable[..., Sequence[Tensor]]
+#: The relative error that rounding may cause in each dtype.
+_LIMITS = {torch.float32: 1e-4, torch.bfloat16: 2e-2, torch.float16: 3e-3}
+#: The elements of a timed tensor. A fast GPU then takes longer than the host does to launch a kernel.
+_TIMED_ELEMENTS = 2**25
+_LOSS_SCALE = 1024.0
+
+
+@dataclass(frozen=True)
+class Case:
+    """Inputs on the CPU, and two ways to compute the same results on a device."""
+
+    label: str
+    inputs: Sequence[Tensor]
+    ours: Function
+    by_torch: Function
+    #: The relative error against ``by_torch`` in float64 on the CPU. With 0, the bits must be those of the CPU.
+    limit: float
+
+    def error(self, function: Function, device: torch.device) -> float:
+        exact = (x.double() if x.is_floating_point() and self.limit else x for x in self.inputs)
+        expected = self.by_torch(*(x.clone() for x in exact))
+        results = function(*(x.to(device, copy=True) for x in self.inputs))
+        pairs = zip((result.cpu().double() for result in results), map(Tensor.double, expected), strict=True)
+        return torch.stack([(found - wanted).norm() / wanted.norm() for found, wanted in pairs]).max().item()
+
+
+def _noise(dtype: torch.dtype, *shapes: tuple[int, ...]) -> list[Tensor]:
+    generator = torch.Generator("cpu").manual_seed(0)  # leave the global RNG untouched
+    return [torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu").to(dtype) for shape in shapes]
+
+
+def _with_gradients(function: Callable[..., Tensor], grad: Tensor, *inputs: Tensor) -> list[Tensor]:
+    with torch.enable_grad(), torch.autograd.set_multithreading_enabled(False):
+        leaves = [x.detach().requires_grad_() for x in inputs]
+        result = function(*leaves)
+        return [result.detach(), *torch.autograd.grad(result, leaves, grad)]
+
+
+# ---- local SGD and pools ---------------------------------------------------------------------------------------------
+
+
+def _on_the_cpu(function: Function) -> Function:
+    return lambda *inputs: function(*(x.cpu() for x in inputs))
+
+
+def _wire(bits: int, values: Tensor, rest: Tensor) -> list[Tensor]:
+    message, residual = torch.ops.tsugi.wire_pack(values, rest, bits)
+    return [message, residual, torch.ops.tsugi.wire_unpack(torch.stack([message] * 3), values.numel(), bits)]
+
+
+def _wire_cases(device: torch.device) -> Iterator[Case]:
+    for bits in (4, 8):
+        function = functools.partial(_wire, bits)
+        yield Case(f"{bits} bits", _noise(torch.float32, (70_001,), (70_001,)), function, _on_the_cpu(function), 0.0)
+
+
+def _sparse(values: Tensor) -> list[Tensor]:
+    message = torch.ops.tsugi.sparse_pack(values, 9000)[0]
+    torch.ops.tsugi.sparse_add_(values, message, -0.3)
+    return [message, values]
+
+
+def _sparse_cases(device: torch.device) -> Iterator[Case]:
+    yield Case("float32", _noise(torch.float32, (300_001,)), _sparse, _on_the_cpu(_sparse), 0.0)
+
+
+def _accumulation(operators: ModuleType, *grads: Tensor) -> list[Tensor]:
+    sums = [torch.zeros_like(grad, dtype=torch.float32) for grad in grads]
+    stats = grads[0].new_zeros(8, dtype=torch.float64)
+    operators.sideband_accumulate_(sums, stats, grads, 1.5, False)
+    operators.sideband_accumulate_(sums, stats, [grad.flip(0) for grad in grads], 2.0, False)
+    statistics = operators.sideband_stats(sums, stats)
+    operators.sideband_drain_(sums, stats, grads, 0.25)
+    return [*statistics[:7], *grads, 1 + stats, 1 + sums[0]]
+
+
+def _accumulation_cases(device: torch.device) -> Iterator[Case]:
+    ours, by_torch = (functools.partial(_accumulation, module) for module in (torch.ops.tsugi, reference))
+    for dtype, limit in (*_LIMITS.items(), (torch.float64, 1e-4)):
+        yield Case(dtype_name(dtype), _noise(dtype, (127, 129), (3,), (90_001,)), ours, by_torch, limit)
+
+
+def _variance(operators: ModuleType, ring: Tensor) -> list[Tensor]:
+    return [operators.buffer_variance(ring, 5)]
+
+
+def _variance_cases(device: torch.device) -> Iterator[Case]:
+    ours, by_torch = (functools.partial(_variance, module) for module in (torch.ops.tsugi, reference))
+    for dtype in (*_LIMITS, torch.float64):
+        yield Case(dtype_name(dtype), _noise(dtype, (6, 70_001)), ours, by_torch, 1e-4)
+
+
+# ---- the layers of a decoder -----------------------------------------------------------------------------------------
+
+
+def _gated(kind: int, grad: Tensor, gate: Tensor, up: Tensor) -> list[Tensor]:
+    return [torch.ops.tsugi._gated(gate, up, kind), *torch.ops.tsugi._gated_backward(grad, gate, up, kind)]
+
+
+def _gated_by_torch(kind: int, *inputs: Tensor) -> list[Tensor]:
+    activation = (F.silu, functools.partial(F.gelu, approximate="tanh"))[kind]
+    return _with_gradients(lambda gate, up: activation(gate) * up, *inputs)
+
+
+def _gated_cases(device: torch.device) -> Iterator[Case]:
+    for dtype, limit in _LIMITS.items():
+        for kind, shape in enumerate([(64, 1024), (33, 1027)]):
+            ours, by_torch = functools.partial(_gated, kind), functools.partial(_gated_by_torch, kind)
+            yield Case(dtype_name(dtype), _noise(dtype, shape, shape, shape), ours, by_torch, limit)
+
+
+def _rope(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
+    """The first two are [batch, length, heads, width], as a projection gives them."""
+    return [torch.ops.tsugi._rope(each.transpose(1, 2), cos, sin, each is grad) for each in (x, grad)]
+
+
+def _rope_by_torch(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
+    def rotate(x: Tensor) -> Tensor:
+        half = x.shape[-1] // 2
+        return x * cos[:, None] + torch.cat((-x[..., half:], x[..., :half]), -1) * sin[:, None]
+
+    return _with_gradients(rotate, grad.transpose(1, 2), x.transpose(1, 2))
+
+
+def _rope_cases(device: torch.device) -> Iterator[Case]:
+    for dtype, limit in _LIMITS.items():
+        for rows, width in ((1, 128), (2, 22)):
+            states, angles = (2, 33, 12, width), (rows, 33, width)
+            yield Case(dtype_name(dtype), _noise(dtype, states, states, angles, angles), _rope, _rope_by_torch, limit)
+
+
+def _loss(logits: Tensor, targets: Tensor) -> list[Tensor]:
+    gradient, statistics = torch.ops.tsugi._softmax_gradient(logits, targets, _LOSS_SCALE)
+    return [statistics[:, 0], gradient]
+
+
+def _loss_by_torch(logits: Tensor, targets: Tensor) -> list[Tensor]:
+    wide = torch.promote_types(logits.dtype, torch.float32)
+    grad = logits.new_full(targets.shape, _LOSS_SCALE, dtype=wide)
+    return _with_gradients(lambda logits: F.cross_entropy(logits.to(wide), targets, reduction="none"), grad, logits)
+
+
+def _loss_cases(device: torch.device) -> Iterator[Case]:
+    for dtype, limit in _LIMITS.items():
+        for classes in (8192, 5027):
+            inputs = 4 * _noise(dtype, (9, classes))[0], torch.arange(9, device="cpu") * 600
+            yield Case(dtype_name(dtype), inputs, _loss, _loss_by_torch, limit)
+
+
+#: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
+_FORESTS = (([150, 151, 300], [-1, -1, -1]), ([70, 140, 143, 200, 300], [-1, 0, 1, 1, 0]))
+_ATTENTION_SHAPES = (1, 300, 4, 64), (1, 4, 300, 64), (1, 2, 300, 64), (1, 2, 300, 64)
+Forest = tuple[list[int], list[int]]
+
+
+def _attention(forest: Forest, options: varlen.Options, grad: Tensor, *states: Tensor) -> list[Tensor]:
+    def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        kernel = varlen.find_kernel(query, key, value, options)
+        assert kernel is not None
+        return varlen.attend(kernel, (query, key, value), varlen.Segments.of(*forest, query.device), options)
+
+    return _with_gradients(attend, grad, *states)
+
+
+def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *states: Tensor) -> list[Tensor]:
+    ends, parents = forest
+    seen = torch.zeros(ends[-1], ends[-1], dtype=torch.bool, device="cpu")
+    for start, end, parent in zip((0, *ends), ends, parents):
+        seen[start:end] = seen[ends[parent] - 1] if parent >= 0 else False
+        seen[start:end, start:end] = torch.ones_like(seen[start:end, start:end]).tril()
+    if options.window:
+        seen &= seen.flip(1).cumsum(1).flip(1) <= options.window
+
+    def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        key, value = key.repeat_interleave(2, 1), value.repeat_interleave(2, 1)
+        scores = (query @ key.mT * options.scale).masked_fill(~seen.to(query.device), -torch.inf)
+        return (scores.softmax(-1) @ value).transpose(1, 2)
+
+    return _with_gradients(attend, grad, *states)
+
+
+def _attention_cases(device: torch.device) -> Iterator[Case]:
+    for dtype, limit in _LIMITS.items():
+        inputs = _noise(dtype, *_ATTENTION_SHAPES)
+        query, key, value = (each.to(device) for each in inputs[1:])
+        for options in (varlen.Options(0.1), varlen.Options(0.1, window=40)):
+            for forest in _FORESTS if varlen.find_kernel(query, key, value, options) else ():
+                ours = functools.partial(_attention, forest, options)
+                by_torch = functools.partial(_attention_by_torch, forest, options)
+                yield Case(dtype_name(dtype), inputs, ours, by_torch, max(limit, 5e-3))  # float32 may use TF32
+
+
+# ---- verdicts --------------------------------------------------------------------------------------------------------
+
+CASES: dict[str, Callable[[torch.device], Iterator[Case]]] = {
+    "wire": _wire_cases,
+    "sparse": _sparse_cases,
+    "accumulation": _accumulation_cases,
+    "variance": _variance_cases,
+    "gated": _gated_cases,
+    "rope": _rope_cases,
+    "loss": _loss_cases,
+    "attention": _attention_cases,
+}
+FAMILIES = (LORA, *CASES)
+
+
+def run_family(device: torch.device, family: str) -> Verdict:
+    """Test one family. A failing CUDA kernel can make the device unusable in this process."""
+    if family == LORA:
+        return run_selftest(device)
+    for case in CASES[family](device):
+        errors = (functools.partial(case.error, function, device) for function in (case.ours, case.by_torch))
+        if verdict := judge(device, f"the {family} kernels", case.label, case.limit, *errors):
+            return verdict
+
+    with contextlib.suppress(torch.OutOfMemoryError):  # the kernels are right, and most likely faster
+        if device.type == "cuda" and (times := time_family(device, family)) and times[0] > times[1]:
+            comparison = f"{times[0] * 1e6:.0f} us against torch's {times[1] * 1e6:.0f} us"
+            return Verdict(f"the {family} kernels are slower on {device_name(device)}: {comparison}", lasting=True)
+    return Verdict(None, lasting=True)
+
+
+def time_family(device: torch.device, family: str) -> tuple[float, float] | None:
+    """Return the seconds of a forward and backward pass in our kernels and in torch's, if the two compete."""
+
+    def noise(*shape: int) -> Tensor:
+        generator = torch.Generator(device).manual_seed(0)
+        return torch.randn(shape, generator=generator, dtype=torch.float16, device=device)
+
+    tokens = _TIMED_ELEMENTS // 4096
+    functions: Sequence[Function]
+    if family == "gated":
+        functions = functools.partial(_gated, 0), functools.partial(_gated_by_torch, 0)
+        inputs = [noise(tokens, 4096) for _ in range(3)]
+    elif family == "rope":
+        functions = _rope, _rope_by_torch
+        inputs = [noise(1, tokens, 32, 128) for _ in range(2)] + [noise(1, tokens, 128) for _ in range(2)]
+    elif family == "loss":
+        functions = _loss, _loss_by_torch
+        inputs = [noise(512, _TIMED_ELEMENTS // 512), torch.arange(512, device=device)]
+    else:
+        return None
+
+    # The two take turns, and the fastest run counts, because other processes may be using the device.
+    rounds = [[_seconds(function, inputs) for function in functions] for _ in range(8)]
+    ours, by_torch = map(min, zip(*rounds))
+    return ours, by_torch
+
+
+def _seconds(function: Function, inputs: Sequence[Tensor]) -> float:
+    begin, end = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+    stream = torch.cuda.current_stream(inputs[0].device)
+    begin.record(stream)
+    function(*inputs)
+    end.record(stream)
+    end.synchronize()
+    return begin.elapsed_time(end) / 1e3
+
+
+def main(device: torch.device, families: Sequence[str]) -> None:
+    name = device_name(device)
+    for family in families:
+        verdict = run_family(device, family)
+        print(json.dumps({"name": name, "family": family, **asdict(verdict)}), flush=True)
+        if verdict.broken:
+            return
+
+
+if __name__ == "__main__":
+    main(torch.device(sys.argv[1]), sys.argv[2:])

@@ -1,0 +1,32 @@
+"""The self-tests of a GPU's kernel families, run on the CPU's kernels of the same operators."""
+
+import dataclasses
+
+import pytest
+import torch
+
+from support.varlen import emulated_kernels  # noqa: F401
+from tsugi_kpool.ops import selftest_families
+from tsugi_kpool.ops.selftest_cases import Verdict
+
+CPU = torch.device("cpu")
+pytestmark = pytest.mark.usefixtures("emulated_kernels")
+
+
+@pytest.mark.parametrize("family", selftest_families.CASES)
+def test_right_kernels_pass(family):
+    assert [*selftest_families.CASES[family](CPU)]
+    assert selftest_families.run_family(CPU, family) == Verdict(None, lasting=True)
+
+
+@pytest.mark.parametrize("family", selftest_families.CASES)
+def test_each_result_is_checked(family, monkeypatch):
+    case = next(selftest_families.CASES[family](CPU))
+    for wrong in range(len(case.ours(*map(torch.clone, case.inputs)))):
+
+        def ours(*inputs):
+            return [x.double() * (1.1 if index == wrong else 1) for index, x in enumerate(case.ours(*inputs))]
+
+        monkeypatch.setitem(selftest_families.CASES, family, lambda _: [dataclasses.replace(case, ours=ours)])
+        verdict = selftest_families.run_family(CPU, family)
+        assert verdict.lasting and verdict.fault.startswith(f"the {family} kernels give wrong results on cpu")
