@@ -23,6 +23,7 @@ PYTHON = {
     "names": "kernels.names",
     "sparse": "kernels.sparse",
     "gpu": "device.main",
+    "step-cost": "device.step_cost",
     "launches": "kernels.launches",
     "models": "training.models",
     "link": "training.link",

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from benches.device.clock import Clock, ratios
 from benches.kernels import layer
 from tsugi_kpool import ops, use_backend
-from tsugi_kpool.backend import linear, shared_input
+from tsugi_kpool.backend import matmuls, shared_input
 from tsugi_kpool.cli.workload import share_weights
 
 #: Llama-3-8B: name, in-features, out-features, count per decoder layer.
@@ -46,7 +46,7 @@ class Layer(layer.Layer):
 
     def by_torch(self, x: Tensor) -> Tensor:
         """Use the PyTorch fallback, to find the size up to which it is faster."""
-        return linear.by_torch(x, self.frozen.weight, self.frozen.bias, self.A[0], self.B[0], self.scaling[0])
+        return matmuls.lora_linear(x, self.frozen.weight, self.frozen.bias, [(self.A, self.B, self.scaling, 0.0)])
 
     def behind(self, x: Tensor) -> Tensor:
         """Add only the LoRA delta, as for a quantized layer whose base matmul runs in another library."""

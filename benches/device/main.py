@@ -1,7 +1,7 @@
 """Validate and benchmark this build on a CUDA device, in three calls of at most 8 minutes each (default: all).
 
 ``verify``: the self-test, tests/support/cuda_checks.py, peak throughput, each kernel against the performance model, and a
-training run against PEFT. ``speed``: layers, eager and compiled models (with Liger-Kernel, if installed), and the
+training run against PEFT. ``speed``: whole steps beside their estimates, layers, eager and compiled models (with Liger-Kernel, if installed), and the
 gradient buffer. ``sanitize``: compute-sanitizer and ncu.
 
 Each call rewrites its JSON file after every row, so an interrupted run keeps its results. A failure is recorded, the
@@ -18,20 +18,20 @@ import faulthandler
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from benches.device import models, sanitizer
+from benches.device import models, sanitizer, steps
 from benches.device.clock import Clock
 from benches.device.kernels import ceilings, clocks, kernel_table, products
 from benches.device.layers import LLAMA, TINY, Layer, layer_table, one_x_table, variant_table
 from benches.device.results import OutOfTime, Results
 from benches.device.sideband import sideband_table
 from tsugi_kpool import _native
-from tsugi_kpool.ops import selftest, selftest_cases
+from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -50,6 +50,16 @@ def self_test(device: str) -> dict[str, Any]:
         if fault:
             raise AssertionError(fault)
     return dict(zip(("first_s", "here_s", "again_s"), seconds, strict=True))
+
+
+def families() -> Iterator[dict[str, Any]]:
+    """Test the other families of kernels, and time those that compete with torch's."""
+    device = torch.device("cuda", 0)
+    for family in selftest_families.CASES:
+        if fault := selftest.fault(device, family):
+            raise AssertionError(fault)
+        times = selftest_families.time_family(device, family) or ()
+        yield {"family": family, **{f"{name}_us": each * 1e6 for name, each in zip(("ours", "torch"), times)}}
 
 
 def checks(device: str, results: Results) -> dict[str, str]:
@@ -77,12 +87,15 @@ def verify(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     results.part("kernels", lambda: kernel_table(clock, shapes, tokens, results.found["device"]["name"]))
     results.part("products", lambda: products(clock, shapes, tokens))
     if clock.cuda:
+        results.part("kernel_families", families)
         results.part("checks", lambda: checks(device, results))
     results.part("curves", lambda: models.curves(clock, options.tiny))
 
 
 def speed(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     shapes, tokens = sizes(options)
+    if clock.cuda:
+        results.part("steps", lambda: steps.step_table(options.tiny))
     results.part("models", lambda: models.whole_models(clock, options.tiny))
     results.part("layer", lambda: layer_table(clock, shapes, tokens, options.adapters))
     results.part("variants", lambda: variant_table(clock, options.tiny))

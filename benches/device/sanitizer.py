@@ -15,6 +15,7 @@ import torch
 
 from benches.device.results import Results
 from tsugi_kpool import _native, ops
+from tsugi_kpool.ops import selftest_families
 
 ROOT = Path(__file__).resolve().parents[2]
 OURS = ["--kernel-name", "kernel_substring=tsugi_"]  # checking PyTorch's kernels too would take minutes
@@ -51,6 +52,9 @@ def small_calls(device: str) -> None:
                 cuda_checks.run_experts(ops, expert_arguments(experts, torch.bfloat16, adapter_dtype, device=device))
     for op in ops.OPERATIONS:
         getattr(ops, op)(**{name: cuda_checks.moved(value, device) for name, value in typical(op).items()})
+    for family in ("gated", "rope", "loss"):
+        for case in selftest_families.CASES[family](torch.device(device)):
+            case.ours(*(x.to(device) for x in case.inputs))
     if on_cuda:
         _native.plan_for(0)
         torch.cuda.synchronize()

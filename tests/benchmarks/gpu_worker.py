@@ -6,17 +6,13 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-import torch
-
-from tsugi_kpool.ops import selftest
-
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from benches.device import layers, main, models, sanitizer  # noqa: E402
+from benches.device import layers, main, models, sanitizer, steps  # noqa: E402
+from support import stand_in  # noqa: E402
 
-for index in range(2):
-    selftest._faults[torch.device("cuda", index)] = None
+stand_in.pass_self_tests()
 layers.Layer.check = lambda *_: None  # type: ignore[method-assign]
-models.whole_models = models.families = models.curves = lambda *_: iter([])  # type: ignore[assignment]
+models.whole_models = models.families = models.curves = steps.step_table = lambda *_: iter([])  # type: ignore[assignment]
 main.self_test = lambda device: {}
 main.checks = lambda *_: {}
 sanitizer.small_calls("cuda")

@@ -1,0 +1,176 @@
+"""The training steps that ``step-cost`` estimates and ``gpu`` measures: Llama 3 with rank 16 on all linear layers."""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from types import MethodType, SimpleNamespace
+from typing import NamedTuple
+from unittest import mock
+
+import torch
+import torch.nn.functional as F
+import transformers
+from peft import LoraConfig, PeftModel, get_peft_model, prepare_model_for_kbit_training
+from torch import Tensor, nn
+from transformers.integrations import sdpa_attention
+from transformers.models.llama import modeling_llama
+
+from support.llamas import SHAPES
+from tsugi_kpool import BackendReport, use_backend
+
+MODELS = {"1B": SHAPES["Llama-3.2-1B"], "8B": SHAPES["Llama-3.1-8B"], "tiny": SHAPES["tiny"]}
+#: The lengths of the rows, which a language model wrote. "chat" rows are padded, and 40% of each is an untrained
+#: prompt. "documents" are joined into one row, as TRL's packing does.
+ROWS = {
+    "512": [512],
+    "512-chat": [128, 81, 56, 39],
+    "2048": [2048],
+    "8192": [2048] * 4,
+    "8192-chat": [1024, 760, 590, 470, 390, 310, 230, 140],
+    "8192-documents": [4096] + [132] * 31,
+}
+CONTENDERS = {
+    "unfused": "PEFT without the Hub's kernels",
+    "hub": "PEFT as it loads on CUDA, with Liger's RMSNorm and RoPE in place of the Hub's",
+    "liger": "PEFT with all of Liger-Kernel",
+    "ours": "use_backend(model)",
+    "hub+ours": "use_backend(model) beside the Hub's kernels",
+    "train": "use_backend(model, packing=True, logits=False), as in train",
+}
+OURS = ("ours", "hub+ours", "train")
+Batch = dict[str, Tensor]
+
+
+class Workload(NamedTuple):
+    """Written as ``8B,nf4,8192-chat,checkpointing``."""
+
+    model: str
+    #: "16", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
+    weights: str
+    rows: str
+    #: "checkpointing" or "dropout".
+    options: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, text: str) -> "Workload":
+        words = text.split(",")
+        choices = [MODELS, ("16", "nf4", "kbit"), ROWS, *[("checkpointing", "dropout")] * (len(words) - 3)]
+        for word, known in itertools.zip_longest(words, choices):
+            if word not in known:
+                raise ValueError(f"the workload {text!r} has {word!r}, expected one of {', '.join(known)}")
+        return cls(words[0], words[1], words[2], tuple(words[3:]))
+
+
+def half_dtype() -> torch.dtype:
+    return torch.bfloat16 if torch.cuda.get_device_capability() >= (8,) else torch.float16
+
+
+def build(workload: Workload, layers: int | None = None) -> PeftModel:
+    """Return the model on the GPU, with uninitialized weights."""
+    fields = MODELS[workload.model] | ({"num_hidden_layers": layers} if layers else {})
+    with torch.device("meta"):
+        config = transformers.LlamaConfig(**fields, use_cache=False)
+        base = transformers.AutoModelForCausalLM.from_config(config, dtype=half_dtype())
+    base.to_empty(device="cuda").tie_weights()
+
+    if workload.weights != "16":
+        _quantize(base)
+    if workload.weights == "kbit":
+        prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
+    if "checkpointing" in workload.options:
+        base.gradient_checkpointing_enable({"use_reentrant": False})
+
+    dropout = 0.05 * ("dropout" in workload.options)
+    lora = LoraConfig(r=16, lora_alpha=32, lora_dropout=dropout, target_modules="all-linear", task_type="CAUSAL_LM")
+    return get_peft_model(base, lora).train()
+
+
+def _quantize(base: transformers.PreTrainedModel) -> None:
+    from bitsandbytes.nn import Linear4bit, Params4bit
+
+    base.is_loaded_in_4bit = True
+    for name, old in [*base.model.named_modules()]:
+        if type(old) is nn.Linear:
+            new = Linear4bit(old.in_features, old.out_features, False, half_dtype(), quant_type="nf4", device="meta")
+            new.weight = Params4bit(old.weight.data, False, quant_type="nf4", module=new).to("cuda")
+            base.model.set_submodule(name, new)
+
+
+def batch_of(workload: Workload) -> Batch:
+    """Return a batch on the CPU. All its sequences begin with the same token."""
+    generator, lengths = torch.Generator().manual_seed(0), ROWS[workload.rows]
+    rows = [F.pad(torch.randint(2, 500, (length - 1,), generator=generator), (1, 0), value=1) for length in lengths]
+    prompt = 0.4 if "chat" in workload.rows else 0.0
+    labels = [row.masked_fill(torch.arange(len(row)) <= prompt * len(row), -100) for row in rows]
+
+    if "documents" in workload.rows:
+        parts = dict(input_ids=rows, labels=labels, position_ids=[*map(torch.arange, lengths)])
+        return {name: torch.cat(values)[None] for name, values in parts.items()}
+    pad = nn.utils.rnn.pad_sequence
+    return dict(
+        input_ids=pad(rows, True),
+        labels=pad(labels, True, -100),
+        attention_mask=pad([*map(torch.ones_like, rows)], True),
+    )
+
+
+def optimizer_of(modules: Sequence[nn.Module]) -> torch.optim.Optimizer:
+    return torch.optim.AdamW([p for module in modules for p in module.parameters() if p.requires_grad], fused=True)
+
+
+def step(model: nn.Module, batch: Batch, optimizer: torch.optim.Optimizer) -> Tensor:
+    """Take a step as ``Trainer`` does, and return its loss."""
+    with torch.autocast("cuda", half_dtype()):
+        loss = model(**batch).loss
+    loss.backward()
+    nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+    return loss.detach()
+
+
+def prepare(model: PeftModel, contender: str) -> BackendReport | None:
+    """Set the model up as one of :data:`CONTENDERS`. Run its steps inside :func:`running`."""
+    if contender in ("hub", "hub+ours", "liger"):
+        _use_triton_kernels(model.get_base_model(), everywhere=contender == "liger")
+    if contender == "train":
+        return use_backend(model, "tsugi", packing=True, logits=False)
+    return use_backend(model, "tsugi") if contender in OURS else None
+
+
+@contextlib.contextmanager
+def running(contender: str) -> Iterator[None]:
+    """Give the peers transformers' own attention, which ``use_backend`` wraps for the whole process."""
+    with contextlib.ExitStack() as stack:
+        if contender not in OURS:
+            functions = modeling_llama.ALL_ATTENTION_FUNCTIONS._global_mapping
+            original = getattr(functions["sdpa"], "_tsugi_original", functions["sdpa"])
+            stack.enter_context(mock.patch.dict(functions, sdpa=original))
+        if contender not in OURS and half_dtype() is torch.float16:
+            # A T4 would store all scores, unless its user repeats the keys.
+            stack.enter_context(mock.patch.object(sdpa_attention, "use_gqa_in_sdpa", lambda *_: False))
+        yield
+
+
+def _use_triton_kernels(base: nn.Module, everywhere: bool) -> None:
+    """Replace forwards as the kernels package does, which needs the network and a GPU."""
+    from liger_kernel.ops.rms_norm import LigerRMSNormFunction
+    from liger_kernel.transformers import LigerSwiGLUMLP, liger_rotary_pos_emb
+    from liger_kernel.transformers.model.llama import lce_forward
+
+    def from_hub(module: nn.Module, layer_name: str, forward: Callable[..., object]) -> None:
+        forward.__qualname__ = f"{layer_name}.forward"
+        vars(module).update(forward=MethodType(forward, module), _kernel_repo=SimpleNamespace(layer_name=layer_name))
+
+    for module in base.modules():
+        if isinstance(module, modeling_llama.LlamaRMSNorm):
+            from_hub(module, "RMSNorm", lambda self, x: LigerRMSNormFunction.apply(x, self.weight, 1e-5))
+        elif isinstance(module, modeling_llama.LlamaAttention):
+            (rope,) = module._kernel_funcs.values()
+            from_hub(rope, "RoPE", lambda self, *states: liger_rotary_pos_emb(*states))
+        elif isinstance(module, modeling_llama.LlamaMLP) and everywhere:
+            module.forward = MethodType(LigerSwiGLUMLP.forward, module)
+        elif isinstance(module, modeling_llama.LlamaMLP):
+            from_hub(module.act_fn, "SiLU", lambda self, x: F.silu(x))
+    if everywhere:
+        base.forward = MethodType(lce_forward, base)
