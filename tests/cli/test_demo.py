@@ -310,6 +310,7 @@ def test_doctor_detects_wrong_result(monkeypatch, capsys, process_wide, self_tes
     monkeypatch.setattr(selftest, "_faults", {"cpu": None} if self_test == "ran before" else {})
     original = ops.lora_linear
     monkeypatch.setattr(ops, "lora_linear", lambda *args: original(*args) * 1.5)
+    monkeypatch.setattr("tsugi_kpool.ops.selftest_cases.OPERATORS", ops)
     # With the backend enabled process-wide, as by TSUGI_KPOOL_BACKEND, doctor must still get PEFT's own result.
     with use_backend() if process_wide else contextlib.nullcontext():
         assert main(["doctor"]) == 1

@@ -171,7 +171,7 @@ def _loss_cases(device: torch.device) -> Iterator[Case]:
 
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
-_FORESTS = (([150, 151, 300], [-1, -1, -1]), ([70, 140, 143, 200, 300], [-1, 0, 1, 1, 0]))
+_FORESTS = (([150, 151, 153, 156, 160, 165, 300], [-1] * 7), ([70, 140, 143, 200, 300], [-1, 0, 1, 1, 0]))
 _ATTENTION_SHAPES = (1, 300, 4, 64), (1, 4, 300, 64), (1, 2, 300, 64), (1, 2, 300, 64)
 Forest = tuple[list[int], list[int]]
 

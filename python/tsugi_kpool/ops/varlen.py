@@ -14,18 +14,37 @@ from torch.backends.cuda import SDPAParams, can_use_efficient_attention, can_use
 
 #: The ``custom_mask_type`` that aligns the last query with the last key, as FlashAttention does.
 _CAUSAL_FROM_BOTTOM_RIGHT = 2
+#: The workspace of the memory-efficient kernel has room for the longest segment in every segment.
+_MOST_PADDED = 3
 
 
-class Segments(NamedTuple):
-    """Consecutive runs of tokens. The queries of each attend to the keys of its ancestors, and causally to its own."""
+class Offsets(NamedTuple):
+    """The arguments that describe some segments to a kernel."""
 
     #: int32 offsets of each segment's queries and keys, and the total.
     query_starts: Tensor
     key_starts: Tensor
     most_queries: int
     most_keys: int
+
+    @classmethod
+    def of(cls, lengths: np.ndarray, device: torch.device) -> "Offsets":
+        """``lengths`` [2, segments] has the numbers of queries and of keys."""
+        starts = np.pad(lengths.cumsum(1), ((0, 0), (1, 0))).astype(np.int32)
+        query_starts, key_starts = torch.from_numpy(starts).to(device, non_blocking=True)
+        return cls(query_starts, key_starts, *lengths.max(1).tolist())
+
+
+class Segments(NamedTuple):
+    """Consecutive runs of tokens. The queries of each attend to the keys of its ancestors, and causally to its own."""
+
+    offsets: Offsets
     #: The token of each key, or None if no segment has an ancestor.
     keys: Tensor | None
+    #: Groups of consecutive segments for the memory-efficient kernel, and their numbers of queries and of keys.
+    groups: list[Offsets]
+    group_queries: list[int]
+    group_keys: list[int]
 
     @classmethod
     def of(cls, ends: Sequence[int], parents: Sequence[int], device: torch.device) -> "Segments":
@@ -34,12 +53,26 @@ class Segments(NamedTuple):
         for start, end, parent in zip((0, *ends), ends, parents):
             own = np.arange(start, end)
             paths.append(own if parent < 0 else np.concatenate([paths[parent], own]))
-
-        starts = np.array([(0, *ends), np.cumsum([0, *map(len, paths)])], np.int32)
-        query_starts, key_starts = torch.from_numpy(starts).to(device, non_blocking=True)
-        most_queries, most_keys = np.diff(starts).max(1).tolist()
         keys = torch.from_numpy(np.concatenate(paths)).to(device, non_blocking=True) if max(parents) >= 0 else None
-        return cls(query_starts, key_starts, most_queries, most_keys, keys)
+
+        lengths = np.array([np.diff((0, *ends)), [*map(len, paths)]])
+        offsets = Offsets.of(lengths, device)
+        parts = np.split(lengths, _group_starts(lengths[1].tolist()), 1)
+        groups = [Offsets.of(part, device) for part in parts] if len(parts) > 1 else [offsets]
+        group_queries, group_keys = np.transpose([part.sum(1) for part in parts]).tolist()
+        return cls(offsets, keys, groups, group_queries, group_keys)
+
+
+def _group_starts(lengths: Sequence[int]) -> list[int]:
+    """Divide segments so that each group, padded to its longest, has at most :data:`_MOST_PADDED` times all tokens."""
+    limit = _MOST_PADDED * sum(lengths)
+    starts, longest = [0], 0
+    for index, length in enumerate(lengths):
+        longest = max(longest, length)
+        if (index + 1 - starts[-1]) * longest > limit:
+            starts.append(index)
+            longest = length
+    return starts[1:]
 
 
 class Options(NamedTuple):
@@ -72,14 +105,23 @@ def attend(kernel: Kernel, states: Sequence[Tensor], segments: Segments, options
 
 def _flash(query: Tensor, key: Tensor, value: Tensor, segments: Segments, options: Options) -> Tensor:
     window = {"window_size_left": options.window - 1, "window_size_right": 0} if options.window else {}
-    arguments = query, key, value, *segments[:4], options.dropout_p
+    arguments = query, key, value, *segments.offsets, options.dropout_p
     return torch.ops.aten._flash_attention_forward.default(*arguments, True, False, scale=options.scale, **window)[0]
 
 
 def _efficient(query: Tensor, key: Tensor, value: Tensor, segments: Segments, options: Options) -> Tensor:
-    if (groups := query.shape[1] // key.shape[1]) > 1:
-        key, value = key.repeat_interleave(groups, 1), value.repeat_interleave(groups, 1)
+    if (repeats := query.shape[1] // key.shape[1]) > 1:
+        key, value = key.repeat_interleave(repeats, 1), value.repeat_interleave(repeats, 1)
+    if len(segments.groups) == 1:
+        return _efficient_group(query, key, value, segments.offsets, options)
+
+    queries = query.split(segments.group_queries)
+    keys, values = key.split(segments.group_keys), value.split(segments.group_keys)
+    return torch.cat([_efficient_group(*group, options) for group in zip(queries, keys, values, segments.groups)])
+
+
+def _efficient_group(query: Tensor, key: Tensor, value: Tensor, offsets: Offsets, options: Options) -> Tensor:
     has_backward = torch.is_grad_enabled()
-    arguments = query[None], key[None], value[None], None, *segments[:4], options.dropout_p
+    arguments = query[None], key[None], value[None], None, *offsets, options.dropout_p
     operator = torch.ops.aten._efficient_attention_forward.default
     return operator(*arguments, _CAUSAL_FROM_BOTTOM_RIGHT, has_backward, scale=options.scale)[0].squeeze(0)
