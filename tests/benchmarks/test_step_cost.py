@@ -65,7 +65,7 @@ with Values():
 @on_stand_in
 @pytest.mark.exhaustive
 def test_make_gpu_measures_whole_steps(tmp_path):
-    environment = stand_in.environment(tmp_path, runtime="-DSIZES_ONLY", counts=True)
+    environment = stand_in.environment(tmp_path, runtime="-DCAPABILITY=80 -DSIZES_ONLY", counts=True)
     environment["PYTHONPATH"] = os.pathsep.join(sys.path)
     done = subprocess.run([sys.executable, "-c", MEASURE], env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
