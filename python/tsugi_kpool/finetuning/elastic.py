@@ -24,7 +24,7 @@ from .console import Console
 from .errors import FinetuneError
 from .folder import note_run, noted_run
 
-#: Within these limits, local SGD gives the model of one process. docs/benchmark.md has the measurements.
+#: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
 TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=2)
 

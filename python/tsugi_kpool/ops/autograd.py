@@ -135,10 +135,10 @@ def matrix_of(weight: Any) -> Any:
     return weight.make() if type(weight) is LazyWeight else weight
 
 
-def _saved_weight(ctx, weight):
+def _saved_weight(ctx: Any, weight: Tensor | LazyWeight | None) -> Tensor | None:
     """Return what ``save_for_backward`` keeps of a weight. ``ctx.lazy`` keeps the rest."""
     ctx.lazy = weight if type(weight) is LazyWeight else None
-    return None if ctx.lazy else weight
+    return None if isinstance(weight, LazyWeight) else weight
 
 
 class _LoraApply(torch.autograd.Function):

@@ -48,7 +48,7 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
         faults, timed_out = stored.get("faults", {}), stored.get("timed_out", [])
         found = {name: Verdict(fault, lasting=True) for name, fault in faults.items()}
         if family not in found:
-            # A subprocess takes seconds to start, so it goes on to test the other families.
+            # A subprocess takes seconds to start, so it also tests the other families.
             others = [name for name in _families() if name not in (family, *found, *timed_out)]
             try:
                 found |= _run_subprocess(device, kind["device"], [family, *others])
