@@ -130,11 +130,11 @@ def test_ranks_that_cannot_help_stand_by(llama):
     options = "--goal memorize --max-steps 20 --lr 1e-2".split()
     run(1, llama, "alone", *options, patch="unrelated.is_pretrained = lambda _: False")
     output = run(3, llama, "ranks", "--sync-method", "local-sgd", *options, patch=slower)
-    assert "1 rank will stand by, because more than 2 would memorize fewer" in " ".join(output.split())
+    assert "2 ranks will stand by, because one worker memorizes more" in " ".join(output.split())
 
-    alone, ranks = results("alone"), results("ranks")
-    assert ranks["steps"] == 20 and ranks["tokens"] < 0.1 * alone["tokens"]
-    assert ranks["loss"]["20"] == pytest.approx(alone["loss"]["20"], rel=0.15)
+    assert results("ranks")["steps"] == 20 and results("ranks")["tokens"] == 0
+    weights = [load_file(f"{folder}/adapter_model.safetensors") for folder in ("ranks", "alone")]
+    torch.testing.assert_close(*weights, atol=1e-4, rtol=0)
 
 
 @pytest.mark.exhaustive

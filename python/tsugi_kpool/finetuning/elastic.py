@@ -26,7 +26,8 @@ from .folder import note_run, noted_run
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
-TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=2)
+#: While facts are only partly learned, even two workers lag behind one.
+TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=1)
 
 
 class Complete(Exception):
@@ -50,14 +51,11 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
     return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
 
 
-def _limits(config: FinetuneConfig, division: Division) -> Limits:
-    if config.goal != "memorize":
-        is_fixed = config.global_batch_size or config.max_steps
-        return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
-    if isinstance(division, LeaseDivision):
-        # Its workers are some steps apart in the order of the rows, so they would repeat some facts and neglect others.
-        return TO_MEMORIZE._replace(workers=1)
-    return TO_MEMORIZE
+def _limits(config: FinetuneConfig) -> Limits:
+    if config.goal == "memorize":
+        return TO_MEMORIZE
+    is_fixed = config.global_batch_size or config.max_steps
+    return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
 
 
 class Synchronized(SyncCallback):
@@ -127,7 +125,9 @@ class Synchronized(SyncCallback):
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
         if (division := self._division) is not None and self.global_batch:
-            division.growth.restrict(_limits(self._options, division))
+            division.growth.restrict(_limits(self._options))
+            if isinstance(division, RankDivision):
+                division.choose_ranks(self.time_rows)
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
@@ -173,7 +173,7 @@ class Synchronized(SyncCallback):
         if not count:
             self._console.say("workers", "this worker trains again")
         elif self._options.goal == "memorize":
-            self._console.say("workers", f"{subject}, because more than {useful} would memorize fewer of these rows")
+            self._console.say("workers", f"{subject}, because one worker memorizes more of these rows than several")
         else:
             reason = f"more than {useful} would give a worse model at this batch size"
             self._console.say("workers", f"{subject}, because {reason}. A larger --global-batch-size uses more")

@@ -7,6 +7,7 @@ import itertools
 import math
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from statistics import median_low
 from typing import Generic, TypeVar
 
@@ -138,6 +139,23 @@ class RankDivision(Division[CollectiveSync]):
             sizes[min(ranks, key=lambda rank: (sizes[rank] + 1) / self._rates[rank])] += 1
         return list(itertools.islice(itertools.cycle(positions), sum(sizes[:own]), sum(sizes[: own + 1])))
 
+    def choose_ranks(self, time_rows: Callable[[int], float]) -> None:
+        """Let the slowest ranks stand by, if the run cannot use all. All ranks must call it before the first step.
+
+        Args:
+            time_rows: Returns the seconds that a step on this many rows would take, without taking it.
+        """
+        useful = self.growth.useful_workers
+        if self.engine.world_size <= useful:
+            return
+
+        rows = math.ceil(self.plan.batch_size / useful)
+        seconds = time_rows(rows)
+        rates = self.engine.gather_objects("compare the speeds", rows / seconds if seconds else 0.0)
+        order = sorted(self.training_ranks, key=lambda rank: precedence(rates[rank], rank))
+        self.training_ranks = sorted(order[: int(useful)])
+        self.stands_by = self.engine.rank not in self.training_ranks
+
     def begin_step(self) -> None:
         is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
         if is_due and self._sizing != "fixed":
@@ -153,10 +171,6 @@ class RankDivision(Division[CollectiveSync]):
         if any(need_probes):
             self.growth.start_probes()
 
-        if len(self.training_ranks) > self.growth.useful_workers:
-            order = sorted(self.training_ranks, key=lambda rank: precedence(rates[rank], rank))
-            self.training_ranks = sorted(order[: int(self.growth.useful_workers)])
-            self.stands_by = self.engine.rank not in self.training_ranks
         if all(rates[rank] for rank in self.training_ranks):
             self._rates = list(rates)
 
