@@ -1,5 +1,6 @@
 // Registers the operators of a decoder layer. They are internal, and have no autograd or fake kernels.
 
+#include <optional>
 #include <tuple>
 #include <vector>
 
@@ -12,13 +13,37 @@ namespace tsugi {
 namespace {
 
 using Torch = torch::stable::Tensor;
+using List = std::vector<Torch>;
+using Maybe = std::optional<Torch>;
 using Integers = std::vector<int64_t>;
+using Floats = std::vector<double>;
 
 // Borrows an argument of the operator that the enclosing function is named after, and keeps both names for error messages.
 #define BORROW(argument) Tensor(__func__, #argument, std::move(argument))
 
-rust::Slice<const int64_t> borrow(const Integers& values) {
+// The same for a list, or for an optional argument. cxx has no optional reference, so an absent one is an empty list.
+#define BORROW_ALL(argument) borrow_all(__func__, #argument, std::move(argument))
+
+std::vector<Tensor> borrow_all(const char* op, const char* name, List tensors) {
+  std::vector<Tensor> out;
+  out.reserve(tensors.size());
+  for (Torch& tensor : tensors) {
+    out.emplace_back(op, name, std::move(tensor));
+  }
+  return out;
+}
+
+std::vector<Tensor> borrow_all(const char* op, const char* name, Maybe tensor) {
+  return borrow_all(op, name, tensor ? List{*tensor} : List{});
+}
+
+template <class Number>
+rust::Slice<const Number> borrow(const std::vector<Number>& values) {
   return {values.data(), values.size()};
+}
+
+std::tuple<Torch, Torch, Torch> triple(const std::vector<Tensor>& out) {
+  return {out.at(0).torch(), out.at(1).torch(), out.at(2).torch()};
 }
 
 std::tuple<Torch, Torch> pair(const std::vector<Tensor>& out) {
@@ -26,17 +51,20 @@ std::tuple<Torch, Torch> pair(const std::vector<Tensor>& out) {
 }
 
 std::tuple<Torch, Torch> _attention(
-    Torch q, Torch k, Torch v, Integers ends, Integers parents, double scale, int64_t window) {
-  return pair(*bridge::attention({BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window}));
+    Torch q, Torch k, Torch v, Integers ends, Integers parents, double scale, int64_t window, Integers key_ends,
+    Maybe bias, double dropout_p, Maybe rng) {
+  return pair(*bridge::attention(
+      {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng)}));
 }
 
 std::tuple<Torch, Torch, Torch> _attention_backward(
     Torch grad, Torch q, Torch k, Torch v, Torch out, Torch logsumexp, Integers ends, Integers parents, double scale,
-    int64_t window) {
-  const auto gradients = bridge::attention_backward(
-      {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window}, BORROW(grad), BORROW(out),
-      BORROW(logsumexp));
-  return {gradients->at(0).torch(), gradients->at(1).torch(), gradients->at(2).torch()};
+    int64_t window, Integers key_ends, Maybe bias, double dropout_p, Maybe rng) {
+  return triple(*bridge::attention_backward(
+      {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng)},
+      BORROW(grad), BORROW(out), BORROW(logsumexp)));
 }
 
 std::tuple<Torch, Torch> _rms_norm(Torch x, Torch weight, double eps, bool add_one) {
@@ -59,6 +87,27 @@ std::tuple<Torch, Torch> _gated_backward(Torch grad, Torch gate, Torch up, int64
   return pair(*bridge::gated_backward(BORROW(grad), BORROW(gate), BORROW(up), kind));
 }
 
+Torch _activation(Torch x, int64_t kind) {
+  return bridge::activation(BORROW(x), kind)->torch();
+}
+
+Torch _activation_backward(Torch grad, Torch x, int64_t kind) {
+  return bridge::activation_backward(BORROW(grad), BORROW(x), kind)->torch();
+}
+
+Torch _dropout(Torch x, double p, Torch rng) {
+  return bridge::dropout(BORROW(x), p, BORROW(rng))->torch();
+}
+
+std::tuple<Torch, Torch, Torch> _decode_layer(
+    Torch x, List norms, Floats eps, List weights, List biases, Integers biased, List A, List B, Floats scaling,
+    Integers adapted, double scale, Torch cos, Torch sin, Torch keys, Torch values, Maybe mask) {
+  return triple(*bridge::decode_layer(
+      {BORROW(x), BORROW_ALL(norms), borrow(eps), BORROW_ALL(weights), BORROW_ALL(biases), borrow(biased),
+       BORROW_ALL(A), BORROW_ALL(B), borrow(scaling), borrow(adapted), BORROW(cos), BORROW(sin), BORROW(keys),
+       BORROW(values), BORROW_ALL(mask), scale}));
+}
+
 std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double scale) {
   return pair(*bridge::softmax_gradient(BORROW(logits), BORROW(targets), scale));
 }
@@ -67,13 +116,17 @@ std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double s
 } // namespace tsugi
 
 STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
-  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window) -> (Tensor, Tensor)");
-  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window) -> (Tensor, Tensor, Tensor)");
+  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor)");
+  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor, Tensor)");
   m.def("_rms_norm(Tensor x, Tensor weight, float eps, bool add_one) -> (Tensor, Tensor)");
   m.def("_rms_norm_backward(Tensor grad, Tensor x, Tensor weight, Tensor rstd, bool add_one) -> Tensor");
   m.def("_rope(Tensor x, Tensor cos, Tensor sin, bool inverse) -> Tensor");
   m.def("_gated(Tensor gate, Tensor up, int kind) -> Tensor");
   m.def("_gated_backward(Tensor grad, Tensor gate, Tensor up, int kind) -> (Tensor, Tensor)");
+  m.def("_activation(Tensor x, int kind) -> Tensor");
+  m.def("_activation_backward(Tensor grad, Tensor x, int kind) -> Tensor");
+  m.def("_dropout(Tensor x, float p, Tensor rng) -> Tensor");
+  m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask) -> (Tensor, Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -91,6 +144,10 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   m.impl("_attention_backward", TORCH_BOX(&tsugi::_attention_backward));
   m.impl("_rms_norm", TORCH_BOX(&tsugi::_rms_norm));
   m.impl("_rms_norm_backward", TORCH_BOX(&tsugi::_rms_norm_backward));
+  m.impl("_activation", TORCH_BOX(&tsugi::_activation));
+  m.impl("_activation_backward", TORCH_BOX(&tsugi::_activation_backward));
+  m.impl("_decode_layer", TORCH_BOX(&tsugi::_decode_layer));
+  m.impl("_dropout", TORCH_BOX(&tsugi::_dropout));
   implement_on_every_device(m);
 }
 

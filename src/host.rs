@@ -6,7 +6,7 @@
 
 use crate::error::{Error, Result};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Runs `body` over `0..n` in contiguous chunks of at least `grain`, on the host's threads.
 ///
@@ -39,6 +39,35 @@ pub fn parallel_for(
         });
     }
     Ok(())
+}
+
+/// Like [`parallel_for`], but each thread takes its next chunk when it is free, so a slow core does not set the pace.
+///
+/// The chunks shrink towards the end. They end at a multiple of `unit` wherever they contain one.
+pub fn parallel_queue(
+    op: &'static str,
+    n: usize,
+    grain: usize,
+    unit: usize,
+    body: &(dyn Fn(Range<usize>) + Sync),
+) -> Result<()> {
+    let threads = threads().min(n.div_ceil(grain.max(1)));
+    if threads <= 1 {
+        return parallel_for(op, n, n, body);
+    }
+
+    let end_of = |start: usize| {
+        let end = start + ((n - start) / (2 * threads)).max(grain).max(1);
+        let aligned = end - end % unit;
+        n.min(if aligned > start { aligned } else { end })
+    };
+    let next = AtomicUsize::new(0);
+    parallel_for(op, threads, 1, &|_| {
+        let advance = |start| (start < n).then(|| end_of(start));
+        while let Ok(start) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance) {
+            body(start..end_of(start));
+        }
+    })
 }
 
 #[cfg(feature = "extension")]
@@ -120,5 +149,25 @@ impl Pieces {
                 body(piece, *tensor, span.clone());
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Mutex;
+
+    #[test]
+    fn queue_hands_out_every_index_once() {
+        for (n, grain, unit) in [(0, 1, 1), (1, 4, 3), (97, 1, 1), (97, 5, 8), (640, 0, 32)] {
+            let seen = Mutex::new(Vec::new());
+            parallel_queue("test", n, grain, unit, &|chunk| {
+                seen.lock().unwrap().extend(chunk);
+            })
+            .unwrap();
+            let mut seen = seen.into_inner().unwrap();
+            seen.sort_unstable();
+            assert!(seen.into_iter().eq(0..n));
+        }
     }
 }

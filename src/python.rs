@@ -84,6 +84,12 @@ fn check_matmuls() -> PyResult<Vec<(String, String)>> {
     reports.map_err(|error| pyo3::exceptions::PyRuntimeError::new_err(error.to_string()))
 }
 
+/// Starts or stops keeping the packed copies of the frozen weight at this address.
+#[pyfunction]
+fn keep_packed(address: usize, is_kept: bool) {
+    crate::cpu::integer::kept::set_kept(address, is_kept);
+}
+
 /// Resources of each kernel: (name, architecture, registers, spilled bytes, static shared memory bytes).
 #[cfg(feature = "cuda")]
 #[pyfunction]
@@ -153,6 +159,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(kernel_resources, module)?)?;
     #[cfg(feature = "cuda")]
     module.add_function(wrap_pyfunction!(plan_for, module)?)?;
+    module.add_function(wrap_pyfunction!(keep_packed, module)?)?;
     module.add_function(wrap_pyfunction!(check_matmuls, module)?)?;
     module.add_function(wrap_pyfunction!(build_info, module)?)
 }

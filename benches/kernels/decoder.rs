@@ -170,7 +170,7 @@ fn measure_attention<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, len
         ends: &ends,
         parents: &vec![-1; ends.len()],
         scale: 0.125,
-        window: 0,
+        ..Options::default()
     };
     let attention = attention::check(OP, &[q.view(), k.view(), v.view()], &options).unwrap();
     let matmuls = |count| Work::MultiplyAdds(count * TOKENS * (length + 1) / 2 * HEADS * HEAD_DIM);

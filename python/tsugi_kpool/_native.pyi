@@ -14,6 +14,9 @@ def build_info() -> dict[str, object]:
 def sum_of_words(words: npt.NDArray[np.int32], first_row: int) -> int:
     """Return the fingerprint of ``words``, which start at a row boundary. See src/fingerprint.rs."""
 
+def keep_packed(address: int, is_kept: bool) -> None:
+    """Start or stop keeping the packed copies of the frozen weight at this address. See src/cpu/integer/kept.rs."""
+
 def dora_norms(
     squares: npt.NDArray[np.float64],
     shrunk: npt.NDArray[np.float32],

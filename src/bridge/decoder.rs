@@ -1,14 +1,20 @@
-//! Entry points of the operators of a decoder layer: RoPE, the gated activation and the loss, and on the CPU also attention
-//! and RMSNorm.
+//! Entry points of the operators of a decoder layer: RoPE, the gated activation and the loss, and on the CPU also attention,
+//! RMSNorm, activations, dropout and a step of generation.
 
-use super::{Rows, addressable, device, guard, has_whole_rows};
-use crate::cpu::attention::{backward, forward};
+use super::{
+    Rows, addressable, device, frozen, guard, has_whole_rows, optional, optional_view, out_rows,
+    row_views,
+};
+use crate::cpu::attention::{Attention, backward, forward};
 use crate::cpu::rows::{RowsMut, has_contiguous_rows};
 use crate::cpu::simd::Isa;
 use crate::cuda;
 use crate::error::{Error, Result};
+use crate::ops::activation::{self, Activation};
 use crate::ops::activations::check_first;
 use crate::ops::attention::{self, Options};
+use crate::ops::decode_layer;
+use crate::ops::dropout::{self, Dropout};
 use crate::ops::gated::{self, Gated};
 use crate::ops::rms_norm::{self, RmsNorm};
 use crate::ops::rope::{self, Rope};
@@ -30,6 +36,31 @@ mod ffi {
         parents: &'a [i64],
         scale: f64,
         window: i64,
+        key_ends: &'a [i64],
+        /// An optional tensor is a list of at most one element.
+        bias: &'a CxxVector<Tensor>,
+        dropout_p: f64,
+        rng: &'a CxxVector<Tensor>,
+    }
+
+    /// See `decode_layer::Args`.
+    struct DecodeLayer<'a> {
+        x: &'a Tensor,
+        norms: &'a CxxVector<Tensor>,
+        eps: &'a [f64],
+        weights: &'a CxxVector<Tensor>,
+        biases: &'a CxxVector<Tensor>,
+        biased: &'a [i64],
+        a: &'a CxxVector<Tensor>,
+        b: &'a CxxVector<Tensor>,
+        scaling: &'a [f64],
+        adapted: &'a [i64],
+        cos: &'a Tensor,
+        sin: &'a Tensor,
+        keys: &'a Tensor,
+        values: &'a Tensor,
+        mask: &'a CxxVector<Tensor>,
+        scale: f64,
     }
 
     unsafe extern "C++" {
@@ -69,6 +100,10 @@ mod ffi {
             up: &Tensor,
             kind: i64,
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn activation(x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
+        fn activation_backward(grad: &Tensor, x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
+        fn decode_layer(args: &DecodeLayer<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
+        fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>>;
         fn softmax_gradient(
             logits: &Tensor,
             targets: &Tensor,
@@ -117,26 +152,38 @@ fn output<'a, const N: usize>(op: &'static str, tensor: &'a Tensor) -> Result<Ro
 }
 
 impl ffi::Attention<'_> {
-    fn options(&self) -> Options<'_> {
-        Options {
-            ends: self.ends,
-            parents: self.parents,
-            scale: self.scale,
-            window: self.window,
-        }
+    /// Calls `body` with the checked arguments.
+    fn checked<R>(
+        &self,
+        op: &'static str,
+        body: impl FnOnce(&Attention<'_>) -> Result<R>,
+    ) -> Result<R> {
+        guard(op, || {
+            let inputs = Inputs::new(op, [self.q, self.k, self.v], has_contiguous_rows)?;
+            let bias = optional(self.bias, |bias| addressable(op, bias, has_contiguous_rows))?;
+            let options = Options {
+                ends: self.ends,
+                parents: self.parents,
+                scale: self.scale,
+                window: self.window,
+                key_ends: self.key_ends,
+                bias: optional_view(op, &bias)?,
+                dropout_p: self.dropout_p,
+                rng: self.rng.iter().next().map(|rng| rng.view(op)).transpose()?,
+            };
+            body(&attention::check(op, &inputs.views(op)?, &options)?)
+        })
     }
 }
 
 fn attention(args: &ffi::Attention<'_>) -> Result<Tensors> {
     let op = attention::OP;
-    guard(op, || {
-        let inputs = Inputs::new(op, [args.q, args.k, args.v], has_contiguous_rows)?;
-        let attention = attention::check(op, &inputs.views(op)?, &args.options())?;
+    args.checked(op, |attention| {
         let out = empty_like(op, args.q)?;
-        let sizes = attention::logsumexp_sizes(&attention);
+        let sizes = attention::logsumexp_sizes(attention);
         let logsumexp = torch::empty(op, &sizes, DType::F32, args.q)?;
         let (to_out, to_logsumexp) = (output(op, &out)?, output(op, &logsumexp)?);
-        forward(Isa::fastest(), &attention, to_out, to_logsumexp)?;
+        forward(Isa::fastest(), attention, to_out, to_logsumexp)?;
         Ok(torch::list([out, logsumexp]))
     })
 }
@@ -148,14 +195,12 @@ fn attention_backward(
     logsumexp: &Tensor,
 ) -> Result<Tensors> {
     let op = attention::BACKWARD;
-    guard(op, || {
-        let inputs = Inputs::new(op, [args.q, args.k, args.v], has_contiguous_rows)?;
-        let attention = attention::check(op, &inputs.views(op)?, &args.options())?;
+    args.checked(op, |attention| {
         let saved = Inputs::new(op, [grad, out, logsumexp], has_contiguous_rows)?;
-        let saved = attention::check_saved(&attention, &saved.views(op)?)?;
+        let saved = attention::check_saved(attention, &saved.views(op)?)?;
         let gradients = all(op, [args.q, args.k, args.v].map(|x| empty_like(op, x)))?;
         let outputs = all(op, gradients.each_ref().map(|x| output(op, x)))?;
-        backward(Isa::fastest(), &attention, &saved, outputs)?;
+        backward(Isa::fastest(), attention, &saved, outputs)?;
         Ok(torch::list(gradients))
     })
 }
@@ -245,6 +290,85 @@ fn gated_backward(grad: &Tensor, gate: &Tensor, up: &Tensor, kind: i64) -> Resul
             }
         }
         Ok(torch::list([d_gate, d_up]))
+    })
+}
+
+fn activation(x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>> {
+    let op = activation::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x], has_whole_rows)?;
+        let [view] = inputs.views(op)?;
+        let activation = Activation::check(op, &view, kind)?;
+        let out = empty_like(op, x)?;
+        activation.run(Isa::fastest(), None, output(op, &out)?)?;
+        Ok(out)
+    })
+}
+
+fn activation_backward(grad: &Tensor, x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>> {
+    let op = activation::BACKWARD;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x, grad], has_whole_rows)?;
+        let [view, grad] = inputs.views(op)?;
+        let activation = Activation::check(op, &view, kind)?;
+        let dx = empty_like(op, x)?;
+        activation.run(Isa::fastest(), Some(&grad), output(op, &dx)?)?;
+        Ok(dx)
+    })
+}
+
+fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>> {
+    let op = dropout::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [x], has_whole_rows)?;
+        let [view] = inputs.views(op)?;
+        let dropout = Dropout::check(&view, p, &rng.view(op)?)?;
+        let out = empty_like(op, x)?;
+        dropout.run(Isa::fastest(), output(op, &out)?)?;
+        Ok(out)
+    })
+}
+
+fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
+    let op = decode_layer::OP;
+    guard(op, || {
+        let lists = [args.norms, args.weights, args.biases, args.a, args.b].map(|list| {
+            let each = list.iter().map(|tensor| frozen(op, tensor, has_whole_rows));
+            each.collect::<Result<Vec<_>>>()
+        });
+        let lists = all(op, lists)?;
+        let [norms, weights, biases, a, b] =
+            &all(op, lists.each_ref().map(|list| row_views(op, list)))?;
+        let tensors = [args.x, args.cos, args.sin, args.keys, args.values];
+        let inputs = Inputs::new(op, tensors, has_whole_rows)?;
+        let [x, cos, sin, keys, values] = inputs.views(op)?;
+        let mask = optional(args.mask, |mask| addressable(op, mask, has_whole_rows))?;
+        let call = decode_layer::check(&decode_layer::Args {
+            x,
+            norms,
+            eps: args.eps,
+            weights,
+            biases,
+            biased: args.biased,
+            a,
+            b,
+            scaling: args.scaling,
+            adapted: args.adapted,
+            angles: [cos, sin],
+            cache: [keys, values],
+            mask: optional_view(op, &mask)?,
+            scale: args.scale,
+        })?;
+
+        let out = empty_like(op, args.x)?;
+        let extended = [args.keys, args.values]
+            .map(|old| torch::empty(op, &call.extended_sizes(), old.dtype(), old));
+        let [keys, values] = all(op, extended)?;
+        call.run(
+            out_rows(op, &out)?,
+            [out_rows(op, &keys)?, out_rows(op, &values)?],
+        )?;
+        Ok(torch::list([out, keys, values]))
     })
 }
 

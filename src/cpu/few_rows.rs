@@ -8,9 +8,9 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::gemm::{load_line, mask_line};
-use super::lanes::{LANES, Lanes, on_lanes};
 use super::num::Stored;
-use super::zeros;
+use super::simd::{Isa, LANES, Lanes, MAX_WIDTH, Simd, on_lanes, with_simd};
+use super::{prefetch, zeros};
 use crate::error::Result;
 use crate::philox::Dropout;
 use crate::tensor::{DType, Mat, MatMut};
@@ -53,7 +53,7 @@ pub(crate) struct Lines {
 
 impl Lines {
     pub fn new(op: &'static str, count: usize, length: usize) -> Result<Self> {
-        let stride = length.next_multiple_of(LANES).max(LANES);
+        let stride = length.next_multiple_of(MAX_WIDTH).max(MAX_WIDTH);
         let data = zeros(op, count.saturating_mul(stride))?;
         Ok(Lines {
             data,
@@ -64,7 +64,7 @@ impl Lines {
 
     /// Allocates the small buffer of one task.
     pub fn piece(count: usize, length: usize) -> Self {
-        let stride = length.next_multiple_of(LANES).max(LANES);
+        let stride = length.next_multiple_of(MAX_WIDTH).max(MAX_WIDTH);
         Lines {
             data: vec![0.0; count * stride],
             length,
@@ -131,8 +131,22 @@ impl Lines {
         on_lanes!(write_in(self, to, start))
     }
 
+    /// A view that is valid while the lines live.
+    pub fn mat(&self) -> Mat {
+        let stride = self.stride as isize;
+        // SAFETY: `data` has `count` lines of `stride` elements.
+        unsafe { Mat::from_raw(self.data.as_ptr(), self.count(), self.length, stride, 1) }
+    }
+
+    /// A view that is valid while the lines live and are not otherwise accessed.
+    pub fn mat_mut(&mut self) -> MatMut {
+        let (count, stride) = (self.count(), self.stride as isize);
+        // SAFETY: as in `mat`.
+        unsafe { MatMut::from_raw(self.data.as_mut_ptr(), count, self.length, stride, 1) }
+    }
+
     #[inline(always)]
-    fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.data.len() / self.stride
     }
 
@@ -157,7 +171,7 @@ pub(crate) fn dots_at(
     out: &mut Lines,
     offset: usize,
 ) {
-    on_lanes!(dots_in(factors, rows.clone(), out, offset))
+    with_simd!(Isa::fastest(), simd => dots_in(simd, factors, rows, out, offset));
 }
 
 /// `out[t][j] += sum over i of C[t][i] M[i, columns.start + j]`, for one matrix that passes [`reads`].
@@ -171,8 +185,8 @@ pub(crate) fn outer(coefficients: &Lines, lines: &Lines, rows: Range<usize>, out
 }
 
 #[inline(always)]
-fn dots_in<L: Lanes>(
-    lanes: L,
+fn dots_in<S: Simd>(
+    simd: S,
     factors: &[(Mat, &Lines)],
     rows: Range<usize>,
     out: &mut Lines,
@@ -187,26 +201,30 @@ fn dots_in<L: Lanes>(
             group[j] = first + j;
         }
         let at = offset + first - rows.start;
-        for token in (0..tokens).step_by(2) {
-            if token + 1 < tokens {
-                dot_tile::<L, 2>(lanes, factors, group, token, at..at + count, out);
-            } else {
-                dot_tile::<L, 1>(lanes, factors, group, token, at..at + count, out);
-            }
+        let at = at..at + count;
+        let mut token = 0;
+        while token < tokens {
+            // Four tokens are two tiles of two, because a single one cannot hide the latency of an FMA.
+            token += match tokens - token {
+                1 => dot_tile::<S, 1>(simd, factors, group, token, at.clone(), out),
+                2 | 4 => dot_tile::<S, 2>(simd, factors, group, token, at.clone(), out),
+                _ => dot_tile::<S, 3>(simd, factors, group, token, at.clone(), out),
+            };
         }
     }
 }
 
+/// Computes `TOKENS` tokens from `token` on, and returns their number.
 #[inline(always)]
-fn dot_tile<L: Lanes, const TOKENS: usize>(
-    lanes: L,
+fn dot_tile<S: Simd, const TOKENS: usize>(
+    simd: S,
     factors: &[(Mat, &Lines)],
     rows: [usize; ROWS],
     token: usize,
     at: Range<usize>,
     out: &mut Lines,
-) {
-    let mut totals = [[lanes.splat(0.0); ROWS]; TOKENS];
+) -> usize {
+    let mut totals = [[simd.broadcast(0.0); ROWS]; TOKENS];
     for (mat, lines) in factors {
         if mat.cols == 0 {
             continue;
@@ -220,96 +238,131 @@ fn dot_tile<L: Lanes, const TOKENS: usize>(
             for j in 0..ROWS {
                 starts[j] = mat.at::<E>(rows[j], 0);
             }
+            let ahead = Ahead::of::<S, E>(starts[0], mat.cols, token..token + TOKENS, out.count());
             // SAFETY: the rows are contiguous and `cols` long, and the lines as long, padded to whole vectors.
-            unsafe { add_dots(lanes, starts, tokens, mat.cols, &mut totals) }
+            unsafe { add_dots(simd, starts, tokens, mat.cols, ahead, &mut totals) }
         });
     }
     for (t, totals) in totals.into_iter().enumerate() {
-        let sums = lanes.sums(totals);
+        let sums = simd.sums(totals);
         let line = &mut out.data[(token + t) * out.stride..][at.clone()];
         line.copy_from_slice(&sums[..at.len()]);
+    }
+    TOKENS
+}
+
+/// The memory that a tile prefetches. Rows are too short for the hardware prefetcher to follow several at once.
+#[derive(Clone, Copy)]
+struct Ahead {
+    start: *const u8,
+    /// Bytes per vector of the tile's rows.
+    step: usize,
+}
+
+impl Ahead {
+    /// Bytes between the rows that are read and those that are requested, unless the rows are longer.
+    const DISTANCE: usize = 4096;
+
+    /// Gives each tile of the rows from `first` on its tokens' share of later rows, assuming that they follow in memory.
+    #[inline(always)]
+    fn of<S: Simd, E>(first: *const E, length: usize, own: Range<usize>, tokens: usize) -> Self {
+        let bytes = ROWS * length * size_of::<E>();
+        let share = 1.0 / tokens as f32;
+        let offset = bytes.max(Self::DISTANCE) + ((bytes * own.start) as f32 * share) as usize;
+        Ahead {
+            start: first.cast::<u8>().wrapping_add(offset),
+            step: ((ROWS * S::WIDTH * size_of::<E>() * own.len()) as f32 * share) as usize,
+        }
     }
 }
 
 /// # Safety
 /// `rows` point to `length` elements each, `tokens` to as many and zeros up to a whole vector.
 #[inline(always)]
-unsafe fn add_dots<L: Lanes, E: Stored, const TOKENS: usize>(
-    lanes: L,
+unsafe fn add_dots<S: Simd, E: Stored, const TOKENS: usize>(
+    simd: S,
     rows: [*const E; ROWS],
     tokens: [*const f32; TOKENS],
     length: usize,
-    totals: &mut [[L::Vector; ROWS]; TOKENS],
+    ahead: Ahead,
+    totals: &mut [[S::Register; ROWS]; TOKENS],
 ) {
-    let whole = length - length % LANES;
-    let mut i = 0;
+    let whole = length - length % S::WIDTH;
+    let (mut i, mut later) = (0, ahead.start);
     while i < whole {
-        // SAFETY: eight elements from `i` on lie inside each row.
-        unsafe { meet(lanes, load_each(lanes, &rows, i), &tokens, i, totals) };
-        i += LANES;
+        // A tile that has all the tokens advances by this many cache lines.
+        for line in 0..ROWS * S::WIDTH * size_of::<E>() / 64 {
+            prefetch(later.wrapping_add(line * 64));
+        }
+        later = later.wrapping_add(ahead.step);
+        // SAFETY: a vector from `i` on lies inside each row and each token.
+        unsafe {
+            let x = load_each(simd, &tokens, i);
+            for j in 0..ROWS {
+                meet(simd, simd.read(rows[j].add(i)), j, x, totals);
+            }
+        }
+        i += S::WIDTH;
     }
     if whole < length {
-        // SAFETY: `length - whole` elements from `whole` on lie inside each row.
-        let rest = unsafe { load_rests(lanes, &rows, whole, length - whole) };
-        // SAFETY: the tokens' values end in zeros up to a whole vector.
-        unsafe { meet(lanes, rest, &tokens, whole, totals) };
-    }
-}
-
-/// Multiplies the loaded row vectors by every token's elements at `i`.
-///
-/// # Safety
-/// Each token has eight values there.
-#[inline(always)]
-unsafe fn meet<L: Lanes, const TOKENS: usize>(
-    lanes: L,
-    weights: [L::Vector; ROWS],
-    tokens: &[*const f32; TOKENS],
-    i: usize,
-    totals: &mut [[L::Vector; ROWS]; TOKENS],
-) {
-    for t in 0..TOKENS {
-        // SAFETY: guaranteed by the caller.
-        let x = unsafe { lanes.load(tokens[t].add(i)) };
-        for j in 0..ROWS {
-            totals[t][j] = lanes.fma(weights[j], x, totals[t][j]);
+        // SAFETY: `length - whole` elements from `whole` on lie inside each row, and the tokens end in zeros.
+        unsafe {
+            let x = load_each(simd, &tokens, whole);
+            let rests = load_rests(simd, &rows, whole, length - whole);
+            for j in 0..ROWS {
+                meet(simd, rests[j], j, x, totals);
+            }
         }
     }
 }
 
-/// Eight elements of each row, from `i` on.
+/// Multiplies a vector of row `j` by that of every token.
+#[inline(always)]
+fn meet<S: Simd, const TOKENS: usize>(
+    simd: S,
+    weights: S::Register,
+    j: usize,
+    tokens: [S::Register; TOKENS],
+    totals: &mut [[S::Register; ROWS]; TOKENS],
+) {
+    for t in 0..TOKENS {
+        totals[t][j] = simd.fma(weights, tokens[t], totals[t][j]);
+    }
+}
+
+/// A vector of each row, from `i` on.
 ///
 /// # Safety
 /// Each row has that many elements.
 #[inline(always)]
-unsafe fn load_each<L: Lanes, E: Stored, const COUNT: usize>(
-    lanes: L,
+unsafe fn load_each<S: Simd, E: Stored, const COUNT: usize>(
+    simd: S,
     rows: &[*const E; COUNT],
     i: usize,
-) -> [L::Vector; COUNT] {
-    let mut out = [lanes.splat(0.0); COUNT];
+) -> [S::Register; COUNT] {
+    let mut out = [simd.broadcast(0.0); COUNT];
     for j in 0..COUNT {
         // SAFETY: guaranteed by the caller.
-        out[j] = unsafe { lanes.load(rows[j].add(i)) };
+        out[j] = unsafe { simd.read(rows[j].add(i)) };
     }
     out
 }
 
-/// Loads fewer than eight elements of each row, zero-padded.
+/// Loads less than a vector of each row, zero-padded.
 ///
 /// # Safety
 /// Each row has `i + count` elements.
 #[inline(always)]
-unsafe fn load_rests<L: Lanes, E: Stored, const COUNT: usize>(
-    lanes: L,
+unsafe fn load_rests<S: Simd, E: Stored, const COUNT: usize>(
+    simd: S,
     rows: &[*const E; COUNT],
     i: usize,
     count: usize,
-) -> [L::Vector; COUNT] {
-    let mut out = [lanes.splat(0.0); COUNT];
+) -> [S::Register; COUNT] {
+    let mut out = [simd.broadcast(0.0); COUNT];
     for j in 0..COUNT {
         // SAFETY: guaranteed by the caller.
-        out[j] = unsafe { load_rest(lanes, rows[j].add(i), count) };
+        out[j] = unsafe { load_rest(simd, rows[j].add(i), count) };
     }
     out
 }
@@ -317,15 +370,15 @@ unsafe fn load_rests<L: Lanes, E: Stored, const COUNT: usize>(
 /// Loads a partial vector, zero-padded.
 ///
 /// # Safety
-/// `from` points to `count` elements, at most eight, at any address.
+/// `from` points to `count` elements, at most a vector, at any address.
 #[inline(always)]
-unsafe fn load_rest<L: Lanes, E: Stored>(lanes: L, from: *const E, count: usize) -> L::Vector {
-    let mut rest = [E::narrow(0.0f32); LANES];
+unsafe fn load_rest<S: Simd, E: Stored>(simd: S, from: *const E, count: usize) -> S::Register {
+    let mut rest = [E::narrow(0.0f32); MAX_WIDTH];
     // SAFETY: guaranteed by the caller.
     unsafe {
         let bytes = count * size_of::<E>();
         std::ptr::copy_nonoverlapping(from.cast::<u8>(), rest.as_mut_ptr().cast(), bytes);
-        lanes.load(rest.as_ptr())
+        simd.read(rest.as_ptr())
     }
 }
 
@@ -384,12 +437,12 @@ unsafe fn add_rows<L: Lanes, E: Stored, const COUNT: usize, const TOKENS: usize>
     for i in 0..COUNT {
         rows[i] = mat.at(row + i, columns.start);
     }
-    let mut factors = [[lanes.splat(0.0); COUNT]; TOKENS];
+    let mut factors = [[lanes.broadcast(0.0); COUNT]; TOKENS];
     for t in 0..TOKENS {
         let values = coefficients.at(token + t, row);
         for i in 0..COUNT {
             // SAFETY: guaranteed by the caller.
-            factors[t][i] = lanes.splat(unsafe { *values.add(i) });
+            factors[t][i] = lanes.broadcast(unsafe { *values.add(i) });
         }
     }
     let stride = out.stride;
@@ -423,8 +476,8 @@ unsafe fn add_rows<L: Lanes, E: Stored, const COUNT: usize, const TOKENS: usize>
 #[inline(always)]
 unsafe fn add_vectors<L: Lanes, const COUNT: usize, const TOKENS: usize>(
     lanes: L,
-    weights: [L::Vector; COUNT],
-    factors: &[[L::Vector; COUNT]; TOKENS],
+    weights: [L::Register; COUNT],
+    factors: &[[L::Register; COUNT]; TOKENS],
     to: *mut f32,
     stride: usize,
 ) {
@@ -432,11 +485,11 @@ unsafe fn add_vectors<L: Lanes, const COUNT: usize, const TOKENS: usize>(
         // SAFETY: guaranteed by the caller.
         unsafe {
             let cell = to.add(t * stride);
-            let mut total = lanes.load(cell.cast_const());
+            let mut total = lanes.read(cell.cast_const());
             for i in 0..COUNT {
                 total = lanes.fma(factors[t][i], weights[i], total);
             }
-            lanes.store(cell, total);
+            lanes.write(cell, total);
         }
     }
 }
@@ -459,7 +512,7 @@ fn outer_in<L: Lanes>(
             let target = out.at::<E>(row, 0);
             for j in (0..whole).step_by(LANES) {
                 // SAFETY: eight elements from `j` on lie inside the row, which is contiguous and this task's own.
-                unsafe { lanes.store(target.add(j), sum_of_tokens(lanes, coefficients, row, lines, j)) };
+                unsafe { lanes.write(target.add(j), sum_of_tokens(lanes, coefficients, row, lines, j)) };
             }
             if whole < columns {
                 // SAFETY: as above, for the elements that are left.
@@ -483,12 +536,12 @@ unsafe fn sum_of_tokens<L: Lanes>(
     row: usize,
     lines: &Lines,
     j: usize,
-) -> L::Vector {
-    let mut total = lanes.splat(0.0);
+) -> L::Register {
+    let mut total = lanes.broadcast(0.0);
     for token in 0..lines.count() {
         // SAFETY: guaranteed by the caller; lines are padded to a whole vector.
-        let (factor, x) = unsafe { (*coefficients.at(token, row), lanes.load(lines.at(token, j))) };
-        total = lanes.fma(lanes.splat(factor), x, total);
+        let (factor, x) = unsafe { (*coefficients.at(token, row), lanes.read(lines.at(token, j))) };
+        total = lanes.fma(lanes.broadcast(factor), x, total);
     }
     total
 }
@@ -502,12 +555,12 @@ fn write_in<L: Lanes>(lanes: L, lines: &Lines, to: &MatMut, start: usize) {
             let target = to.at::<E>(row, start);
             for j in (0..whole).step_by(LANES) {
                 // SAFETY: eight elements from `j` on lie inside the line and the row, which this task alone writes.
-                unsafe { lanes.store(target.add(j), lanes.load(source.add(j))) };
+                unsafe { lanes.write(target.add(j), lanes.read(source.add(j))) };
             }
             let rest = lines.length - whole;
             if rest > 0 {
                 // SAFETY: as above; lines are padded to a whole vector.
-                unsafe { store_rest(lanes, target.add(whole), lanes.load(source.add(whole)), rest) };
+                unsafe { store_rest(lanes, target.add(whole), lanes.read(source.add(whole)), rest) };
             }
         }
     });
@@ -518,11 +571,11 @@ fn write_in<L: Lanes>(lanes: L, lines: &Lines, to: &MatMut, start: usize) {
 /// # Safety
 /// `to` points to `count` elements, at most eight, that this thread may write.
 #[inline(always)]
-unsafe fn store_rest<L: Lanes, E: Stored>(lanes: L, to: *mut E, value: L::Vector, count: usize) {
+unsafe fn store_rest<L: Lanes, E: Stored>(lanes: L, to: *mut E, value: L::Register, count: usize) {
     let mut rest = [E::narrow(0.0f32); LANES];
     // SAFETY: guaranteed by the caller.
     unsafe {
-        lanes.store(rest.as_mut_ptr(), value);
+        lanes.write(rest.as_mut_ptr(), value);
         std::ptr::copy_nonoverlapping(rest.as_ptr(), to, count);
     }
 }
@@ -530,7 +583,7 @@ unsafe fn store_rest<L: Lanes, E: Stored>(lanes: L, to: *mut E, value: L::Vector
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cpu::lanes::Portable;
+    use crate::cpu::simd::Portable;
     use half::{bf16, f16};
 
     fn values<E: Stored>(count: usize, seed: usize) -> Vec<E> {
@@ -586,9 +639,9 @@ mod tests {
                 plain[0]
             );
             #[cfg(target_arch = "x86_64")]
-            let lanes = crate::cpu::lanes::Avx2::new();
+            let lanes = crate::cpu::simd::Avx2::new();
             #[cfg(target_arch = "aarch64")]
-            let lanes = crate::cpu::lanes::Neon::new();
+            let lanes = crate::cpu::simd::Neon::new();
             #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
             if let Some(lanes) = lanes {
                 let fast = products::<_, E>(lanes, tokens, n, k);

@@ -8,7 +8,6 @@ pub(crate) mod few_rows;
 pub mod gemm;
 pub(crate) mod grouped;
 pub mod integer;
-mod lanes;
 pub mod num;
 pub mod quantized;
 pub mod rows;
@@ -81,4 +80,16 @@ pub(crate) fn vectorized<R>(body: impl FnMut() -> R) -> R {
         }
     }
     arch().dispatch(Body(body))
+}
+
+/// Requests a cache line into the L2 cache.
+#[inline(always)]
+fn prefetch(address: *const u8) {
+    // SAFETY: a prefetch may name any address.
+    unsafe {
+        #[cfg(target_arch = "x86_64")]
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
+        #[cfg(target_arch = "aarch64")]
+        std::arch::asm!("prfm pldl2keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
+    }
 }

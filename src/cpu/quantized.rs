@@ -5,8 +5,8 @@
 
 use super::few_rows::{Lines, dots_at};
 use super::gemm::{GRAIN, Out};
-pub use super::lanes::NibbleTable;
-use super::lanes::{LANES, Lanes, NIBBLES, on_lanes};
+pub use super::simd::NibbleTable;
+use super::simd::{LANES, Lanes, NIBBLES, on_lanes};
 use crate::error::Result;
 use crate::host::parallel_for;
 use crate::tensor::{Mat, MatMut};
@@ -224,7 +224,8 @@ impl Quantized<'_> {
             first: usize,
             out: &mut [f32],
         ) {
-            let (token, zero, table) = (token.as_chunks::<NIBBLES>().0, lanes.splat(0.0), *table);
+            let (token, zero, table) =
+                (token.as_chunks::<NIBBLES>().0, lanes.broadcast(0.0), *table);
             let groups_per_block = matrix.block_size / NIBBLES;
             let mut index = first * token.len();
             let (mut groups, mut scale) = (
@@ -241,13 +242,13 @@ impl Quantized<'_> {
                     let w = lanes.decode_nibbles(group, &table);
                     // SAFETY: four vectors are `NIBBLES` values.
                     let dot = unsafe {
-                        let mut dot = lanes.mul(w[0], lanes.load(x.as_ptr()));
+                        let mut dot = lanes.mul(w[0], lanes.read(x.as_ptr()));
                         for i in 1..4 {
-                            dot = lanes.fma(w[i], lanes.load(x.as_ptr().add(i * LANES)), dot);
+                            dot = lanes.fma(w[i], lanes.read(x.as_ptr().add(i * LANES)), dot);
                         }
                         dot
                     };
-                    sum = lanes.fma(dot, lanes.splat(scale), sum);
+                    sum = lanes.fma(dot, lanes.broadcast(scale), sum);
                 }
                 (*out, groups) = (
                     lanes.sums([sum, zero, zero, zero])[0],
@@ -311,9 +312,9 @@ fn decode_group<L: Lanes>(
     for i in 0..4 {
         // SAFETY: four vectors are `NIBBLES` values.
         unsafe {
-            lanes.store(
+            lanes.write(
                 out.as_mut_ptr().add(i * LANES),
-                lanes.mul(values[i], lanes.splat(scale)),
+                lanes.mul(values[i], lanes.broadcast(scale)),
             )
         };
     }

@@ -1,5 +1,6 @@
 //! Tensors as slices along their last dimension, which must be contiguous. All other strides are arbitrary.
 
+use super::prefetch;
 use crate::tensor::{DType, Device, Element, TensorMut, TensorRef};
 use std::marker::PhantomData;
 use std::ops::Range;
@@ -121,17 +122,6 @@ impl Rows<'_, 2> {
                 }
             }
         }
-    }
-}
-
-/// Does nothing on other architectures, which have no stable intrinsic.
-#[inline(always)]
-#[cfg_attr(not(target_arch = "x86_64"), allow(unused_variables))]
-fn prefetch(address: *const u8) {
-    #[cfg(target_arch = "x86_64")]
-    // SAFETY: every x86-64 CPU has SSE, and a prefetch never faults.
-    unsafe {
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
     }
 }
 

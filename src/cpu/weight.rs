@@ -1,8 +1,8 @@
 //! The operands of a frozen layer's matmul. The weight, dense or quantized, is read in float32 tiles.
 
 use super::gemm::{Axis, Parts, load_line};
-use super::lanes::{LANES, Lanes};
 use super::quantized::Quantized;
+use super::simd::{LANES, Lanes};
 use crate::tensor::{Mat, MatMut};
 use crate::with_float;
 use std::ops::Range;
@@ -118,7 +118,7 @@ impl Weight<'_> {
                     let row = mat.at::<E>(rows.start + i, columns.start);
                     for j in 0..WIDTH / LANES {
                         // SAFETY: `WIDTH` contiguous elements are inside the matrix (asserted above) and inside `out`.
-                        unsafe { lanes.store(out.as_mut_ptr().add(j * LANES), lanes.load(row.add(j * LANES))) };
+                        unsafe { lanes.write(out.as_mut_ptr().add(j * LANES), lanes.read(row.add(j * LANES))) };
                     }
                 });
             }

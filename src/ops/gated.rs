@@ -35,7 +35,7 @@ impl Activation {
 
     /// Returns the function's value and derivative.
     #[inline(always)]
-    fn at<S: Simd>(self, simd: S, x: Vector<S>) -> (Vector<S>, Vector<S>) {
+    pub(super) fn at<S: Simd>(self, simd: S, x: Vector<S>) -> (Vector<S>, Vector<S>) {
         /// 2 sqrt(2 / pi)
         const LINEAR: f32 = std::f32::consts::SQRT_2 * std::f32::consts::FRAC_2_SQRT_PI;
         const CUBIC: f32 = 0.044_715 * LINEAR;

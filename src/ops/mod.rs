@@ -4,7 +4,7 @@
 //! Nothing here allocates or frees tensors. Shared modules:
 //!
 //! - [`arguments`]: adapter lists and their checks
-//! - `activations`: checks and threading for attention, RMSNorm, RoPE, the gated activation and the loss
+//! - `activations`: checks and threading for the operators of a transformer layer and the loss
 //! - [`row_weights`]: per-row adapter weights
 //! - [`sparse_format`]: the message of the variance trigger
 //! - `frozen`: the frozen matmul, on `cpu::integer` where possible ([`quantized_linear`] adds `cpu::quantized`)
@@ -12,10 +12,13 @@
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
+pub mod activation;
 pub(crate) mod activations;
 pub mod arguments;
 pub mod attention;
 pub mod buffer_variance;
+pub mod decode_layer;
+pub mod dropout;
 mod few_rows;
 pub(crate) mod frozen;
 pub mod gated;

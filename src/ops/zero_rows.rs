@@ -9,11 +9,15 @@ use crate::cpu::choice::has_matrix_units;
 use crate::cpu::gemm::load_line;
 use crate::cpu::{room, vectorized};
 use crate::error::Result;
+use crate::host::parallel_for;
 use crate::tensor::{Mat, MatMut};
 use crate::with_float;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Rows below which reading the weights takes most of the time anyway.
 const MIN_ROWS: usize = 32;
+/// Elements below which a second thread costs more than it saves.
+const GRAIN: usize = 1 << 14;
 
 /// The operands of a backward pass that have one row per token.
 #[derive(Clone, Copy)]
@@ -42,31 +46,44 @@ impl Tokens {
         }
         let is_costly = dense && !has_matrix_units(self.grad.dtype);
         let min_skipped = m / if is_costly { 8 } else { 2 };
-        let mut keep = room(op, m)?;
-        keep.extend((0..m).map(|row| !is_zero(&self.grad, row)));
-        let skips_enough = |keep: &[bool]| keep.iter().filter(|keep| !**keep).count() > min_skipped;
-        if skips_enough(&keep) {
-            for saved in self.saved.iter().flatten() {
-                for (row, keep) in keep.iter_mut().enumerate() {
-                    *keep = *keep || !all(saved, row, f64::is_finite);
-                }
-            }
+        // Almost every row that is not zero shows it in its first element.
+        let first = self.grad.columns(0, self.grad.cols.min(1));
+        let mut zero = room(op, m)?;
+        zero.extend((0..m).filter(|row| is_zero(&first, *row)));
+        if zero.len() <= min_skipped {
+            return backward(self);
         }
-        if skips_enough(&keep) && self.gathered(op, &keep, &backward)? {
+
+        let mut keep = room(op, m)?;
+        keep.extend((0..m).map(|_| AtomicBool::new(true)));
+        parallel_for(
+            op,
+            zero.len(),
+            GRAIN.div_ceil(self.grad.cols.max(1)),
+            &|range| {
+                for &row in &zero[range] {
+                    let mut saved = self.saved.iter().flatten();
+                    let is_idle =
+                        is_zero(&self.grad, row) && saved.all(|saved| is_finite(saved, row));
+                    keep[row].store(!is_idle, Relaxed);
+                }
+            },
+        )?;
+        let mut rows = room(op, m)?;
+        rows.extend((0..m).filter(|row| keep[*row].load(Relaxed)));
+        if m - rows.len() > min_skipped && self.gathered(op, &rows, &backward)? {
             return Ok(());
         }
         backward(self)
     }
 
-    /// Runs `backward` on the kept rows and a zero row. Returns false, with `dx` unchanged, if the zero row has a gradient.
+    /// Runs `backward` on these rows and a zero row. Returns false, with `dx` unchanged, if the zero row has a gradient.
     fn gathered(
         &self,
         op: &'static str,
-        keep: &[bool],
+        rows: &[usize],
         backward: impl Fn(&Tokens) -> Result<()>,
     ) -> Result<bool> {
-        let mut rows = room(op, keep.len())?;
-        rows.extend((0..keep.len()).filter(|row| keep[*row]));
         let mut memory = Vec::new();
         let mut gather = |from: Mat, copy: bool| -> Result<MatMut> {
             let mut scratch = Scratch::new(op, from.dtype, rows.len() + 1, from.cols)?;
@@ -103,9 +120,11 @@ impl Tokens {
             let position = |row| rows.binary_search(&row).unwrap_or(rows.len());
             copy_rows(op, to, |row| from.at_row(position(row)))?;
         } else if from.cols > 0 {
-            for (i, row) in rows.iter().enumerate() {
-                with_float!(from.dtype, E => copy_row::<E>(to, *row, from.at_row(i)));
-            }
+            parallel_for(op, rows.len(), GRAIN.div_ceil(from.cols), &|range| {
+                for i in range {
+                    with_float!(from.dtype, E => copy_row::<E>(to, rows[i], from.at_row(i)));
+                }
+            })?;
         }
         Ok(true)
     }
@@ -113,6 +132,10 @@ impl Tokens {
 
 fn is_zero(mat: &Mat, row: usize) -> bool {
     all(mat, row, |value| value == 0.0)
+}
+
+fn is_finite(mat: &Mat, row: usize) -> bool {
+    all(mat, row, f64::is_finite)
 }
 
 /// Whether `test` holds for every element of a row. Returns early, so a row that fails costs almost nothing.

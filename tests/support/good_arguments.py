@@ -14,8 +14,9 @@ from torch import Tensor
 from tsugi_kpool import reference
 
 FLOATS = (torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.float16)
-#: The internal operators of a decoder layer. tests/ops/test_decoder_kernels.py has their arguments.
+#: The internal operators of a decoder layer. The tests of each have its arguments.
 CPU_ONLY = ("_attention", "_attention_backward", "_rms_norm", "_rms_norm_backward")
+CPU_ONLY += ("_activation", "_activation_backward", "_dropout", "_decode_layer")
 OF_DECODER = (*CPU_ONLY, "_gated", "_gated_backward", "_rope", "_softmax_gradient")
 
 

@@ -6,6 +6,7 @@
 use super::forest::Tile;
 use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask, store_row};
+use super::overlay::Overlay;
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, with_simd};
@@ -15,9 +16,9 @@ use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
 /// The number of tasks to aim for, over all key/value heads.
-const TASKS: usize = 32;
+const TASKS: usize = 64;
 /// Tiles per task, on average, below which clearing and adding its buffer would cost more than a few percent.
-const MIN_TILES: usize = 8;
+const MIN_TILES: usize = 4;
 
 /// The gradient of the output, and the results of the forward pass.
 pub struct Saved<'a> {
@@ -54,7 +55,7 @@ pub fn backward(
         |workspace, kv_head, head, task| {
             // The first task's buffer becomes the total, so it covers all tokens.
             let tokens = match task {
-                0 => 0..attention.tokens(),
+                0 => 0..attention.keys(),
                 _ => span_of_keys(runs[task]),
             };
             let mut part = Part {
@@ -68,7 +69,7 @@ pub fn backward(
             }
             let mut total = totals[kv_head].lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(total) = total.add(isa, task, part, runs.len()) {
-                with_simd!(isa, simd => for token in 0..attention.tokens() {
+                with_simd!(isa, simd => for token in 0..attention.keys() {
                     // SAFETY: only one task receives the total of this head.
                     unsafe {
                         store_row(simd, total.keys.row(token), 1.0, &dk, [token, kv_head]);
@@ -162,6 +163,7 @@ struct Workspace {
     p: Matrix,
     /// The gradient of the probabilities, then that of the scores.
     ds: Matrix,
+    overlay: Overlay,
 }
 
 impl Workspace {
@@ -173,6 +175,7 @@ impl Workspace {
             dq: Panel::new(op, head_dim)?,
             p: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
             ds: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+            overlay: Overlay::new(attention)?,
         })
     }
 }
@@ -182,7 +185,14 @@ impl Pass<'_> {
     fn tile<S: Simd>(
         &self,
         simd: S,
-        Workspace { q, grad, dq, p, ds }: &mut Workspace,
+        Workspace {
+            q,
+            grad,
+            dq,
+            p,
+            ds,
+            overlay,
+        }: &mut Workspace,
         kv_head: usize,
         head: &KeysAndValues,
         tile: &Tile<'_>,
@@ -211,11 +221,16 @@ impl Pass<'_> {
             }
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             p.set_product(simd, k, q.columns.view(0..head_dim, queries));
+            overlay.add_bias(simd, attention, (kv_head, tile, &block), p);
             mask(simd, p, tile, &block);
             if is_first {
                 saved.grad.prefetch(&next);
             }
             ds.set_product(simd, v, grad.columns.view(0..head_dim, queries));
+            let factors = overlay.factors(simd, attention, (kv_head, tile, &block));
+            if let Some(factors) = factors {
+                ds.scale(simd, factors, keys, queries);
+            }
             for at in simd.offsets(queries) {
                 let (logsumexp, dot) = (simd.load(&logsumexps[at..]), simd.load(&dots[at..]));
                 for (p, ds) in p
@@ -226,6 +241,9 @@ impl Pass<'_> {
                     probability.store(p);
                     (probability * (simd.load(ds) - dot)).store(ds);
                 }
+            }
+            if let Some(factors) = factors {
+                p.scale(simd, factors, keys, queries);
             }
             let (p, ds) = (p.view(0..keys, queries), ds.view(0..keys, queries));
             let (dk, dv) = (&mut part.sums.keys, &mut part.sums.values);

@@ -7,7 +7,10 @@ use std::ops::Range;
 
 /// Consecutive tokens that continue the same prefix.
 struct Segment {
+    index: usize,
     tokens: Range<usize>,
+    /// The keys that all its tokens attend to, if attention is not causal.
+    keys: Option<Range<usize>>,
     /// The position of the first token, which is the total length of the ancestors.
     position: usize,
     /// The nearest ancestor that is not empty.
@@ -64,7 +67,9 @@ impl Forest {
                 parent => parent.ok(),
             };
             segments.push(Segment {
+                index,
                 tokens: start..end as usize,
+                keys: None,
                 position: parent.map_or(0, |p| segments[p].position + segments[p].tokens.len()),
                 parent,
             });
@@ -77,6 +82,44 @@ impl Forest {
             );
         }
         Ok(Forest { segments, window })
+    }
+
+    /// Makes attention bidirectional: segment `s` attends to all the keys from `key_ends[s - 1]` to `key_ends[s]`, and to no other.
+    pub fn with_keys(mut self, op: &'static str, keys: usize, key_ends: &[i64]) -> Result<Self> {
+        if key_ends.len() != self.segments.len() || key_ends.last() != Some(&(keys as i64)) {
+            refuse!(
+                op,
+                "key_ends is {key_ends:?}; it must have one entry per segment, and cover all {keys} tokens of k"
+            );
+        }
+        let mut start = 0;
+        for (segment, &end) in self.segments.iter_mut().zip(key_ends) {
+            let index = segment.index;
+            let is_valid = (start as i64..=keys as i64).contains(&end);
+            if !is_valid || segment.tokens.is_empty() != (end as usize == start) {
+                refuse!(
+                    op,
+                    "key_ends[{index}] is {end}; it must be from {start} to {keys}, and give keys to exactly the segments with queries"
+                );
+            }
+            if segment.parent.is_some() {
+                refuse!(op, "segment {index} has a parent; with key_ends, none may");
+            }
+            segment.keys = Some(start..end as usize);
+            start = end as usize;
+        }
+        Ok(self)
+    }
+
+    /// The number of segments, and the most positions that the queries and the keys of one have.
+    pub fn extent(&self) -> [usize; 3] {
+        let mut extent = [self.segments.len(), 0, 0];
+        for segment in &self.segments {
+            let queries = segment.position + segment.tokens.len();
+            extent[1] = extent[1].max(queries);
+            extent[2] = extent[2].max(segment.keys.as_ref().map_or(queries, Range::len));
+        }
+        extent
     }
 
     /// Cuts the queries of one key/value head, `group` per token, into tiles.
@@ -116,7 +159,7 @@ pub(super) struct Tile<'a> {
 pub(super) struct Block {
     pub tokens: Range<usize>,
     /// The position of the first token.
-    position: usize,
+    pub position: usize,
 }
 
 impl<'a> Tile<'a> {
@@ -143,6 +186,16 @@ impl<'a> Tile<'a> {
             }
             query
         })
+    }
+
+    /// The index of the segment, and the position in it of a token of this tile.
+    #[inline(always)]
+    pub fn locate(&self, token: usize) -> [usize; 2] {
+        let segment = self.segment;
+        [
+            segment.index,
+            segment.position + (token - segment.tokens.start),
+        ]
     }
 
     /// The tokens and query heads of this tile, and those that the next tile probably has.
@@ -178,9 +231,15 @@ impl<'a> Tile<'a> {
         });
         path.flat_map(move |segment| {
             let first = segment.position;
-            let visible = oldest.max(first)..end.min(first + segment.tokens.len());
+            let (tokens, visible) = match &segment.keys {
+                Some(keys) => (keys, 0..keys.len()),
+                None => {
+                    let visible = oldest.max(first)..end.min(first + segment.tokens.len());
+                    (&segment.tokens, visible)
+                }
+            };
             chunks(visible, BLOCK_KEYS).map(move |positions| {
-                let start = segment.tokens.start + (positions.start - first);
+                let start = tokens.start + (positions.start - first);
                 Block {
                     tokens: start..start + positions.len(),
                     position: positions.start,
@@ -193,7 +252,8 @@ impl<'a> Tile<'a> {
     #[inline(always)]
     pub fn masked_keys(&self, block: &Block) -> impl Iterator<Item = (usize, Range<usize>)> {
         let (positions, window) = (self.positions(), self.forest.window);
-        let (first, count) = (block.position, block.tokens.len());
+        let (first, is_causal) = (block.position, self.segment.keys.is_none());
+        let count = if is_causal { block.tokens.len() } else { 0 };
         let index = move |position: usize| position.saturating_sub(first).min(count);
         // These keys are older than the last token's window, or newer than the first token.
         let old = 0..index(positions.end.saturating_sub(window));

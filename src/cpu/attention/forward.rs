@@ -3,6 +3,7 @@
 use super::forest::Tile;
 use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask};
+use super::overlay::Overlay;
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
@@ -53,6 +54,7 @@ struct Workspace {
     out: Panel,
     /// [keys, queries]
     scores: Matrix,
+    overlay: Overlay,
 }
 
 impl Workspace {
@@ -62,6 +64,7 @@ impl Workspace {
             q: Panel::new(op, head_dim)?,
             out: Panel::new(op, head_dim)?,
             scores: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+            overlay: Overlay::new(attention)?,
         })
     }
 }
@@ -126,7 +129,12 @@ impl Pass<'_> {
     fn tile<S: Simd>(
         &self,
         simd: S,
-        Workspace { q, out, scores }: &mut Workspace,
+        Workspace {
+            q,
+            out,
+            scores,
+            overlay,
+        }: &mut Workspace,
         kv_head: usize,
         head: &KeysAndValues,
         tile: &Tile<'_>,
@@ -141,6 +149,7 @@ impl Pass<'_> {
         for (index, block) in tile.blocks().enumerate() {
             let ((k, v), keys) = (head.block(&block), block.tokens.len());
             scores.set_product(simd, k, q.columns.view(0..head_dim, queries));
+            overlay.add_bias(simd, attention, (kv_head, tile, &block), scores);
             mask(simd, scores, tile, &block);
             if index == 0 {
                 self.out.prefetch(&current);
@@ -152,6 +161,9 @@ impl Pass<'_> {
                         (simd.load(value) * decay).store(value);
                     }
                 }
+            }
+            if let Some(factors) = overlay.factors(simd, attention, (kv_head, tile, &block)) {
+                scores.scale(simd, factors, keys, queries);
             }
             let weights = scores.view(0..keys, queries);
             out.columns.multiply(simd, 0, v.t(), weights, index > 0);

@@ -90,6 +90,17 @@ impl Matrix {
         );
     }
 
+    /// Multiplies the first `rows` x `columns` values by those of `factors`.
+    #[inline(always)]
+    pub fn scale<S: Simd>(&mut self, simd: S, factors: &Matrix, rows: usize, columns: usize) {
+        for row in 0..rows {
+            let (values, factors) = (self.row_mut(row), factors.row(row));
+            for at in simd.offsets(columns) {
+                (simd.load(&values[at..]) * simd.load(&factors[at..])).store(&mut values[at..]);
+            }
+        }
+    }
+
     /// Sets the first rows to `a b`.
     #[inline(always)]
     pub fn set_product<S: Simd, const T: bool>(&mut self, simd: S, a: View<'_, T>, b: View<'_>) {

@@ -1,4 +1,4 @@
-//! Causal attention with grouped queries, shared prefixes and sliding windows, in float32.
+//! Causal, bidirectional and cross attention with grouped queries, shared prefixes, sliding windows, a bias and dropout, in float32.
 //!
 //! As in FlashAttention, a tile of queries visits its keys block by block, so memory is linear in the number of tokens. Scores
 //! are stored transposed, [keys, queries], with one query per vector lane:
@@ -15,6 +15,7 @@ mod forest;
 mod forward;
 mod matrix;
 mod operands;
+mod overlay;
 
 pub use backward::{Saved, backward};
 pub use forest::Forest;
@@ -25,6 +26,7 @@ use crate::cpu::rows::Rows;
 use crate::cpu::simd::Isa;
 use crate::error::Result;
 use crate::host::{parallel_for, threads};
+use crate::philox::Dropout;
 use forest::Tile;
 use operands::KeysAndValues;
 use std::sync::OnceLock;
@@ -40,17 +42,21 @@ pub struct Attention<'a> {
     pub op: &'static str,
     /// [tokens, heads, head_dim], where `head_dim` is positive.
     pub q: Rows<'a, 2>,
-    /// [tokens, kv_heads, head_dim], where `kv_heads` divides `heads` and is 0 only if `heads` is.
+    /// [keys, kv_heads, head_dim], where `kv_heads` divides `heads` and is 0 only if `heads` is.
     pub k: Rows<'a, 2>,
     /// Like `k`.
     pub v: Rows<'a, 2>,
     pub forest: Forest,
     pub scale: f32,
+    /// [segments, heads, query positions, key positions], added to the scores.
+    pub bias: Option<Rows<'a, 3>>,
+    /// Of the probabilities. The mask's row is `token * heads + head`, and its column is the key's position.
+    pub dropout: Option<Dropout>,
 }
 
 impl Attention<'_> {
-    fn tokens(&self) -> usize {
-        self.q.sizes()[0]
+    fn keys(&self) -> usize {
+        self.k.sizes()[0]
     }
 
     fn kv_heads(&self) -> usize {

@@ -60,8 +60,8 @@ impl KeysAndValues {
 
     pub fn load(isa: Isa, attention: &Attention<'_>, kv_head: usize) -> Result<Self> {
         let Attention { op, k, v, .. } = attention;
-        let mut head = Self::zeros(op, attention.tokens(), attention.head_dim())?;
-        with_simd!(isa, simd => for token in 0..attention.tokens() {
+        let mut head = Self::zeros(op, attention.keys(), attention.head_dim())?;
+        with_simd!(isa, simd => for token in 0..attention.keys() {
             let later = [token + AHEAD..token + AHEAD + 1, kv_head..kv_head + 1];
             k.prefetch(&later);
             v.prefetch(&later);

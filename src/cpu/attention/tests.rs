@@ -89,6 +89,8 @@ impl Case {
             forest: Forest::new("test", tokens, self.ends, self.parents, self.window as i64)
                 .unwrap(),
             scale: SCALE as f32,
+            bias: None,
+            dropout: None,
         };
         for isa in Isa::supported() {
             let mut out = new(heads, 5);

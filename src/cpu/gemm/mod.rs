@@ -21,7 +21,7 @@ pub(crate) use tiles::{MR, panel_width};
 use crate::cpu::num::Real;
 use crate::cpu::{arch, vectorized, zeros};
 use crate::error::Result;
-use crate::host::parallel_for;
+use crate::host::{parallel_for, parallel_queue, threads};
 use crate::tensor::Mat;
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ const UNPACKED_ROWS: usize = 3 * MR;
 pub(crate) const KC: usize = 256;
 /// Rows of an L block: MC x KC float32 stays in a 512 KiB second-level cache beside the results.
 const MC: usize = 96;
-/// Columns per task in a wide matmul.
+/// Most columns per task in a wide matmul.
 const NC_WIDE: usize = 64;
 /// Row stride of `NC_WIDE` packed columns. An odd number of cache lines spreads a panel over all cache sets.
 const ROW_STRIDE: usize = NC_WIDE + 16;
@@ -147,7 +147,8 @@ impl Product<'_> {
             )?;
             let packed = packed.as_slice();
             let inner = if k <= KC { NC_SHALLOW } else { block_cols };
-            parallel_for(op, m, (GRAIN / (block_cols * k.max(1))).max(MR), &|rows| {
+            let grain = (GRAIN / 4 / (block_cols * k.max(1))).max(MR);
+            parallel_queue(op, m, grain, 2 * MR, &|rows| {
                 let mut scratch = Scratch::default();
                 for first in rows.clone().step_by(MC) {
                     let rows = first..(first + MC).min(rows.end);
@@ -181,14 +182,15 @@ impl Product<'_> {
             left: &left,
             ..*self
         };
-        let tasks = n.div_ceil(NC_WIDE);
+        // Narrower tasks let more threads take part. A column's sum is the same in a task of any width.
+        let width = n.div_ceil(2 * threads()).next_multiple_of(nr).min(NC_WIDE);
         // Packing an element costs about as much as eight rows' multiply-adds with it.
-        let grain = (GRAIN / (NC_WIDE * k.max(1) * (m + 8))).max(1);
-        parallel_for(op, tasks, grain, &|tasks| {
+        let grain = (GRAIN / (width * k.max(1) * (m + 8))).max(1);
+        parallel_queue(op, n.div_ceil(width), grain, 1, &|tasks| {
             let mut scratch = Scratch::default();
             let mut packed = vec![T::default(); KC.min(k) * ROW_STRIDE];
             for task in tasks {
-                let cols = task * NC_WIDE..((task + 1) * NC_WIDE).min(n);
+                let cols = task * width..((task + 1) * width).min(n);
                 let source = |cols: &Range<usize>, ks: &Range<usize>| {
                     let panel = ks.len() * nr;
                     if m <= UNPACKED_ROWS

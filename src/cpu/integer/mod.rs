@@ -1,9 +1,9 @@
 //! Block-scaled integer GEMMs for frozen weights: `out = x W`, faster than the float32 peak.
 //!
 //! An instruction executes twice as many int16 multiply-adds as float32 ones, and four times as many int8 ones. Both operands
-//! are quantized while they are packed, on every call, so no second copy of a weight exists. A *block* is 64 or 128 consecutive
-//! values along the reduction dimension that share a scale. `int16.rs` and `int8.rs` define the formats, whose integer sums
-//! cannot overflow. Block results are rescaled and accumulated in float32.
+//! are quantized while they are packed, on every call unless the caller has asked to keep a weight's packed copy (`kept.rs`).
+//! A *block* is 64 or 128 consecutive values along the reduction dimension that share a scale. `int16.rs` and `int8.rs` define
+//! the formats, whose integer sums cannot overflow. Block results are rescaled and accumulated in float32.
 //!
 //! Integer sums are exact and blocks are accumulated in index order, so results are bitwise identical for every thread count.
 //! They are also identical for all kernels of a format, except that x86 without VNNI has shorter int8 blocks.
@@ -15,9 +15,11 @@
 
 #[cfg(target_arch = "aarch64")]
 mod arm;
+mod columns;
 #[cfg(target_arch = "x86_64")]
 mod int16;
 mod int8;
+pub mod kept;
 mod kernel;
 mod pack;
 #[cfg(target_arch = "x86_64")]
@@ -29,10 +31,12 @@ use super::gemm::{GRAIN, Out, Plain, Shared, Tiles, load_line, panel_width};
 use super::weight::{Matmul, Weight};
 use super::{arch, room};
 use crate::error::Result;
-use crate::host::parallel_for;
+use crate::host::{parallel_queue, threads};
+use columns::{Columns, Slot};
 use pack::{LINES, Packed, Prefetcher, Side, Source, Stage};
 use std::mem::MaybeUninit;
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Most rows of x that are packed at once.
@@ -96,6 +100,7 @@ pub fn gemm(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
 fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
     let m = matmul.x.rows;
     let step = m.div_ceil(m.div_ceil(MC).max(1));
+    let mut kept = kept::take::<Vec<Slot<WORDS>>>(kernel, &matmul.weight);
     let mut skipped = Vec::new();
     for rows in chunks(0..m, step.max(1).next_multiple_of(LINES)) {
         let matmul = matmul.rows(rows.clone());
@@ -105,7 +110,8 @@ fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Ve
             out: Out::one(matmul.out, matmul.accumulate),
             n: matmul.out.mat().cols,
         };
-        skipped.extend(problem.run()?.into_iter().map(|columns| Region {
+        let untouched = problem.run(kept.as_mut().map(kept::Taken::get))?;
+        skipped.extend(untouched.into_iter().map(|columns| Region {
             rows: rows.clone(),
             columns,
         }));
@@ -127,144 +133,162 @@ struct Problem<'a, const WORDS: usize> {
     n: usize,
 }
 
-/// One pass over a range of the reduction dimension.
+/// One pass over a range of the reduction dimension. A *group* is `NC` columns of the output.
 struct Pass<'a, const WORDS: usize> {
     depth: Range<usize>,
-    /// x, indexed by `[panel of LINES rows][block]`.
-    x: &'a [Packed<WORDS>],
-    /// Accumulators between passes, one per task. Unused if there is a single pass.
+    source: Source<'a>,
+    /// Accumulators between passes, one per tile. Unused if there is a single pass.
     partial: &'a Shared<Tile>,
-    /// For every `NC` columns, whether the weight could not be quantized.
+    /// For each group, whether the weight could not be quantized.
     failed: &'a [AtomicBool],
-}
-
-/// The right-hand operands for up to `NC` output columns, packed by the thread that uses them.
-#[derive(Default)]
-struct Columns<const WORDS: usize> {
-    range: Range<usize>,
-    /// Indexed by `[block][strip]`.
-    weight: Vec<Packed<WORDS>>,
-    /// The right factor of the low-rank term, as `[r][NC]` float32 values.
-    low_rank: Vec<f32>,
+    /// For each group, the operands that threads share, and whether this pass has packed them.
+    slots: &'a [Slot<WORDS>],
+    packed: Vec<OnceLock<()>>,
+    /// Whether the slots outlive the call.
+    is_kept: bool,
 }
 
 impl<const WORDS: usize> Problem<'_, WORDS> {
-    /// Computes the output and returns the columns that were left untouched.
-    fn run(&self) -> Result<Vec<Range<usize>>> {
-        let (op, k, panels) = (
-            self.matmul.op,
-            self.matmul.x.cols,
-            self.matmul.x.rows.div_ceil(LINES),
-        );
-        let failed: Vec<_> = chunks(0..self.n, NC).map(|_| false.into()).collect();
-        let tasks = failed.len() * panels;
-        let passes = k.div_ceil(KC * self.kernel.values_per_word());
-        let step = k.div_ceil(passes).next_multiple_of(self.kernel.depth());
-        let mut partial = room::<Tile>(op, if k > step { tasks } else { 0 })?;
-        let mut packed = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
-        for depth in chunks(0..k, step) {
-            if !self.pack_x(depth.clone(), &mut packed)? {
-                return Ok(std::iter::once(0..self.n).collect());
-            }
-            let grain = (4 * GRAIN).div_ceil(LINES * NC * depth.len());
-            let pass = Pass {
-                depth,
-                x: &packed,
-                partial: &Shared(partial.as_mut_ptr()),
-                failed: &failed,
-            };
-            parallel_for(op, tasks, grain, &|tasks| self.multiply(&pass, tasks))?;
-        }
-        let columns = chunks(0..self.n, NC).zip(&failed);
-        Ok(columns
-            .filter_map(|(columns, failed)| failed.load(Relaxed).then_some(columns))
-            .collect())
+    fn panels(&self) -> usize {
+        self.matmul.x.rows.div_ceil(LINES)
     }
 
-    /// Packs the columns `depth` of x into the capacity of `packed`. Returns whether all values could be quantized.
-    fn pack_x(&self, depth: Range<usize>, packed: &mut Vec<Packed<WORDS>>) -> Result<bool> {
-        let (m, blocks) = (
-            self.matmul.x.rows,
-            depth.len().div_ceil(self.kernel.depth()),
-        );
-        let panels = m.div_ceil(LINES);
-        packed.clear();
-        let target = Shared(packed.spare_capacity_mut()[..panels * blocks].as_mut_ptr());
-        let (source, ok) = (
-            Source::new(self.kernel, Side::Input, Weight::Dense(self.matmul.x.t())),
-            AtomicBool::new(true),
-        );
-        let grain = (GRAIN / 8).div_ceil(LINES * depth.len());
-        parallel_for(self.matmul.op, panels, grain, &|panels| {
+    fn columns(&self, group: usize) -> Range<usize> {
+        self.n.min(group * NC)..self.n.min((group + 1) * NC)
+    }
+
+    /// Computes the output and returns the columns that were left untouched. `kept` has a slot for each pass and group.
+    fn run(&self, kept: Option<&mut Vec<Slot<WORDS>>>) -> Result<Vec<Range<usize>>> {
+        let (op, k) = (self.matmul.op, self.matmul.x.cols);
+        let (panels, groups) = (self.panels(), self.n.div_ceil(NC));
+        let passes = k.div_ceil(KC * self.kernel.values_per_word());
+        let step = k.div_ceil(passes).next_multiple_of(self.kernel.depth());
+
+        let (is_kept, mut temporary) = (kept.is_some(), Vec::new());
+        let slots = kept.unwrap_or(&mut temporary);
+        slots.resize_with(groups * if is_kept { passes } else { 1 }, Slot::default);
+        let failed: Vec<_> = (0..groups).map(|_| false.into()).collect();
+        let mut partial = room::<Tile>(op, if k > step { groups * panels } else { 0 })?;
+        let mut x = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
+
+        for (index, depth) in chunks(0..k, step).enumerate() {
+            let grain = (2 * GRAIN).div_ceil(LINES * NC * depth.len());
+            let pass = Pass {
+                depth,
+                source: Source::new(self.kernel, Side::Weight, self.matmul.weight),
+                partial: &Shared(partial.as_mut_ptr()),
+                failed: &failed,
+                slots: &slots[if is_kept { index * groups } else { 0 }..][..groups],
+                packed: vec![OnceLock::new(); groups],
+                is_kept,
+            };
+            if !self.pack_operands(&pass, &mut x)? {
+                return Ok(std::iter::once(0..self.n).collect());
+            }
+            parallel_queue(op, groups * panels, grain, panels, &|tiles| {
+                self.multiply(&pass, &x, tiles);
+            })?;
+        }
+        let untouched = (0..groups).filter(|group| failed[*group].load(Relaxed));
+        Ok(untouched.map(|group| self.columns(group)).collect())
+    }
+
+    /// Packs this pass's part of x into the capacity of `x`, as `[panel of LINES rows][block]`. Returns whether all values could
+    /// be quantized.
+    ///
+    /// If there are so few groups that threads would wait for each other to pack them, they are packed here too.
+    fn pack_operands(&self, pass: &Pass<'_, WORDS>, x: &mut Vec<Packed<WORDS>>) -> Result<bool> {
+        let (depth, panels) = (&pass.depth, self.panels());
+        let blocks = depth.len().div_ceil(self.kernel.depth());
+        x.clear();
+        let target = Shared(x.spare_capacity_mut()[..panels * blocks].as_mut_ptr());
+        let source = Source::new(self.kernel, Side::Input, Weight::Dense(self.matmul.x.t()));
+        let ok = AtomicBool::new(true);
+
+        // A group has `STRIPS` times the lines of a panel, so it takes as many places in the queue.
+        let are_few = threads() > 1 && pass.slots.len() < 2 * threads();
+        let ahead = if are_few {
+            STRIPS * pass.slots.len()
+        } else {
+            0
+        };
+        let grain = (GRAIN / 32).div_ceil(LINES * depth.len());
+        parallel_queue(self.matmul.op, ahead + panels, grain, 1, &|places| {
             let stage = &mut Stage::new();
-            for panel in panels {
+            for place in places {
+                let Some(panel) = place.checked_sub(ahead) else {
+                    if place.is_multiple_of(STRIPS) {
+                        self.pack_slot(pass, place / STRIPS, stage);
+                    }
+                    continue;
+                };
                 // SAFETY: the slice is inside the capacity (checked above), and each panel belongs to one thread.
                 let target = unsafe {
                     std::slice::from_raw_parts_mut(target.get().add(panel * blocks), blocks)
                 };
-                let rows = panel * LINES..m.min((panel + 1) * LINES);
+                let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
                 if !source.pack(depth.clone(), rows, stage, target) {
                     ok.store(false, Relaxed);
                 }
             }
         })?;
-        // SAFETY: `pack` initializes its whole target, and `parallel_for` has covered every panel.
-        unsafe { packed.set_len(panels * blocks) };
+        // SAFETY: `pack` initializes its whole target, and the queue has covered every panel.
+        unsafe { x.set_len(panels * blocks) };
         Ok(ok.into_inner())
     }
 
-    /// Computes output tiles, which are numbered by rows first so that consecutive ones share the packed weight.
-    fn multiply(&self, pass: &Pass<'_, WORDS>, tasks: Range<usize>) {
-        let (panels, blocks) = (
-            self.matmul.x.rows.div_ceil(LINES),
-            pass.depth.len().div_ceil(self.kernel.depth()),
-        );
-        let columns = |group: usize| self.n.min(group * NC)..self.n.min((group + 1) * NC);
-        let source = Source::new(self.kernel, Side::Weight, self.matmul.weight);
-        let (mut right, stage) = (Columns::default(), &mut Stage::new());
-        for group in tasks.start / panels..tasks.end.div_ceil(panels) {
-            right.range = columns(group);
-            if pass.failed[group].load(Relaxed)
-                || !self.pack_columns(&source, pass, stage, &mut right)
-            {
-                pass.failed[group].store(true, Relaxed);
-                continue;
-            }
-            let own = tasks.start.max(group * panels)..tasks.end.min((group + 1) * panels);
-            let steps = own.len() * blocks;
-            let mut next = source.prefetcher(pass.depth.clone(), columns(group + 1), steps);
-            for task in own {
-                self.tile(pass, task, &right, &mut next);
-            }
+    /// Packs a group's slot, or waits for the thread that does.
+    fn pack_slot(&self, pass: &Pass<'_, WORDS>, group: usize, stage: &mut Stage) {
+        pass.packed[group].get_or_init(|| {
+            self.pack_group(pass, group, stage, &mut pass.slots[group].write());
+        });
+    }
+
+    fn pack_group(
+        &self,
+        pass: &Pass<'_, WORDS>,
+        group: usize,
+        stage: &mut Stage,
+        right: &mut Columns<WORDS>,
+    ) {
+        right.range = self.columns(group);
+        if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
+            right.pack_low_rank(&term);
+        }
+        if !right.pack_weight(&pass.source, pass.depth.clone(), stage, pass.is_kept) {
+            pass.failed[group].store(true, Relaxed);
         }
     }
 
-    /// Packs the operands of `right.range`. Returns whether the weight could be quantized.
-    fn pack_columns(
-        &self,
-        source: &Source<'_>,
-        pass: &Pass<'_, WORDS>,
-        stage: &mut Stage,
-        right: &mut Columns<WORDS>,
-    ) -> bool {
-        if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
-            let r = term.left.cols;
-            right.low_rank.resize(r * NC, 0.0);
-            term.right(right.range.clone()).pack(
-                0..r,
-                0..right.range.len(),
-                NC,
-                &mut right.low_rank,
-            );
+    /// Computes output tiles, which are numbered by rows first so that consecutive ones share the packed weight.
+    fn multiply(&self, pass: &Pass<'_, WORDS>, x: &[Packed<WORDS>], tiles: Range<usize>) {
+        let panels = self.panels();
+        let (mut private, stage) = (Columns::default(), &mut Stage::new());
+        for group in tiles.start / panels..tiles.end.div_ceil(panels) {
+            let own = tiles.start.max(group * panels)..tiles.end.min((group + 1) * panels);
+            // A thread that has a whole group reuses one buffer, which stays in its cache.
+            let is_private = own.len() == panels && pass.packed[group].get().is_none();
+            let shared;
+            let right = if is_private && !pass.is_kept {
+                self.pack_group(pass, group, stage, &mut private);
+                &private
+            } else {
+                self.pack_slot(pass, group, stage);
+                shared = pass.slots[group].read();
+                &*shared
+            };
+            if pass.failed[group].load(Relaxed) {
+                continue;
+            }
+
+            let steps = own.len() * x.len() / panels;
+            let mut next =
+                pass.source
+                    .prefetcher(pass.depth.clone(), self.columns(group + 1), steps);
+            for tile in own {
+                self.tile(pass, x, tile, right, &mut next);
+            }
         }
-        let count = pass.depth.len().div_ceil(self.kernel.depth()) * STRIPS;
-        right.weight.clear();
-        right.weight.reserve_exact(count);
-        let target = &mut right.weight.spare_capacity_mut()[..count];
-        let ok = source.pack(pass.depth.clone(), right.range.clone(), stage, target);
-        // SAFETY: `pack` initializes its whole target.
-        unsafe { right.weight.set_len(count) };
-        ok
     }
 
     /// Initializes a whole tile with the bias and the low-rank term, both in float32.
@@ -300,12 +324,13 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     fn tile(
         &self,
         pass: &Pass<'_, WORDS>,
+        x: &[Packed<WORDS>],
         task: usize,
         right: &Columns<WORDS>,
         next: &mut Prefetcher,
     ) {
         let (columns, weight) = (right.range.clone(), &right.weight);
-        let (panel, width) = (task % self.matmul.x.rows.div_ceil(LINES), columns.len());
+        let (panel, width) = (task % self.panels(), columns.len());
         let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
         let mut own = MaybeUninit::uninit();
         // SAFETY: with several passes there is one accumulator per task, which no other thread has. The first pass initializes it.
@@ -327,7 +352,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
             columns.clone(),
             blocks,
         );
-        let operands = pass.x[panel * blocks..].iter().zip(weight.as_chunks().0);
+        let operands = x[panel * blocks..].iter().zip(weight.as_chunks().0);
         for ((x, weight), depth) in operands.zip(chunks(pass.depth.clone(), self.kernel.depth())) {
             next.advance();
             out.advance();

@@ -1,9 +1,10 @@
 //! Packing: reads an operand in any supported format and quantizes it into the microkernel's layout.
 
 use super::{Kernel, chunks};
-use crate::cpu::lanes::{LANES, Lanes, on_lanes};
 use crate::cpu::num::Stored;
+use crate::cpu::simd::{LANES, Lanes, on_lanes};
 use crate::cpu::weight::Weight;
+use crate::cpu::{prefetch, vectorized};
 use crate::tensor::DType;
 use half::bf16;
 use pulp::Simd;
@@ -87,6 +88,10 @@ impl<'a> Source<'a> {
         }
     }
 
+    pub fn blocks(&self, depth: usize) -> usize {
+        depth.div_ceil(self.kernel.depth())
+    }
+
     /// Initializes `out[block][strip]` from a rectangle, padded with zeros. Returns whether all values could be quantized.
     pub fn pack<const WORDS: usize>(
         &self,
@@ -95,7 +100,7 @@ impl<'a> Source<'a> {
         stage: &mut Stage,
         out: &mut [MaybeUninit<Packed<WORDS>>],
     ) -> bool {
-        let blocks = depth.len().div_ceil(self.kernel.depth());
+        let blocks = self.blocks(depth.len());
         assert!(out.len().is_multiple_of(blocks));
         let mut target = Target {
             depth,
@@ -209,14 +214,66 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// The stored rows and columns of a rectangle.
+    fn stored(&self, depth: Range<usize>, lines: Range<usize>) -> [Range<usize>; 2] {
+        match self.rows_are_lines {
+            true => [lines, depth],
+            false => [depth, lines],
+        }
+    }
+
     /// Prefetches the memory of a later [`Source::pack`] over `steps` calls of [`Prefetcher::advance`].
     pub fn prefetcher(&self, depth: Range<usize>, lines: Range<usize>, steps: usize) -> Prefetcher {
-        let (rows, columns) = if self.rows_are_lines {
-            (lines, depth)
-        } else {
-            (depth, lines)
-        };
+        let [rows, columns] = self.stored(depth, lines);
         Prefetcher::new(&self.stored, rows, columns, steps)
+    }
+
+    /// Hashes the bytes of a rectangle of a dense matrix whose stored rows are contiguous.
+    pub fn checksum(&self, depth: Range<usize>, lines: Range<usize>) -> Checksum {
+        let [rows, columns] = self.stored(depth, lines);
+        assert!(matches!(self.stored, Weight::Dense(mat)
+            if mat.cs == 1 && rows.end <= mat.rows && columns.end <= mat.cols));
+        let (first, stride, length) = self.stored.memory(rows.start, columns);
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut checksum = Checksum([1; _]);
+                for row in 0..rows.len() as isize {
+                    // SAFETY: these bytes are inside the matrix (asserted above).
+                    checksum.add(unsafe {
+                        std::slice::from_raw_parts(first.offset(row * stride), length)
+                    });
+                }
+                checksum
+            },
+        )
+    }
+}
+
+/// Independent 32-bit hashes of interleaved words. Each step is a bijection, so a change of one word always shows.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Checksum([u32; 32]);
+
+impl Checksum {
+    #[inline(always)]
+    fn add(&mut self, bytes: &[u8]) {
+        let (chunks, rest) = bytes.as_chunks();
+        for chunk in chunks {
+            self.add_chunk(chunk);
+        }
+        if !rest.is_empty() {
+            let mut padded = [0; _];
+            padded[..rest.len()].copy_from_slice(rest);
+            self.add_chunk(&padded);
+        }
+    }
+
+    #[inline(always)]
+    fn add_chunk(&mut self, chunk: &[u8; size_of::<Self>()]) {
+        let words: [u32; 32] = bytemuck::pod_read_unaligned(chunk);
+        for (hash, word) in self.0.iter_mut().zip(words) {
+            *hash = (*hash ^ word).wrapping_mul(0x9E37_79B1).rotate_left(15);
+        }
     }
 }
 
@@ -267,18 +324,6 @@ impl Prefetcher {
     }
 }
 
-/// Requests a cache line into the L2 cache.
-#[inline(always)]
-fn prefetch(address: *const u8) {
-    // SAFETY: a prefetch may name any address.
-    unsafe {
-        #[cfg(target_arch = "x86_64")]
-        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
-        #[cfg(target_arch = "aarch64")]
-        std::arch::asm!("prfm pldl2keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
-    }
-}
-
 /// Transposes `LINES` rows of `PIECE` float32 or bfloat16 values. A pair of the latter is moved as one lane.
 ///
 /// # Safety
@@ -304,10 +349,10 @@ unsafe fn transpose<L: Lanes, E: Stored>(
                     let rows = &mut to[k + i * per_lane..];
                     if E::DTYPE == DType::BF16 {
                         let [first, second] = lanes.split_bfloat16(column);
-                        lanes.store(rows[0].as_mut_ptr().add(line), first);
-                        lanes.store(rows[1].as_mut_ptr().add(line), second);
+                        lanes.write(rows[0].as_mut_ptr().add(line), first);
+                        lanes.write(rows[1].as_mut_ptr().add(line), second);
                     } else {
-                        lanes.store(rows[0].as_mut_ptr().add(line), column);
+                        lanes.write(rows[0].as_mut_ptr().add(line), column);
                     }
                 }
             }

@@ -1,16 +1,24 @@
-//! Float32 vectors of the CPU's full width, for kernels that compute more than dot products.
+//! Float32 vectors of the CPU's full width, with loads and stores of 16-bit types, which `pulp` lacks.
 //!
-//! `Simd` extends the loads, stores and multiplications of `Lanes` with the remaining arithmetic, and with AVX-512. A kernel
-//! is an `#[inline(always)]` function that is generic over `Simd`, computes on `Vector`s, and is called through `with_simd!`.
+//! A kernel is an `#[inline(always)]` function that is generic over `Simd`, computes on `Vector`s, and is called through
+//! `with_simd!`.
 
 #[cfg(target_arch = "aarch64")]
 mod arm;
+mod lanes;
 mod portable;
 mod vector;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 
+#[cfg(target_arch = "aarch64")]
+pub(crate) use arm::Neon;
+pub use lanes::NibbleTable;
+pub(crate) use lanes::{LANES, Lanes, NIBBLES, on_lanes};
+pub(crate) use portable::Portable;
 pub(crate) use vector::Vector;
+#[cfg(target_arch = "x86_64")]
+pub(crate) use x86::Avx2;
 
 use crate::cpu::num::Stored;
 use std::ops::{Index, IndexMut};
@@ -149,7 +157,7 @@ pub(crate) trait Simd: Copy {
     fn run(self, body: impl FnOnce());
 
     /// # Safety
-    /// `from` points to `WIDTH` elements.
+    /// `from` points to `WIDTH` elements, at any address.
     unsafe fn read<E: Stored>(self, from: *const E) -> Self::Register;
     /// # Safety
     /// `to` points to `WIDTH` elements that this thread may write.
@@ -173,6 +181,8 @@ pub(crate) trait Simd: Copy {
     ) -> Self::Register;
     /// Shifts each lane's lowest bits into its exponent field.
     fn shift_to_exponent(self, a: Self::Register) -> Self::Register;
+    /// The sum of each vector's lanes.
+    fn sums(self, vectors: [Self::Register; 4]) -> [f32; 4];
     /// Transposes the square matrix whose rows are the first `WIDTH` registers.
     fn transpose(self, rows: &mut [Self::Register; MAX_WIDTH]);
 

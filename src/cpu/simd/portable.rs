@@ -1,7 +1,6 @@
 //! [`Simd`] in scalar code, for any CPU.
 
-use super::{MAX_WIDTH, Simd, transpose_by_zips};
-use crate::cpu::lanes::{self, LANES, Lanes};
+use super::{LANES, Lanes, MAX_WIDTH, NIBBLES, NibbleTable, Simd, transpose_by_zips};
 use crate::cpu::num::Stored;
 use std::array::from_fn;
 
@@ -22,18 +21,20 @@ impl Simd for Portable {
     #[inline]
     unsafe fn read<E: Stored>(self, from: *const E) -> Register {
         // SAFETY: guaranteed by the caller.
-        unsafe { lanes::Portable.load(from) }
+        from_fn(|i| unsafe { from.add(i).read_unaligned() }.widen())
     }
 
     #[inline]
     unsafe fn write<E: Stored>(self, to: *mut E, value: Register) {
-        // SAFETY: guaranteed by the caller.
-        unsafe { lanes::Portable.store(to, value) }
+        for (i, value) in value.into_iter().enumerate() {
+            // SAFETY: guaranteed by the caller.
+            unsafe { to.add(i).write(E::narrow(value)) };
+        }
     }
 
     #[inline]
     fn broadcast(self, value: f32) -> Register {
-        lanes::Portable.splat(value)
+        [value; LANES]
     }
 
     #[inline]
@@ -48,7 +49,7 @@ impl Simd for Portable {
 
     #[inline]
     fn mul(self, a: Register, b: Register) -> Register {
-        lanes::Portable.mul(a, b)
+        from_fn(|i| a[i] * b[i])
     }
 
     #[inline]
@@ -58,7 +59,7 @@ impl Simd for Portable {
 
     #[inline]
     fn fma(self, a: Register, b: Register, c: Register) -> Register {
-        lanes::Portable.fma(a, b, c)
+        from_fn(|i| a[i] * b[i] + c[i])
     }
 
     #[inline]
@@ -76,10 +77,22 @@ impl Simd for Portable {
         a.map(|value| f32::from_bits(value.to_bits() << 23))
     }
 
+    #[inline(always)]
+    fn sums(self, vectors: [Register; 4]) -> [f32; 4] {
+        vectors.map(|v| ((v[0] + v[1]) + (v[2] + v[3])) + ((v[4] + v[5]) + (v[6] + v[7])))
+    }
+
     #[inline]
     fn transpose(self, rows: &mut [Register; MAX_WIDTH]) {
         transpose_by_zips(rows, LANES, |a, b| {
             from_fn(|half| from_fn(|i| [a, b][i % 2][(half * LANES + i) / 2]))
         });
+    }
+}
+
+impl Lanes for Portable {
+    #[inline(always)]
+    fn decode_nibbles(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [Register; 4] {
+        from_fn(|v| from_fn(|i| table.get(bytes, v * LANES + i)))
     }
 }

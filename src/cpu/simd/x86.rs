@@ -1,19 +1,22 @@
 //! [`Simd`] for AVX2 and AVX-512.
 
-use super::{MAX_WIDTH, Simd, transpose_by_zips};
+use super::{LANES, Lanes, MAX_WIDTH, NIBBLES, NibbleTable, Simd, transpose_by_zips};
 use crate::cpu::features::features;
-use crate::cpu::lanes::{self, LANES, Lanes};
 use crate::cpu::num::Stored;
 use crate::tensor::DType;
 use pulp::x86::V4;
 use std::arch::x86_64::*;
 
+/// AVX2, FMA and F16C.
 #[derive(Clone, Copy)]
-pub struct Avx2(lanes::Avx2);
+pub struct Avx2(());
 
 impl Avx2 {
-    pub(super) fn new() -> Option<Self> {
-        lanes::Avx2::new().map(Avx2)
+    pub(crate) fn new() -> Option<Self> {
+        let has_all = is_x86_feature_detected!("avx2")
+            && is_x86_feature_detected!("fma")
+            && is_x86_feature_detected!("f16c");
+        has_all.then_some(Avx2(()))
     }
 
     /// Rounds to nearest even in the upper 16 bits of each lane. The lower 16 bits are unspecified.
@@ -52,24 +55,46 @@ impl Simd for Avx2 {
 
     #[inline(always)]
     fn run(self, body: impl FnOnce()) {
-        self.0.run(body);
+        #[target_feature(enable = "avx2,fma,f16c")]
+        fn compiled(body: impl FnOnce()) {
+            body();
+        }
+        unsafe { compiled(body) }
     }
 
     #[inline(always)]
     unsafe fn read<E: Stored>(self, from: *const E) -> __m256 {
-        unsafe { self.0.load(from) }
+        unsafe {
+            match E::DTYPE {
+                DType::F32 => _mm256_loadu_ps(from.cast()),
+                DType::BF16 => {
+                    let bits = _mm256_cvtepu16_epi32(_mm_loadu_si128(from.cast()));
+                    _mm256_castsi256_ps(_mm256_slli_epi32::<16>(bits))
+                }
+                DType::F16 => _mm256_cvtph_ps(_mm_loadu_si128(from.cast())),
+                _ => {
+                    let wide: [f32; LANES] =
+                        std::array::from_fn(|i| from.add(i).read_unaligned().widen());
+                    _mm256_loadu_ps(wide.as_ptr())
+                }
+            }
+        }
     }
 
     #[inline(always)]
     unsafe fn write<E: Stored>(self, to: *mut E, value: __m256) {
         unsafe {
-            if E::DTYPE != DType::BF16 {
-                return self.0.store(to, value);
-            }
-            let bits = _mm256_srli_epi32::<16>(self.bfloat16_bits(value));
-            let high = _mm256_extracti128_si256::<1>(bits);
-            let packed = _mm_packus_epi32(_mm256_castsi256_si128(bits), high);
-            _mm_storeu_si128(to.cast(), packed);
+            const { assert!(matches!(E::DTYPE, DType::F32 | DType::BF16 | DType::F16)) };
+            let halves = match E::DTYPE {
+                DType::BF16 => {
+                    let bits = _mm256_srli_epi32::<16>(self.bfloat16_bits(value));
+                    let high = _mm256_extracti128_si256::<1>(bits);
+                    _mm_packus_epi32(_mm256_castsi256_si128(bits), high)
+                }
+                DType::F16 => _mm256_cvtps_ph::<_MM_FROUND_TO_NEAREST_INT>(value),
+                _ => return _mm256_storeu_ps(to.cast(), value),
+            };
+            _mm_storeu_si128(to.cast(), halves);
         }
     }
 
@@ -89,12 +114,12 @@ impl Simd for Avx2 {
 
     #[inline(always)]
     fn broadcast(self, value: f32) -> __m256 {
-        self.0.splat(value)
+        unsafe { _mm256_set1_ps(value) }
     }
 
     #[inline(always)]
     fn fma(self, a: __m256, b: __m256, c: __m256) -> __m256 {
-        self.0.fma(a, b, c)
+        unsafe { _mm256_fmadd_ps(a, b, c) }
     }
 
     #[inline(always)]
@@ -108,6 +133,20 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn shift_to_exponent(self, a: __m256) -> __m256 {
         unsafe { _mm256_castsi256_ps(_mm256_slli_epi32::<23>(_mm256_castps_si256(a))) }
+    }
+
+    #[inline(always)]
+    fn sums(self, [a, b, c, d]: [__m256; 4]) -> [f32; 4] {
+        let mut out = [0.0; 4];
+        unsafe {
+            let halves = _mm256_hadd_ps(_mm256_hadd_ps(a, b), _mm256_hadd_ps(c, d));
+            let (low, high) = (
+                _mm256_castps256_ps128(halves),
+                _mm256_extractf128_ps::<1>(halves),
+            );
+            _mm_storeu_ps(out.as_mut_ptr(), _mm_add_ps(low, high));
+        }
+        out
     }
 
     #[inline(always)]
@@ -128,6 +167,75 @@ impl Simd for Avx2 {
                 rows[row] = _mm256_permute2f128_ps::<0x20>(upper[row], lower[row]);
                 rows[row + 4] = _mm256_permute2f128_ps::<0x31>(upper[row], lower[row]);
             }
+        }
+    }
+}
+
+// SAFETY of every block here: `self` exists, so the processor has the instructions; pointers are the callers'.
+impl Lanes for Avx2 {
+    #[inline(always)]
+    fn decode_nibbles(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [__m256; 4] {
+        unsafe {
+            let both = |bytes: &[u8; 16]| {
+                _mm256_broadcastsi128_si256(_mm_loadu_si128(bytes.as_ptr().cast()))
+            };
+            // One source byte per 16-bit word, in the order that the in-lane unpacking below turns into 0, 1, 2, ...
+            const Z: i16 = i16::MIN;
+            #[rustfmt::skip]
+            let order = _mm256_setr_epi16(
+                Z, Z | 1, Z | 4, Z | 5, Z | 8, Z | 9, Z | 12, Z | 13,
+                Z | 2, Z | 3, Z | 6, Z | 7, Z | 10, Z | 11, Z | 14, Z | 15,
+            );
+            let words = _mm256_shuffle_epi8(both(bytes), order);
+            let codes =
+                _mm256_or_si256(_mm256_srli_epi16::<4>(words), _mm256_slli_epi16::<8>(words));
+            let codes = _mm256_and_si256(codes, _mm256_set1_epi8(15));
+            let plane = |i: usize| _mm256_shuffle_epi8(both(&table.planes[i]), codes);
+            let (a, b, c, d) = (plane(0), plane(1), plane(2), plane(3));
+            let low = [_mm256_unpacklo_epi8(a, b), _mm256_unpackhi_epi8(a, b)];
+            let high = [_mm256_unpacklo_epi8(c, d), _mm256_unpackhi_epi8(c, d)];
+            [
+                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[0], high[0])),
+                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[0], high[0])),
+                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[1], high[1])),
+                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[1], high[1])),
+            ]
+        }
+    }
+
+    #[inline(always)]
+    fn split_bfloat16(self, pairs: __m256) -> [__m256; 2] {
+        unsafe {
+            let bits = _mm256_castps_si256(pairs);
+            [
+                _mm256_castsi256_ps(_mm256_slli_epi32::<16>(bits)),
+                _mm256_castsi256_ps(_mm256_and_si256(bits, _mm256_set1_epi32(!0xffff))),
+            ]
+        }
+    }
+
+    #[inline(always)]
+    unsafe fn load_columns(self, from: *const f32, stride: isize) -> [__m256; 4] {
+        unsafe {
+            let row = |i: usize| from.byte_offset(i as isize * stride);
+            let mut r = [_mm256_setzero_ps(); 4];
+            for (i, r) in r.iter_mut().enumerate() {
+                *r = _mm256_loadu2_m128(row(i + 4), row(i));
+            }
+            let (a, b) = (
+                _mm256_unpacklo_ps(r[0], r[1]),
+                _mm256_unpacklo_ps(r[2], r[3]),
+            );
+            let (c, d) = (
+                _mm256_unpackhi_ps(r[0], r[1]),
+                _mm256_unpackhi_ps(r[2], r[3]),
+            );
+            [
+                _mm256_shuffle_ps::<0x44>(a, b),
+                _mm256_shuffle_ps::<0xee>(a, b),
+                _mm256_shuffle_ps::<0x44>(c, d),
+                _mm256_shuffle_ps::<0xee>(c, d),
+            ]
         }
     }
 }
@@ -247,6 +355,16 @@ impl Simd for Avx512 {
     #[inline(always)]
     fn shift_to_exponent(self, a: __m512) -> __m512 {
         bytemuck::cast(self.0.avx512f._mm512_slli_epi32::<23>(bytemuck::cast(a)))
+    }
+
+    #[inline(always)]
+    fn sums(self, vectors: [__m512; 4]) -> [f32; 4] {
+        let mut halves = [self.0.avx._mm256_setzero_ps(); 4];
+        for (sum, vector) in halves.iter_mut().zip(vectors) {
+            let [low, high]: [__m256; 2] = bytemuck::cast(vector);
+            *sum = self.0.avx._mm256_add_ps(low, high);
+        }
+        Avx2(()).sums(halves)
     }
 
     #[inline(always)]

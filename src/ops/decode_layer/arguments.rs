@@ -1,0 +1,190 @@
+//! The arguments of `_decode_layer`, and their checks.
+
+use super::{Call, Norm, OP};
+use crate::cpu::few_rows::reads;
+use crate::error::Result;
+use crate::refuse;
+use crate::tensor::{Device, Mat, TensorRef, shape};
+
+/// Every tensor is float32, bfloat16 or float16, and has contiguous rows.
+pub struct Args<'a> {
+    /// [rows, 1, width]
+    pub x: TensorRef<'a>,
+    /// Two or four weights of norms, and the epsilon of each.
+    pub norms: &'a [TensorRef<'a>],
+    pub eps: &'a [f64],
+    /// Of q, k, v, o, gate, up and down.
+    pub weights: &'a [TensorRef<'a>],
+    /// The biases, and the index of each one's weight.
+    pub biases: &'a [TensorRef<'a>],
+    pub biased: &'a [i64],
+    /// The adapters, and the index of each one's weight.
+    pub a: &'a [TensorRef<'a>],
+    pub b: &'a [TensorRef<'a>],
+    pub scaling: &'a [f64],
+    pub adapted: &'a [i64],
+    /// The cosines and sines, [rows, 1, head_dim].
+    pub angles: [TensorRef<'a>; 2],
+    /// The keys and values, [rows, kv_heads, length, head_dim].
+    pub cache: [TensorRef<'a>; 2],
+    /// [rows, length + 1], added to the scores.
+    pub mask: Option<TensorRef<'a>>,
+    pub scale: f64,
+}
+
+/// A frozen layer with its adapters.
+pub struct Linear {
+    pub(super) weight: Mat,
+    pub(super) bias: Option<Mat>,
+    /// A, B and the scaling.
+    pub(super) adapters: Vec<(Mat, Mat, f32)>,
+}
+
+pub fn check(args: &Args<'_>) -> Result<Call> {
+    let &[rows, kv_heads, length, head_dim] = args.cache[0].sizes() else {
+        let found = shape(args.cache[0].sizes());
+        refuse!(
+            OP,
+            "keys is {found}; it must be [rows, kv_heads, length, head_dim]"
+        );
+    };
+    let [q, _, _, _, gate, _, _] = args.weights else {
+        refuse!(
+            OP,
+            "weights has {} entries; it must have 7",
+            args.weights.len()
+        );
+    };
+    let features = |weight: &TensorRef<'_>| weight.sizes().first().copied().unwrap_or(0);
+    let (width, queries, inner) = (args.x.last() as i64, features(q), features(gate));
+    let keys = kv_heads * head_dim;
+    if [rows, width, queries, keys, inner].contains(&0) || head_dim % 2 != 0 || queries % keys != 0
+    {
+        let found = [&args.x, q, gate, &args.cache[0]].map(|tensor| shape(tensor.sizes()));
+        let [x, q, gate, keys] = found;
+        refuse!(
+            OP,
+            "x is {x}, weights[0] is {q}, weights[4] is {gate} and keys is {keys}; no width may be 0, head_dim must be even, and every head of keys must serve the same number of queries"
+        );
+    }
+
+    let outputs = [queries, keys, keys, width, inner, inner, width];
+    let inputs = [width, width, width, queries, width, width, inner];
+    let of_angles = [rows, 1, head_dim];
+    let of_cache = args.cache[0].sizes();
+    let mask = args.mask.as_ref();
+    Ok(Call {
+        x: matrix("x", &args.x, &[rows, 1, width])?,
+        norms: check_norms(args, [width, width, head_dim, head_dim])?,
+        linears: check_linears(args, outputs, inputs)?,
+        angles: [
+            matrix("cos", &args.angles[0], &of_angles)?,
+            matrix("sin", &args.angles[1], &of_angles)?,
+        ],
+        cache: [
+            matrix("keys", &args.cache[0], of_cache)?,
+            matrix("values", &args.cache[1], of_cache)?,
+        ],
+        kv_heads: kv_heads as usize,
+        length: length as usize,
+        bias: mask
+            .map(|mask| matrix("mask", mask, &[rows, length + 1]))
+            .transpose()?,
+        scale: args.scale as f32,
+    })
+}
+
+fn check_norms(args: &Args<'_>, widths: [i64; 4]) -> Result<Vec<Norm>> {
+    let (count, given) = (args.norms.len(), args.eps.len());
+    if !matches!(count, 2 | 4) || given != count {
+        refuse!(
+            OP,
+            "norms has {count} entries and eps has {given}; both must have 2 or 4"
+        );
+    }
+    let norms = args.norms.iter().zip(args.eps).zip(widths);
+    let checked = norms.map(|((weight, &eps), width)| {
+        let weight = matrix("an entry of norms", weight, &[width])?;
+        Ok(Norm {
+            weight,
+            eps: eps as f32,
+        })
+    });
+    checked.collect()
+}
+
+fn check_linears(args: &Args<'_>, outputs: [i64; 7], inputs: [i64; 7]) -> Result<[Linear; 7]> {
+    let counts = [args.b.len(), args.scaling.len(), args.adapted.len()];
+    if args.biases.len() != args.biased.len() || counts != [args.a.len(); 3] {
+        refuse!(
+            OP,
+            "biases and biased must have one length, and so must A, B, scaling and adapted"
+        );
+    }
+    if let Some(index) = args
+        .biased
+        .iter()
+        .chain(args.adapted)
+        .find(|index| !(0..7).contains(*index))
+    {
+        refuse!(
+            OP,
+            "biased or adapted has {index}; it must be the index of a weight"
+        );
+    }
+
+    let linear = |index: usize| -> Result<Linear> {
+        let (outputs, inputs) = (outputs[index], inputs[index]);
+        let owns = |owner: &i64| *owner as usize == index;
+        let bias = args.biased.iter().position(owns).map(|at| &args.biases[at]);
+        let adapters = (0..args.a.len())
+            .filter(|at| owns(&args.adapted[*at]))
+            .map(|at| {
+                let rank = args.b[at].last() as i64;
+                let a = matrix("an entry of A", &args.a[at], &[rank, inputs])?;
+                let b = matrix("an entry of B", &args.b[at], &[outputs, rank])?;
+                Ok((a, b, args.scaling[at] as f32))
+            });
+        Ok(Linear {
+            weight: matrix(
+                "an entry of weights",
+                &args.weights[index],
+                &[outputs, inputs],
+            )?,
+            bias: bias
+                .map(|bias| matrix("an entry of biases", bias, &[outputs]))
+                .transpose()?,
+            adapters: adapters.collect::<Result<_>>()?,
+        })
+    };
+    Ok([
+        linear(0)?,
+        linear(1)?,
+        linear(2)?,
+        linear(3)?,
+        linear(4)?,
+        linear(5)?,
+        linear(6)?,
+    ])
+}
+
+/// Flattens a tensor of these sizes to its rows.
+fn matrix(name: &str, tensor: &TensorRef<'_>, sizes: &[i64]) -> Result<Mat> {
+    if tensor.sizes() != sizes {
+        refuse!(
+            OP,
+            "{name} is {}; it must be {}",
+            shape(tensor.sizes()),
+            shape(sizes)
+        );
+    }
+    match tensor.rows() {
+        Some(mat) if tensor.device() == Device::Cpu && reads(&mat) => Ok(mat),
+        _ => refuse!(
+            OP,
+            "{name} is {} on {}; it must be float32, bfloat16 or float16 on the CPU, with contiguous rows",
+            tensor.dtype(),
+            tensor.device()
+        ),
+    }
+}
