@@ -8,7 +8,7 @@ from peft import LoraConfig, get_peft_model
 
 from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import attention, grants, loss, mlp, norm, rope, trl_head
+from tsugi_kpool.backend.rewrites import attention, cpu_attention, grants, loss, mlp, norm, rope, trl_head
 
 
 @pytest.fixture(params=["kernels", "torch"])
@@ -17,7 +17,7 @@ def device_kind(request, monkeypatch):
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(loss, "_MIN_LOGITS", 0)
     if request.param == "torch":
-        for module in (attention, norm, trl_head):
+        for module in (attention, cpu_attention, norm, trl_head):
             monkeypatch.setattr(module, "has_cpu_kernels", lambda *_: False)
         for module in (loss, mlp, rope):
             monkeypatch.setattr(module, "has_kernels", lambda *_: False)

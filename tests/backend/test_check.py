@@ -9,7 +9,7 @@ from transformers import OPTConfig, OPTForCausalLM
 from decoders import adapted, chats, gradient, step, with_lora
 from support.causal_models import SIZES
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.rewrites import attention
+from tsugi_kpool.backend.rewrites import attention, cpu_attention
 
 
 def with_batch_norm():
@@ -34,7 +34,7 @@ def test_reports_differences_beside_the_rounding(dtype, low, high, capsys):
 def test_finds_a_wrong_result(dtype, monkeypatch):
     use_backend(model := adapted(dtype=dtype), packing=True)
     step(model, chats())  # the probes pass before the fault exists
-    monkeypatch.setattr(attention, "_on_cpu", lambda *args, plain=attention._on_cpu: plain(*args).flip(1))
+    monkeypatch.setattr(cpu_attention, "attend", lambda *args, plain=cpu_attention.attend: plain(*args).flip(1))
     monkeypatch.setattr(attention, "verify", lambda: None)
     check = check_backend(model, chats())
     assert not check.agrees and "DIFFERS from PEFT" in str(check)

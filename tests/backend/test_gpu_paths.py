@@ -9,7 +9,7 @@ from torch import nn
 from decoders import adapted, chats, compare_step, device_kind, error  # noqa: F401
 from support.varlen import emulated_kernels  # noqa: F401
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import dequantized, linear, matmuls, shared_input
+from tsugi_kpool.backend import dequantized, group, linear, matmuls, shared_input
 from tsugi_kpool.backend.rewrites import attention, decisions, mlp, norm, recompute
 
 
@@ -55,7 +55,7 @@ def test_only_the_mlps_drop_their_products(monkeypatch, checkpointing):
     again = recompute._recompute
     monkeypatch.setattr(recompute, "_recompute", lambda *arguments: dropped.append(1) or again(*arguments))
     compare_step(model, chats())
-    savings = decisions.decide_decoder(model.get_base_model().model, torch.device("cpu"))._savings
+    savings = decisions.decide_backbone(model.get_base_model().model, torch.device("cpu"))._savings
     assert savings.slices == (checkpointing in ("reentrant", "not reentrant"))
     assert len(dropped) == (0 if checkpointing else 2)
 
@@ -108,7 +108,8 @@ def gpu(monkeypatch):
 @pytest.fixture
 def without_kernels(gpu, monkeypatch):
     """Returns the number of layers that torch's matmuls have computed."""
-    calls, add = [], matmuls._add
+    calls, add, forward = [], matmuls._add, group.Matmuls.forward
+    monkeypatch.setattr(group.Matmuls, "forward", lambda *args: calls.append(1) or forward(*args))
     monkeypatch.setattr(linear, "refuse_device", lambda _: "no kernel image is available")
     monkeypatch.setattr(matmuls, "_add", lambda *args, **kwargs: calls.append(1) or add(*args, **kwargs))
     return calls
@@ -184,7 +185,7 @@ def test_4bit_layer_that_computes_in_another_dtype_is_called(gpu):
 
 
 def test_float32_adapters_under_autocast_give_the_same_result_without_gradients(gpu, monkeypatch):
-    monkeypatch.setattr(shared_input, "_keeps_float32", lambda *_: True)
+    monkeypatch.setattr(shared_input, "keeps_float32", lambda *_: True)
     model = layers("dense", torch.bfloat16, torch.float32)
     want = results(model, torch.bfloat16, autocast=True)
     use_backend(model, "tsugi")

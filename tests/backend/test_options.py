@@ -209,7 +209,7 @@ def test_defaults_evaluation_and_generation_do_not_warn():
 def test_options_on_a_model_without_a_decoder_warn_at_once():
     model = get_peft_model(nn.Sequential(nn.Linear(4, 4)), LoraConfig(target_modules=["0"]))
     packing, logits = messages_of(lambda: use_backend(model, **LEAN))
-    assert "packing=True has no effect: this PeftModel has no causal decoder" in packing
+    assert "packing=True has no effect: this PeftModel has no decoder or encoder" in packing
     assert "logits=False has no effect: this PeftModel has no causal LM" in logits
 
 

@@ -18,6 +18,7 @@ from ..util.warn import warn_user
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers
 from .inspection import inspect_model, unsupported_reason
+from .prepacking import set_prepacked
 from .report import BackendReport
 from .rewrites import installation
 from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
@@ -115,7 +116,7 @@ _with_frozen_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
 
 def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None:
-    """Accelerate the frozen layers, and the decoders of transformers with their norms, MLPs, attention and loss."""
+    """Accelerate the frozen layers, and the backbones of transformers with their layers and their loss."""
 
     def swap(layer: nn.Module, calls: Calls) -> None:
         if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
@@ -127,9 +128,9 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
     with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
         _patch_resizing(PreTrainedModel)
-        decoders, others = installation.prepare(model)
-        for decoder in decoders:
-            swap(decoder, default.decoder_calls if default else DecoderCalls())
+        backbones, others = installation.prepare(model)
+        for backbone in backbones:
+            swap(backbone, default.decoder_calls if default else DecoderCalls())
         for module in others:
             swap(module, default.frozen_calls[0] if default else Calls())
 
@@ -158,6 +159,8 @@ def _patch_resizing(model_class: Any) -> None:
 
 
 def _restore_frozen_layers(model: nn.Module) -> None:
+    if model in _with_frozen_layers:
+        set_prepacked(model, False)
     _with_frozen_layers.discard(model)
     for module in swapped_layers(model):
         if not isinstance(module, BaseTunerLayer):

@@ -1,6 +1,6 @@
 """LoRA on linear layers: fused with the base matmul if that is dense, otherwise added to the base layer's output."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from .. import ops
-from . import dequantized, matmuls, shared_input
+from ..ops.autograd import in_dispatch_mode, native, overload
+from . import dequantized, group, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
 from .plan import (
@@ -105,7 +106,11 @@ class LinearPlan(Plan):
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
         if not self.has_kernels or self._is_launch_bound(layer, x):
-            return self._by_torch(x)
+            member = self.as_member(x)
+            outputs = member and _compute(group.Matmuls, x, {layer: (self, member)})
+            return outputs[layer] if outputs else self._by_torch(x)
+        if self.dense and self._is_inference(x):
+            return self._without_grad(x)
         weights = None if self.gate is None else self.gate.weights(layer, x)
         if isinstance(weights, Runs) or (frozen := self._frozen(x)) is None:
             if self.shares and weights is None and self.groups[0][3] == 0.0 and not torch.is_grad_enabled():
@@ -117,9 +122,33 @@ class LinearPlan(Plan):
         rng = None if p == 0.0 else ops.draw_rng(x.device)
         reader, int8 = layer if self.shares else None, int8_passes(self.base, x)
         y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader, int8=int8)
-        for group in others:
-            y = _onto(y, x, False, group)
+        for adapters in others:
+            y = _onto(y, x, False, adapters)
         return self._in_base_dtype(y, x)
+
+    def _is_inference(self, x: Tensor) -> bool:
+        is_plain = self.shares and self.gate is None and not self.groups[0][3]
+        return is_plain and not (torch.is_grad_enabled() or is_autocast(x)) and ops.is_eager()
+
+    def _without_grad(self, x: Tensor) -> Tensor:
+        """The shortest way to the operator, because generation is bound by the host."""
+        base, (A, B, scaling, _) = self.base, self.groups[0]
+        others = weight_of(base), base._parameters["bias"], A, B, scaling, 0.0, None, None, False
+        return native(overload("_lora_apply"), None, x, *others, int8_passes(base, x) == "all")[0]
+
+    def as_member(self, x: Tensor) -> group.Member | None:
+        """Describe this call for ``group.py``, or return None unless that covers it."""
+        A, B, scaling, p = self.groups[0]
+        is_plain = self.shares and self.gate is None and len(A) == 1 and x.ndim > 1 and x.numel() > 0
+        if not (is_plain and torch.is_grad_enabled() and A[0].requires_grad and B[0].requires_grad):
+            return None
+        if (frozen := self._frozen(x)) is None:
+            return None
+
+        weight, bias = frozen
+        if bias is not None and (bias.requires_grad or bias.dtype is not weight.dtype):
+            return None
+        return group.Member(weight, bias, A[0], B[0], scaling[0], p, int8_passes(self.base, x))
 
     def _in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
         """bitsandbytes returns the dtype of its input, even under autocast."""
@@ -157,8 +186,8 @@ class LinearPlan(Plan):
         """Return y plus the adapters' output for x."""
         if self.offset is not None:
             y = (y + self.offset).to(y.dtype)
-        for group in self.groups:
-            y = _onto(y, x, self.widen, group, weights, layer if self.shares else None)
+        for adapters in self.groups:
+            y = _onto(y, x, self.widen, adapters, weights, layer if self.shares else None)
         return y
 
 
@@ -168,11 +197,50 @@ LAUNCHED = frozenset({"cuda", "mps", "xpu"})
 _SHORT = 1 << 34
 
 
+def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[nn.Module, Tensor]:
+    """Return the outputs of those of these layers that can share an autograd node, if there are several."""
+    layer, first = next(iter(plans.items()))
+    if len(plans) < 2 or first.refuse(layer, x) is not None or not ops.is_eager():
+        return {}
+
+    members = {}
+    for layer, plan in plans.items():
+        if refuse_operands(layer, x, plan.groups[0][0][0]) is None and (member := plan.as_member(x)) is not None:
+            members[layer] = plan, member
+    if len(members) < 2 or (first.has_kernels and shared_input.reads_once(x, first.groups[0][0])):
+        return {}
+    return _compute(group.Kernels if first.has_kernels else group.Matmuls, x, members)
+
+
+def _compute(
+    engine: group.Engine, x: Tensor, layers: Mapping[nn.Module, tuple[LinearPlan, group.Member]]
+) -> dict[nn.Module, Tensor]:
+    """Return the outputs with PEFT's dtypes, or none if the node would compute in others."""
+    is_cast = is_autocast(x)
+    dtype = torch.get_autocast_dtype(device_type(x)) if is_cast else x.dtype
+    members = [member for _, member in layers.values()]
+    # A dispatch mode may cache the results that the node overwrites.
+    if in_dispatch_mode() or any(member.weight.dtype is not dtype for member in members):
+        return {}
+
+    if engine is group.Matmuls:
+        if not (x.is_contiguous() and (is_cast or all(member.a.dtype is dtype for member in members))):
+            return {}
+    elif is_cast:
+        members = [each if shared_input.keeps_float32(x, [each.a]) else _cast(each, dtype) for each in members]
+    outputs = group.compute(engine, x if x.dtype is dtype else x.to(dtype), members)
+    return {layer: plan._in_base_dtype(y, x) for (layer, (plan, _)), y in zip(layers.items(), outputs)}
+
+
+def _cast(member: group.Member, dtype: torch.dtype) -> group.Member:
+    return member._replace(a=member.a.to(dtype), b=member.b.to(dtype))
+
+
 def _onto(
-    result: Tensor, x: Tensor, widen: bool, group: Adapters, weights: Tensor | Runs | None = None, layer: Any = None
+    result: Tensor, x: Tensor, widen: bool, adapters: Adapters, weights: Tensor | Runs | None = None, layer: Any = None
 ) -> Tensor:
     """Add the adapters to a base output, with PEFT's dtypes. If given, ``layer`` has exactly these adapters."""
-    A, B, scaling, p = group
+    A, B, scaling, p = adapters
     add: Any = onto_runs if isinstance(weights, Runs) else shared_input.lora_delta
     rng = None if p == 0.0 else ops.draw_rng(x.device)
     dtype = result.dtype

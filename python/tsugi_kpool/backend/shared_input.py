@@ -148,10 +148,15 @@ def _readers(layer: nn.Module, A: list[Tensor], ready: Container[nn.Module]) -> 
     return readers
 
 
-def _keeps_float32(x: Tensor, A: list[Tensor]) -> bool:
+def keeps_float32(x: Tensor, A: list[Tensor]) -> bool:
     """Return whether adapters skip autocast. At a low rank, the casts cost a GPU more than reading float32."""
     is_wide = x.is_cuda and A[0].dtype is torch.float32 and torch.is_autocast_enabled("cuda")
     return is_wide and sum([a.shape[0] for a in A]) <= _MOST_FLOAT32_COLUMNS
+
+
+def reads_once(x: Tensor, A: list[Tensor]) -> bool:
+    """Return whether one matmul with the A of several layers pays off."""
+    return x.numel() >= _LARGE and device_type(x) in _READS_ONCE and not keeps_float32(x, A)
 
 
 def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
@@ -161,15 +166,14 @@ def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *
     weight, bias = cast(weight), None if bias is None else cast(bias)
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))
     chained = x.numel() >= _WORTH_IT and x.requires_grad and torch.is_grad_enabled()
-    keeps_float32, h = _keeps_float32(x, A), None
-    is_large = not keeps_float32 and x.numel() >= _LARGE and device_type(x) in _READS_ONCE
-    if is_large and layer is not None and dropout_p == 0.0 and row_weights is None and not autograd.in_dispatch_mode():
+    h, is_plain = None, dropout_p == 0.0 and row_weights is None
+    if layer is not None and is_plain and reads_once(x, A) and not autograd.in_dispatch_mode():
         h = _compute_h(layer, A, shared, cast)
     if h is not None:
         y, shared.x = autograd.expand(base, shared.x, weight, bias, h, scaling, *cast(B))
     else:
         settings = scaling, dropout_p, len(A), chained, int8
-        factors = (*A, *B) if keeps_float32 else (*cast(A), *cast(B))
+        factors = (*A, *B) if keeps_float32(x, A) else (*cast(A), *cast(B))
         y, _, *x_alias = autograd.differentiable(base, shared.x, weight, bias, rng, row_weights, settings, *factors)
         shared.x = x_alias[0] if chained else shared.x
     if chained:
@@ -180,7 +184,7 @@ def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *
 def lora_linear(x: Tensor, *others: Any, layer: nn.Module | None = None, int8: str = "off") -> Tensor:
     """Like ``ops.lora_linear``, but share x. Sharing H too requires ``layer``, which has exactly these adapters."""
     # With or without gradients, the adapters are rounded alike.
-    if not (_is_trained(x) or (ops.is_eager() and _keeps_float32(x, others[2]))):
+    if not (_is_trained(x) or (ops.is_eager() and keeps_float32(x, others[2]))):
         return frozen.lora_linear(x, autograd.matrix_of(others[0]), *others[1:], int8=int8)
     return _apply(layer, int8, None, x, *others)
 

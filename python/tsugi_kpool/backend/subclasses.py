@@ -13,12 +13,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from . import projections
 from .calls import CALLS, Calls
 from .frozen import experts_forward, is_experts
 from .inspection import replaced_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
-from .plan import LINEAR, class_name, original_class
+from .plan import LINEAR, Plan, class_name, original_class
 from .rewrites import installation
 from .rows import XLORA, xlora_of
 from .siblings import link_copy, link_siblings
@@ -28,13 +29,22 @@ default_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _is_compiling = torch.compiler.is_compiling
 
 
-def _accelerated_forward(peft_class: Any, kind: Kind) -> Callable[..., Tensor]:
+def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Tensor], Callable[..., Plan | str]]:
+    """Return the forward of a layer, and a function that plans a call without extra arguments."""
     read, known = kind.read, peft_class.forward
+
+    def read_plan(self: Any) -> Plan | str:
+        return read(self, (), {}) if peft_class.forward is known else replaced_reason(peft_class)
 
     def forward(self: Any, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         calls = self.__dict__.get(CALLS)
         if calls is None:
             return peft_class.forward(self, x, *args, **kwargs)
+        if not (args or kwargs or _is_compiling()) and (shared := projections.current.shared) is not None:
+            if (output := shared.output_of(self, x)) is not None:
+                calls.fast += 1
+                return output
+
         plan: Any = read(self, args, kwargs) if peft_class.forward is known else replaced_reason(peft_class)
         reason = plan if isinstance(plan, str) else plan.refuse(self, x)
         if reason is None:
@@ -47,7 +57,7 @@ def _accelerated_forward(peft_class: Any, kind: Kind) -> Callable[..., Tensor]:
         replaced = self.__dict__.get(XLORA)
         return peft_class.forward(self, x, *args, **kwargs) if replaced is None else replaced(x, *args, **kwargs)
 
-    return forward
+    return forward, read_plan
 
 
 def _accelerated_class(layer: nn.Module) -> Any:
@@ -78,9 +88,10 @@ def _accelerated_class(layer: nn.Module) -> Any:
     elif class_name(peft_class) not in KINDS:
         members = installation.methods_for(layer)
     else:
-        fast = _accelerated_forward(peft_class, KINDS[class_name(peft_class)])
+        fast, read_plan = _accelerated_methods(peft_class, KINDS[class_name(peft_class)])
         # nn.Linear also takes its argument by the name "input".
         members = {"forward": (lambda self, input: fast(self, input)) if class_name(peft_class) == LINEAR else fast}
+        members["_tsugi_plan"] = read_plan
     members |= {"__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
     # Keep the name and module: PEFT, transformers and users print them and match on them.
     members |= {"__module__": peft_class.__module__, "__qualname__": peft_class.__qualname__}

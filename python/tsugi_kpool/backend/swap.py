@@ -16,8 +16,9 @@ from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers, frozen_weights, is_slow_in_torch
 from .inspection import TunerLayer, inspect_model, unsupported_reason
 from .plan import IDLE
+from .prepacking import is_prepacked, set_prepacked
 from .report import BackendReport
-from .rewrites.decoder import find_decoders
+from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.model import find_heads
 from .subclasses import link_children, restore_layer, swap_layer, swapped_layers
 
@@ -30,14 +31,16 @@ def use_backend(
     *,
     packing: bool | None = None,
     logits: bool | None = None,
+    prepack: bool | None = None,
 ) -> BackendReport:
     """Run the LoRA layers of a PEFT model on ``torch.ops.tsugi``, or switch them back to PEFT.
 
-    Outputs match PEFT's up to rounding. Dropout uses a different mask of the same rate, seeded by torch's generator.
-    Checkpoints and pickles are unaffected: they contain PEFT's classes.
+    Outputs match PEFT's up to rounding. Dropout, on the CPU also the model's own, uses a different mask of the same
+    rate, seeded by torch's generator. Checkpoints and pickles are unaffected: they contain PEFT's classes.
 
-    On every device, a transformers decoder saves less for the backward pass, and can pack its batches. On the CPU, its
-    attention, norms and loss are accelerated too, as are frozen layers (``lm_head``, MoE experts, bitsandbytes layers).
+    On every device, a transformers decoder saves less for the backward pass, and can pack its batches. On the CPU,
+    encoders can pack too, and attention, norms, activations and the loss are accelerated, as are frozen layers
+    (``lm_head``, MoE experts, bitsandbytes layers).
     Code of transformers is replaced only where it is unpatched, and where a numerical probe finds the two equal.
     Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4) and their input gradients, except
     the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32 needs
@@ -48,17 +51,20 @@ def use_backend(
             If None, sets the default for every LoRA layer that PEFT creates from now on in this process.
         backend: ``"auto"`` falls back to PEFT where necessary and warns once per reason. ``"tsugi"`` raises instead.
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.
-        packing: If True, the decoder skips padding and computes common prefixes once. The hidden states of padding
-            that no label or pooler reads are then zero, and training passes return no cache unless they ask for one.
-            By default it packs only where the caller cannot tell, as under TRL. False turns it off.
+        packing: If True, the model skips padding, and a decoder computes common prefixes once. The hidden states of
+            padding that no label or pooler reads are then zero, and training passes return no cache unless they ask for one.
+            By default it packs only where the caller cannot tell, as under TRL or in a BERT classifier. False turns it off.
         logits: If False, a training pass with ``labels`` returns ``logits=None``, and computes the loss in chunks. Like
             ``packing``, it stays in effect until it is given again, and warns once if it has no effect.
+        prepack: If True, the CPU's integer GEMMs keep their packed copies of the frozen weights, which take up to 3.25
+            bytes per weight. Every use checks the weight, so it may still be changed. After moving or casting the
+            model, pass it again. False frees the copies.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.
 
     Raises:
-        ValueError: If ``backend`` is unknown.
+        ValueError: If ``backend`` is unknown, or ``prepack`` is given without a model.
         TypeError: If ``model`` is not a ``torch.nn.Module``, or an option is not a bool.
         RuntimeError: With ``"tsugi"``, if a LoRA layer cannot be accelerated. The model is left unchanged. A later
             forward call that would fall back raises too.
@@ -70,9 +76,11 @@ def use_backend(
     if backend not in BACKENDS:
         raise ValueError(f"use_backend: backend is {backend!r}, expected one of {', '.join(map(repr, BACKENDS))}")
     options = {name: value for name, value in dict(packing=packing, logits=logits).items() if value is not None}
-    for name, value in options.items():
-        if not isinstance(value, bool):
+    for name, value in (*options.items(), ("prepack", prepack)):
+        if not isinstance(value, bool | None):
             raise TypeError(f"use_backend: {name} is {value!r}, expected True, False or None")
+    if model is None and prepack:
+        raise ValueError("use_backend: prepack is True, which needs a model")
     if model is None:
         return injection.set_default(backend, DecoderCalls(**options, shared=True))
     if not isinstance(model, nn.Module):
@@ -85,27 +93,12 @@ def use_backend(
     if backend == "peft":
         for module in swapped_layers(model):
             restore_layer(module)
+        set_prepacked(model, False)
         injection.set_mark(model, backend)
         return BackendReport(model, backend, inspect_model, undo)
 
     injection.patch_replace_module()
-    unsupported: dict[str, list[str]] = {}
-    accelerated = []
-    for layer in layers:
-        reason = unsupported_reason(layer.module, layer.inside_attention)
-        if reason is None and backend == "tsugi":
-            plan = inspection.read_plan(layer.module)[1]
-            reason = plan if isinstance(plan, str) and plan not in IDLE else None
-        if reason is None:
-            accelerated.append(layer.module)
-        else:
-            unsupported.setdefault(reason, []).append(layer.name)
-    messages = [f"{reason} ({len(names)}, first {names[0]!r})" for reason, names in unsupported.items()]
-    if backend == "tsugi" and unsupported:
-        raise RuntimeError(
-            f'use_backend(model, "tsugi") cannot accelerate {len(layers) - len(accelerated)} of {len(layers)} layers: '
-            + "; ".join(messages)
-        )
+    accelerated, unsupported = _select(layers, backend)
     for module in accelerated:
         calls = module.__dict__.get(CALLS)
         if calls is None or calls.shared:
@@ -117,19 +110,47 @@ def use_backend(
     injection.set_mark(model, backend)
     if not layers:
         warn_user(_no_lora_warning(model, tuner_layers))
-    for message in () if ops.is_pure_python() else messages:
+    for message in () if ops.is_pure_python() else _describe(unsupported):
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if fault := _unexpected_fault(accelerated):
         warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
-    if layers or options:
+    if layers or options or prepack:
         injection.swap_other_layers(model)
     if options:
         _set_options(model, options)
+    if prepack is not None:
+        set_prepacked(model, prepack)
     if accelerated and (slow := _slow_training_warning(model)) is not None and slow not in warned:
         warned.add(slow)
         warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
+
+
+def _select(layers: list[TunerLayer], backend: str) -> tuple[list[nn.Module], dict[str, list[str]]]:
+    """Return the layers to accelerate, and the names of the others by reason."""
+    unsupported: dict[str, list[str]] = {}
+    accelerated = []
+    for layer in layers:
+        reason = unsupported_reason(layer.module, layer.inside_attention)
+        if reason is None and backend == "tsugi":
+            plan = inspection.read_plan(layer.module)[1]
+            reason = plan if isinstance(plan, str) and plan not in IDLE else None
+        if reason is None:
+            accelerated.append(layer.module)
+        else:
+            unsupported.setdefault(reason, []).append(layer.name)
+
+    if backend == "tsugi" and unsupported:
+        raise RuntimeError(
+            f'use_backend(model, "tsugi") cannot accelerate {len(layers) - len(accelerated)} of {len(layers)} layers: '
+            + "; ".join(_describe(unsupported))
+        )
+    return accelerated, unsupported
+
+
+def _describe(unsupported: dict[str, list[str]]) -> list[str]:
+    return [f"{reason} ({len(names)}, first {names[0]!r})" for reason, names in unsupported.items()]
 
 
 def _unexpected_fault(layers: list[nn.Module]) -> str | None:
@@ -139,15 +160,15 @@ def _unexpected_fault(layers: list[nn.Module]) -> str | None:
 
 
 def _set_options(model: nn.Module, options: dict[str, bool]) -> None:
-    decoders = [decoder for decoder in find_decoders(model) if CALLS in decoder.__dict__]
-    for decoder in decoders:
-        before = decoder.__dict__[CALLS]
-        swap_layer(decoder, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
+    backbones = [backbone for backbone in find_backbones(model) if CALLS in backbone.__dict__]
+    for backbone in backbones:
+        before = backbone.__dict__[CALLS]
+        swap_layer(backbone, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
 
     name = type(model).__name__
-    if options.get("packing") and not decoders:
-        warn_user(f"use_backend: packing=True has no effect: this {name} has no causal decoder of transformers")
-    if options.get("logits") is False and not find_heads(model, decoders):
+    if options.get("packing") and not backbones:
+        warn_user(f"use_backend: packing=True has no effect: this {name} has no decoder or encoder of transformers")
+    if options.get("logits") is False and not find_heads(model, [*filter(is_decoder, backbones)]):
         warn_user(f"use_backend: logits=False has no effect: this {name} has no causal LM with a known decoder")
 
 
@@ -170,6 +191,7 @@ def _slow_training_warning(model: nn.Module) -> str | None:
 def _make_undo(model: nn.Module) -> Callable[[], None]:
     """Return a function that restores the current backend of every layer."""
     reference, mark_before = weakref.ref(model), injection.get_mark(model)
+    was_prepacked = is_prepacked(model)
     before: weakref.WeakKeyDictionary[nn.Module, tuple[Calls, bool]] = weakref.WeakKeyDictionary()
     for layer in swapped_layers(model):
         before[layer] = layer.__dict__[CALLS], layer.__dict__[CALLS].strict
@@ -185,6 +207,8 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
             calls.strict = strict
             swap_layer(layer, calls)
         injection.set_mark(model, mark_before)
+        if is_prepacked(model) != was_prepacked:
+            set_prepacked(model, was_prepacked)
 
     return undo
 

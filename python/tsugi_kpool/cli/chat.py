@@ -56,6 +56,9 @@ def _typed() -> Iterator[str]:
 
 class Conversation:
     def __init__(self, model: Any, source: Any, options: argparse.Namespace, console: Console):
+        from ..finetuning.generation import PromptCache
+
+        self._cache = PromptCache()
         self._model, self._source, self._options, self._console = model, source, options, console
         self._template, settings = ChatTemplate(source.tokenizer, console.warn), source.chat_settings()
         system = settings.get("system") if options.system is None else options.system
@@ -89,7 +92,7 @@ class Conversation:
 
         streamer = TextStreamer(source.tokenizer, skip_prompt=True, skip_special_tokens=True)
         streamer.on_finalized_text = show
-        ids = generate(self._model, prompt, stops, options.max_new_tokens, options.temperature, streamer)
+        ids = generate(self._model, prompt, stops, options.max_new_tokens, options.temperature, streamer, self._cache)
         self.turns += [question, {"role": "assistant", "content": "".join(pieces)}]
         print(" ..." * (ids[-1] not in stops), end="", file=sys.stderr, flush=True)
 

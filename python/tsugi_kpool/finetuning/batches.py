@@ -1,4 +1,4 @@
-"""Split a batch of examples into padded micro-batches, whose loss is that of the whole batch. The decoder packs them."""
+"""Split a batch of examples into padded micro-batches, whose loss is that of the whole batch. The backend packs them."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -7,9 +7,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..backend.rewrites import head
+from ..backend.rewrites import decoder, encoder, head
+from ..backend.rewrites.backbones import find_backbones, is_decoder
 from ..backend.rewrites.decisions import refuse_head
-from ..backend.rewrites.decoder import can_pack, find_decoders
 from ..backend.rewrites.layout import upload
 from ..data.tokens import Tokens
 
@@ -25,7 +25,7 @@ class Collator:
     def __init__(self, model: Any, max_tokens: int):
         self.model, self.max_tokens = model, max_tokens
         self._base = model.get_base_model() if hasattr(model, "get_base_model") else model
-        self.packs = any(map(can_pack, find_decoders(self._base)))
+        self.packs = _can_pack(self._base)
         rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
         #: LongRoPE rotates a whole forward pass differently once one position exceeds this length.
         self._short = rope.get("original_max_position_embeddings", 0) if rope.get("rope_type") == "longrope" else 0
@@ -81,6 +81,12 @@ class Collator:
         if not self.packs or refuse_head(self._base, inputs):  # otherwise the batch is read on the host first
             inputs = {name: upload(value, self.model.device) for name, value in inputs.items()}
         return inputs | {"use_cache": False}
+
+
+def _can_pack(model: nn.Module) -> bool:
+    backbones = find_backbones(model)
+    decoders = [*filter(is_decoder, backbones)]
+    return any(map(decoder.can_pack, decoders)) if decoders else any(map(encoder.can_pack, backbones))
 
 
 def _split_by_length(ordered: list[Tokens]) -> Iterator[list[Tokens]]:

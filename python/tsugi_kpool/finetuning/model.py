@@ -15,19 +15,23 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from .. import ops
 from ..backend import quantized, use_backend
 from ..backend.calls import CALLS
-from ..backend.rewrites.decoder import find_decoders
+from ..backend.prepacking import prepacked_bytes
+from ..backend.rewrites.backbones import find_backbones
 from ..data.report import counted
 from ..ops.selftest import dtype_name
 from ..util.warn import warn_user
 from .config import FinetuneConfig
 from .errors import FinetuneError, loading
 from .limits import cpu_limit
+from .memory import free_memory
 from .placement import devices_of, placement
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
 #: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
 _UNLEARNED_DISTANCE = 0.05
+#: The share of the free memory that packed copies of the frozen weights may take. Long rows need it more.
+_PREPACKED_SHARE = 1 / 8
 
 
 def find_device(config: FinetuneConfig) -> torch.device:
@@ -141,11 +145,12 @@ def fast_matmuls() -> Iterator[None]:
 
 def accelerate(model: Any, options: FinetuneConfig) -> str:
     """Switch to the fused kernels, and describe the result."""
+    prepack = 0 < prepacked_bytes(model) < _PREPACKED_SHARE * free_memory(model)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
-        report = use_backend(model, packing=True, logits=False)
-    for decoder in find_decoders(model):
-        if calls := vars(decoder).get(CALLS):
+        report = use_backend(model, packing=True, logits=False, prepack=prepack)
+    for backbone in find_backbones(model):
+        if calls := vars(backbone).get(CALLS):
             calls.is_quiet = True
     kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
     reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)

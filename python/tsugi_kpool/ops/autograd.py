@@ -370,11 +370,17 @@ class _LoraExpand(torch.autograd.Function):
         return (grad if need_base else None, dx, None, dbias, dh if need_h else None, None, *dB)
 
 
-# Bypass the functorch checks in ``Function.apply``: callers check :func:`transformed`, and the dispatcher unwraps dead
-# functorch wrappers itself.
-differentiable = super(torch.autograd.Function, _LoraApply).apply
-shared_shrink = super(torch.autograd.Function, _SharedShrink).apply
-expand = super(torch.autograd.Function, _LoraExpand).apply
+def eager_apply(function: type[torch.autograd.Function]) -> Callable[..., Any]:
+    """Return ``apply`` without its functorch checks.
+
+    Callers check :func:`transformed`, and the dispatcher unwraps dead functorch wrappers itself.
+    """
+    return super(torch.autograd.Function, function).apply  # type: ignore[misc]
+
+
+differentiable = eager_apply(_LoraApply)
+shared_shrink = eager_apply(_SharedShrink)
+expand = eager_apply(_LoraExpand)
 
 
 def refuse_grad(op: str, weight, scaling) -> None:

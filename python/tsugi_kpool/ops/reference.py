@@ -103,6 +103,11 @@ def dropout_keep(rng: Tensor, adapter: int, rows: int, cols: int, p: float) -> T
     return draws.reshape(rows, 8 * block.numel())[:, :cols] >= dropout_threshold(p)
 
 
+def dropout_factors(rng: Tensor, rows: int, cols: int, p: float, dtype: torch.dtype) -> Tensor:
+    """Return what dropout multiplies by, [rows, cols], for the first adapter or for an operator without adapters."""
+    return dropout_keep(rng, 0, rows, cols, p).to(dtype) * dropout_scale(p)
+
+
 def _rows(t: Tensor) -> Tensor:
     """Flatten [..., C] to [M, C]. Unlike reshape(-1, C), this handles empty tensors."""
     return t.reshape(math.prod(t.shape[:-1]), t.shape[-1])

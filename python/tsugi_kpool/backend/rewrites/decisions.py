@@ -11,8 +11,9 @@ from transformers import PreTrainedModel
 
 from ... import ops
 from ..calls import CALLS
+from ..frozen import SLOW_DTYPES
 from ..plan import original_class
-from . import attention, head, mlp, norm, packing, provenance, rope
+from . import attention, elementwise, encoder_packing, generation, head, mlp, norm, packing, provenance, rope
 from .grants import Compute, Grant, granted
 from .packing import CallForm, Packing
 from .probe import run_probe
@@ -21,6 +22,7 @@ from .twin import WINDOWS
 
 T = TypeVar("T")
 NORMS, MLPS, ROPE, ATTENTION = "RMSNorm", "gated MLP", "RoPE", "attention"
+GELU, DROPOUT, CONVOLUTIONS, GENERATION = "GELU", "dropout", "convolution", "generation"
 #: How many states of one model are remembered. Trainers alternate between a few, for example to evaluate.
 _REMEMBERED = 8
 
@@ -51,8 +53,8 @@ class Decisions:
         return _foreign_function(*code_of(self.survey.classes), *module_names)
 
 
-class DecoderDecisions(Decisions):
-    """The decisions for a decoder and its layers.
+class BackboneDecisions(Decisions):
+    """The decisions for a decoder or an encoder, and for its layers.
 
     Attributes:
         outcomes: For each kind of layer that the decoder has, why some are not rewritten, or an empty string.
@@ -88,6 +90,20 @@ class DecoderDecisions(Decisions):
             return self.no_packing
         return self._probe(form, functools.partial(packing.verify, decoder, form))
 
+    def for_generation(self, decoder: PreTrainedModel) -> generation.Wrap | str:
+        """Return how to build the output of ``generation.step``, or why that cannot compute this decoder."""
+        reason = self.no_packing or ("the model's attention has a window" if self.windows else None)
+        verdict = reason or self._probe(GENERATION, functools.partial(generation.verify, decoder))
+        self.outcomes[GENERATION] = verdict if isinstance(verdict, str) else ""
+        return verdict
+
+    def refuse_encoder_packing(self, encoder: PreTrainedModel) -> str | None:
+        """Return why an encoder's layers cannot run on a packed batch, or None."""
+        if self.windows:
+            return "the encoder's attention has a window"
+        verdict = self._probe(encoder_packing.verify, functools.partial(encoder_packing.verify, encoder))
+        return verdict if isinstance(verdict, str) else None
+
     def apply(self, modules: list[nn.Module]) -> None:
         for index in self.survey.settings:
             if index in self._grants:
@@ -113,6 +129,20 @@ class DecoderDecisions(Decisions):
         elif "is_causal" in vars(module):
             kind = ATTENTION
             verdict = self._no_attention or self._probe(ATTENTION, attention.verify)
+        elif not (is_swapped and self.on_cpu):
+            return
+        elif elementwise.is_gelu(cls):
+            kind = GELU
+            key = (*key, index)  # its function may be an attribute
+            verdict = self._refuse_code(index, cls.__module__) or self._probe(
+                key, lambda: elementwise.verify_gelu(module)
+            )
+        elif _drops(module):
+            kind = DROPOUT
+            verdict = self._refuse_code(index) or elementwise.dropout
+        elif elementwise.is_convolution(cls) and SLOW_DTYPES:
+            kind = CONVOLUTIONS
+            verdict = self._refuse_code(index) or elementwise.convolution
         else:
             return
 
@@ -137,11 +167,11 @@ class DecoderDecisions(Decisions):
 
 
 class HeadDecisions(Decisions):
-    """The decisions for the layers of a causal LM around its decoder, whose own layers do not matter here."""
+    """The decisions for the layers of a model around its backbone, whose own layers do not matter here."""
 
     def __init__(self, modules: list[nn.Module], survey: Survey, on_cpu: bool):
         super().__init__(modules, survey, on_cpu)
-        self._no_chunks = self._first_foreign("torch.nn.functional")
+        self._customized = self._first_foreign("torch.nn.functional")
 
     @property
     def is_customized(self) -> bool:
@@ -149,21 +179,32 @@ class HeadDecisions(Decisions):
 
     def refuse_chunks(self, model: PreTrainedModel, form: head.LossForm) -> str | None:
         """Return why the loss of calls of this form needs all logits, or None."""
-        return self._no_chunks or self._probe(form, functools.partial(head.verify, model, form))
+        return self._customized or self._probe(form, functools.partial(head.verify, model, form))
+
+    def hides_padding(self, model: PreTrainedModel) -> bool | str:
+        if self._customized:
+            return self._customized
+        return self._probe(encoder_packing.verify, functools.partial(encoder_packing.verify, model))
 
 
 D = TypeVar("D", bound=Decisions)
-#: The decisions for each decoder and each causal LM, the latest first. They outlive a switch to PEFT and back.
+#: The decisions for each backbone and each model with a head, the latest first. They outlive a switch to PEFT and back.
 _remembered: weakref.WeakKeyDictionary[nn.Module, list[Decisions]] = weakref.WeakKeyDictionary()
 
 
-def decide_decoder(decoder: nn.Module, device: torch.device) -> DecoderDecisions:
-    """Return the decisions for the decoder as it is now, and let its layers know them."""
-    modules = modules_of(decoder)
-    decisions, has_changed = _decide(DecoderDecisions, modules, attention.has_kernel(device))
+def decide_backbone(backbone: nn.Module, device: torch.device) -> BackboneDecisions:
+    """Return the decisions for the backbone as it is now, and let its layers know them."""
+    modules = modules_of(backbone)
+    decisions, has_changed = _decide(BackboneDecisions, modules, attention.has_kernel(device))
     if has_changed:
         decisions.apply(modules)
     return decisions
+
+
+def latest_decisions(backbone: nn.Module) -> BackboneDecisions | None:
+    """Return the decisions of the backbone's latest pass over several tokens, without looking at it again."""
+    history = _remembered.get(backbone)
+    return cast(BackboneDecisions, history[0]) if history else None
 
 
 def refuse_head(model: PreTrainedModel, inputs: packing.Inputs) -> str | None:
@@ -183,6 +224,12 @@ def has_usual_head(model: PreTrainedModel) -> bool:
     """Return whether the layers around the decoder are the libraries' own, so that it is known what they read."""
     decisions, _ = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
     return not decisions.is_customized
+
+
+def hides_padding(model: PreTrainedModel) -> bool | str:
+    """Return whether no output of a head on an encoder changes with packing, or why not only those of padding may."""
+    decisions, _ = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
+    return decisions.hides_padding(model)
 
 
 def _decide(kind: type[D], modules: list[nn.Module], on_cpu: bool) -> tuple[D, bool]:

@@ -2,22 +2,21 @@
 
 import contextlib
 import functools
-import inspect
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...ops.autograd import must_be_composed
 from ..calls import CALLS, DecoderCalls
-from ..plan import is_capturing, is_ordinary_call, original_class
-from . import attention
+from ..plan import is_capturing, original_class
+from . import attention, generation
+from .arguments import parameters_of
 from .callers import Caller, caller_of
-from .decisions import DecoderDecisions, decide_decoder
+from .decisions import BackboneDecisions, decide_backbone, latest_decisions
 from .layout import Layout, upload
 from .packing import NOT_PADDING, Batch, CallForm, Inputs, run_packed, tokens_of
 from .recompute import dropping_results
@@ -42,64 +41,26 @@ _GENERATES = "the pass generates with a cache"
 REPLICA = "the model is a replica of DataParallel"
 
 
-def is_decoder(module: nn.Module) -> bool:
-    """Return whether this is a language model without its head. That of a multimodal model includes all towers."""
-    if not (isinstance(module, PreTrainedModel) and type(module).__module__.startswith("transformers.models.")):
-        return False
-    if module.base_model is not module or getattr(module.config, "is_encoder_decoder", False):
-        return False
-    return any(vars(each).get("is_causal") or type(each).__name__.endswith("RMSNorm") for each in module.modules())
-
-
-def find_decoders(model: nn.Module) -> list[nn.Module]:
-    return [model] if is_decoder(model) else [found for child in model.children() for found in find_decoders(child)]
-
-
 def can_pack(decoder: PreTrainedModel) -> bool:
     """Return whether this decoder is accelerated, and packs token ids with a mask."""
     if CALLS not in vars(decoder):
         return False
-    return not isinstance(decide_decoder(decoder, decoder.device).packing(decoder, CallForm()), str)
+    return not isinstance(decide_backbone(decoder, decoder.device).packing(decoder, CallForm()), str)
 
 
-def by_name(forward: Callable[..., object], args: tuple[object, ...], kwargs: Inputs) -> Inputs | None:
-    """Return the arguments of a method's call by name, or None if some have no name."""
-    if not args:
-        return dict(kwargs)
-    names = _parameters(forward)[: len(args)]
-    return dict(zip(names, args)) | kwargs if len(names) == len(args) and kwargs.keys().isdisjoint(names) else None
-
-
-@functools.lru_cache(maxsize=256)
-def _parameters(method: Callable[..., object]) -> list[str]:
-    parameters = inspect.signature(method).parameters.values()
-    return [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD][1:]
-
-
-def decoder_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
-    """Return the forward that replaces that of a decoder class."""
-
-    @functools.wraps(plain.forward)
-    def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
-        calls = self.__dict__.get(CALLS)
-        inputs = by_name(plain.forward, args, kwargs) if calls is not None and is_ordinary_call() else None
-        if inputs is None:
-            return plain.forward(self, *args, **kwargs)
-
-        caller = caller_of(self)
-        run = functools.partial(_run, self, calls, inputs, caller)
-        return run() if caller is None or caller.intercept is None else caller.intercept(run)
-
-    return forward
+def run_decoder(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> ModelOutput:
+    caller = caller_of(decoder)
+    run = functools.partial(_run, decoder, calls, inputs, caller)
+    return run() if caller is None or caller.intercept is None else caller.intercept(run)
 
 
 def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: Caller | None) -> ModelOutput:
     forward = functools.partial(original_class(decoder).forward, decoder)
     tokens = tokens_of(inputs)
     if tokens is None and not vars(decoder).get("_is_replica"):  # a model of images or sound
-        calls.rewrites = decide_decoder(decoder, decoder.device).outcomes
+        calls.rewrites = decide_backbone(decoder, decoder.device).outcomes
     if type(tokens) is not Tensor or tokens.ndim < 2 or tokens.shape[1] < 2:  # such as a step of generation
-        return forward(**inputs)
+        return _generate(decoder, inputs) or forward(**inputs)
 
     positions = tokens.shape[:2].numel()
     if vars(decoder).get("_is_replica"):  # it is built anew for each pass, and has no parameters
@@ -108,7 +69,7 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
 
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
     device = decoder.device if calls.packing and decoder.device.type != "meta" else tokens.device
-    decisions = decide_decoder(decoder, device)
+    decisions = decide_backbone(decoder, device)
     calls.rewrites = decisions.outcomes
     layout = _refuse_call(decoder, calls, inputs) or _plan(decoder, calls, decisions, inputs, caller, device)
 
@@ -122,8 +83,28 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
         output = run_packed(forward, inputs, layout)
 
     if not (caller and caller.hides_the_rest):
-        _watch_padding(output.last_hidden_state, layout, calls)
+        watch_padding(output.last_hidden_state, layout, calls)
     return output if _option(decoder, inputs, "return_dict") else output.to_tuple()
+
+
+def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
+    """Return the output of a step of generation, or None to leave it to the model."""
+    if torch.is_grad_enabled() or not (generation.is_known(decoder) and attention.has_kernel(decoder.device)):
+        return None
+    if (cache := generation.cache_of(inputs)) is None or not cache.get_seq_length():  # a prompt of one token
+        decide_backbone(decoder, decoder.device)
+    decisions = latest_decisions(decoder)
+    if not (decisions and decisions.on_cpu and generation.is_step(decoder, inputs)):
+        return None
+
+    has_other_outputs = any(_option(decoder, inputs, name) not in (None, False) for name in _OUTPUTS)
+    if has_other_outputs or not (_option(decoder, inputs, "use_cache") and _option(decoder, inputs, "return_dict")):
+        return None
+
+    wrap = decisions.for_generation(decoder)
+    if isinstance(wrap, str) or (hidden := generation.step(decoder, inputs)) is None:
+        return None
+    return wrap(hidden, cache)
 
 
 def count_fallback(calls: DecoderCalls, reason: str, positions: int) -> None:
@@ -148,12 +129,16 @@ def _refuse_call(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) 
     drops_cache = calls.packing and decoder.training and not inputs.get("use_cache")
     if _option(decoder, inputs, "use_cache") and not drops_cache:
         return "the pass returns a cache; pass use_cache=False"
+    return refuse_arguments(decoder, inputs, _INPUTS)
 
+
+def refuse_arguments(decoder: PreTrainedModel, inputs: Inputs, known: tuple[str, ...]) -> str | None:
+    """Return why a call cannot be packed because of its outputs, its shapes, or a tensor that is not ``known``."""
     for name in _OUTPUTS:
         if _option(decoder, inputs, name) not in (None, False):
             return f"the pass has {name}"
     for name, value in inputs.items():
-        if not isinstance(value, int | None) and name not in _INPUTS and name not in _UNUSED:
+        if not isinstance(value, int | None) and name not in known and name not in _UNUSED:
             return f"the pass has {name}"
     return _refuse_shapes(inputs)
 
@@ -171,7 +156,7 @@ def _refuse_shapes(inputs: Inputs) -> str | None:
 def _plan(
     decoder: PreTrainedModel,
     calls: DecoderCalls,
-    decisions: DecoderDecisions,
+    decisions: BackboneDecisions,
     inputs: Inputs,
     caller: Caller | None,
     device: torch.device,
@@ -245,7 +230,7 @@ def _pays_off(layout: Layout, has_window: bool) -> bool:
 
 def _form_of(decoder: PreTrainedModel, inputs: Inputs, windows: tuple[int, ...]) -> CallForm:
     # Other scalars, such as a step counter, only pass through the decoder.
-    known = {"is_causal", *_parameters(original_class(decoder).forward)} - {"return_dict"}
+    known = {"is_causal", *parameters_of(original_class(decoder).forward)} - {"return_dict"}
     options = {name: value for name, value in inputs.items() if name in known and isinstance(value, int)}
     options["use_cache"] = bool(_option(decoder, inputs, "use_cache"))
     embeddings = inputs.get("inputs_embeds")
@@ -258,7 +243,7 @@ def _form_of(decoder: PreTrainedModel, inputs: Inputs, windows: tuple[int, ...])
     )
 
 
-def _watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:
+def watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:
     """Warn if a loss that the model does not know of sends a gradient to padding that was not computed."""
     skipped = np.flatnonzero(layout.source == len(layout.kept))
     if not (len(skipped) and hidden.requires_grad):

@@ -1,4 +1,4 @@
-"""What ``decisions.py`` allows each module to run. The forward of a swapped norm or MLP only looks it up here."""
+"""What ``decisions.py`` allows each module to run. The forward of a swapped layer only looks it up here."""
 
 import functools
 import weakref
@@ -28,7 +28,7 @@ granted: weakref.WeakKeyDictionary[nn.Module, Grant] = weakref.WeakKeyDictionary
 
 
 def block_forward(plain: type[nn.Module]) -> Callable[..., object]:
-    """Return the forward that replaces that of a norm or an MLP."""
+    """Return the forward that replaces that of a layer with one input, such as a norm or an MLP."""
 
     @functools.wraps(plain.forward)
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:

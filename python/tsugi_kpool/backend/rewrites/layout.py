@@ -24,6 +24,7 @@ class Layout:
         keys: Of the same shape. Sequences share the prefix in which their keys are equal.
         device: Where the packed row goes.
         isolated: Of the same shape, true for left padding that must be computed. It attends to nothing, and comes last.
+        is_causal: If false, a token attends to its whole sequence, and ``keys`` must all differ.
 
     Attributes:
         kept: The flat index in the batch of each packed token.
@@ -40,6 +41,7 @@ class Layout:
         keys: np.ndarray,
         device: torch.device,
         isolated: np.ndarray | None = None,
+        is_causal: bool = True,
     ):
         flat = np.flatnonzero(real)
         sequences = np.split(flat, np.flatnonzero(starts.ravel()[flat])[1:])
@@ -54,7 +56,7 @@ class Layout:
         self.source = source.reshape(real.shape)
         self.sequences = [source[own] for own in sequences]
         self.longest = max(map(len, sequences))
-        self.device = device
+        self.device, self.is_causal = device, is_causal
         self._segments: dict[torch.device, Segments] = {}
 
     def _merge_prefixes(self, sequences: list[np.ndarray], keys: np.ndarray, source: np.ndarray) -> np.ndarray:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from ...ops.autograd import below_autograd, overload
 from ..plan import has_kernels
+from ..projections import SharedInput
 from .grants import Compute
 from .probe import Mismatch, functions_agree, noise
 from .provenance import hooks_of
@@ -77,8 +78,9 @@ def _in_slices(kind: int | None, module: nn.Module, slices: int, x: Tensor) -> T
 def _gated(kind: int | None, module: nn.Module, x: Tensor, may_drop: bool = False) -> Tensor:
     children = cast(dict[str, nn.Module], module._modules)
     activation = children["act_fn"]
-    gate = children["gate_proj"](x)
-    up = children["up_proj"](x)
+    with SharedInput((children["gate_proj"], children["up_proj"])):
+        gate = children["gate_proj"](x)
+        up = children["up_proj"](x)
     if type(gate) is not Tensor or type(up) is not Tensor:  # such as the DTensors of tensor parallelism
         return children["down_proj"](activation(gate) * up)
 

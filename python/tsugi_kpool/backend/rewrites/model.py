@@ -1,4 +1,4 @@
-"""The calls of the transformers model around a decoder: a causal LM, a classifier, or any other head.
+"""The calls of the transformers model around a backbone: a causal LM, a classifier, or any other head.
 
 Every way to add an adapter ends in a call of this model, so this is where labels are seen. They tell which positions of
 the decoder's output are read, and they let ``logits=False`` compute the loss in chunks.
@@ -16,18 +16,21 @@ from transformers.utils import ModelOutput
 from ..calls import CALLS, DecoderCalls
 from ..plan import is_capturing, is_ordinary_call, original_class
 from . import trl_head
+from .arguments import by_name
+from .backbones import is_decoder
 from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, positions_read, targets_of
 from .decisions import has_usual_head, refuse_head
-from .decoder import REPLICA, by_name, count_fallback
+from .decoder import REPLICA, count_fallback
+from .encoder import as_caller
 from .head import Split
 from .packing import Inputs, tokens_of
 from .provenance import hooks_of, wraps_class_forward
 
 
-def find_heads(model: nn.Module, decoders: list[nn.Module]) -> list[PreTrainedModel]:
-    """Return the models that put a head on one of these decoders."""
+def find_heads(model: nn.Module, backbones: list[nn.Module]) -> list[PreTrainedModel]:
+    """Return the models that put a head on one of these backbones."""
     models = (module for module in model.modules() if isinstance(module, PreTrainedModel))
-    return [each for each in models if each.base_model is not each and each.base_model in decoders]
+    return [each for each in models if each.base_model is not each and each.base_model in backbones]
 
 
 def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., object]]:
@@ -42,6 +45,10 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
         inputs = None if calls is None else by_name(plain.forward, args, kwargs)
         if calls is None or inputs is None:
             return plain.forward(self, *args, **kwargs)
+
+        if not is_decoder(self.base_model):
+            with calling(as_caller(self, inputs) if calls.packing is not False else None):
+                return plain.forward(self, *args, **kwargs)
 
         if calls.logits is False and (output := _without_logits(self, calls, inputs)) is not None:
             return output
@@ -77,6 +84,7 @@ def _calls_of(model: PreTrainedModel) -> DecoderCalls | None:
 def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[object, ...], kwargs: Inputs) -> object:
     """Call a model whose instance may have a forward that never reaches that of its class, as under TRL."""
     calls = _calls_of(model) if "forward" in model.__dict__ else None
+    calls = calls if calls is not None and is_decoder(model.base_model) else None
     inputs = None if calls is None else by_name(original_class(model).forward, args, kwargs)
     if calls is None or inputs is None:
         return call(*args, **kwargs)

@@ -29,7 +29,7 @@ class Formula(NamedTuple):
 
 
 def is_norm(cls: type) -> bool:
-    return cls.__name__.endswith("RMSNorm")
+    return cls.__name__.endswith(("RMSNorm", "T5LayerNorm"))
 
 
 def verify(module: nn.Module) -> Compute:

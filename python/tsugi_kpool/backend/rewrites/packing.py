@@ -25,7 +25,7 @@ Inputs = dict[str, Any]
 NOT_PADDING = "attention_mask does not just mark the padding"
 #: The relative error of a token's hidden state up to which two passes agree. At the sizes of real models, rounding
 #: gives up to 2e-5, and one wrong layer among 80 gives 5e-2.
-_TOLERANCE = 1e-3
+TOLERANCE = 1e-3
 
 
 def tokens_of(inputs: Inputs) -> Any:
@@ -123,13 +123,13 @@ def verify(decoder: nn.Module, form: CallForm) -> Packing:
     isolated = batch.leading & np.roll(batch.real, -1, 1)
     layout = batch.layout(torch.device("cpu"), True, isolated)
 
-    with torch.no_grad(), _WithoutDropout() as dropout:
+    with torch.no_grad(), WithoutDropout() as dropout:
         with torch.random.fork_rng(devices=[]):
             padded = twin.forward(**inputs, return_dict=True)
         if others := float_outputs(padded) - {"last_hidden_state"}:
             raise Mismatch(f"the decoder returns {min(others)}")
         try:
-            with _FarIntoTheRow(len(layout.kept)):
+            with FarIntoTheRow(len(layout.kept)):
                 packed = run_packed(twin.forward, inputs, layout)
         except Exception as error:
             raise Mismatch(
@@ -138,7 +138,7 @@ def verify(decoder: nn.Module, form: CallForm) -> Packing:
 
     def agrees_at(positions: np.ndarray) -> bool:
         chosen = torch.from_numpy(positions)
-        return agree(packed.last_hidden_state[chosen], padded.last_hidden_state[chosen], _TOLERANCE)
+        return agree(packed.last_hidden_state[chosen], padded.last_hidden_state[chosen], TOLERANCE)
 
     if not agrees_at(batch.real):
         raise Mismatch("the probe gave a different result: the model has its own positions, masks or layers")
@@ -173,7 +173,7 @@ def probe_batch(model: nn.Module, form: CallForm) -> Inputs:
     return inputs
 
 
-class _WithoutDropout(TorchFunctionMode):
+class WithoutDropout(TorchFunctionMode):
     """Skips dropout of single elements, whose distribution packing keeps. Other randomness makes the probe disagree."""
 
     was_used = False
@@ -191,7 +191,7 @@ class _WithoutDropout(TorchFunctionMode):
         return function(*args, **kwargs)
 
 
-class _FarIntoTheRow(TorchFunctionMode):
+class FarIntoTheRow(TorchFunctionMode):
     """Shifts every range over the packed row, as if many sequences came before.
 
     A model that numbers the tokens itself may do so only for an effect that begins after thousands of them.

@@ -27,8 +27,8 @@ _TORCH_LAYERS = (
 )
 #: Hooks of the libraries that treat all tokens alike, by a part of their qualified name.
 _HARMLESS_HOOKS = ("make_inputs_require_grad", "output_capturing_hook", "FSDPState", "_register_group_forward_hooks")
-#: The parts of this package whose hooks only count passes, and read their losses.
-_OBSERVERS = ("tsugi_kpool.handle.", "tsugi_kpool.hf_trainer.", "tsugi_kpool.pool.", "tsugi_kpool.sync.")
+#: The parts of this package whose hooks only count passes, and read their losses or their real tokens.
+_OBSERVERS = tuple(f"tsugi_kpool.{part}." for part in ("finetuning.tasks", "handle", "hf_trainer", "pool", "sync"))
 HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 #: Functions on an instance that call its layers, and change no result.
 _WRAPPERS = ("forward", "_old_forward", "_gradient_checkpointing_func")

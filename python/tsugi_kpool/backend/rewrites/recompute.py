@@ -32,7 +32,7 @@ def pays_off(x: Tensor) -> bool:
 def recomputed(function: Callable[..., Tensor], inputs: tuple[Tensor, ...], kernels: Kernels | None) -> Tensor:
     """Return ``function(*inputs)``, which must be deterministic. ``kernels`` compute it and its gradient."""
     if autograd.wants_grad(*inputs):
-        return _Recomputed.apply(function, kernels, *inputs)
+        return _apply(function, kernels, *inputs)
     return (function if kernels is None else kernels[0])(*inputs)
 
 
@@ -59,6 +59,9 @@ class _Recomputed(torch.autograd.Function):
         return None, None, *(next(grads) if x.requires_grad else None for x in inputs)
 
 
+_apply = autograd.eager_apply(_Recomputed)
+
+
 def _differentiable_call(node: Any, inputs: tuple[Tensor, ...]) -> tuple[tuple[Tensor, ...], Tensor]:
     with torch.enable_grad(), torch.autocast(*node.autocast):
         views = tuple(x.view_as(x) for x in inputs)  # differentiation must stop here, even if one input made another
@@ -70,6 +73,8 @@ def dropping_results() -> torch.autograd.graph.saved_tensors_hooks:
     outer = other_hooks()
 
     def pack(tensor: Tensor) -> Callable[[], Tensor]:
+        if outer is None and tensor.grad_fn is None:  # such as a weight
+            return functools.partial(_unchanged, tensor, tensor._version)
         if (node := _source_of(tensor)) is not None:
             return functools.partial(_recompute, node, tensor.shape, tensor.device, tensor.dtype)
         if outer is not None:

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
 
-from ...ops.autograd import below_autograd, must_be_composed, overload
+from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload
 from ..calls import CALLS
 from ..plan import has_kernels, is_ordinary_call, original_class
 from .grants import granted
@@ -83,7 +83,14 @@ def _apply(original: Rotate, *args: Tensor, **kwargs: object) -> tuple[Tensor, T
 
 
 def _rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
-    return _Rotation.apply(q, cos, sin), _Rotation.apply(k, cos, sin)
+    if q.requires_grad and k.requires_grad:
+        return _rotation(cos, sin, q, k)
+    (q,), (k,) = (_rotation(cos, sin, x) if x.requires_grad else _rotated(cos, sin, x) for x in (q, k))
+    return q, k
+
+
+def _rotated(cos: Tensor, sin: Tensor, *states: Tensor) -> tuple[Tensor, ...]:
+    return tuple([below_autograd(overload("_rope"), x, cos, sin, False) for x in states])
 
 
 class _Context(FunctionCtx):
@@ -92,14 +99,20 @@ class _Context(FunctionCtx):
 
 class _Rotation(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: _Context, x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    def forward(ctx: _Context, cos: Tensor, sin: Tensor, *states: Tensor) -> tuple[Tensor, ...]:
         ctx.angles = cos, sin
-        return below_autograd(overload("_rope"), x, cos, sin, False)
+        return _rotated(cos, sin, *states)
 
     @staticmethod
-    def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor, None, None]:
-        cos, sin = ctx.angles
-        if not must_be_composed(grad, None):
-            return below_autograd(overload("_rope"), grad, cos, sin, True), None, None
-        first, second = (grad * sin[:, None]).chunk(2, -1)
-        return grad * cos[:, None] + torch.cat((second, -first), -1), None, None
+    def backward(ctx: _Context, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        return None, None, *[_rotated_back(grad, *ctx.angles) for grad in grads]
+
+
+def _rotated_back(grad: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    if not must_be_composed(grad, None):
+        return below_autograd(overload("_rope"), grad, cos, sin, True)
+    first, second = (grad * sin[:, None]).chunk(2, -1)
+    return grad * cos[:, None] + torch.cat((second, -first), -1)
+
+
+_rotation = eager_apply(_Rotation)

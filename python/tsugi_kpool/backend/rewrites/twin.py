@@ -34,7 +34,7 @@ _MAX_ELEMENTS = 2**24
 _LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl"}
 
 
-class _LowRankLinear(nn.Module):
+class LowRankLinear(nn.Module):
     """Stands for a linear layer and its adapters. Every output depends on every input, and keeps about its scale."""
 
     def __init__(self, weight: Tensor, down: Tensor, up: Tensor):
@@ -94,7 +94,7 @@ class TwinBuilder:
     def linear(self, in_features: int, out_features: int) -> nn.Module:
         down = self._draw(_RANK * in_features, in_features).view(_RANK, in_features)
         up = self._draw(out_features * _RANK, _RANK).view(out_features, _RANK)
-        return _LowRankLinear(self._synthetic(out_features, in_features), down, up)
+        return LowRankLinear(self._synthetic(out_features, in_features), down, up)
 
     def copy_without_children(self, module: nn.Module) -> nn.Module:
         twin: nn.Module = object.__new__(original_class(module))

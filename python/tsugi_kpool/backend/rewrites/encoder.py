@@ -1,0 +1,118 @@
+"""The forward pass of a transformers encoder, on a packed batch wherever that gives the same results."""
+
+import functools
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+from transformers import PreTrainedModel
+
+from ..calls import CALLS, DecoderCalls
+from ..plan import original_class
+from . import attention, encoder_packing
+from .arguments import by_name
+from .backbones import stack_of
+from .callers import IGNORED, Caller, caller_of
+from .decisions import BackboneDecisions, decide_backbone, hides_padding
+from .decoder import count_fallback, refuse_arguments, watch_padding
+from .layout import Layout
+from .packing import Inputs, tokens_of
+
+_INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "token_type_ids")
+_NO_PADDING = "the batch has no padding"
+
+
+def run_encoder(encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> object:
+    forward = functools.partial(original_class(encoder).forward, encoder)
+    tokens = tokens_of(inputs)
+    has_tokens = type(tokens) is Tensor and tokens.ndim >= 2
+    if vars(encoder).get("_is_replica") or (has_tokens and tokens.shape[1] < 2):  # such as a step of generation
+        return forward(**inputs)
+
+    decisions = decide_backbone(encoder, encoder.device)
+    calls.rewrites = decisions.outcomes
+    if not has_tokens:
+        return forward(**inputs)
+
+    caller, positions = caller_of(encoder), tokens.shape[:2].numel()
+    layout = _plan(encoder, calls, decisions, inputs, caller)
+    if isinstance(layout, str):
+        (calls.count if layout == _NO_PADDING else functools.partial(count_fallback, calls))(layout, positions)
+        return forward(**inputs)
+
+    calls.count(len(layout.kept), positions)
+    output = forward(**inputs, **{attention.LAYOUT: layout})
+    if not (caller and caller.hides_the_rest):
+        watch_padding(output[0], layout, calls)
+    return output
+
+
+def _plan(
+    encoder: PreTrainedModel, calls: DecoderCalls, decisions: BackboneDecisions, inputs: Inputs, caller: Caller | None
+) -> Layout | str:
+    """Return the layout of a batch, or the reason to leave it padded."""
+    if calls.packing is False:
+        return "packing is False"
+    if reason := _refuse_model(encoder, decisions) or refuse_arguments(encoder, inputs, _INPUTS):
+        return reason
+
+    mask = inputs.get("attention_mask")
+    if mask is None or mask.all():
+        return _NO_PADDING
+    real = mask.bool().numpy()
+    if not real[:, 0].all():
+        return "a row begins with padding, which a pooler reads"
+    if not (calls.packing or (caller and caller.hides_the_rest)):
+        return "the caller may read the outputs of padding; pass packing=True to use_backend"
+    if caller and not caller.hides_the_rest and (caller.read is None or (caller.read.numpy() & ~real).any()):
+        return "the model's head or a label reads the outputs of padding"
+
+    return decisions.refuse_encoder_packing(encoder) or encoder_packing.layout_of(real, mask.device)
+
+
+def _refuse_model(encoder: PreTrainedModel, decisions: BackboneDecisions) -> str | None:
+    if not decisions.on_cpu:
+        return "an encoder packs only on the CPU"
+    stack = stack_of(encoder)
+    is_swapped = stack is not None and CALLS in vars(stack) and "forward" not in vars(stack)
+    return decisions.no_packing or (None if is_swapped else encoder_packing.OWN_LAYERS)
+
+
+def can_pack(encoder: PreTrainedModel) -> bool:
+    """Return whether this encoder is accelerated, and packs token ids with a mask."""
+    if CALLS not in vars(encoder):
+        return False
+    decisions = decide_backbone(encoder, encoder.device)
+    return not (_refuse_model(encoder, decisions) or decisions.refuse_encoder_packing(encoder))
+
+
+def stack_forward(plain: type[nn.Module]) -> Callable[..., object]:
+    """Return the forward that replaces that of an encoder's stack of layers."""
+
+    @functools.wraps(plain.forward)
+    def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
+        if attention.LAYOUT not in kwargs:
+            return plain.forward(self, *args, **kwargs)
+        inputs = by_name(plain.forward, args, kwargs) or {}
+        return encoder_packing.run_stack(functools.partial(plain.forward, self), inputs)
+
+    return forward
+
+
+def as_caller(model: PreTrainedModel, inputs: Inputs) -> Caller:
+    """Return what this call of a model with a head reads of its encoder's output."""
+    mask, labels = inputs.get("attention_mask"), inputs.get("labels")
+    if not (type(mask) is Tensor and mask.is_cpu) or mask.all():
+        return Caller(model.base_model)
+
+    verdict = hides_padding(model)
+    if isinstance(verdict, str):
+        return Caller(model.base_model)
+    if verdict:
+        return Caller(model.base_model, hides_the_rest=True)
+
+    # The head has an output for each token.
+    if labels is None:
+        return Caller(model.base_model, torch.zeros_like(mask, dtype=torch.bool))
+    is_per_token = type(labels) is Tensor and labels.shape == mask.shape
+    return Caller(model.base_model, labels != IGNORED if is_per_token else None)

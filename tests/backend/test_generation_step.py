@@ -1,0 +1,151 @@
+"""Steps of generation with one operator call per layer give PEFT's logits, whatever changes between them."""
+
+import contextlib
+import copy
+
+import pytest
+import torch
+from peft import LoraConfig
+from transformers import DynamicCache
+
+from decoders import adapted, chats, error
+from support.causal_models import tiny_model
+from tsugi_kpool import use_backend
+from tsugi_kpool.backend.rewrites import generation
+from tsugi_kpool.finetuning.generation import PromptCache, generate
+
+PROMPTS = {name: chats("left")[name] for name in ("input_ids", "attention_mask")}
+
+
+@pytest.fixture
+def layer_calls(monkeypatch):
+    """Collects the arguments of the operator's calls."""
+    calls, native = [], generation.native
+    monkeypatch.setattr(generation, "native", lambda op, *arguments: calls.append(arguments) or native(op, *arguments))
+    return calls
+
+
+def logits(model, prompts=PROMPTS, **options):
+    settings = dict(max_new_tokens=4, min_new_tokens=4, do_sample=False, output_logits=True)
+    return torch.stack(model.eval().generate(**prompts, **settings | options, return_dict_in_generate=True).logits)
+
+
+def compare(model, tolerance=1e-5, **options):
+    want = logits(model, **options)
+    report = use_backend(model)
+    assert error(logits(model, **options), want) < tolerance
+    return report
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields"),
+    [
+        ("llama", {}),
+        ("llama", dict(attention_bias=True, mlp_bias=True, head_dim=6, intermediate_size=77, num_key_value_heads=4)),
+        ("mistral", dict(sliding_window=None)),
+        ("qwen2", {}),
+        ("qwen3", {}),
+    ],
+)
+@pytest.mark.parametrize("options", [{}, {"num_beams": 2}, {"prompts": {"input_ids": torch.tensor([[5, 6]])}}])
+def test_steps_match_peft(model_type, fields, options, layer_calls):
+    model = adapted(model_type, **fields)
+    for parameter in model.parameters():
+        parameter.data += 0.2 * torch.randn(parameter.shape) * (parameter.ndim == 1)
+    report = compare(model, **options)
+    assert report.rewrites["generation"] == "" and len(layer_calls) == 2 * (1 + 3)  # the probe and three steps
+    assert report.fast_calls == 4 * len(report.layers)
+
+
+@pytest.mark.parametrize("autocast", [False, True])
+def test_16_bit_steps_are_as_close_to_float32_as_pefts(autocast, layer_calls):
+    model, options = adapted(), {"max_new_tokens": 2, "min_new_tokens": 2, "suppress_tokens": range(8, 200)}
+    exact = logits(model, **options)[1]
+    model = model if autocast else model.bfloat16()
+    with torch.autocast("cpu", enabled=autocast):
+        want = logits(model, **options)[1]
+        use_backend(model)
+        assert error(logits(model, **options)[1], exact) < 1.5 * error(want, exact) and len(layer_calls) == 4
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields", "lora", "reason"),
+    [
+        ("llama", dict(hidden_act="gelu"), {}, "the probe gave a different result"),
+        ("mistral", dict(sliding_window=9), {}, None),
+        ("granite", dict(residual_multiplier=0.5), {}, None),
+        ("llama", {}, dict(use_dora=True), ""),
+    ],
+)
+def test_other_models_keep_their_own_code(model_type, fields, lora, reason, layer_calls):
+    report = compare(adapted(model_type, lora=lora, **fields))
+    assert report.rewrites.get("generation") == reason and len(layer_calls) <= 2
+
+
+def layer(model):
+    return model.get_base_model().model.layers[1]
+
+
+def with_second_adapter(model):
+    torch.manual_seed(0)
+    model.add_adapter("second", LoraConfig(r=3, target_modules=["v_proj"], init_lora_weights=False))
+    model.base_model.set_adapter(["default", "second"])
+
+
+CHANGES = {
+    "disabled": lambda model: model.base_model.disable_adapter_layers(),
+    "merged": lambda model: model.merge_adapter(),
+    "merged and disabled": lambda model: (model.merge_adapter(), model.base_model.disable_adapter_layers()),
+    "scaled": lambda model: layer(model).mlp.up_proj.set_scale("default", 3.0),
+    "second adapter": with_second_adapter,
+    "hook on a layer": lambda model: layer(model).register_forward_hook(lambda _, __, y: y.flip(-1)),
+    "hook on a base layer": lambda model: layer(model).mlp.up_proj.base_layer.register_forward_hook(lambda *x: -x[2]),
+    "weight": lambda model: layer(model).mlp.down_proj.weight.data.mul_(2),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@torch.no_grad()
+def test_a_change_between_two_steps_takes_effect(change):
+    def last_step(model):
+        cache = DynamicCache()
+        for ids in ([[5, 6, 7]], [[8]]):
+            model(torch.tensor(ids), past_key_values=cache, use_cache=True)
+        CHANGES[change](model)
+        return model(torch.tensor([[9]]), past_key_values=cache, use_cache=True).logits
+
+    theirs = adapted().eval()
+    ours = copy.deepcopy(theirs)
+    use_backend(ours)
+    assert error(last_step(ours), last_step(theirs)) < 1e-5
+
+
+@pytest.mark.parametrize(("model_type", "fields"), [("llama", {}), ("mistral", {"sliding_window": 4})])
+def test_a_conversation_computes_only_its_new_tokens(model_type, fields):
+    model, cache, lengths = tiny_model(model_type, **fields), PromptCache(), []
+    first = [5, 6, 7, 8, 9, 10]
+    answer = generate(model, first, [], 3, cache=cache)
+    prompts = [[*first, *answer, 11], [*first[:4], 12, 13], [*first[:4], 12, 13], [14, 15]]
+    expected = [generate(model, prompt, [], 1) for prompt in prompts]
+
+    with model.model.embed_tokens.register_forward_pre_hook(lambda _, ids: lengths.append(ids[0].shape[1])):
+        assert [generate(model, prompt, [], 1, cache=cache) for prompt in prompts] == expected
+    assert lengths == ([*map(len, prompts)] if fields else [2, 2, 1, 2])
+
+
+def test_the_operator_checks_every_tensor_and_takes_any_thread_count(layer_calls):
+    compare(adapted(intermediate_size=9000, attention_bias=True))
+    arguments, before = layer_calls[-1], torch.get_num_threads()
+    with contextlib.ExitStack() as stack, torch.no_grad():
+        stack.callback(torch.set_num_threads, before)
+        results = [torch.set_num_threads(threads) or torch.ops.tsugi._decode_layer(*arguments) for threads in (1, 3)]
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+
+    for index, argument in enumerate(arguments):
+        if isinstance(argument, list):
+            spoiled = [argument[:-1], *([[argument[0][:-1], *argument[1:]]] if torch.is_tensor(argument[0]) else [])]
+        else:
+            spoiled = [argument[:-1], argument.double()] if torch.is_tensor(argument) else []
+        for wrong in spoiled:
+            with pytest.raises(RuntimeError, match="_decode_layer: .*must"):
+                torch.ops.tsugi._decode_layer(*arguments[:index], wrong, *arguments[index + 1 :])
