@@ -11,6 +11,9 @@ FOLDER = Path(__file__).parent
 #: Python benchmarks. Each module has ``main(arguments)``, and its docstring's first paragraph is its summary.
 PYTHON = {
     "step": "training.step",
+    "encoders": "training.encoders",
+    "generate": "training.generate",
+    "threads": "training.threads",
     "precision": "training.precision",
     "sft": "training.sft",
     "tasks": "training.tasks",

@@ -1,8 +1,8 @@
 """One plain LoRA adapter against the fastest PEFT configuration: training step, peak memory, NF4 decode, and the GEMM alone.
 
 r=16 on all linear layers. PEFT runs in float32, and in bfloat16 too if this CPU has instructions for it (or with --emulated). This
-package runs in bfloat16, as ``from_pretrained`` loads most models, also with TSUGI_KPOOL_INT8=all, and in float32 with matmul
-precision "high". On padded rows it gets ``packing=True, logits=False``. With --compile, every decoder layer and the loss are
+package runs in bfloat16, as ``from_pretrained`` loads most models, also with ``prepack=True`` or TSUGI_KPOOL_INT8=all, and in
+float32 with matmul precision "high". On padded rows it gets ``packing=True, logits=False``. With --compile, every decoder layer and the loss are
 also timed under ``torch.compile``, in each backend's fastest dtype. Loss and gradients are checked before anything is timed.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 Peak memory is the weights plus the growth of the resident set during a step, so it includes native scratch memory.
@@ -39,7 +39,7 @@ LENGTHS = (192, 128, 96, 48)
 WORKLOADS = ("full", "long", "short", "padded", "1b", "nf4")
 #: The rows and tokens per row of the batches without padding, unless they are 2 and 256.
 SHAPES = {"long": (1, 1024), "short": (4, 48)}
-OPTIONAL = ("tsugi float32", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
+OPTIONAL = ("tsugi float32", "tsugi bfloat16 prepacked", "tsugi bfloat16 int8", "tsugi bfloat16 compiled")
 #: Largest relative error of float32 results against PEFT's.
 FLOAT32_TOLERANCE = 1e-2
 #: The same for quantized models, whose input gradients use int8 in float32 too.
@@ -103,7 +103,8 @@ class Contender:
         backend, dtype, *options = name.split()
         model = load(workload, getattr(torch, dtype), seed)
         if backend == "tsugi":
-            use_backend(model, "tsugi", **({"packing": True, "logits": False} if workload == "padded" else {}))
+            settings = {"packing": True, "logits": False} if workload == "padded" else {}
+            use_backend(model, "tsugi", prepack="prepacked" in options, **settings)
         if "compiled" in options:
             base = model.get_base_model()
             base.loss_function = torch.compile(transformers.loss.loss_utils.ForCausalLMLoss)
@@ -235,7 +236,7 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
             fastest = "peft bfloat16" if native and not o.emulated else "peft float32"
             compiled = [f"{name} compiled" for name in (fastest, "tsugi bfloat16") if o.compile]
             torch.compiler.reset()
-            chosen = [*eager, "tsugi bfloat16 int8", *compiled]
+            chosen = [*eager, "tsugi bfloat16 prepacked", "tsugi bfloat16 int8", *compiled]
             yield from steps(workload, [name for name in chosen if name not in o.without], tokens, o.seconds)
 
 

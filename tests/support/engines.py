@@ -61,13 +61,14 @@ def llama_server(*arguments):
 
 
 class Ollama(Server):
-    def serving(self, home):
+    def serving(self, home, parallel=1):
         self.environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(home),
             "OLLAMA_HOST": f"127.0.0.1:{self.port}",
             "OLLAMA_NO_CLOUD": "1",
             "OLLAMA_MAX_LOADED_MODELS": "1",
+            "OLLAMA_NUM_PARALLEL": str(parallel),
         }
         return self.running([OLLAMA, "serve"], "/api/version", self.environment)
 

@@ -1,0 +1,122 @@
+"""A training step of pretrained encoders, encoder-decoders and GPT-2, against eager PEFT in float32.
+
+r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
+The others add ``packing=True, prepack=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
+checked without dropout before anything is timed.
+"""
+
+import argparse
+import warnings
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+import transformers
+from peft import LoraConfig, get_peft_model
+from torch import Tensor
+
+from benches import measure
+from benches.training.step import text_tokens
+from tsugi_kpool import use_backend
+from tsugi_kpool.cli.workload import silence_transformers
+
+#: The class of each model, its name on the Hub, and the tokens in each row. 39% of the short rows are not padding.
+_SHORT = (41, 9, 12, 14, 10, 22, 13, 11, 17, 12, 30, 9, 15, 13, 19, 12)
+MODELS = {
+    "minilm": ("AutoModelForSequenceClassification", "sentence-transformers/all-MiniLM-L6-v2", _SHORT),
+    "bert": ("AutoModelForSequenceClassification", "google-bert/bert-base-uncased", _SHORT),
+    "roberta": ("AutoModelForSequenceClassification", "FacebookAI/roberta-base", (256, 256)),
+    "vit": ("AutoModelForImageClassification", "google/vit-base-patch16-224", (197, 197)),
+    "gpt2": ("AutoModelForCausalLM", "openai-community/gpt2", (256, 256)),
+    "t5": ("AutoModelForSeq2SeqLM", "google/flan-t5-small", (128, 90, 60, 40)),
+    "whisper": ("AutoModelForSpeechSeq2Seq", "openai/whisper-tiny", (24,)),
+}
+#: The dtype and the matmul precision of each contender, and the largest relative error of its gradient.
+CONTENDERS = {
+    "PEFT": (torch.float32, "highest", 0.0),
+    "as loaded": (torch.float32, "highest", 1e-3),
+    "medium": (torch.float32, "medium", 0.1),
+    "bfloat16": (torch.bfloat16, "highest", 0.3),
+    "float16": (torch.float16, "highest", 0.1),
+}
+
+
+def batch_for(name: str) -> dict[str, Tensor]:
+    _, checkpoint, lengths = MODELS[name]
+    generator, classes = torch.Generator().manual_seed(0), torch.arange(len(lengths)) % 2
+    if name == "vit":
+        return {"pixel_values": torch.randn(len(lengths), 3, 224, 224, generator=generator), "labels": classes}
+
+    mask = torch.arange(max(lengths)) < torch.tensor(lengths)[:, None]
+    ids = text_tokens(checkpoint)[2000 : 2000 + mask.numel()].view(mask.shape) * mask
+    if name == "whisper":
+        return {"input_features": torch.randn(1, 80, 3000, generator=generator), "labels": ids}
+    labels = {"gpt2": ids, "t5": ids[:, :24].contiguous()}.get(name, classes)
+    return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
+
+
+@dataclass
+class Contender:
+    model: transformers.PreTrainedModel
+    precision: str
+    batch: dict[str, Tensor]
+
+    @classmethod
+    def load(cls, name: str, contender: str, batch: dict[str, Tensor]) -> "Contender":
+        (auto_class, checkpoint, _), (dtype, precision, _) = MODELS[name], CONTENDERS[contender]
+        torch.manual_seed(0)
+        base = getattr(transformers, auto_class).from_pretrained(checkpoint, dtype=dtype)
+        task = "SEQ_CLS" if "SequenceClassification" in auto_class else None
+        model = get_peft_model(base, LoraConfig(r=16, target_modules="all-linear", task_type=task))
+
+        generator = torch.Generator().manual_seed(1)
+        for key, parameter in model.named_parameters():
+            if parameter.requires_grad:
+                parameter.data.copy_(
+                    torch.randn(parameter.shape, generator=generator) * (0.003 if "lora_B" in key else 0.02)
+                )
+
+        is_tuned = contender not in ("PEFT", "as loaded")
+        use_backend(model, "peft" if contender == "PEFT" else "auto", packing=is_tuned or None, prepack=is_tuned)
+        return cls(model, precision, {k: v.to(dtype) if v.is_floating_point() else v for k, v in batch.items()})
+
+    def step(self) -> Tensor:
+        torch.set_float32_matmul_precision(self.precision)
+        self.model.zero_grad()
+        loss = self.model(**self.batch).loss
+        loss.backward()
+        return loss.detach()
+
+    def answer(self) -> dict[str, Tensor]:
+        self.model.eval()
+        loss = self.step()
+        self.model.train()
+        gradients = [parameter.grad.flatten() for parameter in self.model.parameters() if parameter.grad is not None]
+        return {"loss": loss, "gradient": torch.cat(gradients)}
+
+
+def compare(name: str, names: list[str], seconds: float) -> Iterator[dict[str, object]]:
+    batch = batch_for(name)
+    contenders = {each: Contender.load(name, each, batch) for each in ("PEFT", *names)}
+    answers = {each: contender.answer() for each, contender in contenders.items()}
+    for each in names:
+        measure.check(f"{name}, {each}", answers[each], answers["PEFT"], CONTENDERS[each][2])
+
+    times = measure.time_interleaved({each: own.step for each, own in contenders.items()}, seconds, warm_up=False)
+    for each, own in times.items():
+        error = measure.relative_error(answers[each]["gradient"], answers["PEFT"]["gradient"])
+        speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(times["PEFT"], own)}
+        yield {"model": name, "contender": each, **speed, "gradient_error": error}
+
+
+def main(arguments: list[str] | None = None) -> None:
+    parser = measure.make_parser("encoders", __doc__, seconds=20.0)
+    ours = [*CONTENDERS][1:]
+    parser.add_argument("--models", nargs="+", default=[*MODELS], choices=MODELS)
+    parser.add_argument("--contenders", nargs="+", default=ours[:3], choices=ours, metavar="CONTENDER")
+    options: argparse.Namespace = parser.parse_args(arguments)
+    silence_transformers()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # that packing has no effect on some models
+        rows = (row for name in options.models for row in compare(name, options.contenders, options.seconds))
+        measure.write(options.json, {"rows": measure.print_rows(rows)})
