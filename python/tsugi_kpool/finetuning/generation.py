@@ -25,7 +25,7 @@ class PromptCache:
     def take(self, prompt: Sequence[int]) -> dict[str, DynamicCache]:
         """Return the argument of ``generate`` that holds the start of this prompt, if any."""
         arguments, self._arguments = self._arguments, {}
-        common = len(os.path.commonprefix([self._ids, [*prompt[:-1]]]))  # type: ignore[type-var]
+        common = len(os.path.commonprefix([self._ids, [*prompt[:-1]]]))
         for cache in arguments.values():
             if surplus := cache.get_seq_length() - common:
                 cache.crop(-surplus)

@@ -93,7 +93,8 @@ class BackboneDecisions(Decisions):
     def for_generation(self, decoder: PreTrainedModel) -> generation.Wrap | str:
         """Return how to build the output of ``generation.step``, or why that cannot compute this decoder."""
         reason = self.no_packing or ("the model's attention has a window" if self.windows else None)
-        verdict = reason or self._probe(GENERATION, functools.partial(generation.verify, decoder))
+        probe = functools.partial(generation.verify, decoder)
+        verdict: generation.Wrap | str = reason if reason else self._probe(GENERATION, probe)
         self.outcomes[GENERATION] = verdict if isinstance(verdict, str) else ""
         return verdict
 

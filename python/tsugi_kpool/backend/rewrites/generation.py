@@ -88,7 +88,9 @@ def is_step(decoder: PreTrainedModel, inputs: Inputs) -> bool:
     ids, mask, cache = inputs.get("input_ids"), inputs.get("attention_mask"), cache_of(inputs)
     if torch.is_grad_enabled() or type(ids) is not Tensor or not ids.is_cpu or ids.shape[1:] != (1,):
         return False
-    if type(cache) is not cache_utils.DynamicCache or cache.offloading or not (length := cache.get_seq_length()):
+    if cache is None or type(cache) is not cache_utils.DynamicCache:
+        return False
+    if cache.offloading or not (length := cache.get_seq_length()):
         return False
     if any(type(layer) is not cache_utils.DynamicLayer or layer.get_seq_length() != length for layer in cache.layers):
         return False
