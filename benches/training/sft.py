@@ -1,10 +1,11 @@
-"""``trl sft`` and ``trl dpo`` with LoRA, with and without ``use_backend``, and ``tsugi-kpool train``: speed and held-out loss.
+"""TRL's SFT, DPO and GRPO with LoRA, with and without ``use_backend``, and ``tsugi-kpool train``: speed and loss.
 
 All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
 the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, with TRL's learning rate.
-Plain PEFT in float32 then evaluates every saved adapter.
+Plain PEFT in float32 then evaluates every saved adapter. GRPO samples 8 completions of up to 64 tokens for each step, and is
+only timed.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ CONTENDERS |= {
 #: The end of the name of a contender whose trainer gets ``use_backend(trainer.model)``.
 ACCELERATED = " + tsugi"
 CONTENDERS |= {
-    name + ACCELERATED: CONTENDERS[name] for name in ("trl defaults", "trl bfloat16", "trl bfloat16 grouped")
+    name + ACCELERATED: CONTENDERS[name]
+    for name in ("trl defaults", "trl float32", "trl bfloat16", "trl bfloat16 grouped")
 }
 
 
@@ -77,6 +79,8 @@ def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str =
         rows = [{"prompt": a["prompt"], "chosen": a["completion"], "rejected": b["completion"]} for a, b in pairs]
     (folder / "data").mkdir()
     training = rows[HELD_OUT:][:count]
+    if method == "grpo":
+        training = [{"prompt": row["prompt"]} for row in training]
     if method == "dpo":  # TRL cannot group pairs without a column of lengths
         training = [row | {"length": max(len(str(row["prompt"] + row[k])) for k in REPLIES)} for row in training]
     for name, part in {"data/train.jsonl": training, "held-out.jsonl": rows[:HELD_OUT]}.items():
@@ -93,7 +97,13 @@ def command(name: str, method: str, folder: Path, steps: int | None) -> list[str
         return ["tsugi_kpool", "train", MODEL, str(folder / "data"), "--eval-fraction", "0", *options]
     inputs = ["--model_name_or_path", MODEL, "--dataset_name", str(folder / "data"), "--use_peft"]
     inputs += ["--remove_unused_columns", "false"] * (method == "dpo" and "grouped" in name)
+    inputs += ["--reward_funcs", f"{__name__}.brevity", "--max_completion_length", "64"] * (method == "grpo")
     return [f"trl.scripts.{method}", *inputs, *options]
+
+
+def brevity(completion_ids: list[list[int]], **_: object) -> list[float]:
+    """The reward for GRPO."""
+    return [-len(ids) / 64 for ids in completion_ids]
 
 
 def run_manual(method: str, folder: str, steps: str) -> None:
@@ -123,7 +133,8 @@ def run_stepwise() -> None:
     def stepwise_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
         class Pause(transformers.TrainerCallback):
             def on_step_end(self, *_: Any, **__: Any) -> None:
-                tokens = trainer.progress.tokens if hasattr(trainer, "progress") else trainer._total_train_tokens
+                of_trl = getattr(trainer, "_total_train_tokens", 0) or trainer.state.num_input_tokens_seen
+                tokens = trainer.progress.tokens if hasattr(trainer, "progress") else of_trl
                 print(int(tokens), time.process_time(), file=channel, flush=True)
                 sys.stdin.readline()
 
@@ -216,7 +227,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches sft", description=__doc__)
     usual = ["trl float32 grouped", "trl bfloat16 grouped", "trl bfloat16 + tsugi", "manual"]
     parser.add_argument("--contenders", nargs="+", default=usual, choices=CONTENDERS, metavar="NAME")
-    parser.add_argument("--method", choices=["sft", "dpo"], default="sft")
+    parser.add_argument("--method", choices=["sft", "dpo", "grpo"], default="sft")
     parser.add_argument("--rows", type=int, default=1000, help="training rows")
     parser.add_argument("--steps", type=int, help="only time this many steps, at least 2 (default: one epoch)")
     parser.add_argument("--own-system-prompts", action="store_true", help="leave the rows no common prefix")
@@ -224,6 +235,8 @@ def main(arguments: list[str] | None = None) -> None:
     o = parser.parse_args(arguments)
     if o.steps is not None and o.steps < 2:
         parser.error(f"--steps is {o.steps}, but the first step is not timed")
+    if o.method == "grpo" and (o.steps is None or not all(name.startswith("trl") for name in o.contenders)):
+        parser.error("--method is grpo, which needs --steps, and --contenders whose names begin with trl")
     silence_transformers()
     rows = measure.print_rows(compare(o))
     measure.write(o.json, {"options": {name: CONTENDERS[name] for name in o.contenders}, "rows": rows})
