@@ -101,7 +101,7 @@ def test_float32_experts_use_the_int16_gemm(precision):
 
 @pytest.mark.long("compiles a model")
 @pytest.mark.parametrize("context", ["plain", "autocast", "checkpointing", "compiled"])
-def test_attention_backward_runs_in_float32(context):
+def test_attention_backward_runs_in_float32(context, monkeypatch):
     model, name = (
         build(torch.float32 if context == "autocast" else torch.bfloat16),
         "aten::_scaled_dot_product_flash_attention_for_cpu_backward",
@@ -120,6 +120,10 @@ def test_attention_backward_runs_in_float32(context):
     if context == "compiled":
         model.compile(backend="aot_eager", fullgraph=True)
         run()
+    ran = operators(run)
+    assert (name, "c10::BFloat16") not in ran and error(results[-1], results[0]) < 0.05
+
+    monkeypatch.setattr("tsugi_kpool.backend.rewrites.cpu_attention.fits", lambda *_: False)
     ran = operators(run)
     assert (name, "float") in ran and (name, "c10::BFloat16") not in ran
     assert error(results[-1], results[0]) < 0.05

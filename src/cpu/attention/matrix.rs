@@ -1,4 +1,6 @@
 //! Small float32 matrices in the cache, and their matmul.
+//!
+//! It has a microkernel of its own, because attention took about 8% longer on that of `cpu::gemm`.
 
 use crate::cpu::simd::{MAX_WIDTH, Simd};
 use crate::cpu::zeros;

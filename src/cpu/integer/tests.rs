@@ -358,7 +358,10 @@ fn outputs_of_unquantizable_operands_are_left_untouched() {
 #[test]
 fn a_kept_weight_gives_the_same_bits_after_any_change() {
     let mut rng = StdRng::seed_from_u64(7);
-    for (&kernel, layout) in Kernel::all().iter().flat_map(|kernel| [(kernel, 0), (kernel, 1)]) {
+    for (&kernel, layout) in Kernel::all()
+        .iter()
+        .flat_map(|kernel| [(kernel, 0), (kernel, 1)])
+    {
         let (m, k, n) = (LINES + 1, pass_depth(kernel) + 9, NC + 3);
         let x = Matrix::new((m, k), 0, |_, _| values(0, &mut rng));
         let mut w = Matrix::new((k, n), layout, |_, _| values(0, &mut rng));
@@ -366,12 +369,22 @@ fn a_kept_weight_gives_the_same_bits_after_any_change() {
         kept::set_kept(address, true);
 
         // The first and the last element, one that cannot be quantized, and its repair.
-        for (index, value) in [(0, 1.0), (0, 1.0), (k * n - 1, 9.0), (5, f32::NAN), (5, f32::NAN), (5, 0.0)] {
+        for (index, value) in [
+            (0, 1.0),
+            (0, 1.0),
+            (k * n - 1, 9.0),
+            (5, f32::NAN),
+            (5, f32::NAN),
+            (5, 0.0),
+        ] {
             w.data[index] = value;
             let copy = Matrix::new((k, n), layout, |i, j| w.get(i, j) as f32);
             let [kept, packed] = [&w, &copy].map(|w| {
                 let mut out = Matrix::new((m, n), 0, |_, _| 0.0);
-                (multiply(kernel, &x, w, &mut out), out.data[..m * n].to_vec())
+                (
+                    multiply(kernel, &x, w, &mut out),
+                    out.data[..m * n].to_vec(),
+                )
             });
             assert_eq!(kept, packed);
         }
