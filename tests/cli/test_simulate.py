@@ -47,16 +47,18 @@ def test_predicts_measured_runs(mbit, rtt_ms):
 
 
 @pytest.mark.long("simulates thousands of nodes")
-def test_documented_table_matches_output(capsys):
-    assert main(["simulate"]) == 0
-    printed = capsys.readouterr().out
-    page = (Path(__file__).parents[2] / "docs" / "benchmark.md").read_text().partition("### Simulated clusters")[2]
-    text = "\n".join(line for line in page.splitlines() if line.startswith("| "))
-    rows = {
-        name: [line.strip("| ").replace("|", " ").split() for line in where.splitlines() if line.strip(" |")[:1] == "1"]
-        for name, where in {"document": text, "command": printed}.items()
+def test_defaults_show_that_only_a_quorum_keeps_its_goodput(capsys):
+    assert main(["simulate", "--json"]) == 0
+    goodput = {
+        (row["nodes"], row["method"]): row["goodput"] for row in json.loads(capsys.readouterr().out)["simulated"]
     }
-    assert len(rows["document"]) == 5 and rows["document"] == rows["command"][:5]
+    expected = {
+        (10, "synchronous"): 0.591,
+        (10, "hidden"): 0.996,
+        (100_000, "hidden"): 0.205,
+        (100_000, "quorum"): 0.999,
+    }
+    assert {key: goodput[key] for key in expected} == pytest.approx(expected, abs=1e-3)
 
 
 def test_table_json_and_report_agree(tmp_path, capsys):

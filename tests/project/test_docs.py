@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 
 import peft
-import picture
 import pytest
+import tables
 import torch
 import torch.distributed as dist
 from torch.utils.data import Dataset
@@ -246,22 +246,6 @@ def table_after(header: str) -> dict[str, list[str]]:
     return {name: cells for name, *cells in rows}
 
 
-def test_layer_table_matches_results():
-    measured = json.loads((RESULTS / "layers" / "layer.json").read_text())
-    ratios = {("1024, dropout 0.1", r["K"]): r["peft_over_ours"] for r in measured["dropout"]}
-    ratios |= {(str(r["M"]), r["K"]): r["peft_over_ours"] for r in measured["layer"] if r["dtype"] == "float32"}
-    for tokens, cells in table_after("| Tokens |").items():
-        assert cells == [f"{ratios[tokens, K]:.2f}×" for K in (1, 2, 4, 8)], tokens
-
-
-def test_model_table_matches_results():
-    models = json.loads((RESULTS / "layers" / "models.json").read_text())["models"]
-    keys = ("step_peft_over_ours", "token_peft_over_ours")
-    for family, cells in table_after("| Model |").items():
-        rows = [models.get(f"{family}, {variant}", {}) for variant in ("K = 1", "K = 2", "DoRA")]
-        assert cells == [" / ".join(f"{row[key]:.2f}×" for key in keys if key in row) for row in rows], family
-
-
 def test_memory_table_matches_results():
     theirs, ours, *peaks = json.loads((RESULTS / "layers" / "memory.json").read_text())["rows"]
     text = (ROOT / "docs" / "benchmark.md").read_text()
@@ -270,24 +254,9 @@ def test_memory_table_matches_results():
         assert case == row["case"] and peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
 
 
-def test_trigger_table_matches_results():
-    runs = [json.loads(line) for line in (RESULTS / "sync" / "trigger-epyc.jsonl").read_text().splitlines()]
-    methods = [f"round_robin/{n}" for n in (50, 100, 200, 400)] + [f"variance/{n}" for n in (100, 400, 1600)]
-    text = (ROOT / "docs" / "benchmark.md").read_text()
-    for task, ranks in {(run[0], run[1]) for run in runs}:
-        ddp, *others = ([r[-1]["loss"] for r in runs if (*r[:2], r[4]) == (task, ranks, m)] for m in ("DDP", *methods))
-        gaps = "".join(f" {(sum(each) - sum(ddp)) / len(ddp):+.3f} |" if each else " |" for each in others)
-        assert f"| {task.split('/')[-1]} | {ranks} | {len(ddp)} |{gaps}\n" in text
-
-
-def test_figure_and_headline_tables_match_results():
-    fix = "run python -m tools.picture"
-    assert picture.PICTURE.read_text() == picture.draw(), fix
-    for page, table in picture.tables():
-        assert table in page.read_text(), fix
-    shares = {method: share for link, method, share, _ in picture.link_rows() if link.startswith("50 ")}
-    alt_text = f"{shares['Local SGD']:.0%} of the time that training without communication does, and DDP for {shares['DDP']:.0%}"
-    assert alt_text in (ROOT / "README.md").read_text()
+def test_generated_tables_match_results():
+    for page, table in tables.tables():
+        assert table in page.read_text(), "run python -m tools.tables"
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="tomllib")

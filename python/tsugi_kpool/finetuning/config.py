@@ -79,7 +79,7 @@ class FinetuneConfig:
     use_cpu: bool = _option(False, "model", "ignore GPUs")
     trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
 
-    num_train_epochs: float | None = _option(None, "training", "passes over the data (default: from the goal and the size)", amount, "X", ("epochs",))
+    num_train_epochs: float | None = _option(None, "training", "passes over the data, also --epochs (default: from the goal and the size)", amount, "X", ("epochs",))
     max_steps: int | None = _option(None, "training", "overrides --num-train-epochs", positive, "N")
     learning_rate: float | None = _option(None, "training", "peak learning rate of AdamW (default: from the goal and the model's width)", amount, "X", ("lr",))
     lr_scheduler_type: str = _option("linear", "training", ", ".join(_SCHEDULES), str, "NAME", choices=_SCHEDULES)

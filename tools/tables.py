@@ -1,0 +1,166 @@
+"""Regenerates the tables of the manual from benches/results/: .venv/bin/python -m tools.tables"""
+
+import functools
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from statistics import mean
+
+from tools import markdown
+
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS = ROOT / "benches" / "results"
+
+DECODERS = {
+    "full": "SmolLM2-135M, 2 × 256 tokens",
+    "long": "1 × 1,024 tokens",
+    "padded": "4 × 192 tokens, 40% padding",
+    "nf4": "2 × 256 tokens in NF4",
+    "1b": "2 layers of Llama-3.2-1B",
+}
+ENCODERS = {
+    "minilm": "MiniLM, 16 short rows",
+    "bert": "BERT, 16 short rows",
+    "roberta": "RoBERTa, 2 × 256 tokens",
+    "vit": "ViT, 2 images",
+    "gpt2": "GPT-2, 2 × 256 tokens",
+    "t5": "Flan-T5-small, 4 padded rows",
+    "whisper": "Whisper-tiny, 1 recording",
+}
+TASKS = {
+    "encoder-10": "77 intents, 770 rows, MiniLM",
+    "encoder-all": "77 intents, 10,003 rows, MiniLM",
+    "decoder-10": "77 intents, 770 rows, SmolLM2-135M",
+    "slots": "restaurant slots as JSON, SmolLM2-135M",
+}
+LINK_METHODS = {
+    "one adapter, DDP": "DDP",
+    "one adapter, in parts": "Local SGD",
+    "torchft DiLoCo, every 32, averaging": "torchft's DiLoCo",
+}
+table = functools.partial(markdown.table, is_numeric=True)
+
+
+def read_lines(name: str) -> list[list]:
+    return [json.loads(line) for line in (RESULTS / name).read_text().splitlines()]
+
+
+def figure(name: str, key: str, **where: object) -> float:
+    """Return ``key`` of the one row of a result file in layers/ that has the values ``where``."""
+    rows = json.loads((RESULTS / "layers" / f"{name}.json").read_text())["rows"]
+    (found,) = (row for row in rows if key in row and where.items() <= row.items())
+    return found[key]
+
+
+def times(ratio: float) -> str:
+    return f"{ratio:.1f}×"
+
+
+def tasks_table() -> str:
+    """Scores are means of the seeds. The time is the shortest, because some runs shared the machine."""
+    runs = read_lines("train/tasks.jsonl")
+    rows = []
+    for task, label in TASKS.items():
+        results = [result for name, options, _, result in runs if (name, options) == (task, "")]
+        scores = [f"{mean(result[key] for result in results):.0%}" for key in ("model", "untrained", "baseline")]
+        fastest = min(results, key=lambda result: result["seconds"])
+        rows.append([label, *scores, f"{fastest['seconds'] / 60:.0f}", str(fastest["threads"])])
+    return table(["Task", "Trained", "Untrained", "Baseline", "Minutes", "Threads"], rows)
+
+
+def decoders_table() -> str:
+    files = {
+        "Zen 4": "step",
+        "Zen 4, AVX2": "step-avx2",
+        "Skylake": "step-skylake",
+        "Skylake, AVX2": "step-skylake-avx2",
+    }
+    rows = []
+    for workload, label in DECODERS.items():
+        speedups = (figure(name, "speedup", workload=workload, contender="tsugi bfloat16") for name in files.values())
+        rows.append([label, *map(times, speedups)])
+    return table(["Decoder and batch", *files], rows)
+
+
+def encoders_table() -> str:
+    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16"}
+    rows = []
+    for model, label in ENCODERS.items():
+        speedups = (
+            figure("encoders-skylake-avx2", "speedup", model=model, contender=each) for each in contenders.values()
+        )
+        rows.append([label, *map(times, speedups)])
+    return table(["Model and batch", *contenders], rows)
+
+
+def generation_table() -> str:
+    rows = []
+    for contender in ("use_backend", "chat"):
+        ratios = (
+            figure("generate", f"over_{peer}", rows=count, contender=contender)
+            for count in (1, 8)
+            for peer in ("PEFT", "llama.cpp")
+        )
+        rows.append([f"`{contender}`", *map(times, ratios)])
+    return table(["Tokens per second", "1 row, PEFT", "1 row, llama.cpp", "8 rows, PEFT", "8 rows, llama.cpp"], rows)
+
+
+def threads_table() -> str:
+    counts = (2, 8, 16, 64)
+    rows = []
+    for tokens in 512, 192:
+        measured = figure("threads", "measured_speedup", tokens=tokens)
+        estimates = (figure("threads", "speedup", tokens=tokens, threads=count) for count in counts)
+        rows.append([str(tokens), times(measured), *map(times, estimates)])
+    return table(["Tokens in a step", "2 threads, measured", *(f"{count}, estimated" for count in counts)], rows)
+
+
+def trigger_table() -> str:
+    runs = read_lines("sync/trigger-epyc.jsonl")
+    methods = {
+        "Round-robin, 1/100": "round_robin/100",
+        "1/400": "round_robin/400",
+        "Variance trigger, 1/100": "variance/100",
+        "1/400 ": "variance/400",
+    }
+    rows = []
+    for task, ranks in sorted({(run[0], run[1]) for run in runs}, key=lambda each: each[::-1]):
+        ddp, *others = (
+            [run[-1]["loss"] for run in runs if (*run[:2], run[4]) == (task, ranks, method)]
+            for method in ("DDP", *methods.values())
+        )
+        gaps = (f"{mean(losses) - mean(ddp):+.3f}" if losses else "not run" for losses in others)
+        rows.append([task.split("/")[-1], str(ranks), str(len(ddp)), *gaps])
+    return table(["Loss above DDP", "Ranks", "Seeds", *map(str.strip, methods)], rows)
+
+
+def link_table() -> str:
+    links = {"50 Mbit/s, 20 ms": "link-50-20", "10 Mbit/s, 100 ms": "link-10-100"}
+    columns = []
+    for file in links.values():
+        shares = {
+            method: mean(host["compute_seconds"] / host["seconds"] for host in hosts)
+            for method, _, hosts in read_lines(f"sync/link-epyc/{file}.jsonl")
+        }
+        alone = shares["one adapter, no communication"]
+        columns.append([f"{shares[method] / alone:.0%}" if method in shares else "not run" for method in LINK_METHODS])
+    return table(["Time computing", *links], zip(LINK_METHODS.values(), *columns))
+
+
+def tables() -> Iterator[tuple[Path, str]]:
+    """Yield (page, table). A table is found on its page by the first cell of its header."""
+    yield ROOT / "README.md", tasks_table()
+    for make in decoders_table, encoders_table, generation_table, threads_table, trigger_table, link_table:
+        yield ROOT / "docs" / "benchmark.md", make()
+
+
+def main() -> None:
+    for page, new in tables():
+        first_cell = new[: new.index("|", 1) + 1]
+        (old,) = re.findall(rf"^{re.escape(first_cell)}.*\n(?:\|.*\n)*", page.read_text(), re.MULTILINE)
+        page.write_text(page.read_text().replace(old, new))
+
+
+if __name__ == "__main__":
+    main()
