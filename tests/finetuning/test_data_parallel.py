@@ -123,8 +123,8 @@ def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
 def test_ranks_that_cannot_help_stand_by(llama):
     """Rank 0 is the slowest, so it reports on a run in which it takes no part."""
     slower = (
-        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.losses\n"
-        "Collator.losses = lambda *arguments: time.sleep(0.5 * (os.environ['RANK'] == '0')) or known(*arguments)\n"
+        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.predict\n"
+        "Collator.predict = lambda *arguments: time.sleep(0.5 * (os.environ['RANK'] == '0')) or known(*arguments)\n"
         "unrelated.is_pretrained = lambda _: False"
     )
     options = "--goal memorize --max-steps 20 --lr 1e-2".split()

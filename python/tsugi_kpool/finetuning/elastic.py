@@ -80,6 +80,8 @@ class Synchronized(SyncCallback):
         self.must_stop: Callable[[], bool] = lambda: False
         #: Returns the seconds of a step on this many rows, without taking it, or 0 if they are unknown.
         self.time_rows: Callable[[int], float] = lambda rows: 0.0
+        #: The same for an evaluation, which is enough to compare ranks.
+        self.time_evaluation: Callable[[int], float] = lambda rows: 0.0
 
     @property
     def _division(self) -> Division | None:
@@ -127,7 +129,7 @@ class Synchronized(SyncCallback):
         if (division := self._division) is not None and self.global_batch:
             division.growth.restrict(_limits(self._options))
             if isinstance(division, RankDivision):
-                division.choose_ranks(self.time_rows)
+                division.choose_ranks(self.time_evaluation)
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:

@@ -85,7 +85,7 @@ class AdapterTrainer(Trainer):
         self.checkpoints = Checkpoints(console)
         self.guard = StopOnNonFinite(is_shared)
         sync.must_stop = lambda: bool(self.checkpoints.signal)
-        sync.time_rows = self.time_rows
+        sync.time_rows, sync.time_evaluation = self.time_rows, self._time_evaluation
 
         self.remove_callback(PrinterCallback)
         if self.is_exact and not self._is_global:
@@ -118,6 +118,12 @@ class AdapterTrainer(Trainer):
     def time_rows(self, count: int) -> float:
         """Return the seconds that a step on ``count`` rows takes, without taking one."""
         return self._time(self._typical(count))
+
+    def _time_evaluation(self, count: int) -> float:
+        evaluate = functools.partial(self.collator.predict, self._typical(count))
+        with self.accelerator.autocast():
+            evaluate()  # the first has one-time costs
+            return seconds_of(evaluate, self.args.device)
 
     def _typical(self, count: int) -> list[Tokens]:
         return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]

@@ -143,7 +143,7 @@ class RankDivision(Division[CollectiveSync]):
         """Let the slowest ranks stand by, if the run cannot use all. All ranks must call it before the first step.
 
         Args:
-            time_rows: Returns the seconds that a step on this many rows would take, without taking it.
+            time_rows: Returns the seconds of a pass over this many rows, which must not train on them.
         """
         useful = self.growth.useful_workers
         if self.engine.world_size <= useful:
