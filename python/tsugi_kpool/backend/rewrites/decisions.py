@@ -1,6 +1,7 @@
 """The one place that decides which rewrites a model gets, and that decides again when the model changes."""
 
 import functools
+import inspect
 import weakref
 from collections.abc import Callable, Hashable
 from typing import TypeVar, cast
@@ -13,7 +14,7 @@ from ... import ops
 from ..calls import CALLS
 from ..frozen import SLOW_DTYPES
 from ..plan import original_class
-from . import attention, elementwise, encoder_packing, generation, head, mlp, norm, packing, provenance, rope
+from . import attention, elementwise, encoder_packing, generation, head, liger, mlp, norm, packing, provenance, rope
 from .grants import Compute, Grant, granted
 from .packing import CallForm, Packing
 from .probe import run_probe
@@ -212,6 +213,8 @@ def refuse_head(model: PreTrainedModel, inputs: packing.Inputs) -> str | None:
     """Return why the loss of this call needs all logits, or None."""
     if reason := head.refuse_call(model, inputs):
         return reason
+    if any(liger.is_known(inspect.unwrap(each)) for each in (model.forward, original_class(model).forward)):
+        return "Liger-Kernel computes the loss"
 
     modules = modules_of(model, leaf=model.base_model)
     # Each chunk calls these modules again, and ranks differ in their number of chunks.

@@ -9,6 +9,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from torch import nn
 
 from ..plan import original_class
+from . import liger
 
 #: Packages whose layers are quantized equivalents of ``nn.Linear``.
 QUANTIZERS = frozenset("aqlm awq bitsandbytes compressed_tensors eetq gptqmodel hqq optimum torchao".split())
@@ -32,6 +33,8 @@ _OBSERVERS = tuple(f"tsugi_kpool.{part}." for part in ("finetuning.tasks", "hand
 HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 #: Functions on an instance that call its layers, and change no result.
 _WRAPPERS = ("forward", "_old_forward", "_gradient_checkpointing_func")
+#: Functions that only ``repr`` calls.
+_DESCRIPTIONS = ("extra_repr", "_get_name")
 _COMPILED = "torch.compile"
 
 
@@ -44,7 +47,7 @@ def foreign_origin(function: object) -> str | None:
     for each in _unwrapped(function):
         if hasattr(each, "_torchdynamo_orig_callable") and not hasattr(each, "_torchdynamo_disable"):
             return _COMPILED
-        if package_of(origin := _origin_of(each)) not in _LIBRARIES:
+        if package_of(origin := _origin_of(each)) not in _LIBRARIES and not liger.is_known(each):
             return origin
     return None
 
@@ -104,7 +107,8 @@ def model_classes(cls: type) -> list[type]:
 def foreign_class(cls: type[nn.Module]) -> str | None:
     """Return why the modules of this class do not run the libraries' own code, or None."""
     bases = [base for base in cls.__mro__ if "_tsugi_peft_class" not in vars(base)]
-    if any(package_of(base.__module__) not in _LIBRARIES for base in bases):
+    others = [base for base in bases if package_of(base.__module__) not in _LIBRARIES]
+    if not all(package_of(base.__module__) == "liger_kernel" and liger.is_known(cls.forward) for base in others):
         return f"{cls.__name__} is not a class of transformers, PEFT or torch"
 
     for home in (base.__module__ for base in bases if issubclass(base, nn.Module)):
@@ -138,7 +142,7 @@ def patch_of(module: nn.Module) -> str | None:
 def foreign_attribute(module: nn.Module) -> str | None:
     """Return which function on this instance replaces a method of its class or is not the libraries' own, or None."""
     for name, value in vars(module).items():
-        if not callable(value) or name in _WRAPPERS:
+        if not callable(value) or name in _WRAPPERS or name in _DESCRIPTIONS:
             continue
         is_method = hasattr(type(module), name) and getattr(value, "__self__", None) is module
         if foreign_origin(value) or (is_method and "generat" not in name):  # PEFT replaces methods of generation
@@ -151,7 +155,7 @@ def hooks_of(module: nn.Module) -> list[Callable[..., object]]:
 
 
 def _has_usual_forward(module: nn.Module) -> bool:
-    """Return whether the instance's forward is a kernel of the Hub, or its class's. accelerate or TRL may wrap it."""
+    """Return whether the instance's forward is its class's, the Hub's or Liger's. accelerate or TRL may wrap it."""
     own = vars(module)
     forward = own["forward"]
     if (hook := own.get("_hf_hook")) is not None:
@@ -164,7 +168,9 @@ def _has_usual_forward(module: nn.Module) -> bool:
         return False
     if getattr(forward, "__func__", None) is type(module).forward or _is_hub_kernel(module, forward):
         return True
-    return foreign_origin(forward) is None and _innermost(forward) is _innermost(original_class(module).forward)
+    inner = _innermost(forward)
+    is_usual = inner is _innermost(original_class(module).forward) or liger.is_known(inner)
+    return is_usual and foreign_origin(forward) is None
 
 
 def wraps_class_forward(module: nn.Module) -> bool:

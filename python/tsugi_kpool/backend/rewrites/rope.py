@@ -15,6 +15,7 @@ from torch.autograd.function import FunctionCtx
 from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload
 from ..calls import CALLS
 from ..plan import has_kernels, is_ordinary_call, original_class
+from . import liger
 from .grants import granted
 from .probe import Mismatch, functions_agree, noise
 
@@ -56,6 +57,8 @@ def verify(module: nn.Module) -> None:
     function = vars(sys.modules[original_class(module).__module__]).get(_FUNCTION)
     if function is None:
         raise Mismatch(f"the model has no {_FUNCTION}")
+    if liger.is_known(function):
+        raise Mismatch("Liger-Kernel computes it")
     q, k, cos, sin = noise(4, 2, 3, 5, 8)
     cos, sin = cos[:, 0], sin[:, 0]
 

@@ -21,6 +21,7 @@ from transformers import PretrainedConfig
 
 from ..calls import CALLS
 from ..plan import is_linear, original_class
+from . import liger
 from .probe import noise
 from .provenance import QUANTIZERS, package_of
 
@@ -112,6 +113,8 @@ class TwinBuilder:
             else:
                 own[name] = self._copy(name, value)
 
+        if forward := liger.forward_in_torch(type(twin)):
+            own["forward"] = MethodType(forward, twin)
         if isinstance(module, nn.Embedding):  # which reads only the rows that it needs
             own["_parameters"]["weight"] = self._synthetic(module.num_embeddings, module.embedding_dim)
         return twin
