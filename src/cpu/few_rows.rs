@@ -7,10 +7,11 @@
 // spill vectors to memory.
 #![allow(clippy::needless_range_loop)]
 
+use super::aligned::Aligned;
 use super::gemm::{load_line, mask_line};
 use super::num::Stored;
-use super::simd::{Isa, LANES, Lanes, MAX_WIDTH, Simd, on_lanes, with_simd};
-use super::{prefetch, zeros};
+use super::prefetch;
+use super::simd::{Isa, LANES, Lanes, MAX_WIDTH, Simd, copy_start, on_lanes, with_simd};
 use crate::error::Result;
 use crate::philox::Dropout;
 use crate::tensor::{DType, Mat, MatMut};
@@ -46,7 +47,8 @@ pub(crate) fn reads(mat: &Mat) -> bool {
 
 /// One float32 line per token, zero-padded to a whole vector.
 pub(crate) struct Lines {
-    data: Vec<f32>,
+    data: Aligned<f32>,
+    count: usize,
     length: usize,
     stride: usize,
 }
@@ -54,9 +56,10 @@ pub(crate) struct Lines {
 impl Lines {
     pub fn new(op: &'static str, count: usize, length: usize) -> Result<Self> {
         let stride = length.next_multiple_of(MAX_WIDTH).max(MAX_WIDTH);
-        let data = zeros(op, count.saturating_mul(stride))?;
+        let data = Aligned::new(op, count.saturating_mul(stride))?;
         Ok(Lines {
             data,
+            count,
             length,
             stride,
         })
@@ -66,7 +69,8 @@ impl Lines {
     pub fn piece(count: usize, length: usize) -> Self {
         let stride = length.next_multiple_of(MAX_WIDTH).max(MAX_WIDTH);
         Lines {
-            data: vec![0.0; count * stride],
+            data: Aligned::small(count * stride),
+            count,
             length,
             stride,
         }
@@ -147,7 +151,7 @@ impl Lines {
 
     #[inline(always)]
     pub fn count(&self) -> usize {
-        self.data.len() / self.stride
+        self.count
     }
 
     /// The address of a token's element `start`. The caller must keep reads in bounds.
@@ -204,9 +208,13 @@ fn dots_in<S: Simd>(
         let at = at..at + count;
         let mut token = 0;
         while token < tokens {
-            // Four tokens are two tiles of two, because a single one cannot hide the latency of an FMA.
+            // No tile leaves a single token, which could not hide the latency of an FMA.
             token += match tokens - token {
                 1 => dot_tile::<S, 1>(simd, factors, group, token, at.clone(), out),
+                // Four tokens need 21 registers, which only AVX-512 has.
+                4 | 7.. if S::WIDTH == MAX_WIDTH => {
+                    dot_tile::<S, 4>(simd, factors, group, token, at.clone(), out)
+                }
                 2 | 4 => dot_tile::<S, 2>(simd, factors, group, token, at.clone(), out),
                 _ => dot_tile::<S, 3>(simd, factors, group, token, at.clone(), out),
             };
@@ -243,10 +251,13 @@ fn dot_tile<S: Simd, const TOKENS: usize>(
             unsafe { add_dots(simd, starts, tokens, mat.cols, ahead, &mut totals) }
         });
     }
-    for (t, totals) in totals.into_iter().enumerate() {
-        let sums = simd.sums(totals);
-        let line = &mut out.data[(token + t) * out.stride..][at.clone()];
-        line.copy_from_slice(&sums[..at.len()]);
+    for t in 0..TOKENS {
+        let sums = simd.sums(totals[t]);
+        // A copy of unknown length would call `memcpy`.
+        match &mut out.data[(token + t) * out.stride..][at.clone()] {
+            line if line.len() == ROWS => line.copy_from_slice(&sums),
+            line => copy_start(&sums, line),
+        }
     }
     TOKENS
 }

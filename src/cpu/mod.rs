@@ -1,5 +1,6 @@
 //! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the integer GEMMs for frozen weights.
 
+mod aligned;
 pub mod attention;
 pub mod choice;
 pub mod dense;

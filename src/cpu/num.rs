@@ -1,7 +1,7 @@
 //! Conversions between stored element types and compute types, with a single rounding.
 
-use crate::tensor::{Element, Loose};
-use half::slice::HalfFloatSliceExt;
+use super::simd::{Isa, Simd as _, for_vectors, with_simd};
+use crate::tensor::{DType, Element, Loose};
 use half::{bf16, f16};
 use pulp::Simd;
 
@@ -115,8 +115,31 @@ pub trait Stored: Element {
     /// `dst[i] = src[i]` for equal lengths, in vector code where the type allows.
     #[inline(always)]
     fn widen_slice<T: Real>(src: &[Loose<Self>], dst: &mut [T]) {
+        widen_each(src, dst);
+    }
+    /// `dst[i] = src[i]`, or `dst[i] += src[i]` with `accumulate`, for equal lengths.
+    #[inline(always)]
+    fn narrow_slice<T: Real>(src: &[T], dst: &mut [Self], accumulate: bool) {
+        narrow_each(src, dst, accumulate);
+    }
+}
+
+#[inline(always)]
+fn widen_each<E: Stored, T: Real>(src: &[Loose<E>], dst: &mut [T]) {
+    for (out, value) in dst.iter_mut().zip(src) {
+        *out = value.get().widen();
+    }
+}
+
+#[inline(always)]
+fn narrow_each<E: Stored, T: Real>(src: &[T], dst: &mut [E], accumulate: bool) {
+    if accumulate {
         for (out, value) in dst.iter_mut().zip(src) {
-            *out = value.get().widen();
+            *out = E::narrow(out.widen::<T>() + *value);
+        }
+    } else {
+        for (out, value) in dst.iter_mut().zip(src) {
+            *out = E::narrow(*value);
         }
     }
 }
@@ -159,6 +182,7 @@ impl Stored for bf16 {
     }
 }
 
+/// The compiler does not vectorize these conversions.
 impl Stored for f16 {
     #[inline(always)]
     fn widen<T: Real>(self) -> T {
@@ -170,21 +194,27 @@ impl Stored for f16 {
     }
     #[inline(always)]
     fn widen_slice<T: Real>(src: &[Loose<f16>], dst: &mut [T]) {
-        let (mut copy, mut buffer) = ([f16::ZERO; 64], [0.0f32; 64]);
-        for (from, to) in src.chunks(64).zip(dst.chunks_mut(64)) {
-            let halves = Loose::aligned(from).unwrap_or_else(|| {
-                let copy = &mut copy[..from.len()];
-                copy.iter_mut()
-                    .zip(from)
-                    .for_each(|(to, from)| *to = from.get());
-                copy
-            });
-            let wide = &mut buffer[..from.len()];
-            halves.convert_to_f32_slice(wide);
-            for (out, value) in to.iter_mut().zip(wide.iter()) {
-                *out = T::from_f32(*value);
-            }
+        let (Some(halves), DType::F32) = (Loose::aligned(src), T::DTYPE) else {
+            return widen_each(src, dst);
+        };
+        // SAFETY: equal dtypes are one and the same Rust type.
+        let dst = unsafe { &mut *(std::ptr::from_mut(dst) as *mut [f32]) };
+        with_simd!(Isa::fastest(), simd => for_vectors!(simd, at in halves.len() => {
+            simd.load(&halves[at]).store(&mut dst[at]);
+        }));
+    }
+    #[inline(always)]
+    fn narrow_slice<T: Real>(src: &[T], dst: &mut [f16], accumulate: bool) {
+        if T::DTYPE != DType::F32 {
+            return narrow_each(src, dst, accumulate);
         }
+        // SAFETY: equal dtypes are one and the same Rust type.
+        let src = unsafe { &*(std::ptr::from_ref(src) as *const [f32]) };
+        with_simd!(Isa::fastest(), simd => for_vectors!(simd, at in src.len() => {
+            let value = simd.load(&src[at]);
+            let sum = if accumulate { simd.load(&dst[at]) + value } else { value };
+            sum.store(&mut dst[at]);
+        }));
     }
 }
 
@@ -249,6 +279,18 @@ mod tests {
         f16::widen_slice(Loose::of(&halves), &mut wide);
         for (half, value) in halves.iter().zip(&wide) {
             assert_eq!(half.to_f32(), *value);
+        }
+    }
+
+    #[test]
+    fn slices_narrow_like_elements() {
+        let wide: Vec<f32> = (0..131).map(|i| (i as f32 - 60.3).powi(3)).collect();
+        for accumulate in [false, true] {
+            let mut halves = vec![f16::from_f32(0.7); wide.len()];
+            let mut expected = halves.clone();
+            f16::narrow_slice(&wide, &mut halves, accumulate);
+            narrow_each(&wide, &mut expected, accumulate);
+            assert_eq!(halves, expected);
         }
     }
 }

@@ -2,16 +2,14 @@
 //!
 //! It has a microkernel of its own, because attention took about 8% longer on that of `cpu::gemm`.
 
+use crate::cpu::aligned::Aligned;
 use crate::cpu::simd::{MAX_WIDTH, Simd};
-use crate::cpu::zeros;
 use crate::error::Result;
 use std::ops::Range;
 
 /// A row-major matrix whose rows are aligned and padded to whole vectors. It is initially zero.
 pub(super) struct Matrix {
-    values: Vec<f32>,
-    /// The index of the first aligned value.
-    start: usize,
+    values: Aligned<f32>,
     stride: usize,
 }
 
@@ -22,25 +20,19 @@ impl Matrix {
         if stride.is_multiple_of(4 * MAX_WIDTH) {
             stride += MAX_WIDTH;
         }
-        let count = rows.next_multiple_of(MAX_WIDTH).saturating_add(1);
-        let values = zeros::<f32>(op, count.saturating_mul(stride))?;
-        let start = values.as_ptr().addr().wrapping_neg() / size_of::<f32>() % MAX_WIDTH;
-        Ok(Matrix {
-            values,
-            start,
-            stride,
-        })
+        let values = Aligned::new(op, rows.next_multiple_of(MAX_WIDTH).saturating_mul(stride))?;
+        Ok(Matrix { values, stride })
     }
 
     /// A row, including its padding.
     #[inline(always)]
     pub fn row(&self, row: usize) -> &[f32] {
-        &self.values[self.start + row * self.stride..][..self.stride]
+        &self.values[row * self.stride..][..self.stride]
     }
 
     #[inline(always)]
     pub fn row_mut(&mut self, row: usize) -> &mut [f32] {
-        &mut self.values[self.start + row * self.stride..][..self.stride]
+        &mut self.values[row * self.stride..][..self.stride]
     }
 
     /// The vector at `column` of each of the first `rows` rows.
@@ -51,7 +43,7 @@ impl Matrix {
         column: usize,
     ) -> impl Iterator<Item = &mut [f32]> {
         assert!(column <= self.stride - S::WIDTH);
-        let all = self.values[self.start..].chunks_exact_mut(self.stride);
+        let all = self.values.chunks_exact_mut(self.stride);
         all.take(rows)
             .map(move |row| &mut row[column..][..S::WIDTH])
     }
@@ -60,7 +52,7 @@ impl Matrix {
     pub fn view(&self, rows: Range<usize>, columns: usize) -> View<'_> {
         assert!(columns <= self.stride);
         View {
-            values: &self.values[self.start..][rows.start * self.stride..rows.end * self.stride],
+            values: &self.values[rows.start * self.stride..rows.end * self.stride],
             rows: rows.len(),
             columns,
             stride: self.stride,
@@ -74,7 +66,7 @@ impl Matrix {
         assert!(rows <= self.stride);
         let (from_stride, to_stride) = (from.stride, self.stride);
         let from = from.view(0..rows, columns).values;
-        let to = &mut self.values[self.start..][..columns * to_stride];
+        let to = &mut self.values[..columns * to_stride];
         simd.run(
             #[inline(always)]
             move || {
@@ -133,7 +125,7 @@ impl Matrix {
     ) {
         let (rows, columns) = (a.rows, b.columns.next_multiple_of(S::WIDTH));
         assert!(a.columns == b.rows && columns <= b.stride && columns <= self.stride);
-        let c = &mut self.values[self.start + first_row * self.stride..][..rows * self.stride];
+        let c = &mut self.values[first_row * self.stride..][..rows * self.stride];
         let (c, c_stride) = (c.as_mut_ptr(), self.stride);
         simd.run(
             #[inline(always)]

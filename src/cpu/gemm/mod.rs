@@ -18,6 +18,7 @@ pub use out::Out;
 pub(super) use tiles::Tiles;
 pub(crate) use tiles::{MR, panel_width};
 
+use crate::cpu::aligned::Aligned;
 use crate::cpu::num::Real;
 use crate::cpu::{arch, vectorized, zeros};
 use crate::error::Result;
@@ -117,7 +118,7 @@ impl Product<'_> {
         let nr = panel_width::<T>();
         let panel = k * nr;
         let per_pass = (SHARED_BYTES / (panel.max(1) * size_of::<T>())).clamp(1, n.div_ceil(nr));
-        let mut packed = zeros::<T>(op, panel.saturating_mul(per_pass))?;
+        let mut packed = Aligned::<T>::new(op, panel.saturating_mul(per_pass))?;
         let mut block_start = 0;
         while block_start < n {
             let block_cols = (per_pass * nr).min(n - block_start);
@@ -145,7 +146,7 @@ impl Product<'_> {
                     }
                 },
             )?;
-            let packed = packed.as_slice();
+            let packed = &*packed;
             let inner = if k <= KC { NC_SHALLOW } else { block_cols };
             let grain = (GRAIN / 4 / (block_cols * k.max(1))).max(MR);
             parallel_queue(op, m, grain, 2 * MR, &|rows| {
@@ -188,7 +189,7 @@ impl Product<'_> {
         let grain = (GRAIN / (width * k.max(1) * (m + 8))).max(1);
         parallel_queue(op, n.div_ceil(width), grain, 1, &|tasks| {
             let mut scratch = Scratch::default();
-            let mut packed = vec![T::default(); KC.min(k) * ROW_STRIDE];
+            let mut packed = Aligned::<T>::small(KC.min(k) * ROW_STRIDE);
             for task in tasks {
                 let cols = task * width..((task + 1) * width).min(n);
                 let source = |cols: &Range<usize>, ks: &Range<usize>| {

@@ -181,15 +181,7 @@ fn store_block<E: Stored, T: Real>(
             let cells = out.at::<E>(row0 + row, col0);
             // SAFETY: as in `put`; the row's cells are contiguous.
             let cells = unsafe { std::slice::from_raw_parts_mut(cells, width) };
-            if accumulate {
-                for (cell, value) in cells.iter_mut().zip(line) {
-                    *cell = E::narrow(cell.widen::<T>() + *value);
-                }
-            } else {
-                for (cell, value) in cells.iter_mut().zip(line) {
-                    *cell = E::narrow(*value);
-                }
-            }
+            E::narrow_slice(line, cells, accumulate);
         } else {
             for (col, value) in line.iter().enumerate() {
                 put(row, col, *value);

@@ -2,6 +2,7 @@
 
 use super::pack::{Checksum, Packed, Source, Stage};
 use super::{NC, STRIPS};
+use crate::cpu::aligned::Aligned;
 use crate::cpu::weight::LowRank;
 use std::ops::Range;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -12,7 +13,7 @@ pub(super) struct Columns<const WORDS: usize> {
     /// Indexed by `[block][strip]`.
     pub weight: Vec<Packed<WORDS>>,
     /// The right factor of the low-rank term, as `[r][NC]` float32 values.
-    pub low_rank: Vec<f32>,
+    pub low_rank: Aligned<f32>,
     /// Of the values that `weight` was packed from, if it is kept between calls.
     checksum: Option<Checksum>,
 }
@@ -20,7 +21,9 @@ pub(super) struct Columns<const WORDS: usize> {
 impl<const WORDS: usize> Columns<WORDS> {
     pub fn pack_low_rank(&mut self, term: &LowRank<'_>) {
         let r = term.left.cols;
-        self.low_rank.resize(r * NC, 0.0);
+        if self.low_rank.len() != r * NC {
+            self.low_rank = Aligned::small(r * NC);
+        }
         let right = term.right(self.range.clone());
         right.pack(0..r, 0..self.range.len(), NC, &mut self.low_rank);
     }

@@ -16,7 +16,7 @@ pub(crate) use arm::Neon;
 pub use lanes::NibbleTable;
 pub(crate) use lanes::{LANES, Lanes, NIBBLES, on_lanes};
 pub(crate) use portable::Portable;
-pub(crate) use vector::Vector;
+pub(crate) use vector::{Vector, copy_start};
 #[cfg(target_arch = "x86_64")]
 pub(crate) use x86::Avx2;
 

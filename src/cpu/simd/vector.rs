@@ -136,7 +136,8 @@ impl<S: Simd> Vector<S> {
 }
 
 #[cold]
-fn copy_start<E: Copy>(from: &[E; MAX_WIDTH], to: &mut [E]) {
+#[inline(never)]
+pub(crate) fn copy_start<E: Copy>(from: &[E], to: &mut [E]) {
     to.copy_from_slice(&from[..to.len()]);
 }
 

@@ -164,8 +164,13 @@ impl Call {
 
 /// Writes the old rows and one more to `all`, and returns that.
 fn append(old: &Mat, new: &Lines, all: MatMut) -> Mat {
-    with_float!(old.dtype, E => for row in 0..old.rows {
-        copy_row::<E>(all, row, old.at_row(row));
+    let strides = [old.rs, old.cs, all.mat().rs, all.mat().cs];
+    let is_contiguous = old.rows > 0 && strides == [old.cols as isize, 1, old.cols as isize, 1];
+    with_float!(old.dtype, E => if is_contiguous {
+        // SAFETY: both matrices are contiguous and do not overlap, `all` has more rows, and only this task writes them.
+        unsafe { std::ptr::copy_nonoverlapping(old.at::<E>(0, 0), all.at::<E>(0, 0), old.rows * old.cols) };
+    } else {
+        (0..old.rows).for_each(|row| copy_row::<E>(all, row, old.at_row(row)));
     });
     new.write(&all.row_range(old.rows..old.rows + 1), 0);
     *all.mat()
