@@ -95,6 +95,11 @@ class LinearPlan(Plan):
     def op(self) -> str:  # type: ignore[override]
         return "lora_linear" if self.dense else "lora_delta"
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether the one group has all of the layer's adapters, and they apply to every row."""
+        return self.shares and self.gate is None
+
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
         if reason := refuse_hooks() or refuse_call(x):
             return reason
@@ -127,8 +132,9 @@ class LinearPlan(Plan):
         return self._in_base_dtype(y, x)
 
     def _is_inference(self, x: Tensor) -> bool:
-        is_plain = self.shares and self.gate is None and not self.groups[0][3]
-        return is_plain and not (torch.is_grad_enabled() or is_autocast(x)) and ops.is_eager()
+        if torch.is_grad_enabled() or is_autocast(x):
+            return False
+        return self.is_plain and not self.groups[0][3] and ops.is_eager()
 
     def _without_grad(self, x: Tensor) -> Tensor:
         """The shortest way to the operator, because generation is bound by the host."""
@@ -139,8 +145,8 @@ class LinearPlan(Plan):
     def as_member(self, x: Tensor) -> group.Member | None:
         """Describe this call for ``group.py``, or return None unless that covers it."""
         A, B, scaling, p = self.groups[0]
-        is_plain = self.shares and self.gate is None and len(A) == 1 and x.ndim > 1 and x.numel() > 0
-        if not (is_plain and torch.is_grad_enabled() and A[0].requires_grad and B[0].requires_grad):
+        fits = self.is_plain and len(A) == 1 and x.ndim > 1 and x.numel() > 0
+        if not (fits and torch.is_grad_enabled() and A[0].requires_grad and B[0].requires_grad):
             return None
         if (frozen := self._frozen(x)) is None:
             return None
@@ -170,7 +176,7 @@ class LinearPlan(Plan):
         """With one adapter that needs no cast, torch's matmuls have the lowest launch overhead."""
         A, _, _, dropout_p = self.groups[0]
         device = device_type(x)
-        if device not in LAUNCHED or not self.shares or self.gate is not None or len(A) > 1 or dropout_p:
+        if device not in LAUNCHED or not self.is_plain or len(A) > 1 or dropout_p:
             return False
         dtype = torch.get_autocast_dtype(device) if torch.is_autocast_enabled(device) else x.dtype
         return A[0].dtype is dtype and 0 < x.numel() * layer.out_features <= _SHORT and ops.is_eager()

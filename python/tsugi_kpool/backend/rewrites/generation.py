@@ -170,7 +170,7 @@ def _add_linear(layer: _Layer, linear: nn.Module, counters: list[Calls]) -> bool
     adapters: Adapters = [], [], [], 0.0
     if base is not linear:
         plan = plan_of(linear)
-        if type(plan) is LinearPlan and plan.shares and plan.gate is None:
+        if type(plan) is LinearPlan and plan.is_plain:
             adapters = plan.groups[0]
             counters.append(own[CALLS])
         elif not (isinstance(plan, str) and plan in IDLE):
