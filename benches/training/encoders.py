@@ -102,7 +102,8 @@ def compare(name: str, names: list[str], seconds: float) -> Iterator[dict[str, o
     for each in names:
         measure.check(f"{name}, {each}", answers[each], answers["PEFT"], CONTENDERS[each][2])
 
-    times = measure.time_interleaved({each: own.step for each, own in contenders.items()}, seconds, warm_up=False)
+    steps = {each: own.step for each, own in contenders.items()}
+    times = measure.time_interleaved(steps, seconds, most=9, warm_up=False)
     for each, own in times.items():
         error = measure.relative_error(answers[each]["gradient"], answers["PEFT"]["gradient"])
         speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(times["PEFT"], own)}
@@ -110,10 +111,10 @@ def compare(name: str, names: list[str], seconds: float) -> Iterator[dict[str, o
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = measure.make_parser("encoders", __doc__, seconds=20.0)
+    parser = measure.make_parser("encoders", __doc__, seconds=75.0)
     ours = [*CONTENDERS][1:]
     parser.add_argument("--models", nargs="+", default=[*MODELS], choices=MODELS)
-    parser.add_argument("--contenders", nargs="+", default=ours[:3], choices=ours, metavar="CONTENDER")
+    parser.add_argument("--contenders", nargs="+", default=ours, choices=ours, metavar="CONTENDER")
     options: argparse.Namespace = parser.parse_args(arguments)
     silence_transformers()
     with warnings.catch_warnings():

@@ -5,8 +5,8 @@ banking77-test.csv as published, banking77-10shot.csv with 10 training rows for 
 and restaurants-test.jsonl, which are RESTAURANTS-8K with the columns question, context and answer, a JSON object. The
 tables of facts need no folder. A language model wrote the questions in benches/tables/unseen.
 
-Seconds are the wall time of the whole ``train`` command. A classifier's merged model must give the same labels in
-transformers' pipeline as its adapter does in ``predict``.
+Seconds and peak memory are those of the whole ``train`` command. A classifier's merged model must give the same labels
+in transformers' pipeline as its adapter does in ``predict``.
 """
 
 import argparse
@@ -54,8 +54,8 @@ TASKS = {
 }
 
 
-def command(*arguments: object) -> str:
-    words = [sys.executable, "-m", "tsugi_kpool", *map(str, arguments)]
+def command(*arguments: object, module: str = "tsugi_kpool") -> str:
+    words = [sys.executable, "-m", module, *map(str, arguments)]
     return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
@@ -114,8 +114,11 @@ def run(folder: Path | None, work: Path, name: str, options: str, seed: int) -> 
         data = folder / task.train if folder and task.test else task.train
 
     start = time.perf_counter()
-    print(command("train", task.model, data, "--out", out, "--seed", seed, "--overwrite", *options.split()))
-    result: Result = {"seconds": round(time.perf_counter() - start), "threads": torch.get_num_threads()}
+    arguments = task.model, data, "--out", out, "--seed", seed, "--overwrite", *options.split()
+    *lines, peak = command(*arguments, module="benches.training.train_command").splitlines()
+    result: Result = {"seconds": round(time.perf_counter() - start), "peak_gb": round(float(peak), 2)}
+    result["threads"] = torch.get_num_threads()
+    print(*lines, sep="\n")
     numbers = json.loads((out / "train_results.json").read_text(encoding="utf-8"))
 
     if folder and task.test:
@@ -133,7 +136,7 @@ def show(runs: Sequence[list]) -> None:
         results = [result for *job, _, result in runs if job == [name, options]]
         print(f"\n{name} {options}")
         for key in (key for key in results[0] if key not in ("commit", "processor")):
-            layout = "," if key in ("seconds", "threads") else ".1%"
+            layout = "," if key in ("seconds", "peak_gb", "threads") else ".1%"
             print(f"  {key:<17}", *(f"{result[key]:>7{layout}}" for result in results))
 
 
@@ -143,6 +146,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--tasks", nargs="+", default=list(TASKS), choices=list(TASKS), metavar="TASK")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--options", default="", help="options of train, to compare with its defaults")
+    parser.add_argument("--peft", action="store_true", help="train with the same recipe on plain PEFT")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="folder for the adapters (default: a temporary one)")
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)
@@ -152,7 +156,8 @@ def main(arguments: list[str] | None = None) -> None:
                 parser.error(f"FOLDER is {options.folder}, but must hold {file}")
 
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-    jobs = [(name, options.options, seed) for seed in options.seeds for name in options.tasks]
+    flags = " ".join(["--peft"] * options.peft + options.options.split())
+    jobs = [(name, flags, seed) for seed in options.seeds for name in options.tasks]
     with tempfile.TemporaryDirectory() as temporary:
         work = options.keep or Path(temporary)
         work.mkdir(parents=True, exist_ok=True)

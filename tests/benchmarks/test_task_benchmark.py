@@ -8,15 +8,15 @@ import json
 import pytest
 
 from benches import __main__ as benches
-from benches.training import tasks
+from benches.training import tasks, train_command
 from support.causal_models import save_model
 from support.encoders import labeled_rows, save_encoder
 from tsugi_kpool.__main__ import main
 
 
-def command(*arguments):
+def command(*arguments, module=None):
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        assert main([*map(str, arguments)]) == 0
+        assert (train_command.main if module else main)([*map(str, arguments)]) == 0
     return output.getvalue()
 
 
@@ -35,8 +35,11 @@ def test_each_kind_of_task_is_trained_and_scored(tmp_path, monkeypatch, capsys):
     results = tmp_path / "runs.jsonl"
     benches.main(["tasks", str(tmp_path), "--seeds", "1", "--options", "--max-steps 2", "--json", str(results)])
     labels, facts = (json.loads(line)[-1] for line in results.read_text().splitlines())
-    assert labels["baseline"] > 0.9 and labels["model"] > 0.5 and labels["commit"]
+    assert labels["baseline"] > 0.9 and labels["model"] > 0.5 and labels["commit"] and labels["peak_gb"] > 0.1
     assert facts["model"] == facts["in conversations"] == 0 and "reworded" in capsys.readouterr().out
+
+    benches.main(["tasks", str(tmp_path), "--tasks", "labels", "--seeds", "1", "--options", "--max-steps 2", "--peft"])
+    assert "0 of 12 LoRA layers accelerated" in capsys.readouterr().out
 
     with pytest.raises(SystemExit):
         benches.main(["tasks", "--tasks", "labels"])
