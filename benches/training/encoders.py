@@ -6,8 +6,9 @@ checked without dropout before anything is timed.
 """
 
 import argparse
+import functools
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from benches import measure
 from benches.training.step import text_tokens
+from benches.turns import Turns
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
 
@@ -95,15 +97,17 @@ class Contender:
         return {"loss": loss, "gradient": torch.cat(gradients)}
 
 
-def compare(name: str, names: list[str], seconds: float) -> Iterator[dict[str, object]]:
+def load_step(name: str, contender: str) -> Callable[[], Tensor]:
+    return Contender.load(name, contender, batch_for(name)).step
+
+
+def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterator[dict[str, object]]:
     batch = batch_for(name)
-    contenders = {each: Contender.load(name, each, batch) for each in ("PEFT", *names)}
-    answers = {each: contender.answer() for each, contender in contenders.items()}
+    answers = {each: Contender.load(name, each, batch).answer() for each in ("PEFT", *names)}
     for each in names:
         measure.check(f"{name}, {each}", answers[each], answers["PEFT"], CONTENDERS[each][2])
 
-    steps = {each: own.step for each, own in contenders.items()}
-    times = measure.time_interleaved(steps, seconds, most=9, warm_up=False)
+    times = turns.time({each: functools.partial(load_step, name, each) for each in answers}, seconds)
     for each, own in times.items():
         error = measure.relative_error(answers[each]["gradient"], answers["PEFT"]["gradient"])
         speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(times["PEFT"], own)}
@@ -111,13 +115,13 @@ def compare(name: str, names: list[str], seconds: float) -> Iterator[dict[str, o
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = measure.make_parser("encoders", __doc__, seconds=75.0)
+    parser = measure.make_parser("encoders", __doc__, seconds=15.0)
     ours = [*CONTENDERS][1:]
     parser.add_argument("--models", nargs="+", default=[*MODELS], choices=MODELS)
     parser.add_argument("--contenders", nargs="+", default=ours, choices=ours, metavar="CONTENDER")
     options: argparse.Namespace = parser.parse_args(arguments)
     silence_transformers()
-    with warnings.catch_warnings():
+    with warnings.catch_warnings(), Turns() as turns:
         warnings.simplefilter("ignore")  # that packing has no effect on some models
-        rows = (row for name in options.models for row in compare(name, options.contenders, options.seconds))
+        rows = (row for name in options.models for row in compare(name, options.contenders, turns, options.seconds))
         measure.write(options.json, {"rows": measure.print_rows(rows)})

@@ -1,7 +1,8 @@
 """Tokens per second of greedy generation with a LoRA adapter, against PEFT and against llama.cpp in Ollama.
 
 This package runs as in ``tsugi-kpool chat``, and also under a plain ``generate`` after ``use_backend``. Ollama serves
-the merged model in bfloat16 (``make build/ollama``). Prompts are not timed. The first tokens must agree with PEFT's.
+the merged model in bfloat16 (``make build/ollama``). It chooses its own instruction set, whatever the variables that
+limit torch's. Prompts are not timed. The first tokens must agree with PEFT's.
 """
 
 import argparse

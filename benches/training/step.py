@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import ctypes
+import functools
 import re
 import warnings
 from collections.abc import Callable, Iterator
@@ -26,6 +27,7 @@ import transformers
 from torch import Tensor
 
 from benches import measure
+from benches.turns import Turns
 from tsugi_kpool import _native, ops, use_backend
 from tsugi_kpool.backend import quantized
 from tsugi_kpool.cli.workload import packaged_text, read, silence_transformers
@@ -193,22 +195,28 @@ def check_decode(workload: str, contenders: dict[str, Contender], batch: dict[st
         measure.check(name, {"logits": contender.decode(batch)}, {"logits": logits}, limit)
 
 
-def steps(workload: str, names: list[str], tokens: Tensor, seconds: float) -> Iterator[dict[str, Any]]:
+def load_step(name: str, workload: str, batch: dict[str, Tensor]) -> Callable[[], Tensor]:
+    torch.compiler.reset()
+    torch._dynamo.config.recompile_limit = 64
+    contender = Contender.named(name, workload)
+    contender.randomize_adapter()
+    return functools.partial(contender.step, batch)
+
+
+def steps(workload: str, names: list[str], tokens: Tensor, turns: Turns, seconds: float) -> Iterator[dict[str, Any]]:
     batch, contenders = batch_for(workload, tokens), {name: Contender.named(name, workload) for name in names}
     errors = check_gradients(workload, contenders, batch)
 
-    def timed(call: Callable[[Contender, Any], Tensor], among: list[str], **options: Any) -> dict[str, dict[str, Any]]:
-        calls = {name: lambda name=name: call(contenders[name], batch) for name in among}
-        return speedups(measure.time_interleaved(calls, **options))  # type: ignore[arg-type]
-
-    for name, row in timed(Contender.step, names, seconds=seconds, warm_up=False).items():
+    times = turns.time({name: functools.partial(load_step, name, workload, batch) for name in names}, seconds)
+    for name, row in speedups(times).items():
         extra = {"peak_mb": contenders[name].peak_mb(batch), "gradient_error": errors[name]}
         extra["peft_bfloat16_gradient_error"] = errors["peft bfloat16"]
         yield {"workload": workload, "contender": name, **row, **extra}
     if workload == "nf4":
         eager = [name for name in names if len(name.split()) == 2]
         check_decode(workload, {name: contenders[name] for name in eager}, batch)
-        for name, row in timed(Contender.decode, eager, seconds=seconds / 5).items():
+        calls: dict[str, Any] = {name: functools.partial(contenders[name].decode, batch) for name in eager}
+        for name, row in speedups(measure.time_interleaved(calls, seconds / 5)).items():
             yield {"workload": "nf4 decode", "contender": name, **row}
 
 
@@ -225,7 +233,7 @@ def gemm(seconds: float) -> Iterator[dict[str, Any]]:
         yield {"workload": "gemm", "contender": name, **row}
 
 
-def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
+def rows(o: argparse.Namespace, turns: Turns) -> Iterator[dict[str, Any]]:
     names, tokens = ["peft float32", "tsugi bfloat16", "tsugi float32"], text_tokens()
     for workload in o.workloads:
         if workload == "gemm":
@@ -237,17 +245,17 @@ def rows(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
             compiled = [f"{name} compiled" for name in (fastest, "tsugi bfloat16") if o.compile]
             torch.compiler.reset()
             chosen = [*eager, "tsugi bfloat16 prepacked", "tsugi bfloat16 int8", *compiled]
-            yield from steps(workload, [name for name in chosen if name not in o.without], tokens, o.seconds)
+            yield from steps(workload, [name for name in chosen if name not in o.without], tokens, turns, o.seconds)
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = measure.make_parser("step", __doc__, seconds=60.0)
+    parser = measure.make_parser("step", __doc__, seconds=20.0)
     parser.add_argument("--workloads", nargs="+", default=[*WORKLOADS, "gemm"], choices=[*WORKLOADS, "gemm"])
     parser.add_argument("--compile", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--without", nargs="+", default=[], choices=OPTIONAL, metavar="NAME", help="contenders to skip")
     parser.add_argument("--emulated", action="store_true", help="time PEFT in bfloat16 even if this CPU emulates it")
     o = parser.parse_args(arguments)
     silence_transformers()
-    with warnings.catch_warnings(), torch._dynamo.config.patch(recompile_limit=64):
+    with warnings.catch_warnings(), torch._dynamo.config.patch(recompile_limit=64), Turns() as turns:
         warnings.simplefilter("ignore")  # of PEFT and bitsandbytes
-        measure.write(o.json, {"rows": measure.print_rows(rows(o))})
+        measure.write(o.json, {"rows": measure.print_rows(rows(o, turns))})

@@ -26,7 +26,7 @@ def on_plain_peft() -> Iterator[None]:
         yield
 
 
-def main(arguments: list[str]) -> int:
+def run(arguments: list[str]) -> int:
     is_peft = "--peft" in arguments
     arguments = [argument for argument in arguments if argument != "--peft"]
     if is_peft and not _native.build_info()["torch_bfloat16_product_is_fast"]:
@@ -40,4 +40,4 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(run(sys.argv[1:]))

@@ -16,7 +16,7 @@ from tsugi_kpool.__main__ import main
 
 def command(*arguments, module=None):
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        assert (train_command.main if module else main)([*map(str, arguments)]) == 0
+        assert (train_command.run if module else main)([*map(str, arguments)]) == 0
     return output.getvalue()
 
 
