@@ -44,7 +44,7 @@ impl Function {
         for &coefficient in &TAIL[1..] {
             polynomial = polynomial.mul_add(t, simd.splat(coefficient));
         }
-        let density = (x * x * -0.5).exp() * DENSITY;
+        let density = (x * x * -0.5).flushed_exp() * DENSITY;
         let tail = density * polynomial * t;
         let distribution = x.if_negative(tail, one - tail);
         (x * distribution, x.mul_add(density, distribution))

@@ -48,7 +48,7 @@ impl Activation {
             }
         };
         // With e^-|z|, nothing overflows, and neither sigmoid(z) nor 1 - sigmoid(z) suffers cancellation.
-        let exp = z.if_negative(z, simd.splat(0.0) - z).exp();
+        let exp = z.if_negative(z, simd.splat(0.0) - z).flushed_exp();
         let larger = one / (one + exp);
         let smaller = exp * larger;
         let sigmoid = z.if_negative(smaller, larger);

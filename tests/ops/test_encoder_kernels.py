@@ -185,3 +185,13 @@ def test_a_bad_argument_of_attention_is_named(changes, message):
 def test_a_bad_argument_of_an_elementwise_operator_is_named(call, message):
     with pytest.raises(RuntimeError, match=message):
         call(torch.ones(2, 3))
+
+
+@pytest.mark.parametrize("kind", range(3))
+def test_activations_give_no_subnormal_numbers(kind):
+    """They would slow down the matmuls that read them, on Intel's CPUs."""
+    x = torch.linspace(-110, 0, 20_000)[None]
+    value = torch.ops.tsugi._activation(x, kind)
+    gradient = torch.ops.tsugi._activation_backward(torch.full_like(x, 1e-12), x, kind)
+    for result in value, gradient:
+        assert result[result != 0].abs().min() >= torch.finfo(torch.float32).tiny

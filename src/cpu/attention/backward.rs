@@ -237,7 +237,7 @@ impl Pass<'_> {
                     .column_mut::<S>(keys, at)
                     .zip(ds.column_mut::<S>(keys, at))
                 {
-                    let probability = (simd.load(p) - logsumexp).exp();
+                    let probability = (simd.load(p) - logsumexp).flushed_exp();
                     probability.store(p);
                     (probability * (simd.load(ds) - dot)).store(ds);
                 }

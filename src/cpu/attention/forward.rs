@@ -102,11 +102,11 @@ impl OnlineSoftmax {
         }
         let (max, mut sum) = (older.max(newer), simd.splat(0.0));
         for score in scores.column_mut::<S>(keys, at) {
-            let weight = (simd.load(score) - max).exp();
+            let weight = (simd.load(score) - max).flushed_exp();
             weight.store(score);
             sum = sum + weight;
         }
-        let decay = (previous - max).exp();
+        let decay = (previous - max).flushed_exp();
         let sum = simd.load(&self.sums[at..]).mul_add(decay, sum);
         sum.store(&mut self.sums[at..]);
         max.store(&mut self.maxima[at..]);

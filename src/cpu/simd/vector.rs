@@ -84,8 +84,20 @@ impl<S: Simd> Vector<S> {
     /// Computes e^x for x <= 88, within 3 ulp. The result is 0 for x <= -88, including -inf, and NaN for NaN.
     #[inline(always)]
     pub fn exp(self) -> Self {
-        /// Adding 1.5 * 2^23 rounds to an integer and leaves it in the lowest bits. 127 is the exponent's bias.
-        const ROUNDER: f32 = 12_582_912.0 + 127.0;
+        self.exp_with_bias::<127>()
+    }
+
+    /// Like [`Vector::exp`], but 0 for x <= -44.1, where e^x is below 1e-19.
+    ///
+    /// Products with smaller values could be subnormal, which Intel's CPUs multiply very slowly. That took a tenth of ViT's step.
+    #[inline(always)]
+    pub fn flushed_exp(self) -> Self {
+        self.exp_with_bias::<64>()
+    }
+
+    /// Computes e^x = 2^n e^r, where x = n ln 2 + r. The result is 0 where n <= -BIAS, and `BIAS` is at most 127.
+    #[inline(always)]
+    fn exp_with_bias<const BIAS: u32>(self) -> Self {
         /// ln 2 as a sum whose first term has so few bits that its multiples are exact.
         const LN_2: [f32; 2] = [355.0 / 512.0, -2.121_944_4e-4];
         /// A minimax polynomial for e^r with |r| <= ln(2) / 2, from the highest degree down.
@@ -98,15 +110,21 @@ impl<S: Simd> Vector<S> {
             1.0,
         ];
 
-        // e^x = 2^n e^r, where x = n ln 2 + r. At x = -88, n is -127, whose exponent field encodes 0.
+        // Adding 1.5 * 2^23 rounds to an integer and leaves it in the lowest bits.
+        let rounder = 12_582_912.0 + BIAS as f32;
+        // n + BIAS becomes an exponent field, in which 0 encodes 0. This factor makes up for a bias below that of float32.
+        let factor = (1u128 << (127 - BIAS)) as f32;
+
         let simd = self.simd;
-        let x = simd.splat(-88.0).max(self);
-        let biased = x.mul_add(simd.splat(std::f32::consts::LOG2_E), simd.splat(ROUNDER));
-        let n = biased - ROUNDER;
+        let x = simd
+            .splat(-(BIAS as f32) * std::f32::consts::LN_2)
+            .max(self);
+        let biased = x.mul_add(simd.splat(std::f32::consts::LOG2_E), simd.splat(rounder));
+        let n = biased - rounder;
         let r = n.mul_add(simd.splat(-LN_2[1]), n.mul_add(simd.splat(-LN_2[0]), x));
-        let mut power = simd.splat(POLYNOMIAL[0]);
+        let mut power = simd.splat(POLYNOMIAL[0] * factor);
         for &coefficient in &POLYNOMIAL[1..] {
-            power = power.mul_add(r, simd.splat(coefficient));
+            power = power.mul_add(r, simd.splat(coefficient * factor));
         }
         power * self.with(simd.shift_to_exponent(biased.register))
     }
@@ -190,6 +208,20 @@ mod tests {
                 assert_eq!(exp(simd, x), 0.0);
             }
             assert!(exp(simd, f32::NAN).is_nan() && exp(simd, -f32::NAN).is_nan());
+        }
+        on_every_isa!(check);
+    }
+
+    #[test]
+    fn flushed_exp_differs_only_by_its_zeros() {
+        fn check<S: Simd>(simd: S) {
+            let ordinary = (-900..880).map(|tenths| tenths as f32 / 10.0);
+            for x in ordinary.chain([f32::NEG_INFINITY, f32::NAN]) {
+                let mut out = [1.0];
+                simd.splat(x).flushed_exp().store(&mut out);
+                let expected = if x <= -44.1 { 0.0 } else { exp(simd, x) };
+                assert!(same(out[0], expected), "{x}");
+            }
         }
         on_every_isa!(check);
     }
