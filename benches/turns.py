@@ -22,11 +22,11 @@ from tsugi_kpool.cli.workload import silence_transformers
 Loader = Callable[[], Callable[[], object]]
 #: The turn of the fastest step, in seconds. Refilling the caches takes about 1% of it.
 _TURN = 0.05
-_MIN_ROUNDS, _MAX_ROUNDS = 3, 15
+_MIN_ROUNDS, _MAX_ROUNDS = 2, 15
 
 
 def _serve(connection: Connection, threads: int) -> None:
-    """Answer a loader by loading its step, and None by running that step. A new step first runs once."""
+    """Receive a loader or None, run the latest step, and reply with its CPU time."""
     torch.set_num_threads(threads)
     silence_transformers()
     warnings.simplefilter("ignore")  # the process that has checked the results shows them
@@ -38,8 +38,9 @@ def _serve(connection: Connection, threads: int) -> None:
             gc.collect()
             step = load()
         assert step is not None
+        start = time.process_time()
         step()
-        connection.send(None)
+        connection.send(time.process_time() - start)
 
 
 class _Worker:
@@ -67,9 +68,9 @@ class _Worker:
             os.kill(self.pid, signal.SIGSTOP)
         return time.perf_counter() - start, has_ended
 
-    def wait(self) -> None:
+    def wait(self) -> float:
         try:
-            self.connection.recv()
+            return self.connection.recv()
         except EOFError:
             raise RuntimeError(f"the process {self.pid} of a contender has failed; see its error above") from None
 
@@ -99,17 +100,17 @@ class Turns:
         for name, worker in workers.items():
             worker.run_on(cores)
             worker.connection.send(loaders[name])
+        warm_up = {name: worker.wait() for name, worker in workers.items()}
         for worker in workers.values():
-            worker.wait()
             worker.run_on(set(sorted(cores)[: torch.get_num_threads()]))
 
-        rounds = [*_rounds(workers, seconds)]
+        rounds = [*_rounds(workers, warm_up, seconds)]
         return {name: [each[name] for each in rounds] for name in workers}
 
 
-def _rounds(workers: Mapping[str, _Worker], seconds: float) -> Iterator[dict[str, float]]:
+def _rounds(workers: Mapping[str, _Worker], times: dict[str, float], seconds: float) -> Iterator[dict[str, float]]:
     """Give each step turns in proportion to its last time, so that all end together."""
-    start, times = time.perf_counter(), dict.fromkeys(workers, 1.0)
+    start = time.perf_counter()
     for index in range(_MAX_ROUNDS):
         if index >= _MIN_ROUNDS and time.perf_counter() - start > seconds:
             return

@@ -41,6 +41,8 @@ CONTENDERS = {
     "bfloat16": (torch.bfloat16, "highest", 0.3),
     "float16": (torch.float16, "highest", 0.1),
 }
+#: As with a ``GradScaler``. Without it, the gradients of GPT-2's logits underflow in float16.
+_LOSS_SCALE = 256.0
 
 
 def batch_for(name: str) -> dict[str, Tensor]:
@@ -82,19 +84,19 @@ class Contender:
         use_backend(model, "peft" if contender == "PEFT" else "auto", packing=is_tuned or None, prepack=is_tuned)
         return cls(model, precision, {k: v.to(dtype) if v.is_floating_point() else v for k, v in batch.items()})
 
-    def step(self) -> Tensor:
+    def step(self, scale: float = 1.0) -> Tensor:
         torch.set_float32_matmul_precision(self.precision)
         self.model.zero_grad()
         loss = self.model(**self.batch).loss
-        loss.backward()
+        (scale * loss).backward()
         return loss.detach()
 
     def answer(self) -> dict[str, Tensor]:
         self.model.eval()
-        loss = self.step()
+        loss = self.step(_LOSS_SCALE)
         self.model.train()
         gradients = [parameter.grad.flatten() for parameter in self.model.parameters() if parameter.grad is not None]
-        return {"loss": loss, "gradient": torch.cat(gradients)}
+        return {"loss": loss, "gradient": torch.cat(gradients).float() / _LOSS_SCALE}
 
 
 def load_step(name: str, contender: str) -> Callable[[], Tensor]:

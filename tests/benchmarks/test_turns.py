@@ -25,7 +25,7 @@ def test_steps_take_turns_and_a_failure_is_raised(tmp_path):
     log = tmp_path / "log"
     with Turns() as turns:
         times = turns.time({name: functools.partial(load_step, log, name) for name in "ab"}, seconds=0)
-        assert {name: len(own) for name, own in times.items()} == {"a": 3, "b": 3}
+        assert {name: len(own) for name, own in times.items()} == {"a": 2, "b": 2}
         assert min(times["a"] + times["b"]) > 0.19
         assert len([*itertools.groupby(log.read_text().split())]) > 12
 
