@@ -25,6 +25,7 @@ import peft
 import torch
 import transformers
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from benches import measure
 from benches.turns import Turns
@@ -168,11 +169,22 @@ def peft_bfloat16(workload: str, contenders: dict[str, Contender]) -> Contender:
     return contenders.get("peft bfloat16") or Contender.named("peft bfloat16", workload)
 
 
+class Float32Matmuls(TorchDispatchMode):
+    """Sums bfloat16 matmuls in float32 and rounds once, as torch does. Its own emulation takes minutes for a step."""
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function in (torch.ops.aten.mm.default, torch.ops.aten.addmm.default) and args[0].dtype is torch.bfloat16:
+            return function(*(each.float() for each in args), **kwargs or {}).bfloat16()
+        return function(*args, **kwargs or {})
+
+
 def check_gradients(workload: str, contenders: dict[str, Contender], batch: dict[str, Tensor]) -> dict[str, float]:
     """Raise if a loss or a gradient is too far from PEFT's in float32. Return the relative errors of the gradients."""
     answers = {name: contender.answer(batch) for name, contender in contenders.items()}
     if "peft bfloat16" not in answers:
-        answers["peft bfloat16"] = peft_bfloat16(workload, contenders).answer(batch)
+        peer = peft_bfloat16(workload, contenders)
+        with Float32Matmuls():
+            answers["peft bfloat16"] = peer.answer(batch)
 
     loss, gradient = answers["peft float32"]
     errors = {name: measure.relative_error(own_gradient, gradient) for name, (_, own_gradient) in answers.items()}
