@@ -69,18 +69,6 @@ def test_masked_cross_attention_matches_torch(seed, dtype):
         assert_close(found, wanted, dtype)
 
 
-@pytest.mark.parametrize("queries", [1, 95, 97, 230])
-@pytest.mark.parametrize("width", [7, 64])
-def test_attention_on_many_keys_matches_torch(queries, width):
-    """It has larger tiles."""
-    rng = random.Random(torch.manual_seed(queries).initial_seed())
-    states = [torch.randn(2, heads, length, width) for heads, length in ((4, queries), (2, 530), (2, 530))]
-    mask = random_mask(rng, *states[:2])
-    expected = with_gradients(by_torch(mask), states, torch.float64)
-    for found, wanted in zip(with_gradients(by_kernel(mask), states), expected):
-        assert_close(found, wanted, torch.float32)
-
-
 @pytest.mark.parametrize("operand", range(3))
 @pytest.mark.parametrize("token", [3, 30])
 def test_a_nan_reaches_what_it_does_in_torch_even_behind_the_mask(operand, token):

@@ -7,7 +7,7 @@ use super::forest::Tile;
 use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask, store_row};
 use super::overlay::Overlay;
-use super::{Attention, BLOCK_KEYS, MAX_TILE_ROWS};
+use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, with_simd};
 use crate::error::Result;
@@ -168,13 +168,13 @@ struct Workspace {
 
 impl Workspace {
     fn new(attention: &Attention<'_>) -> Result<Self> {
-        let (op, queries) = (attention.op, attention.forest.tile_rows);
+        let (op, head_dim) = (attention.op, attention.head_dim());
         Ok(Workspace {
-            q: Panel::new(attention)?,
-            grad: Panel::new(attention)?,
-            dq: Panel::new(attention)?,
-            p: Matrix::new(op, BLOCK_KEYS, queries)?,
-            ds: Matrix::new(op, BLOCK_KEYS, queries)?,
+            q: Panel::new(op, head_dim)?,
+            grad: Panel::new(op, head_dim)?,
+            dq: Panel::new(op, head_dim)?,
+            p: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
+            ds: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
             overlay: Overlay::new(attention)?,
         })
     }
@@ -203,7 +203,7 @@ impl Pass<'_> {
         q.load(simd, &attention.q, tile, kv_head, attention.scale);
         grad.load(simd, &saved.grad, tile, kv_head, 1.0);
         // The softmax's gradient needs the sum of p dp over all keys, which equals grad . out.
-        let (mut logsumexps, mut dots) = ([0.0f32; MAX_TILE_ROWS], [0.0f32; MAX_TILE_ROWS]);
+        let (mut logsumexps, mut dots) = ([0.0f32; TILE_ROWS], [0.0f32; TILE_ROWS]);
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
             logsumexps[row] = saved.logsumexp.get([token])[head];
             dots[row] = with_element!(saved.out.dtype(), E => {
@@ -258,7 +258,7 @@ impl Pass<'_> {
             dk.add_product(simd, first, ds, q.rows.view(0..queries, head_dim));
             dq.columns.multiply(simd, 0, k.t(), ds, !is_first);
         }
-        let factors = [attention.scale; MAX_TILE_ROWS];
+        let factors = [attention.scale; TILE_ROWS];
         // SAFETY: each query belongs to one tile, and each tile to one task.
         unsafe { dq.store(simd, &self.dq, tile, kv_head, &factors) };
     }

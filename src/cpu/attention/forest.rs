@@ -1,6 +1,6 @@
 //! Which tokens attend to which: a forest of segments, cut into tiles of queries and blocks of keys.
 
-use super::{BLOCK_KEYS, MANY_KEYS, MAX_TILE_ROWS, TILE_ROWS};
+use super::{BLOCK_KEYS, TILE_ROWS};
 use crate::error::Result;
 use crate::refuse;
 use std::ops::Range;
@@ -22,8 +22,6 @@ pub struct Forest {
     segments: Vec<Segment>,
     /// The number of positions that a token attends to at most, including its own.
     window: usize,
-    /// The most queries of a tile.
-    pub(super) tile_rows: usize,
 }
 
 impl Forest {
@@ -83,11 +81,7 @@ impl Forest {
                 "ends covers {start} tokens; it must cover all {tokens} tokens of q"
             );
         }
-        Ok(Forest {
-            segments,
-            window,
-            tile_rows: TILE_ROWS,
-        })
+        Ok(Forest { segments, window })
     }
 
     /// Makes attention bidirectional: segment `s` attends to all the keys from `key_ends[s - 1]` to `key_ends[s]`, and to no other.
@@ -111,9 +105,6 @@ impl Forest {
             if segment.parent.is_some() {
                 refuse!(op, "segment {index} has a parent; with key_ends, none may");
             }
-            if end as usize - start >= MANY_KEYS {
-                self.tile_rows = MAX_TILE_ROWS;
-            }
             segment.keys = Some(start..end as usize);
             start = end as usize;
         }
@@ -136,7 +127,7 @@ impl Forest {
         self.segments.iter().flat_map(move |segment| {
             let start = segment.position * group;
             let rows = start..start + segment.tokens.len() * group;
-            chunks(rows, self.tile_rows).map(move |rows| Tile {
+            chunks(rows, TILE_ROWS).map(move |rows| Tile {
                 forest: self,
                 segment,
                 group,
@@ -153,7 +144,7 @@ fn chunks(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>
         .map(move |start| start..end.min(start + size))
 }
 
-/// Up to `tile_rows` consecutive queries of one segment.
+/// Up to `TILE_ROWS` consecutive queries of one segment.
 #[derive(Clone)]
 pub(super) struct Tile<'a> {
     forest: &'a Forest,
@@ -215,11 +206,8 @@ impl<'a> Tile<'a> {
         let start = segment.tokens.start + (positions.start - segment.position);
         let end = start + positions.len();
         let heads = kv_head * self.group..(kv_head + 1) * self.group;
-        [
-            start..end,
-            end..end + self.forest.tile_rows.div_ceil(self.group),
-        ]
-        .map(|tokens| [tokens, heads.clone()])
+        [start..end, end..end + TILE_ROWS.div_ceil(self.group)]
+            .map(|tokens| [tokens, heads.clone()])
     }
 
     /// Splits the tile into tiles of one token, in which no key is masked.

@@ -4,7 +4,7 @@ use super::forest::Tile;
 use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask};
 use super::overlay::Overlay;
-use super::{Attention, BLOCK_KEYS, MAX_TILE_ROWS};
+use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
 use crate::error::Result;
@@ -59,11 +59,11 @@ struct Workspace {
 
 impl Workspace {
     fn new(attention: &Attention<'_>) -> Result<Self> {
-        let (op, queries) = (attention.op, attention.forest.tile_rows);
+        let (op, head_dim) = (attention.op, attention.head_dim());
         Ok(Workspace {
-            q: Panel::new(attention)?,
-            out: Panel::new(attention)?,
-            scores: Matrix::new(op, BLOCK_KEYS, queries)?,
+            q: Panel::new(op, head_dim)?,
+            out: Panel::new(op, head_dim)?,
+            scores: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
             overlay: Overlay::new(attention)?,
         })
     }
@@ -71,16 +71,16 @@ impl Workspace {
 
 /// Each query's maximum score so far, and its sum of `exp(score - maximum)`.
 struct OnlineSoftmax {
-    maxima: [f32; MAX_TILE_ROWS],
-    sums: [f32; MAX_TILE_ROWS],
+    maxima: [f32; TILE_ROWS],
+    sums: [f32; TILE_ROWS],
 }
 
 impl OnlineSoftmax {
     fn new() -> Self {
         OnlineSoftmax {
             // A finite maximum, so that subtracting it from a masked score gives -inf and not NaN.
-            maxima: [f32::MIN; MAX_TILE_ROWS],
-            sums: [0.0; MAX_TILE_ROWS],
+            maxima: [f32::MIN; TILE_ROWS],
+            sums: [0.0; TILE_ROWS],
         }
     }
 
@@ -169,7 +169,7 @@ impl Pass<'_> {
             out.columns.multiply(simd, 0, v.t(), weights, index > 0);
         }
 
-        let mut factors = [0.0; MAX_TILE_ROWS];
+        let mut factors = [0.0; TILE_ROWS];
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
             let (factor, logsumexp) = softmax.finish(row);
             factors[row] = factor;

@@ -34,9 +34,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Queries per tile: two vectors of AVX-512.
 const TILE_ROWS: usize = 32;
-/// The same where bidirectional attention has `MANY_KEYS`, which leave the L2 cache. Each tile reads all of them again.
-const MAX_TILE_ROWS: usize = 96;
-const MANY_KEYS: usize = 512;
 /// Keys per block.
 const BLOCK_KEYS: usize = 96;
 

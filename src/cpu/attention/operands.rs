@@ -2,7 +2,7 @@
 
 use super::forest::{Block, Tile};
 use super::matrix::{Matrix, View};
-use super::{Attention, MAX_TILE_ROWS, TILE_ROWS};
+use super::{Attention, TILE_ROWS};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
@@ -113,11 +113,10 @@ pub(super) struct Panel {
 }
 
 impl Panel {
-    pub fn new(attention: &Attention<'_>) -> Result<Self> {
-        let (queries, head_dim) = (attention.forest.tile_rows, attention.head_dim());
+    pub fn new(op: &'static str, head_dim: usize) -> Result<Self> {
         Ok(Panel {
-            rows: Matrix::new(attention.op, queries, head_dim)?,
-            columns: Matrix::new(attention.op, head_dim, queries)?,
+            rows: Matrix::new(op, TILE_ROWS, head_dim)?,
+            columns: Matrix::new(op, head_dim, TILE_ROWS)?,
             head_dim,
         })
     }
@@ -151,7 +150,7 @@ impl Panel {
         to: &RowsMut<'_, 2>,
         tile: &Tile<'_>,
         kv_head: usize,
-        factors: &[f32; MAX_TILE_ROWS],
+        factors: &[f32; TILE_ROWS],
     ) {
         self.rows
             .transpose_from(simd, &self.columns, self.head_dim, tile.len());
@@ -162,7 +161,7 @@ impl Panel {
     }
 }
 
-/// Sets the scores [keys, queries] to -inf where the query does not attend to the key. Only causal tiles have such keys.
+/// Sets the scores [keys, queries] to -inf where the query does not attend to the key.
 #[inline(always)]
 pub(super) fn mask<S: Simd>(simd: S, scores: &mut Matrix, tile: &Tile<'_>, block: &Block) {
     let indices: [f32; TILE_ROWS] = std::array::from_fn(|row| row as f32);

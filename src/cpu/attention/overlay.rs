@@ -2,7 +2,7 @@
 
 use super::forest::{Block, Tile};
 use super::matrix::Matrix;
-use super::{Attention, BLOCK_KEYS};
+use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::gemm::mask_line;
 use crate::cpu::rows::with_element;
 use crate::cpu::simd::{Simd, for_vectors};
@@ -20,8 +20,8 @@ impl Overlay {
         let is_used = attention.bias.is_some() || attention.dropout.is_some();
         let keys = if is_used { BLOCK_KEYS } else { 0 };
         Ok(Overlay {
-            rows: Matrix::new(attention.op, attention.forest.tile_rows, keys)?,
-            columns: Matrix::new(attention.op, keys, attention.forest.tile_rows)?,
+            rows: Matrix::new(attention.op, TILE_ROWS, keys)?,
+            columns: Matrix::new(attention.op, keys, TILE_ROWS)?,
         })
     }
 
