@@ -11,13 +11,14 @@ import pytest
 
 
 @pytest.mark.long("patches a model in processes of its own")
-@pytest.mark.parametrize("patched", ["instances", "classes"])
-def test_packed_step_with_liger_matches_peft(patched):
+@pytest.mark.parametrize("patched, mode", [("instances", "train"), ("classes", "train"), ("instances", "eval")])
+def test_step_with_liger_matches_peft(patched, mode):
     pytest.importorskip("liger_kernel")
     paths = os.pathsep.join(sys.path)
-    command = [sys.executable, "-m", "support.liger_worker", patched]  # Liger changes transformers for a whole process
+    # Liger changes transformers for a whole process.
+    command = [sys.executable, "-m", "support.liger_worker", patched, mode]
     done = subprocess.run(command, env={**os.environ, "PYTHONPATH": paths}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
     error, calls, left_to_peft, packed_share = json.loads(done.stdout.splitlines()[-1])
     assert error < 1e-4 and calls == 14 and left_to_peft == {}
-    assert packed_share == 66 / 88
+    assert packed_share == (66 / 88 if mode == "train" else 1)

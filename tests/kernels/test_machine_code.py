@@ -170,9 +170,10 @@ def test_the_page_on_kernels_has_the_models_numbers(kernels):
     of_experts = {name: kernel_model.experts_overhead(*arguments, *case) for name, case in cases}
     page = (ROOT / "docs" / "kernels.md").read_text()
     rows = re.findall(r"^\| (K = [^|]+?) \| ([\d.]+) % \|(?: ([\d.]+) %)? \|$", page, re.M)
+    shown = ("K = 1", "K = 4", "K = 8", "K = 1, dropout", "K = 4, dropout")
     for column, shares in ((1, modelled), (2, of_experts)):
-        printed = {row[0]: row[column] for row in rows if row[column]}
-        assert len(printed) >= 3 and printed == {name: f"{100 * shares[name]:.1f}" for name in printed}
+        expected = {name: f"{100 * share:.1f}" for name, share in shares.items() if name in shown}
+        assert {row[0]: row[column] for row in rows if row[column]} == expected
     assert modelled["K = 4"] <= modelled["K = 1"] + 0.02
 
 

@@ -53,7 +53,7 @@ def adapted() -> torch.nn.Module:
     model = get_peft_model(plain, config, adapter_name="0")
     model.add_adapter("1", config)
     model.base_model.set_adapter(["0", "1"])
-    return model.train()
+    return model
 
 
 def step(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -75,7 +75,8 @@ def main() -> None:
     if sys.argv[1] == "classes":
         apply_liger_kernel_to_llama()
     ours = adapted()
-    report = use_backend(ours, "tsugi", packing=True)
+    is_training = sys.argv[2] == "train"  # in evaluation mode, Liger returns logits
+    report = use_backend(ours.train(is_training), "tsugi", packing=is_training or None)
     if sys.argv[1] == "instances":  # as under use_liger_kernel=True
         apply_liger_kernel_to_llama(model=ours.get_base_model())
 
