@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import statistics
 import subprocess
 import time
@@ -57,11 +58,11 @@ def format_row(row: Mapping[str, Any]) -> str:
 
 
 def time_interleaved(
-    candidates: dict[str, Callable[[], object]], seconds: float, most: int = 50, warm_up: bool = True
+    candidates: dict[str, Callable[[], object]], seconds: float, most: int = 50
 ) -> dict[str, list[float]]:
     """Time the candidates round-robin for ``seconds`` (at least 3 rounds, at most ``most``). Return seconds per call.
 
-    With ``warm_up``, an untimed call precedes each timed one, since a training step follows a step of the same model.
+    An untimed call precedes each timed one, since a training step follows a step of the same model.
     Following another candidate slows whole models by up to 10%, and not all of them equally.
     """
     times: dict[str, list[float]] = {name: [] for name in candidates}
@@ -70,8 +71,7 @@ def time_interleaved(
         if round_index >= 3 and time.perf_counter() - start > seconds:
             break
         for name, call in candidates.items():
-            if warm_up:
-                call()
+            call()
             begin = time.perf_counter()
             call()
             times[name].append(time.perf_counter() - begin)
@@ -85,6 +85,12 @@ def ratio(numerator: list[float], denominator: list[float]) -> float:
 
 def median_ms(times: list[float]) -> float:
     return statistics.median(times) * 1e3
+
+
+def peak_mb(pid: int) -> float:
+    """Return the peak of a process's resident memory. Needs Linux."""
+    (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(kibibytes) * 1024 / 1e6
 
 
 def commit() -> str:

@@ -20,7 +20,7 @@ from tsugi_kpool.cli.workload import silence_transformers
 
 #: A function that can be pickled, and that returns the step to time.
 Loader = Callable[[], Callable[[], object]]
-#: The turn of the fastest step, in seconds. Refilling the caches takes about 1% of it.
+#: The turn of the fastest step, in seconds. Each turn begins with cold caches, so it must not be much shorter.
 _TURN = 0.05
 _MIN_ROUNDS, _MAX_ROUNDS = 2, 15
 

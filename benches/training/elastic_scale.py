@@ -11,7 +11,6 @@ import argparse
 import contextlib
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -26,7 +25,7 @@ from unittest import mock
 import torch
 from torch import nn
 
-from benches.measure import append_run
+from benches.measure import append_run, peak_mb
 from support.ports import free_ports
 from support.processes import KEY, coordinator_arguments, fork, kill, preload
 from support.proxy import Link
@@ -71,10 +70,6 @@ def _connect(address: Address) -> Objects:
 def _cpu_s(pid: int) -> float:
     user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
-
-
-def _peak_mb(pid: int) -> float:
-    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1024 / 1e6
 
 
 def _queued_s() -> float:
@@ -130,14 +125,14 @@ def load(numel: int, workers: int, syncs: int, step_s: float = 10.0) -> dict[str
             list(pool.map(lambda client: client.sync(parts), clients))
             disk.append(_disk_mb(folder))
 
-        idle_mb = _peak_mb(pid)
+        idle_mb = peak_mb(pid)
         for i in range(-1, rounds):
             if i == 0:  # the coordinator has loaded the run
                 started, first = _cpu_s(pid), len(ledgers)
             sync(range(i * PER_SYNC, (i + 1) * PER_SYNC), "int4")
         cpu_s, entries, half = _cpu_s(pid) - started, len(ledgers) - first, len(disk) // 2
         result = {"syncs_per_cpu_s": rounds * workers / cpu_s, "syncs_per_entry": rounds * workers / entries}
-        result |= {"disk_mb_by_half": [max(disk[:half]), max(disk[half:])], "training_peak_mb": _peak_mb(pid)}
+        result |= {"disk_mb_by_half": [max(disk[:half]), max(disk[half:])], "training_peak_mb": peak_mb(pid)}
         # All flush at once. The last one repeats that until a snapshot is written at the same time, and ends the run.
         sync(range(FRAGMENTS), "int8")
         list(pool.map(lambda client: client.sync([], "finished"), clients[1:]))
@@ -150,7 +145,7 @@ def load(numel: int, workers: int, syncs: int, step_s: float = 10.0) -> dict[str
             assert time.monotonic() < deadline, "the final snapshot was not written"
             time.sleep(0.2)
         final = RunLog.open(objects, index, version=max(ledgers)).state
-        result |= {"idle_mb": idle_mb, "peak_mb": _peak_mb(pid), "entries": entries}
+        result |= {"idle_mb": idle_mb, "peak_mb": peak_mb(pid), "entries": entries}
     assert final.ledger.samples == (rounds + 3) * workers + FLUSHES
     # Equal deltas average to one. The first entries count more, because they precede the other workers' joining.
     steps = sum(float(weights.dot(delta) / delta.dot(delta)) for weights in final.weights)

@@ -4,14 +4,14 @@ With ``--peft``, the same recipe runs on plain PEFT, in its fastest dtype and wi
 """
 
 import contextlib
-import re
+import os
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from unittest import mock
 
 import torch
 
+from benches.measure import peak_mb
 from tsugi_kpool import _native, use_backend
 from tsugi_kpool.__main__ import main as command
 from tsugi_kpool.finetuning import model
@@ -34,8 +34,7 @@ def run(arguments: list[str]) -> int:
 
     with on_plain_peft() if is_peft else contextlib.nullcontext():
         status = command(["train", *arguments])
-    (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-    print(int(kibibytes) * 1024 / 1e9)
+    print(peak_mb(os.getpid()) / 1000)
     return status
 
 

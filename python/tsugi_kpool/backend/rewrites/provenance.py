@@ -107,8 +107,8 @@ def model_classes(cls: type) -> list[type]:
 def foreign_class(cls: type[nn.Module]) -> str | None:
     """Return why the modules of this class do not run the libraries' own code, or None."""
     bases = [base for base in cls.__mro__ if "_tsugi_peft_class" not in vars(base)]
-    others = [base for base in bases if package_of(base.__module__) not in _LIBRARIES]
-    if not all(package_of(base.__module__) == "liger_kernel" and liger.is_known(cls.forward) for base in others):
+    accepted = _LIBRARIES | {"liger_kernel"} if liger.is_known(cls.forward) else _LIBRARIES
+    if any(package_of(base.__module__) not in accepted for base in bases):
         return f"{cls.__name__} is not a class of transformers, PEFT or torch"
 
     for home in (base.__module__ for base in bases if issubclass(base, nn.Module)):
