@@ -3,6 +3,7 @@
 mod aligned;
 pub mod attention;
 pub mod choice;
+pub(crate) mod convert;
 pub mod dense;
 mod features;
 pub(crate) mod few_rows;

@@ -1,7 +1,6 @@
 //! Conversions between stored element types and compute types, with a single rounding.
 
-use super::simd::{Isa, Simd as _, for_vectors, with_simd};
-use crate::tensor::{DType, Element, Loose};
+use crate::tensor::Element;
 use half::{bf16, f16};
 use pulp::Simd;
 
@@ -112,36 +111,6 @@ impl Real for f64 {
 pub trait Stored: Element {
     fn widen<T: Real>(self) -> T;
     fn narrow<T: Real>(value: T) -> Self;
-    /// `dst[i] = src[i]` for equal lengths, in vector code where the type allows.
-    #[inline(always)]
-    fn widen_slice<T: Real>(src: &[Loose<Self>], dst: &mut [T]) {
-        widen_each(src, dst);
-    }
-    /// `dst[i] = src[i]`, or `dst[i] += src[i]` with `accumulate`, for equal lengths.
-    #[inline(always)]
-    fn narrow_slice<T: Real>(src: &[T], dst: &mut [Self], accumulate: bool) {
-        narrow_each(src, dst, accumulate);
-    }
-}
-
-#[inline(always)]
-fn widen_each<E: Stored, T: Real>(src: &[Loose<E>], dst: &mut [T]) {
-    for (out, value) in dst.iter_mut().zip(src) {
-        *out = value.get().widen();
-    }
-}
-
-#[inline(always)]
-fn narrow_each<E: Stored, T: Real>(src: &[T], dst: &mut [E], accumulate: bool) {
-    if accumulate {
-        for (out, value) in dst.iter_mut().zip(src) {
-            *out = E::narrow(out.widen::<T>() + *value);
-        }
-    } else {
-        for (out, value) in dst.iter_mut().zip(src) {
-            *out = E::narrow(*value);
-        }
-    }
 }
 
 impl Stored for f32 {
@@ -182,7 +151,6 @@ impl Stored for bf16 {
     }
 }
 
-/// The compiler does not vectorize these conversions.
 impl Stored for f16 {
     #[inline(always)]
     fn widen<T: Real>(self) -> T {
@@ -191,30 +159,6 @@ impl Stored for f16 {
     #[inline(always)]
     fn narrow<T: Real>(value: T) -> f16 {
         f16::from_f32(value.to_f32())
-    }
-    #[inline(always)]
-    fn widen_slice<T: Real>(src: &[Loose<f16>], dst: &mut [T]) {
-        let (Some(halves), DType::F32) = (Loose::aligned(src), T::DTYPE) else {
-            return widen_each(src, dst);
-        };
-        // SAFETY: equal dtypes are one and the same Rust type.
-        let dst = unsafe { &mut *(std::ptr::from_mut(dst) as *mut [f32]) };
-        with_simd!(Isa::fastest(), simd => for_vectors!(simd, at in halves.len() => {
-            simd.load(&halves[at]).store(&mut dst[at]);
-        }));
-    }
-    #[inline(always)]
-    fn narrow_slice<T: Real>(src: &[T], dst: &mut [f16], accumulate: bool) {
-        if T::DTYPE != DType::F32 {
-            return narrow_each(src, dst, accumulate);
-        }
-        // SAFETY: equal dtypes are one and the same Rust type.
-        let src = unsafe { &*(std::ptr::from_ref(src) as *const [f32]) };
-        with_simd!(Isa::fastest(), simd => for_vectors!(simd, at in src.len() => {
-            let value = simd.load(&src[at]);
-            let sum = if accumulate { simd.load(&dst[at]) + value } else { value };
-            sum.store(&mut dst[at]);
-        }));
     }
 }
 
@@ -267,30 +211,6 @@ mod tests {
                 <bf16 as Stored>::narrow(value).to_bits(),
                 bf16::from_f32(value).to_bits()
             );
-        }
-    }
-
-    #[test]
-    fn slices_widen_like_elements() {
-        let halves: Vec<f16> = (0..130)
-            .map(|i| f16::from_f32(i as f32 * 0.37 - 20.0))
-            .collect();
-        let mut wide = vec![0.0f32; 130];
-        f16::widen_slice(Loose::of(&halves), &mut wide);
-        for (half, value) in halves.iter().zip(&wide) {
-            assert_eq!(half.to_f32(), *value);
-        }
-    }
-
-    #[test]
-    fn slices_narrow_like_elements() {
-        let wide: Vec<f32> = (0..131).map(|i| (i as f32 - 60.3).powi(3)).collect();
-        for accumulate in [false, true] {
-            let mut halves = vec![f16::from_f32(0.7); wide.len()];
-            let mut expected = halves.clone();
-            f16::narrow_slice(&wide, &mut halves, accumulate);
-            narrow_each(&wide, &mut expected, accumulate);
-            assert_eq!(halves, expected);
         }
     }
 }

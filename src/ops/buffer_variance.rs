@@ -4,6 +4,7 @@
 //! from zero costs no precision (shifted-data variance; Chan, Golub, LeVeque, "Algorithms for
 //! computing the sample variance", The American Statistician 37(3), 1983).
 
+use crate::cpu::convert::widen_slice;
 use crate::cpu::num::Stored;
 use crate::cpu::{partial_sums, vectorized};
 use crate::error::Result;
@@ -65,7 +66,7 @@ pub fn run(ring: Mat, filled: usize) -> Result<f64> {
 fn load_slot<E: Stored>(ring: &Mat, slot: usize, first: usize, out: &mut [f64]) {
     if ring.cs == 1 {
         // SAFETY: `out.len()` elements from (slot, first) on lie inside the slot.
-        E::widen_slice(unsafe { ring.run::<E>(slot, first, out.len()) }, out);
+        widen_slice(unsafe { ring.run::<E>(slot, first, out.len()) }, out);
         return;
     }
     let source = ring.at::<E>(slot, first);

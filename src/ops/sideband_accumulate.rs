@@ -4,6 +4,7 @@
 //! the count of non-finite snapshots, and three reserved fields. A non-finite snapshot only increments that count.
 
 use super::arguments::{same_device, same_shape, unsupported};
+use crate::cpu::convert::widen_slice;
 use crate::cpu::num::Stored;
 use crate::cpu::{partial_sums, vectorized};
 use crate::error::{Error, Result};
@@ -154,7 +155,7 @@ fn add_scaled<E: Stored>(target: &mut [f32], source: &[E], weight: f32) {
             let mut wide = [0.0f32; 256];
             for (to, from) in target.chunks_mut(256).zip(source.chunks(256)) {
                 let wide = &mut wide[..from.len()];
-                E::widen_slice(Loose::of(from), wide);
+                widen_slice(Loose::of(from), wide);
                 for (sum, value) in to.iter_mut().zip(wide.iter()) {
                     *sum += weight * *value;
                 }
@@ -190,7 +191,7 @@ fn squares<E: Stored>(values: &[E]) -> f64 {
             let mut wide = [0.0f32; 256];
             for chunk in values.chunks(256) {
                 let wide = &mut wide[..chunk.len()];
-                E::widen_slice(Loose::of(chunk), wide);
+                widen_slice(Loose::of(chunk), wide);
                 let mut groups = wide.chunks_exact(LANES);
                 for group in groups.by_ref() {
                     for (sum, value) in sums.iter_mut().zip(group) {

@@ -1,5 +1,6 @@
 //! Reads rows and columns of a matrix into the compute type, and applies dropout to them.
 
+use crate::cpu::convert::widen_slice;
 use crate::cpu::num::{Real, Stored};
 use crate::philox::{DRAWS, Dropout};
 use crate::tensor::{Loose, Mat};
@@ -16,7 +17,7 @@ pub(crate) fn load_line<T: Real>(mat: &Mat, row: usize, start: usize, scale: f64
         debug_assert!(start + out.len() <= mat.cols);
         if mat.cs == 1 {
             // SAFETY: `out.len()` elements from (row, start) on lie inside the row.
-            E::widen_slice(unsafe { mat.run::<E>(row, start, out.len()) }, out);
+            widen_slice(unsafe { mat.run::<E>(row, start, out.len()) }, out);
         } else {
             let first = mat.at::<E>(row, start);
             for (j, value) in out.iter_mut().enumerate() {
@@ -70,7 +71,7 @@ pub(super) fn load_rows<T: Real>(
             let out = &mut out[..width];
             // SAFETY: columns.start .. columns.end lie inside the row, whose elements are contiguous.
             let source = unsafe { mat.run::<E>(row, columns.start, width) };
-            E::widen_slice(source, out);
+            widen_slice(source, out);
             if scale != 1.0 {
                 out.iter_mut().for_each(|value| *value = *value * factor);
             }
@@ -124,7 +125,7 @@ fn transpose_into<'a, E: Stored, T: Real>(
     for (j, line) in lines.iter_mut().enumerate().take(count) {
         let source = column(j);
         length = source.len();
-        E::widen_slice(source, &mut line[..length]);
+        widen_slice(source, &mut line[..length]);
         if scaled {
             line[..length]
                 .iter_mut()

@@ -2,6 +2,7 @@
 
 use super::lines::{load_line, load_rows, load_transposed, mask_line, prefetch};
 use super::{NC_FEW, NC_WIDE, ROW_STRIDE};
+use crate::cpu::convert::widen_slice;
 use crate::cpu::num::{Real, Stored};
 use crate::cpu::vectorized;
 use crate::philox::Dropout;
@@ -363,7 +364,7 @@ fn widened<'a, E: Stored, T: Real>(source: &'a [Loose<E>], buffer: &'a mut [T]) 
         return unsafe { std::slice::from_raw_parts(source.as_ptr().cast::<T>(), source.len()) };
     }
     let out = &mut buffer[..source.len()];
-    E::widen_slice(source, out);
+    widen_slice(source, out);
     out
 }
 

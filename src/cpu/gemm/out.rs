@@ -1,6 +1,7 @@
 //! The output, which is scaled, masked and rounded as it is stored.
 
 use super::lines::{LINES, mask_line};
+use crate::cpu::convert::narrow_slice;
 use crate::cpu::num::{Real, Stored};
 use crate::cpu::vectorized;
 use crate::philox::Dropout;
@@ -181,7 +182,7 @@ fn store_block<E: Stored, T: Real>(
             let cells = out.at::<E>(row0 + row, col0);
             // SAFETY: as in `put`; the row's cells are contiguous.
             let cells = unsafe { std::slice::from_raw_parts_mut(cells, width) };
-            E::narrow_slice(line, cells, accumulate);
+            narrow_slice(line, cells, accumulate);
         } else {
             for (col, value) in line.iter().enumerate() {
                 put(row, col, *value);
