@@ -161,3 +161,17 @@ def test_other_models_match_peft(build, device_kind):  # noqa: F811
         half, {name: value.bfloat16() if value.is_floating_point() else value for name, value in inputs.items()}
     )
     assert got.logits.dtype is torch.bfloat16 and error(got.logits, want.logits) < 0.1
+
+
+@on_kernels
+@pytest.mark.parametrize(
+    ("dtype", "dropout", "is_native"),
+    [(torch.float32, 0.0, False), (torch.float32, 0.1, True), (torch.bfloat16, 0.0, True)],
+)
+def test_dense_attention_in_float32_is_left_to_torch(dtype, dropout, is_native):
+    model = encoder(head="", attention_probs_dropout_prob=dropout).to(dtype).train()
+    use_backend(model)
+    model(IDS)  # the probes
+    with torch.profiler.profile() as profile:
+        model(IDS)
+    assert any(event.name == "tsugi::_attention" for event in profile.events()) == is_native

@@ -87,7 +87,9 @@ def install() -> None:
                 raise RuntimeError("a packed batch needs one kind of attention in all layers")
             return _packed(states, layout, options, by_torch, is_usual), None
 
-        if query.shape[2] < _MIN_QUERIES:
+        # Where nothing is masked, dropped or converted, the CPU's kernel has no advantage over torch's.
+        is_dense = is_usual and not (is_causal or options.get("dropout")) and attention_mask is None
+        if query.shape[2] < _MIN_QUERIES or (is_dense and compute_dtype(query) is torch.float32):
             return _by_torch(original, module, *states, attention_mask, **options)
         is_plain = is_causal and attention_mask is None and query.shape[2] == key.shape[2]
         if is_granted and cpu_attention.fits(*states, options.get("dropout") or 0.0):
