@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import torch
+import torch.nn.functional as F
 import transformers
 from peft import LoraConfig, get_peft_model
+from sklearn.datasets import load_sample_images
 from torch import Tensor
 
 from benches import measure
@@ -45,11 +47,17 @@ CONTENDERS = {
 _LOSS_SCALE = 256.0
 
 
+def photographs() -> Tensor:
+    """Return scikit-learn's two sample images. On noise, ViT's gradient in bfloat16 is up to 45% off, also in PEFT."""
+    pixels = torch.stack([torch.tensor(image) for image in load_sample_images().images]).permute(0, 3, 1, 2)
+    return F.interpolate(pixels / 127.5 - 1, (224, 224), mode="bilinear", antialias=True).contiguous()
+
+
 def batch_for(name: str) -> dict[str, Tensor]:
     _, checkpoint, lengths = MODELS[name]
     generator, classes = torch.Generator().manual_seed(0), torch.arange(len(lengths)) % 2
     if name == "vit":
-        return {"pixel_values": torch.randn(len(lengths), 3, 224, 224, generator=generator), "labels": classes}
+        return {"pixel_values": photographs(), "labels": classes}
 
     mask = torch.arange(max(lengths)) < torch.tensor(lengths)[:, None]
     ids = text_tokens(checkpoint)[2000 : 2000 + mask.numel()].view(mask.shape) * mask
