@@ -183,7 +183,7 @@ class HeadDecisions(Decisions):
         """Return why the loss of calls of this form needs all logits, or None."""
         return self._customized or self._probe(form, functools.partial(head.verify, model, form))
 
-    def hides_padding(self, model: PreTrainedModel) -> bool | str:
+    def reach(self, model: PreTrainedModel) -> encoder_packing.Reach | str:
         if self._customized:
             return self._customized
         return self._probe(encoder_packing.verify, functools.partial(encoder_packing.verify, model))
@@ -230,10 +230,10 @@ def has_usual_head(model: PreTrainedModel) -> bool:
     return not decisions.is_customized
 
 
-def hides_padding(model: PreTrainedModel) -> bool | str:
-    """Return whether no output of a head on an encoder changes with packing, or why not only those of padding may."""
+def reach_of(model: PreTrainedModel) -> encoder_packing.Reach | str:
+    """Return what a head on an encoder reads, or why packing may change more than the outputs of padding."""
     decisions, _ = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
-    return decisions.hides_padding(model)
+    return decisions.reach(model)
 
 
 def _decide(kind: type[D], modules: list[nn.Module], on_cpu: bool) -> tuple[D, bool]:

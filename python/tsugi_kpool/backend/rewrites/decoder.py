@@ -13,7 +13,7 @@ from transformers.utils import ModelOutput
 from ...ops.autograd import must_be_composed
 from ..calls import CALLS, DecoderCalls
 from ..plan import is_capturing, original_class
-from . import attention, generation
+from . import attention, generation, last_layer
 from .arguments import parameters_of
 from .callers import Caller, caller_of
 from .decisions import BackboneDecisions, decide_backbone, latest_decisions
@@ -80,7 +80,8 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
             on_device = {name: upload(inputs[name], device) for name in _INPUTS if type(inputs.get(name)) is Tensor}
             return forward(**inputs | on_device)
         calls.count(len(layout.kept), positions)
-        output = run_packed(forward, inputs, layout)
+        narrow = last_layer.narrowed(decoder, _selection(decoder, decisions, inputs, caller, layout))
+        output = run_packed(functools.partial(original_class(decoder).forward, narrow), inputs, layout)
 
     if not (caller and caller.hides_the_rest):
         watch_padding(output.last_hidden_state, layout, calls)
@@ -172,19 +173,30 @@ def _plan(
     if reason := _refuse_batch(decoder, inputs, batch):
         return reason
 
-    windows = tuple(window for window in decisions.windows if window < batch.real.shape[1])
+    form = _form_of(decoder, decisions, inputs)
     layout = batch.layout(device, not decisions.has_dropout, isolated)
     if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not attention.has_kernel(device):
         layout = batch.layout(device, False, isolated)
-    if not (calls.packing or _pays_off(layout, bool(windows))):
+    if not (calls.packing or _pays_off(layout, bool(form.windows))):
         return "packing would save too little"
 
-    verdict = decisions.packing(decoder, _form_of(decoder, inputs, windows))
+    verdict = decisions.packing(decoder, form)
     if isinstance(verdict, str):
         return verdict
     if isolated.any() and not verdict.computes_left_padding:
         return "a label or a pooler reads left padding"
     return layout if verdict.shares_prefixes or decisions.has_dropout else batch.layout(device, False, isolated)
+
+
+def _selection(
+    decoder: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs, caller: Caller | None, layout: Layout
+) -> last_layer.Selection | None:
+    """Return the tokens that the last layer must compute, or None for all. On a GPU, it would cost host time."""
+    if not (decisions.on_cpu and caller and caller.hides_the_rest) or caller.read is None:
+        return None
+    verdict = decisions.packing(decoder, _form_of(decoder, decisions, inputs))
+    is_equal = not isinstance(verdict, str) and verdict.narrows_last_layer
+    return last_layer.select(layout, caller.read.numpy()) if is_equal else None
 
 
 def _padding_read(batch: Batch, calls: DecoderCalls, caller: Caller | None) -> np.ndarray | str:
@@ -228,7 +240,7 @@ def _pays_off(layout: Layout, has_window: bool) -> bool:
     return saving > 0 or has_padding or has_window
 
 
-def _form_of(decoder: PreTrainedModel, inputs: Inputs, windows: tuple[int, ...]) -> CallForm:
+def _form_of(decoder: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs) -> CallForm:
     # Other scalars, such as a step counter, only pass through the decoder.
     known = {"is_causal", *parameters_of(original_class(decoder).forward)} - {"return_dict"}
     options = {name: value for name, value in inputs.items() if name in known and isinstance(value, int)}
@@ -239,7 +251,7 @@ def _form_of(decoder: PreTrainedModel, inputs: Inputs, windows: tuple[int, ...])
         has_positions=inputs.get("position_ids") is not None,
         width=None if embeddings is None else embeddings.shape[-1],
         options=tuple(sorted(options.items())),
-        windows=windows,
+        windows=tuple(window for window in decisions.windows if window < tokens_of(inputs).shape[1]),
     )
 
 

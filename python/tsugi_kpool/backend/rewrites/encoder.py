@@ -3,17 +3,18 @@
 import functools
 from collections.abc import Callable
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from ..calls import CALLS, DecoderCalls
 from ..plan import original_class
-from . import attention, encoder_packing
+from . import attention, encoder_packing, last_layer
 from .arguments import by_name
 from .backbones import stack_of
 from .callers import IGNORED, Caller, caller_of
-from .decisions import BackboneDecisions, decide_backbone, hides_padding
+from .decisions import BackboneDecisions, decide_backbone, reach_of
 from .decoder import count_fallback, refuse_arguments, watch_padding
 from .layout import Layout
 from .packing import Inputs, tokens_of
@@ -41,10 +42,16 @@ def run_encoder(encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -
         return forward(**inputs)
 
     calls.count(len(layout.kept), positions)
-    output = forward(**inputs, **{attention.LAYOUT: layout})
+    selection = None if (read := _only_read(caller)) is None else last_layer.select(layout, read)
+    output = forward(**inputs, **{attention.LAYOUT: layout, encoder_packing.SELECTION: selection})
     if not (caller and caller.hides_the_rest):
         watch_padding(output[0], layout, calls)
     return output
+
+
+def _only_read(caller: Caller | None) -> np.ndarray | None:
+    """Return the positions outside of which no output reaches anybody, if those are known."""
+    return caller.read.numpy() if caller and caller.hides_the_rest and caller.read is not None else None
 
 
 def _plan(
@@ -57,9 +64,9 @@ def _plan(
         return reason
 
     mask = inputs.get("attention_mask")
-    if mask is None or mask.all():
+    real = np.ones(tokens_of(inputs).shape[:2], bool) if mask is None else mask.bool().numpy()
+    if real.all() and _only_read(caller) is None:
         return _NO_PADDING
-    real = mask.bool().numpy()
     if not real[:, 0].all():
         return "a row begins with padding, which a pooler reads"
     if not (calls.packing or (caller and caller.hides_the_rest)):
@@ -67,7 +74,7 @@ def _plan(
     if caller and not caller.hides_the_rest and (caller.read is None or (caller.read.numpy() & ~real).any()):
         return "the model's head or a label reads the outputs of padding"
 
-    return decisions.refuse_encoder_packing(encoder) or encoder_packing.layout_of(real, mask.device)
+    return decisions.refuse_encoder_packing(encoder) or encoder_packing.layout_of(real, encoder.device)
 
 
 def _refuse_model(encoder: PreTrainedModel, decisions: BackboneDecisions) -> str | None:
@@ -94,22 +101,26 @@ def stack_forward(plain: type[nn.Module]) -> Callable[..., object]:
         if attention.LAYOUT not in kwargs:
             return plain.forward(self, *args, **kwargs)
         inputs = by_name(plain.forward, args, kwargs) or {}
-        return encoder_packing.run_stack(functools.partial(plain.forward, self), inputs)
+        return encoder_packing.run_stack(self, inputs)
 
     return forward
 
 
 def as_caller(model: PreTrainedModel, inputs: Inputs) -> Caller:
     """Return what this call of a model with a head reads of its encoder's output."""
-    mask, labels = inputs.get("attention_mask"), inputs.get("labels")
-    if not (type(mask) is Tensor and mask.is_cpu) or mask.all():
+    tokens, mask, labels = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("labels")
+    if not (type(tokens) is Tensor and tokens.is_cpu and tokens.ndim >= 2 and tokens.numel()):
         return Caller(model.base_model)
 
-    verdict = hides_padding(model)
-    if isinstance(verdict, str):
+    is_padded = type(mask) is Tensor and mask.is_cpu and not mask.all()
+    is_classifier = original_class(model).__name__.endswith("ForSequenceClassification")
+    if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), str):
         return Caller(model.base_model)
-    if verdict:
-        return Caller(model.base_model, hides_the_rest=True)
+    if reach.reads_first_tokens and is_classifier:
+        read = torch.from_numpy(encoder_packing.first_tokens_of(tokens.shape[:2]))
+        return Caller(model.base_model, read, hides_the_rest=True)
+    if reach.hides_padding or not is_padded:
+        return Caller(model.base_model, hides_the_rest=reach.hides_padding)
 
     # The head has an output for each token.
     if labels is None:

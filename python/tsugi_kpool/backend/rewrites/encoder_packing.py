@@ -4,8 +4,8 @@ Only the stack of layers sees the packed row. The embeddings and the pooler see 
 types and pooling stay the model's own.
 """
 
-import functools
-from collections.abc import Callable
+import math
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ..plan import original_class
-from . import attention
+from . import attention, last_layer
 from .arguments import by_name
 from .backbones import stack_of
 from .layout import Layout
@@ -23,31 +23,47 @@ from .probe import Mismatch, agree
 from .twin import TwinBuilder
 
 OWN_LAYERS = "the model has attention or layers of its own"
+#: The keyword argument that takes a ``last_layer.Selection`` to the stack.
+SELECTION = "tsugi_selection"
+
+
+class Reach(NamedTuple):
+    """What a model's outputs depend on."""
+
+    #: False if an output belongs to padding.
+    hides_padding: bool
+    #: Whether all outputs depend on only the first token of each row of the last layer.
+    reads_first_tokens: bool
 
 
 def layout_of(real: np.ndarray, device: torch.device) -> Layout:
     """Each row is one sequence, and begins with a real token."""
-    starts = np.zeros_like(real)
-    starts[:, 0] = True
-    return Layout(real, starts, np.arange(real.size), device, is_causal=False)
+    return Layout(real, first_tokens_of(real.shape), np.arange(real.size), device, is_causal=False)
 
 
-def run_stack(forward: Callable[..., ModelOutput], inputs: Inputs) -> ModelOutput:
+def first_tokens_of(shape: tuple[int, ...]) -> np.ndarray:
+    is_first = np.zeros(shape, bool)
+    is_first[:, 0] = True
+    return is_first
+
+
+def run_stack(stack: nn.Module, inputs: Inputs) -> ModelOutput:
     layout: Layout = inputs[attention.LAYOUT]
-    hidden = layout.pack(inputs["hidden_states"])
-    output = forward(**inputs | {"hidden_states": hidden, "attention_mask": attention.packed_mask(layout.device)})
+    narrow = last_layer.narrowed(stack, inputs.pop(SELECTION, None))
+    packed = {
+        "hidden_states": layout.pack(inputs["hidden_states"]),
+        "attention_mask": attention.packed_mask(layout.device),
+    }
+    output = original_class(stack).forward(narrow, **inputs | packed)
     output["last_hidden_state"] = layout.unpack(output.last_hidden_state)
     return output
 
 
-def verify(model: PreTrainedModel) -> bool:
+def verify(model: PreTrainedModel) -> Reach:
     """Compare a packed and a padded pass of an encoder's twin, or raise :class:`Mismatch`.
 
     Args:
         model: The encoder, or a model with a head on it.
-
-    Returns:
-        Whether all outputs are equal, including any that belong to padding.
     """
     twin: PreTrainedModel = TwinBuilder().twin_of(model)
     stack = stack_of(twin.base_model)
@@ -62,17 +78,26 @@ def verify(model: PreTrainedModel) -> bool:
         padded = twin.forward(**inputs)
         packed = _run_packed(twin, stack, inputs, layout)
 
-    def agrees(name: str, only_real: bool) -> bool:
-        got, want = packed[name], padded[name]
+    def agrees(output: ModelOutput, name: str, only_real: bool) -> bool:
+        got, want = output[name], padded[name]
         if not isinstance(got, Tensor):
             return False
         is_per_token = only_real and got.shape[:2] == mask.shape and got.ndim > 2
         return agree(got[mask.bool()], want[mask.bool()], TOLERANCE) if is_per_token else agree(got, want, TOLERANCE)
 
     names = float_outputs(padded)
-    if not all(agrees(name, only_real=True) for name in names):
+    if not all(agrees(packed, name, only_real=True) for name in names):
         raise Mismatch("the probe gave a different result: the model has its own masks or layers, or reads the padding")
-    return all(agrees(name, only_real=False) for name in names)
+    if not all(agrees(packed, name, only_real=False) for name in names):
+        return Reach(hides_padding=False, reads_first_tokens=False)
+
+    first_tokens = last_layer.select(layout, first_tokens_of(mask.shape), math.nan)
+    try:
+        with torch.no_grad(), WithoutDropout():
+            narrow = _run_packed(twin, stack, inputs | {SELECTION: first_tokens}, layout)
+    except Mismatch:  # the block takes other arguments, or has other results
+        return Reach(hides_padding=True, reads_first_tokens=False)
+    return Reach(hides_padding=True, reads_first_tokens=all(agrees(narrow, name, only_real=False) for name in names))
 
 
 def _run_packed(twin: nn.Module, stack: nn.Module, inputs: Inputs, layout: Layout) -> ModelOutput:
@@ -82,7 +107,7 @@ def _run_packed(twin: nn.Module, stack: nn.Module, inputs: Inputs, layout: Layou
         named = by_name(plain, args, kwargs) or {}
         calls.append(named)
         with FarIntoTheRow(len(layout.kept)):
-            return run_stack(functools.partial(plain, stack), named)
+            return run_stack(stack, named)
 
     vars(stack)["forward"] = forward
     try:

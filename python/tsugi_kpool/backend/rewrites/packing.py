@@ -4,6 +4,7 @@ The decoder gets one row of tokens with their positions. Only ``attention.py`` t
 needs a model whose tokens interact through nothing else. Callers get padded outputs.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +16,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from transformers.utils import ModelOutput
 
-from . import attention
+from . import attention, last_layer
 from .layout import Layout
 from .probe import Mismatch, agree, noise
 from .twin import TwinBuilder
@@ -113,6 +114,7 @@ class Packing:
     #: False with dropout, because each row must draw its own mask.
     shares_prefixes: bool
     computes_left_padding: bool
+    narrows_last_layer: bool
 
 
 def verify(decoder: nn.Module, form: CallForm) -> Packing:
@@ -136,13 +138,21 @@ def verify(decoder: nn.Module, form: CallForm) -> Packing:
                 "the probe failed on a packed batch: the model has attention or layers of its own"
             ) from error
 
-    def agrees_at(positions: np.ndarray) -> bool:
+    def agrees_at(output: ModelOutput, positions: np.ndarray) -> bool:
         chosen = torch.from_numpy(positions)
-        return agree(packed.last_hidden_state[chosen], padded.last_hidden_state[chosen], TOLERANCE)
+        return agree(output.last_hidden_state[chosen], padded.last_hidden_state[chosen], TOLERANCE)
 
-    if not agrees_at(batch.real):
+    if not agrees_at(packed, batch.real):
         raise Mismatch("the probe gave a different result: the model has its own positions, masks or layers")
-    return Packing(not dropout.was_used, agrees_at(isolated))
+
+    read = batch.real & (np.arange(batch.real.shape[1]) % 2 == 1)
+    narrow = last_layer.narrowed(twin, last_layer.select(layout, read, math.nan))
+    try:
+        with torch.no_grad(), WithoutDropout():
+            narrows = agrees_at(run_packed(narrow.forward, inputs, layout), read)
+    except Exception:  # the block takes other arguments, or has other results
+        narrows = False
+    return Packing(not dropout.was_used, agrees_at(packed, isolated), narrows)
 
 
 def probe_batch(model: nn.Module, form: CallForm) -> Inputs:
