@@ -1,8 +1,8 @@
 //! The microkernel, which multiplies packed operands in register tiles.
 
 use super::Block;
-use crate::cpu::arch;
 use crate::cpu::num::Real;
+use crate::cpu::{arch, prefetch};
 use pulp::{Simd, WithSimd};
 
 /// Rows of a register tile.
@@ -15,6 +15,8 @@ const VECTORS: usize = 2;
 const UNROLL: usize = 4;
 /// Widest register tile in elements: two AVX-512 vectors of float32.
 const MAX_NR: usize = 32;
+/// Bytes by which a tile prefetches to its right. Tiles run down the columns, which the hardware prefetcher does not follow.
+const AHEAD: usize = 128;
 
 /// One L block times consecutive R panels, into C.
 pub(in crate::cpu) struct Tiles<T> {
@@ -91,18 +93,18 @@ impl<T: Real> Tiles<T> {
             let left = self.left.data.wrapping_offset(row as isize * self.left.rs);
             // Unrolling shares the address arithmetic, and constant strides remove most of it.
             macro_rules! add_all {
-                ($rs:expr, $cs:expr) => {{
+                ($rs:expr, $cs:expr, $prefetches:literal) => {{
                     let strides = [$rs, $cs, self.row_stride];
                     for group in 0..self.k / UNROLL {
                         for k in 0..UNROLL {
-                            add_outer_product(
-                                simd,
-                                &mut acc,
-                                left,
-                                right,
-                                strides,
-                                group * UNROLL + k,
-                            );
+                            let k = group * UNROLL + k;
+                            if $prefetches {
+                                prefetch_ahead(
+                                    right.wrapping_offset(k as isize * self.row_stride),
+                                    nr,
+                                );
+                            }
+                            add_outer_product(simd, &mut acc, left, right, strides, k);
                         }
                     }
                     for k in self.k - self.k % UNROLL..self.k {
@@ -110,10 +112,13 @@ impl<T: Real> Tiles<T> {
                     }
                 }};
             }
+            // The last tile of a panel prefetches an R that is read in place, as for dA and dB.
+            let is_last = row + ROWS == self.rows;
             match (self.left.rs, self.left.cs) {
-                (rs, 1) => add_all!(rs, 1),
-                (1, cs) => add_all!(1, cs),
-                (rs, cs) => add_all!(rs, cs),
+                (rs, 1) => add_all!(rs, 1, false),
+                (1, cs) if is_last => add_all!(1, cs, true),
+                (1, cs) => add_all!(1, cs, false),
+                (rs, cs) => add_all!(rs, cs, false),
             }
             let c = self
                 .c
@@ -123,6 +128,7 @@ impl<T: Real> Tiles<T> {
             if width == nr && self.accumulate {
                 for (i, sums) in acc.iter().enumerate() {
                     let line = c.wrapping_offset(i as isize * self.ldc);
+                    prefetch_ahead(line, nr);
                     for (v, sum) in sums.iter().enumerate() {
                         let cell = line.add(v * lanes).cast::<T::Vector<S>>();
                         cell.write_unaligned(T::sum(simd, cell.read_unaligned(), *sum));
@@ -157,6 +163,14 @@ impl<T: Real> Tiles<T> {
                 }
             }
         }
+    }
+}
+
+/// Prefetches `count` elements, from [`AHEAD`] bytes after `first`.
+#[inline(always)]
+fn prefetch_ahead<T>(first: *const T, count: usize) {
+    for line in 0..(count * size_of::<T>()).div_ceil(64) {
+        prefetch(first.cast::<u8>().wrapping_add(AHEAD + 64 * line));
     }
 }
 
