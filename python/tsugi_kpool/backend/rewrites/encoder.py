@@ -124,6 +124,6 @@ def as_caller(model: PreTrainedModel, inputs: Inputs) -> Caller:
 
     # The head has an output for each token.
     if labels is None:
-        return Caller(model.base_model, torch.zeros_like(mask, dtype=torch.bool))
-    is_per_token = type(labels) is Tensor and labels.shape == mask.shape
+        return Caller(model.base_model, tokens.new_zeros(tokens.shape[:2], dtype=torch.bool))
+    is_per_token = type(labels) is Tensor and labels.shape == tokens.shape[:2]
     return Caller(model.base_model, labels != IGNORED if is_per_token else None)
