@@ -196,7 +196,7 @@ def _selection(
         return None
     verdict = decisions.packing(decoder, _form_of(decoder, decisions, inputs))
     is_equal = not isinstance(verdict, str) and verdict.narrows_last_layer
-    return last_layer.select(layout, caller.read.numpy()) if is_equal else None
+    return last_layer.select(layout, caller.read.cpu().numpy()) if is_equal else None
 
 
 def _padding_read(batch: Batch, calls: DecoderCalls, caller: Caller | None) -> np.ndarray | str:
