@@ -7,6 +7,7 @@ from decoders import adapted, chats, compare_step, error, step
 from test_encoder_rewrites import CLASSES, IDS, MASK, PACKED, batch, encoder
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites import last_layer
+from tsugi_kpool.finetuning.tasks.head import logits_and_means
 
 
 @pytest.fixture
@@ -87,6 +88,24 @@ def test_a_token_classifier_computes_all_tokens(tokens_seen):
     labels = torch.full_like(IDS, -100).index_fill(1, torch.tensor([0]), 1)
     got, want, _ = compare_step(encoder(head="ForTokenClassification"), batch(labels=labels), packing=True)
     assert error(got.logits[MASK.bool()], want.logits[MASK.bool()]) < 1e-5 and not tokens_seen
+
+
+@pytest.mark.parametrize("family", PACKED)
+def test_the_mean_that_train_reads_through_a_hook_has_all_tokens(family):
+    model = encoder(family)
+    _, want = logits_and_means(model, model.get_base_model().base_model, batch())
+    report = use_backend(model)
+    _, got = logits_and_means(model, model.get_base_model().base_model, batch())
+    assert error(got, want) < 1e-5 and report.packed_share < 1
+
+
+@pytest.mark.parametrize("where", ["model", "model.norm", "model.layers.1.mlp"])
+@pytest.mark.filterwarnings("ignore:use_backend")
+def test_a_users_hook_sees_all_tokens(where):
+    model, seen = adapted(), []
+    model.get_base_model().get_submodule(where).register_forward_hook(lambda *arguments: seen.append(arguments[2][0]))
+    compare_step(model, last_two_trained(), packing=True, logits=False)
+    assert error(seen[1], seen[0]) < 1e-5
 
 
 def test_chunked_feed_forward_blocks_match_peft():

@@ -19,6 +19,7 @@ from .callers import Caller, caller_of
 from .decisions import BackboneDecisions, decide_backbone, latest_decisions
 from .layout import Layout, upload
 from .packing import NOT_PADDING, Batch, CallForm, Inputs, run_packed, tokens_of
+from .provenance import hooks_of
 from .recompute import dropping_results
 
 _INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids")
@@ -192,7 +193,7 @@ def _selection(
     decoder: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs, caller: Caller | None, layout: Layout
 ) -> last_layer.Selection | None:
     """Return the tokens that the last layer must compute, or None for all. On a GPU, it would cost host time."""
-    if not (decisions.on_cpu and caller and caller.hides_the_rest) or caller.read is None:
+    if not (decisions.on_cpu and caller and caller.hides_the_rest) or caller.read is None or hooks_of(decoder):
         return None
     verdict = decisions.packing(decoder, _form_of(decoder, decisions, inputs))
     is_equal = not isinstance(verdict, str) and verdict.narrows_last_layer

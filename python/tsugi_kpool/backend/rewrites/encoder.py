@@ -18,6 +18,7 @@ from .decisions import BackboneDecisions, decide_backbone, reach_of
 from .decoder import count_fallback, refuse_arguments, watch_padding
 from .layout import Layout
 from .packing import Inputs, tokens_of
+from .provenance import hooks_of
 
 _INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "token_type_ids")
 _NO_PADDING = "the batch has no padding"
@@ -116,7 +117,8 @@ def as_caller(model: PreTrainedModel, inputs: Inputs) -> Caller:
     is_classifier = original_class(model).__name__.endswith("ForSequenceClassification")
     if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), str):
         return Caller(model.base_model)
-    if reach.reads_first_tokens and is_classifier:
+    # A hook of `train` averages the real tokens.
+    if reach.reads_first_tokens and is_classifier and not hooks_of(model.base_model):
         read = torch.from_numpy(encoder_packing.first_tokens_of(tokens.shape[:2]))
         return Caller(model.base_model, read, hides_the_rest=True)
     if reach.hides_padding or not is_padded:
