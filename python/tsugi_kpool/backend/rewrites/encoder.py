@@ -43,7 +43,8 @@ def run_encoder(encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -
         return forward(**inputs)
 
     calls.count(len(layout.kept), positions)
-    selection = None if (read := _only_read(caller)) is None else last_layer.select(layout, read)
+    read = _only_read(caller)
+    selection = None if read is None else last_layer.select(layout, read)
     output = forward(**inputs, **{attention.LAYOUT: layout, encoder_packing.SELECTION: selection})
     if not (caller and caller.hides_the_rest):
         watch_padding(output[0], layout, calls)

@@ -97,7 +97,9 @@ def verify(model: PreTrainedModel) -> Reach:
             narrow = _run_packed(twin, stack, inputs | {SELECTION: first_tokens}, layout)
     except Mismatch:  # the block takes other arguments, or has other results
         return Reach(hides_padding=True, reads_first_tokens=False)
-    return Reach(hides_padding=True, reads_first_tokens=all(agrees(narrow, name, only_real=False) for name in names))
+
+    reads_first_tokens = all(agrees(narrow, name, only_real=False) for name in names)
+    return Reach(hides_padding=True, reads_first_tokens=reads_first_tokens)
 
 
 def _run_packed(twin: nn.Module, stack: nn.Module, inputs: Inputs, layout: Layout) -> ModelOutput:

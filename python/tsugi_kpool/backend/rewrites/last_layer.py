@@ -44,8 +44,11 @@ def select(layout: Layout, read: np.ndarray, fill: float = 0.0) -> Selection | N
 
 def narrowed(stack: M, selection: Selection | None) -> M:
     """Return a module that computes what ``stack`` does for the selected tokens. It may be ``stack`` itself."""
+    if selection is None:
+        return stack
+
     lists = {name: child for name, child in stack._modules.items() if type(child) is nn.ModuleList and len(child)}
-    if selection is None or len(lists) != 1:
+    if len(lists) != 1:
         return stack
 
     [(list_name, layers)] = lists.items()
