@@ -32,7 +32,7 @@ pub fn narrow_slice<E: Stored, T: Real>(src: &[T], dst: &mut [E], accumulate: bo
 
 /// The slice itself, if its elements are of type `B`.
 #[inline(always)]
-fn typed<A: Element, B: Element>(values: &[A]) -> Option<&[B]> {
+pub fn typed<A: Element, B: Element>(values: &[A]) -> Option<&[B]> {
     // SAFETY: equal dtypes are one and the same Rust type.
     (A::DTYPE == B::DTYPE).then(|| unsafe { &*(std::ptr::from_ref(values) as *const [B]) })
 }

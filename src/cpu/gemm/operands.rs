@@ -2,7 +2,7 @@
 
 use super::lines::{load_line, load_rows, load_transposed, mask_line, prefetch};
 use super::{NC_FEW, NC_WIDE, ROW_STRIDE};
-use crate::cpu::convert::widen_slice;
+use crate::cpu::convert::{typed, widen_slice};
 use crate::cpu::num::{Real, Stored};
 use crate::cpu::vectorized;
 use crate::philox::Dropout;
@@ -357,11 +357,8 @@ impl Part {
 /// `source` in the compute type: itself, or converted into `buffer`.
 #[inline(always)]
 fn widened<'a, E: Stored, T: Real>(source: &'a [Loose<E>], buffer: &'a mut [T]) -> &'a [T] {
-    if E::DTYPE == T::DTYPE
-        && let Some(source) = Loose::aligned(source)
-    {
-        // SAFETY: equal dtypes are one and the same Rust type.
-        return unsafe { std::slice::from_raw_parts(source.as_ptr().cast::<T>(), source.len()) };
+    if let Some(source) = Loose::aligned(source).and_then(typed::<E, T>) {
+        return source;
     }
     let out = &mut buffer[..source.len()];
     widen_slice(source, out);
