@@ -37,7 +37,7 @@ class SyncConfig:
     """Settings for training one ordinary PEFT adapter with local SGD.
 
     Args:
-        trigger: What is sent. ``"variance"``: the values with the largest unsent drift. ``"round_robin"``: the next
+        trigger: What is sent. ``"variance"``: the values with the largest unsent delta. ``"round_robin"``: the next
             fragments. ``"auto"``: variance once the budget is too small for round-robin in 4 bits.
         compression: Send at most 1/compression of the bytes of float32 DDP, not counting flushes.
         num_fragments: The number of fragments that the adapter is split into; small adapters get fewer.
