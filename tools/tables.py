@@ -70,12 +70,7 @@ def tasks_table() -> str:
 
 
 def decoders_table() -> str:
-    files = {
-        "Zen 4": "step",
-        "Zen 4, AVX2": "step-avx2",
-        "Skylake": "step-skylake",
-        "Skylake, AVX2": "step-skylake-avx2",
-    }
+    files = {"Zen 3": "step-zen3", "Zen 4": "step", "Skylake": "step-skylake"}
     rows = []
     for workload, label in DECODERS.items():
         speedups = (figure(name, "speedup", workload=workload, contender="tsugi bfloat16") for name in files.values())
@@ -84,12 +79,10 @@ def decoders_table() -> str:
 
 
 def encoders_table() -> str:
-    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16"}
+    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16", "float16": "float16"}
     rows = []
     for model, label in ENCODERS.items():
-        speedups = (
-            figure("encoders-skylake-avx2", "speedup", model=model, contender=each) for each in contenders.values()
-        )
+        speedups = (figure("encoders-zen3", "speedup", model=model, contender=each) for each in contenders.values())
         rows.append([label, *map(times, speedups)])
     return table(["Model and batch", *contenders], rows)
 
@@ -98,7 +91,7 @@ def generation_table() -> str:
     rows = []
     for contender in ("use_backend", "chat"):
         ratios = (
-            figure("generate", f"over_{peer}", rows=count, contender=contender)
+            figure("generate-zen3", f"over_{peer}", rows=count, contender=contender)
             for count in (1, 8)
             for peer in ("PEFT", "llama.cpp")
         )
