@@ -57,16 +57,28 @@ def times(ratio: float) -> str:
     return f"{ratio:.1f}×"
 
 
+def against_peft_table() -> str:
+    results = {(task, options): result for task, options, _, result in read_lines("train/tasks-zen3.jsonl")}
+    rows = []
+    for task, label in TASKS.items():
+        if (task, "--peft") not in results:
+            continue
+        ours, peft = results[task, ""], results[task, "--peft"]
+        accuracy = f"{ours['model']:.0%} ({peft['model']:.0%})"
+        minutes = f"{ours['seconds'] / 60:.1f} ({peft['seconds'] / 60:.1f})"
+        memory = f"{ours['peak_gb']:.1f} ({peft['peak_gb']:.1f})"
+        rows.append([label, accuracy, minutes, memory])
+    return table(["Task", "Accuracy (PEFT)", "Minutes (PEFT)", "Peak GB (PEFT)"], rows)
+
+
 def tasks_table() -> str:
-    """Scores are means of the seeds. The time is the shortest, because some runs shared the machine."""
-    runs = read_lines("train/tasks.jsonl")
+    runs = read_lines("train/tasks-skylake.jsonl")
     rows = []
     for task, label in TASKS.items():
         results = [result for name, options, _, result in runs if (name, options) == (task, "")]
-        scores = [f"{mean(result[key] for result in results):.0%}" for key in ("model", "untrained", "baseline")]
-        fastest = min(results, key=lambda result: result["seconds"])
-        rows.append([label, *scores, f"{fastest['seconds'] / 60:.0f}", str(fastest["threads"])])
-    return table(["Task", "Trained", "Untrained", "Baseline", "Minutes", "Threads"], rows)
+        scores = (mean(result[key] for result in results) for key in ("model", "untrained", "baseline"))
+        rows.append([label, *(f"{score:.0%}" for score in scores)])
+    return table(["Task", "Trained", "Untrained", "Baseline"], rows)
 
 
 def decoders_table() -> str:
@@ -143,8 +155,8 @@ def link_table() -> str:
 
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
-    yield ROOT / "README.md", tasks_table()
-    for make in decoders_table, encoders_table, generation_table, threads_table, trigger_table, link_table:
+    yield ROOT / "README.md", against_peft_table()
+    for make in decoders_table, encoders_table, generation_table, threads_table, tasks_table, trigger_table, link_table:
         yield ROOT / "docs" / "benchmark.md", make()
 
 
