@@ -2,6 +2,7 @@
 
 import json
 import random
+import unicodedata
 from pathlib import Path
 
 import pytest
@@ -12,12 +13,20 @@ from support import families, sampling
 from support.engines import llama_server, needs_llama_cpp
 from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
 from support.family_tokenizers import REAL, TEXTS
+from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.data.templates import ChatTemplate
+from tsugi_kpool.finetuning.gguf.vocabulary import Vocabulary
+from tsugi_kpool.finetuning.score import Pair
+from tsugi_kpool.finetuning.unseen import TrainedRows
 
 pytestmark = [pytest.mark.long("runs llama.cpp"), needs_llama_cpp]
 
 #: llama.cpp rounds activations, keys and values to 16 bits.
 ROUNDING = 0.03
+HINDI = "दफ़्तर कितने बजे खुलता है?"
+THAI = "สำนักงานอยู่ที่ไหน"
+CASED = "Где мойДом и твойСад?"
+DECOMPOSED = unicodedata.normalize("NFD", "Où est le café ?")
 
 
 def serve(*options):
@@ -62,6 +71,7 @@ def test_family_has_the_tokens_and_probabilities_of_transformers(name, capsys):
     assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
     with serve() as server:
         assert_same_tokens(server, TEXTS)
+        assert differing_questions(server, TEXTS) == []
         assert largest_error(server, [5, 96]) < ROUNDING
 
 
@@ -169,11 +179,53 @@ def mixed_texts(count):
     return TEXTS + ["".join(draw.choices(parts, k=12)).strip() for _ in range(count)]
 
 
-def split_at_combining_marks(file):
-    """Give a Tekken tokenizer llama.cpp's pattern, which does not count combining marks as letters."""
-    stored = file.read_text(encoding="utf-8")
-    assert r"\\p{M}" in stored
-    file.write_text(stored.replace(r"\\p{M}", ""), encoding="utf-8")
+def differing_questions(server, questions):
+    """Return those whose prompts have other tokens on the server. The export must predict exactly these."""
+    tokenizer = AutoTokenizer.from_pretrained("merged")
+    vocabulary = Vocabulary(tokenizer, len(tokenizer))
+    different = []
+    for question in questions:
+        expected = tokenizer.apply_chat_template(conversation(question), add_generation_prompt=True)["input_ids"]
+        is_same = prompt_tokens(server, conversation(question)) == expected
+        assert vocabulary.has_same_tokens(question) == is_same, question
+        if not is_same:
+            different.append(question)
+    return different
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("nemo", [HINDI, THAI, CASED]), ("phi4-mini", [HINDI, THAI, CASED]), ("llama3", [])],
+)
+def test_train_warns_of_prompts_that_llama_cpp_tokenizes_differently(name, expected):
+    questions = ["Where is it?", HINDI, THAI, CASED]
+    save_adapter(name, families.tokenizer_of(name, texts=tuple(questions)))
+    rows = [{"question": question, "answer": f"In room {n}."} for n, question in enumerate(questions)]
+
+    result = finetune(FinetuneConfig("base", rows, out="trained", goal="memorize", max_steps=1, merge=True))
+    warned = [warning.split(" sampled")[0] for warning in result.warnings if "llama.cpp" in warning]
+    assert warned == (["llama.cpp tokenizes 3 of 4"] if expected else [])
+
+    result.merged.rename("merged")
+    with serve() as server:
+        assert differing_questions(server, questions) == expected
+
+
+def test_export_warns_of_prompts_that_only_transformers_normalizes(capsys):
+    save_adapter("qwen2.5")
+    questions = ["Where is it?", DECOMPOSED]
+    TrainedRows("text", frozenset(), [Pair(question, "", "Here.") for question in questions]).save(Path("adapter"))
+
+    assert export() == 0 and "llama.cpp tokenizes 1 of 2" in capsys.readouterr().err
+    with serve() as server:
+        assert differing_questions(server, questions) == [DECOMPOSED]
+
+
+def test_export_continues_if_the_trained_rows_are_unreadable(capsys):
+    save_adapter("smollm2")
+    Path("adapter/train_rows.json").write_text('{"kind": "te')
+    assert export() == 0 and "train_rows.json is unreadable" in capsys.readouterr().err
+    assert Path("merged/model.gguf").exists()
 
 
 @pytest.mark.parametrize(
@@ -199,7 +251,9 @@ def test_real_vocabulary_gives_the_tokens_of_transformers(name, real, capsys):
     save_adapter(name, tokenizer)
     assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
     with serve() as server:
-        if name == "nemo":
-            assert_same_tokens(server, TEXTS)
-            split_at_combining_marks(Path("merged/tokenizer.json"))
-        assert_same_tokens(server, mixed_texts(200))
+        assert_same_tokens(server, TEXTS)
+
+        texts = mixed_texts(200)
+        different = differing_questions(server, [*texts, HINDI, THAI, CASED])
+        assert bool(different) == (name == "nemo")
+        assert_same_tokens(server, [text for text in texts if text not in different])

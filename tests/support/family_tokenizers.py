@@ -44,11 +44,11 @@ def _train(texts, size, pre_tokenizer, alphabet=()):
 
 
 @functools.cache
-def _byte_vocabulary(real):
+def _byte_vocabulary(real, texts):
     """The small one has merges across the ends of words, so that a wrong pre-tokenizer gives other tokens."""
     if real is None:
         whole = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-        return _train(TEXTS, 480, whole, pre_tokenizers.ByteLevel.alphabet())
+        return _train(texts or TEXTS, 480, whole, pre_tokenizers.ByteLevel.alphabet())
 
     if real.endswith(".json"):
         pieces = [entry["token_bytes"] for entry in json.loads((REAL / real).read_bytes())["vocab"][:130_072]]
@@ -60,9 +60,9 @@ def _byte_vocabulary(real):
     return vocab, generate_merges(vocab)
 
 
-def byte_level(pattern, real=None, ignore_merges=False, is_inverted=False):
-    """``pattern`` is a name of PATTERNS, or "gpt2" or "smollm"."""
-    tokenizer = Tokenizer(models.BPE(*_byte_vocabulary(real), ignore_merges=ignore_merges))
+def byte_level(pattern, real=None, ignore_merges=False, is_inverted=False, texts=()):
+    """``pattern`` is a name of PATTERNS, or "gpt2" or "smollm". A small vocabulary learns ``texts``, or TEXTS."""
+    tokenizer = Tokenizer(models.BPE(*_byte_vocabulary(real, texts), ignore_merges=ignore_merges))
     steps = [pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=pattern not in PATTERNS)]
     if pattern in PATTERNS:
         behavior = "removed" if is_inverted else "isolated"

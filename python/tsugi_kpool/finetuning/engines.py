@@ -10,13 +10,18 @@ from .checkpoint import Checkpoint
 from .console import Console
 from .gguf import GGUF_FILE, UnsupportedError, convert
 from .modelfile import write_modelfile
+from .score import sample_rows
 from .source import ModelSource
+from .unseen import TRAINED_ROWS, TrainedRows
 
 if TYPE_CHECKING:
+    from .gguf.vocabulary import Vocabulary
     from .gguf.writer import GgufModel
 
 #: The shortest context that Ollama chooses by itself.
 _OLLAMA_CONTEXT = 4096
+#: The most trained prompts whose tokens are compared.
+_COMPARED_PROMPTS = 200
 
 
 class EngineFiles:
@@ -42,6 +47,8 @@ class EngineFiles:
             except UnsupportedError as error:
                 self._refuse(error)
                 self._model = None
+            else:
+                self._compare_tokens(self._model.vocabulary)
 
         weights = f"./{GGUF_FILE}" if self._model else "."
         prefix = self._model.vocabulary.prompt_prefix if self._model else ""
@@ -68,6 +75,30 @@ class EngineFiles:
             return None
         self._console.warn(*model.warnings)
         return model
+
+    def _compare_tokens(self, vocabulary: "Vocabulary") -> None:
+        """Warn if llama.cpp tokenizes the trained prompts differently, which depends on their language."""
+        prompts = self._trained_prompts()
+        different = [prompt for prompt in prompts if not vocabulary.has_same_tokens(prompt)]
+        if different:
+            example = min(different, key=len)[:60]
+            self._console.warn(
+                f"llama.cpp tokenizes {len(different)} of {len(prompts)} sampled training prompts differently from "
+                f"transformers, such as {example!r}, which may change answers. "
+                "Check the server with `tsugi-kpool evaluate --against`"
+            )
+
+    def _trained_prompts(self) -> list[str]:
+        """Return a sample of the adapter's prompts. Only ``train`` records them."""
+        try:
+            rows = TrainedRows.beside(str(self._source.adapter))
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            self._console.warn(f"{TRAINED_ROWS} is unreadable, so the tokens of its prompts are not checked: {error}")
+            return []
+
+        pairs = rows.pairs if rows else []
+        chosen = sample_rows(range(len(pairs)), _COMPARED_PROMPTS)
+        return [pairs[index].prompt for index in sorted(chosen)]
 
     def _refuse(self, error: UnsupportedError) -> None:
         self._console.warn(

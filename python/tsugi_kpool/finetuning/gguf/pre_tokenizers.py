@@ -3,6 +3,9 @@
 import json
 from collections.abc import Iterator, Mapping
 
+from tokenizers import Regex
+from tokenizers.pre_tokenizers import ByteLevel, PreTokenizer, Sequence, Split
+
 from .families import UnsupportedError
 
 #: The name for SentencePiece's BPE, which runs on the whole text, with "▁" for each space.
@@ -62,6 +65,20 @@ def pre_tokenizer_name(normalizer: Step | None, pre_tokenizer: Step | None, mode
     if tuple(actions) not in _NAMES:
         raise UnsupportedError(f"llama.cpp has no pre-tokenizer with the steps {', '.join(actions) or 'none'}")
     return _NAMES[tuple(actions)]
+
+
+def as_in_llama_cpp(name: str, original: PreTokenizer) -> PreTokenizer:
+    """Return the pre-tokenizer that llama.cpp runs for this name.
+
+    llama.cpp approximates the patterns that depend on letter case: a letter outside ASCII has both cases, and a
+    combining mark is no letter.
+    """
+    pattern = {"tekken": TEKKEN, "gpt-4o": O200K}.get(name)
+    if pattern is None:
+        return original
+
+    pattern = pattern.replace(_UPPER, r"[^\P{L}a-z]").replace(_LOWER, r"[^\P{L}A-Z]")
+    return Sequence([Split(Regex(pattern), "isolated"), ByteLevel(add_prefix_space=False, use_regex=False)])
 
 
 def _flatten(step: Step | None) -> Iterator[Step]:

@@ -13,7 +13,7 @@ from transformers import PreTrainedTokenizerBase
 from ...data.tokens import any_of
 from ..prompts import SAMPLES, adds_bos, render
 from .families import UnsupportedError
-from .pre_tokenizers import SENTENCEPIECE, pre_tokenizer_name
+from .pre_tokenizers import SENTENCEPIECE, as_in_llama_cpp, pre_tokenizer_name
 
 #: llama.cpp strips the whitespace after special tokens only in a model with this name, which must have these tokens.
 #: It keeps the whitespace after all but the last of them.
@@ -31,6 +31,7 @@ class Vocabulary:
         stored = json.loads(tokenizer.backend_tokenizer.to_str())
         self.pre_tokenizer = pre_tokenizer_name(stored["normalizer"], stored["pre_tokenizer"], stored["model"])
         self.is_sentencepiece = self.pre_tokenizer == SENTENCEPIECE
+        self._splitter = as_in_llama_cpp(self.pre_tokenizer, tokenizer.backend_tokenizer.pre_tokenizer)
         self.merges: list[tuple[str, str]] = [(left, right) for left, right in stored["model"]["merges"]]
 
         self._added = {token["content"]: token for token in stored["added_tokens"] if token["id"] < size}
@@ -60,6 +61,11 @@ class Vocabulary:
         for rank, (left, right) in enumerate(self.merges):
             ranks.setdefault(left + right, rank)
         return [-float(ranks.get(token, len(self.merges))) for token in self.tokens]
+
+    def has_same_tokens(self, question: str) -> bool:
+        """Return whether llama.cpp tokenizes the prompt for this question as transformers does."""
+        prompt = render(self._tokenizer, [question])
+        return not prompt or self._encode(self.prompt_prefix + prompt, self.adds_spaces) == self._expected(prompt)
 
     def _type_of(self, token: str) -> TokenType:
         if self.is_sentencepiece and token == self._tokenizer.unk_token:
@@ -126,7 +132,7 @@ class Vocabulary:
                 if self.is_sentencepiece:
                     words = [(" " * adds_spaces + part).replace(" ", "▁")]
                 else:
-                    words = [word for word, _ in backend.pre_tokenizer.pre_tokenize_str(part)]
+                    words = [word for word, _ in self._splitter.pre_tokenize_str(part)]
                 ids += [token.id for word in words for token in backend.model.tokenize(word)]
         return ids
 
