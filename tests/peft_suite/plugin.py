@@ -7,6 +7,7 @@ import functools
 import importlib.machinery
 import importlib.util
 import os
+import subprocess
 import sys
 import types
 from collections import Counter
@@ -20,6 +21,7 @@ from tsugi_kpool import ops
 from tsugi_kpool.backend import inspection
 from tsugi_kpool.backend.calls import CALLS
 from tsugi_kpool.backend.plan import IDLE, Plan
+from tsugi_kpool.cli.machine import processor
 
 # Minimum counts, so that fallbacks cannot hide failures. Slightly below PEFT 0.21's, since its tests change between
 # versions.
@@ -186,6 +188,9 @@ def pytest_terminal_summary(terminalreporter, exitstatus, config):
     coverage = _coverage()
     terminalreporter.write_line(f"\n{coverage}\nwith dropout: {_dropout_calls:,}")
     if "TSUGI_COVERAGE" in os.environ:
-        Path(os.environ["TSUGI_COVERAGE"]).write_text(coverage)
+        describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+        commit = subprocess.run(describe, cwd=Path(__file__).parent, capture_output=True, text=True).stdout.strip()
+        source = f"Written by `tests/peft_suite/run.py --coverage` at commit {commit or 'unknown'} on {processor()}."
+        Path(os.environ["TSUGI_COVERAGE"]).write_text(f"{coverage}\n{source}\n")
     for line in _shortfalls(config):
         terminalreporter.write_line(f"too few {line}", red=True)
