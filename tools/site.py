@@ -36,7 +36,7 @@ def on_page_markdown(markdown: str, page, config, files) -> str:
     if page.file.src_uri == "index.md":
         return re.sub(_DOCS_URL, "", README.read_text())
     if page.file.src_uri == "api.md":
-        markdown = with_docstrings(re.sub(r" Signatures and .*?/api/\)\.", "", markdown, flags=re.DOTALL))
+        markdown = with_docstrings(re.sub(r" Signatures are .*?/api/\)\.", "", markdown, flags=re.DOTALL))
 
     def outside(match: re.Match) -> str:
         path = posixpath.normpath(posixpath.join("docs", posixpath.dirname(page.file.src_uri), match.group(1)))
