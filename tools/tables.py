@@ -91,7 +91,7 @@ def decoders_table() -> str:
 
 
 def encoders_table() -> str:
-    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16", "float16": "float16"}
+    contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16"}
     rows = []
     for model, label in ENCODERS.items():
         speedups = (figure("encoders-zen3", "speedup", model=model, contender=each) for each in contenders.values())
@@ -130,13 +130,14 @@ def trigger_table() -> str:
         "1/400 ": "variance/400",
     }
     rows = []
-    for task, ranks in sorted({(run[0], run[1]) for run in runs}, key=lambda each: each[::-1]):
+    shown = {(task, ranks) for task, ranks, *_ in runs if task not in ("embeddings", "experts")}
+    for task, ranks in sorted(shown, key=lambda each: each[::-1]):
         ddp, *others = (
             [run[-1]["loss"] for run in runs if (*run[:2], run[4]) == (task, ranks, method)]
             for method in ("DDP", *methods.values())
         )
-        gaps = (f"{mean(losses) - mean(ddp):+.3f}" if losses else "not run" for losses in others)
-        rows.append([task.split("/")[-1], str(ranks), str(len(ddp)), *gaps])
+        gaps = (f"{mean(losses) - mean(ddp):+.3f}" for losses in others)
+        rows.append(["small GPT" if task == "gpt" else task.split("/")[-1], str(ranks), str(len(ddp)), *gaps])
     return table(["Loss above DDP", "Ranks", "Seeds", *map(str.strip, methods)], rows)
 
 

@@ -1,7 +1,6 @@
 """Python bindings of the trigger: statistics against the ops and NumPy, and threshold calibration."""
 
 import pickle
-import re
 import typing
 from pathlib import Path
 
@@ -70,17 +69,12 @@ def test_results_are_named_and_picklable():
     assert isinstance(plan, _native.Plan) and isinstance(agreed, _native.Agreed)
 
 
-def test_window_lengths_match_docs():
-    rows = [line.strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
-    (noise,) = ([float(cell) for cell in row[1:]] for row in rows if row[0].startswith("noise scale b"))
-    shown = [row for row in rows if row[0].startswith("`trigger=")]
-    assert len(shown) == 2
-    for name, *lengths in shown:
-        trigger, threshold = re.fullmatch(r'`trigger="(\w+)"`, `\w+=([\d.]+)`', name).groups()
-        settled = rule(trigger, float(threshold), capacity=32, world_size=1)
-        # (m, V, ||E g||^2, P) of a window whose noise scale is b
-        planned = [settled.plan(None, (1.0, b, 1.0, 1.0), 32, 1.0).length for b in noise]
-        assert planned == [int(length) for length in lengths], name
+@pytest.mark.parametrize(("fire_cost", "lengths"), [(2.0, [2, 3, 6, 12, 23, 32]), (8.0, [3, 6, 12, 23, 32, 32])])
+def test_windows_settle_at_the_root_of_cost_times_noise_scale(fire_cost, lengths):
+    settled = rule("noise_scale", fire_cost, capacity=32, world_size=1)
+    # (m, V, ||E g||^2, P) of a window whose noise scale is b
+    planned = [settled.plan(None, (1.0, b, 1.0, 1.0), 32, 1.0).length for b in (1, 4, 16, 64, 256, 1024)]
+    assert planned == lengths
 
 
 def test_invalid_arguments_raise():

@@ -428,7 +428,7 @@ def add_verify(parser: argparse.ArgumentParser) -> None:
     "report",
     summary="plot training runs in one HTML file",
     description="Plot loss, traffic, wait time and worker contributions; for pools also HOLD and FIRE decisions, the "
-    "trigger statistic and drift between nodes. The HTML file is self-contained.",
+    "trigger statistic and host drift. The HTML file is self-contained.",
     examples=["runs/kpool", "runs/a runs/b --out compared.html"],
 )
 def add_report(parser: argparse.ArgumentParser) -> None:
@@ -488,7 +488,8 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     "simulate",
     summary="estimate the utilization of 10 to 100,000 nodes that train a pool",
     description="Simulate a pool on nodes with stragglers, failures and slow links. Compare synchronization on every "
-    "step (blocking or overlapped), at a fixed interval, on the variance trigger, and with a quorum.",
+    "step (blocking or overlapped), at a fixed interval, on the pool's trigger, and with a quorum. "
+    "It assumes a dedicated link per node, 2 log2(n) latencies per sync, and step times with an exponential tail.",
     examples=["--run runs/kpool --mbit 100 --latency-ms 10", "--nodes 64 --lifetime-days 30 --json > fleet.json"],
     usage="%(prog)s [options]",
 )
