@@ -82,7 +82,7 @@ def tasks_table() -> str:
 
 
 def decoders_table() -> str:
-    files = {"Zen 3": "step-zen3", "Zen 4": "step", "Skylake": "step-skylake"}
+    files = {"Zen 3": "step-zen3", "Zen 4": "step", "Skylake, 2 threads": "step-skylake"}
     rows = []
     for workload, label in DECODERS.items():
         speedups = (figure(name, "speedup", workload=workload, contender="tsugi bfloat16") for name in files.values())
