@@ -179,6 +179,13 @@ def mixed_texts(count):
     return TEXTS + ["".join(draw.choices(parts, k=12)).strip() for _ in range(count)]
 
 
+def split_at_combining_marks(file):
+    """Give a Tekken tokenizer llama.cpp's pattern, which does not count combining marks as letters."""
+    stored = file.read_text(encoding="utf-8")
+    assert r"\\p{M}" in stored
+    file.write_text(stored.replace(r"\\p{M}", ""), encoding="utf-8")
+
+
 def differing_questions(server, questions):
     """Return those whose prompts have other tokens on the server. The export must predict exactly these."""
     tokenizer = AutoTokenizer.from_pretrained("merged")
@@ -257,3 +264,7 @@ def test_real_vocabulary_gives_the_tokens_of_transformers(name, real, capsys):
         different = differing_questions(server, [*texts, HINDI, THAI, CASED])
         assert bool(different) == (name == "nemo")
         assert_same_tokens(server, [text for text in texts if text not in different])
+
+        if different:
+            split_at_combining_marks(Path("merged/tokenizer.json"))
+            assert_same_tokens(server, texts)

@@ -242,7 +242,7 @@ def table_after(header: str) -> dict[str, list[str]]:
         (header + (ROOT / "docs" / "benchmark.md").read_text().split(header)[1]).split("\n\n")[0].splitlines()
     )
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
-    assert len(rows) >= 3
+    assert len(rows) >= 4
     return {name: cells for name, *cells in rows}
 
 
@@ -250,9 +250,8 @@ def test_memory_table_matches_results():
     theirs, ours, *peaks = json.loads((RESULTS / "layers" / "memory.json").read_text())["rows"]
     text = (ROOT / "docs" / "benchmark.md").read_text()
     assert f"{ours['bytes']:.1f} bytes per token, layer and hidden unit, against {theirs['bytes']:.1f}" in text
-    for case, (_, peak) in table_after("| Model and device |").items():
-        (row,) = (row for row in peaks if row["case"] == case)
-        assert peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
+    for row, (case, (_, peak)) in zip(peaks, table_after("| Model and device |").items(), strict=True):
+        assert case == row["case"] and peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
 
 
 def test_readme_headline_matches_results():
