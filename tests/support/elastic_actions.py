@@ -27,7 +27,8 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from support.elastic_schedules import FAULTS, inject
 from support.simulated import Process, World
 from tsugi_kpool import FinetuneConfig, FinetuneError, FinetuneResult, attachment, finetune
-from tsugi_kpool.finetuning import console, folder, run
+from tsugi_kpool.finetuning import console, folder, run, training
+from tsugi_kpool.finetuning.trainer import AdapterTrainer
 from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker
 
@@ -210,11 +211,11 @@ def simulated(seed: int, **options: Any) -> Iterator[Schedule]:
         for owner, name, value in [
             (worker, "Clock", lambda: world.current.process),
             (attachment, "_coordinator_address", lambda *_: world.current.process.address),
-            (run.AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
-            (run.AdapterTrainer, "mean_loss", _held_out_loss),
-            (run.AdapterTrainer, "time_rows", lambda _, count: count * schedule.current.row_s),
+            (AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
+            (AdapterTrainer, "mean_loss", _held_out_loss),
+            (AdapterTrainer, "time_rows", lambda _, count: count * schedule.current.row_s),
             (run, "Reporter", mock.Mock()),
-            (run, "rehearsal_for", lambda *_: None),
+            (training, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.
             (run, "fast_matmuls", contextlib.nullcontext),
             (console.Console, "capturing", lambda _: contextlib.nullcontext()),
