@@ -50,7 +50,8 @@ pub(crate) fn serves_backward(grad: &Mat, adapters: &Adapters, others: &[Option<
 /// Fewest work items per task, given the multiply-adds of one item.
 ///
 /// The operators between layers run on one thread, so a second thread must be woken for every call. On a busy machine that
-/// takes longer than a 1024 x 1024 layer does for one token.
+/// takes longer than a 1024 x 1024 layer does for one token. On two Skylake cores, 1/8 of this grain made small models about
+/// 10% faster while both were idle, but up to 4 times slower while another process used one.
 fn grain(each: usize) -> usize {
     (8 * GRAIN / each.max(1)).max(1)
 }
