@@ -19,6 +19,7 @@ PYTHON = {
     "tasks": "training.tasks",
     "probe": "training.probe",
     "regroup": "training.regroup",
+    "rounding": "training.rounding",
     "memory": "training.memory",
     "export": "training.export",
     "layer": "kernels.layer",
