@@ -101,11 +101,12 @@ Torch _dropout(Torch x, double p, Torch rng) {
 
 std::tuple<Torch, Torch, Torch> _decode_layer(
     Torch x, List norms, Floats eps, List weights, List biases, Integers biased, List A, List B, Floats scaling,
-    Integers adapted, double scale, Torch cos, Torch sin, Torch keys, Torch values, Maybe mask) {
+    Integers adapted, double scale, Torch cos, Torch sin, Torch keys, Torch values, Maybe mask, Floats dropout_p,
+    Integers rng) {
   return triple(*bridge::decode_layer(
       {BORROW(x), BORROW_ALL(norms), borrow(eps), BORROW_ALL(weights), BORROW_ALL(biases), borrow(biased),
        BORROW_ALL(A), BORROW_ALL(B), borrow(scaling), borrow(adapted), BORROW(cos), BORROW(sin), BORROW(keys),
-       BORROW(values), BORROW_ALL(mask), scale}));
+       BORROW(values), BORROW_ALL(mask), scale, borrow(dropout_p), borrow(rng)}));
 }
 
 std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double scale) {
@@ -126,7 +127,7 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_activation(Tensor x, int kind) -> Tensor");
   m.def("_activation_backward(Tensor grad, Tensor x, int kind) -> Tensor");
   m.def("_dropout(Tensor x, float p, Tensor rng) -> Tensor");
-  m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask) -> (Tensor, Tensor, Tensor)");
+  m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask, float[] dropout_p=[], int[] rng=[]) -> (Tensor, Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 

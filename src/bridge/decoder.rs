@@ -61,6 +61,8 @@ mod ffi {
         values: &'a Tensor,
         mask: &'a CxxVector<Tensor>,
         scale: f64,
+        dropout_p: &'a [f64],
+        rng: &'a [i64],
     }
 
     unsafe extern "C++" {
@@ -358,6 +360,8 @@ fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
             cache: [keys, values],
             mask: optional_view(op, &mask)?,
             scale: args.scale,
+            dropout_p: args.dropout_p,
+            rng: args.rng,
         })?;
 
         let out = empty_like(op, args.x)?;

@@ -3,6 +3,7 @@
 use super::{Call, Norm, OP};
 use crate::cpu::few_rows::reads;
 use crate::error::Result;
+use crate::philox::Dropout;
 use crate::refuse;
 use crate::tensor::{Device, Mat, TensorRef, shape};
 
@@ -30,14 +31,25 @@ pub struct Args<'a> {
     /// [rows, length + 1], added to the scores.
     pub mask: Option<TensorRef<'a>>,
     pub scale: f64,
+    /// The dropout rate of each weight's adapters, or nothing.
+    pub dropout_p: &'a [f64],
+    /// A seed and an offset for each rate that is not zero.
+    pub rng: &'a [i64],
 }
 
 /// A frozen layer with its adapters.
 pub struct Linear {
     pub(super) weight: Mat,
     pub(super) bias: Option<Mat>,
-    /// A, B and the scaling.
-    pub(super) adapters: Vec<(Mat, Mat, f32)>,
+    pub(super) adapters: Vec<Adapter>,
+}
+
+/// Adds `scaling B A dropout(x)`.
+pub(super) struct Adapter {
+    pub a: Mat,
+    pub b: Mat,
+    pub scaling: f32,
+    pub dropout: Option<Dropout>,
 }
 
 pub fn check(args: &Args<'_>) -> Result<Call> {
@@ -113,6 +125,32 @@ fn check_norms(args: &Args<'_>, widths: [i64; 4]) -> Result<Vec<Norm>> {
     checked.collect()
 }
 
+/// Returns the rate, and the seed and offset, of each weight's adapters.
+fn check_dropouts(args: &Args<'_>) -> Result<[(f64, [i64; 2]); 7]> {
+    let rates = args.dropout_p;
+    if !matches!(rates.len(), 0 | 7) || rates.iter().any(|p| !(0.0..1.0).contains(p)) {
+        refuse!(
+            OP,
+            "dropout_p is {rates:?}; it must be empty, or have 7 rates in [0, 1)"
+        );
+    }
+
+    let dropped = (0..rates.len()).filter(|index| rates[*index] > 0.0);
+    let (given, needed) = (args.rng.len(), 2 * dropped.clone().count());
+    if given != needed {
+        refuse!(
+            OP,
+            "rng has {given} entries; it must have {needed}, a seed and an offset for each rate above 0"
+        );
+    }
+
+    let mut dropouts = [(0.0, [0; 2]); 7];
+    for (index, rng) in dropped.zip(args.rng.as_chunks().0) {
+        dropouts[index] = (rates[index], *rng);
+    }
+    Ok(dropouts)
+}
+
 fn check_linears(args: &Args<'_>, outputs: [i64; 7], inputs: [i64; 7]) -> Result<[Linear; 7]> {
     let counts = [args.b.len(), args.scaling.len(), args.adapted.len()];
     if args.biases.len() != args.biased.len() || counts != [args.a.len(); 3] {
@@ -133,17 +171,25 @@ fn check_linears(args: &Args<'_>, outputs: [i64; 7], inputs: [i64; 7]) -> Result
         );
     }
 
+    let dropouts = check_dropouts(args)?;
     let linear = |index: usize| -> Result<Linear> {
         let (outputs, inputs) = (outputs[index], inputs[index]);
         let owns = |owner: &i64| *owner as usize == index;
         let bias = args.biased.iter().position(owns).map(|at| &args.biases[at]);
+        let (dropout_p, rng) = dropouts[index];
         let adapters = (0..args.a.len())
             .filter(|at| owns(&args.adapted[*at]))
-            .map(|at| {
+            .enumerate()
+            .map(|(number, at)| {
                 let rank = args.b[at].last() as i64;
                 let a = matrix("an entry of A", &args.a[at], &[rank, inputs])?;
                 let b = matrix("an entry of B", &args.b[at], &[outputs, rank])?;
-                Ok((a, b, args.scaling[at] as f32))
+                Ok(Adapter {
+                    a,
+                    b,
+                    scaling: args.scaling[at] as f32,
+                    dropout: Dropout::new(dropout_p, rng, number),
+                })
             });
         Ok(Linear {
             weight: matrix(

@@ -22,6 +22,7 @@ use crate::host::{parallel_for, parallel_queue};
 use crate::ops::scratch::copy_row;
 use crate::tensor::{Mat, MatMut};
 use crate::with_float;
+use arguments::Adapter;
 use std::ops::Range;
 
 pub const OP: &str = "_decode_layer";
@@ -188,20 +189,15 @@ fn project(x: &Lines, layers: &[&Linear]) -> Result<Lines> {
             .extend(starts.map(|start| (index, start..features.min(start + BLOCK), width + start)));
         width += features;
 
-        let shrunk = layer.adapters.iter().map(|(a, _, scaling)| {
-            let mut h = Lines::piece(rows, a.rows);
-            dots(&[(*a, x)], 0..a.rows, &mut h);
-            h.scale(*scaling);
-            h
-        });
-        inner.push(shrunk.collect::<Vec<_>>());
+        let shrunk = layer.adapters.iter().map(|adapter| shrink(adapter, x));
+        inner.push(shrunk.collect::<Result<Vec<_>>>()?);
     }
     let factors = layers.iter().zip(&inner).map(|(layer, inner)| {
         let adapters = layer
             .adapters
             .iter()
             .zip(inner)
-            .map(|((_, b, _), h)| (*b, h));
+            .map(|(adapter, h)| (adapter.b, h));
         std::iter::once((layer.weight, x))
             .chain(adapters)
             .collect::<Vec<_>>()
@@ -222,6 +218,20 @@ fn project(x: &Lines, layers: &[&Linear]) -> Result<Lines> {
         }
     })?;
     Ok(result)
+}
+
+/// Returns `scaling A dropout(x)`, with the mask that the LoRA operators draw.
+fn shrink(adapter: &Adapter, x: &Lines) -> Result<Lines> {
+    let dropped = match &adapter.dropout {
+        Some(dropout) => &Lines::of(OP, &x.mat(), 1.0, Some(dropout))?,
+        None => x,
+    };
+
+    let rank = adapter.a.rows;
+    let mut h = Lines::piece(x.count(), rank);
+    dots(&[(adapter.a, dropped)], 0..rank, &mut h);
+    h.scale(adapter.scaling);
+    Ok(h)
 }
 
 /// Multiplies SiLU of the first half of each line by the second half.
