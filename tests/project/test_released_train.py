@@ -43,9 +43,9 @@ pytestmark = [pytest.mark.long("continues the runs of an earlier version"), pyte
 
 
 @pytest.fixture(scope="module")
-def extracted(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("c60e533")
-    with tarfile.open(ARCHIVE) as archive:
+def extracted(tmp_path_factory, request):
+    folder = tmp_path_factory.mktemp("released")
+    with tarfile.open(request.module.ARCHIVE) as archive:
         archive.extractall(folder, filter="data")
     next(folder.glob("home/tsugi-kpool/coordinator-*")).rename(folder / "state")
     return folder
