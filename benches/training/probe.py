@@ -23,7 +23,7 @@ from tsugi_kpool.backend.rewrites import decoder, model
 from tsugi_kpool.cli.workload import silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
-CHECKS = [(decoder, "decide_backbone"), (decoder, "_refuse_call"), (decoder, "_plan"), (model, "refuse_head")]
+CHECKS = [(decoder, "decide_backbone"), (decoder, "_plan"), (model, "refuse_head")]
 
 
 def timed_step(adapted: nn.Module, batch: dict[str, Tensor]) -> tuple[float, float]:

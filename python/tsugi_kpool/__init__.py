@@ -20,7 +20,7 @@ _HOMES = {
     "._version": "__version__",  # reads the package metadata
     ".adapters.exported": "Exported",
     ".adapters.merge": "merge",
-    ".backend": "BackendCheck BackendReport LayerReport adapter_rows check_backend use_backend",
+    ".backend": "BackendCheck BackendReport LayerReport RewriteReport adapter_rows check_backend use_backend",
     ".comm.errors": "NonFiniteError SyncError",
     ".handle.base": "AggregationDecision Pool",
     ".data.report": "DataError",
@@ -61,6 +61,7 @@ __all__ = [
     "Metrics",
     "NonFiniteError",
     "Pool",
+    "RewriteReport",
     "Run",
     "Sideband",
     "SyncCallback",

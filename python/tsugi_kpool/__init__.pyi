@@ -7,6 +7,7 @@ from .attachment import keep_ddp_local as keep_ddp_local
 from .backend import BackendCheck as BackendCheck
 from .backend import BackendReport as BackendReport
 from .backend import LayerReport as LayerReport
+from .backend import RewriteReport as RewriteReport
 from .backend import adapter_rows as adapter_rows
 from .backend import check_backend as check_backend
 from .backend import use_backend as use_backend

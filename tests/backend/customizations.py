@@ -1,7 +1,9 @@
 """Ways in which users change a Llama-like model. Each takes the causal LM, and pytest's ``monkeypatch``."""
 
 import functools
+import inspect
 import sys
+import textwrap
 
 import torch
 import torch.nn.functional as F
@@ -31,6 +33,16 @@ def patch_class(monkeypatch, module, change):
     plain = original_class(module).forward
     wrapper = functools.wraps(plain)(lambda *args, **kwargs: change(plain(*args, **kwargs)))
     monkeypatch.setattr(original_class(module), "forward", wrapper)
+
+
+def later_release(function, old, new):
+    """Return an edited function of transformers that still looks like the library's own."""
+    function = inspect.unwrap(function)
+    source = textwrap.dedent(inspect.getsource(function))
+    assert old in source
+    names = {}
+    exec(compile(source.replace(old, new), function.__code__.co_filename, "exec"), function.__globals__, names)
+    return names[function.__name__]
 
 
 class SoftPrompt(nn.Module):

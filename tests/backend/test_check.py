@@ -2,14 +2,14 @@
 
 import pytest
 import torch
-from peft import LoraConfig, get_peft_model
+from peft import AdaLoraConfig, LoraConfig, get_peft_model
 from torch import nn
 from transformers import OPTConfig, OPTForCausalLM
 
 from decoders import adapted, chats, gradient, step, with_lora
-from support.causal_models import SIZES
+from support.causal_models import SIZES, tiny_model
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.rewrites import attention, cpu_attention
+from tsugi_kpool.backend.rewrites import cpu_attention
 
 
 def with_batch_norm():
@@ -25,7 +25,7 @@ def test_reports_differences_beside_the_rounding(dtype, low, high, capsys):
 
     assert check.agrees and low < check.gradient_rounding < high and low < check.gradient_difference < high
     assert check.peft_loss == pytest.approx(check.loss, rel=high) and check.seconds > 0 and check.peft_seconds > 0
-    assert check.report.packed_share < 0.5 and check.report.fast_calls == 2 * 14
+    assert check.report.packed_share == 75 / 120 and check.report.fast_calls == 2 * 14
     printed = capsys.readouterr().out
     assert printed == f"{check}\n" and "agrees with PEFT" in printed and "2 of 2 passes without them" in printed
 
@@ -35,7 +35,6 @@ def test_finds_a_wrong_result(dtype, monkeypatch):
     use_backend(model := adapted(dtype=dtype), packing=True)
     step(model, chats())  # the probes pass before the fault exists
     monkeypatch.setattr(cpu_attention, "attend", lambda *args, plain=cpu_attention.attend: plain(*args).flip(1))
-    monkeypatch.setattr(attention, "verify", lambda: None)
     check = check_backend(model, chats())
     assert not check.agrees and "DIFFERS from PEFT" in str(check)
 
@@ -56,12 +55,33 @@ def test_model_is_left_as_it_was(backend):
     assert state()[0] == before[0] and all(map(torch.equal, state()[1], before[1]))
 
 
-def test_dropout_is_off_or_named():
+def test_dropout_does_not_widen_the_rounding():
     check = check_backend(adapted("gpt2", attn_pdrop=0.3, resid_pdrop=0.3), chats())
     assert check.agrees and check.gradient_rounding < 1e-4 and not check.is_random
 
     model = with_lora(OPTForCausalLM(OPTConfig(**SIZES, ffn_dim=32, layerdrop=0.01)))
-    assert "The rounding includes the model's dropout" in str(check_backend(model, chats()))
+    check = check_backend(model, chats())
+    assert check.agrees and check.gradient_rounding < 1e-4
+
+
+def test_randomness_without_a_rate_is_inconclusive():
+    model = adapted("gpt2")
+    for block in model.get_base_model().transformer.h:
+        block.mlp.dropout.register_forward_pre_hook(lambda module, _: setattr(module, "p", 0.8))
+    check = check_backend(model, {name: chats()[name].repeat(8, 1) for name in ("input_ids", "labels")})
+    assert check.agrees and check.is_random and not check.is_conclusive and "check_backend: inconclusive" in str(check)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_the_step_is_that_of_training_under_the_callers_autocast(dtype):
+    model, seen = adapted(lora={"init_lora_weights": True, "lora_dropout": 0.1}).eval(), set()
+    layer = model.get_decoder().layers[0].mlp.up_proj
+    B = layer.lora_B.default.weight
+    layer.register_forward_hook(lambda layer, _, y: seen.add((layer.training, y.dtype, bool(B.any()))))
+
+    with torch.autocast("cpu", dtype):
+        assert check_backend(model, chats()).agrees and seen == {(True, dtype, True)}
+    assert not (B.any() or layer.training) and layer.lora_dropout.default.p == 0.1
 
 
 def test_batch_without_labels_ignores_its_padding():
@@ -81,3 +101,11 @@ def test_bad_arguments_are_named():
         check_backend(adapted().requires_grad_(False), chats())
     with pytest.raises(ValueError, match="PEFT's gradient for batch has the norm nan"):
         check_backend(with_batch_norm(), torch.full((2, 8), torch.nan))
+
+
+@pytest.mark.filterwarnings("ignore:tsugi_kpool leaves")
+def test_mixed_batches_and_other_kinds_of_adapters_are_accepted():
+    assert check_backend(adapted(), chats() | {"adapter_names": ["default"] * 3 + ["__base__"] * 2}).agrees
+
+    configs = AdaLoraConfig(total_step=9), LoraConfig(target_modules=["embed_tokens", "q_proj"], use_dora=True)
+    assert all(check_backend(get_peft_model(tiny_model(), config), chats()).agrees for config in configs)

@@ -45,10 +45,8 @@ def draw_batch(draw):
     return batch | {name: extras[name] for name, share in zip(extras, (0.7, 0.3, 0.1)) if draw.random() < share}
 
 
-@pytest.mark.long("trains many tiny models")
-@pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("case", range(1000 if sampling.EXHAUSTIVE else 40))
-def test_combination_matches_peft(case, monkeypatch, tmp_path):
+def check_combination(case, monkeypatch, tmp_path):
+    """Return whether the batch was packed."""
     from trl.trainer.utils import add_fused_lm_head
 
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
@@ -74,7 +72,20 @@ def test_combination_matches_peft(case, monkeypatch, tmp_path):
 
     report = use_backend(model, **options)
     got, got_gradient = step(model, batch)
-    text = f"{type(base).__name__}, {[change.__name__ for change in changes]}, {options}, {batch}\n{report}"
+    text = f"{case}: {type(base).__name__}, {[change.__name__ for change in changes]}, {options}, {batch}\n{report}"
+    is_packed = report.packed_share < 1
     use_backend(model, "peft")
     want, want_gradient = step(model, batch)
     assert error(got.loss, want.loss) < 1e-4 and error(got_gradient, want_gradient) < 1e-3, text
+    return is_packed
+
+
+@pytest.mark.long("trains many tiny models")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("start", range(0, 1000 if sampling.EXHAUSTIVE else 100, 100))
+def test_combinations_match_peft(start, tmp_path_factory):
+    packed = 0
+    for case in range(start, start + 100):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            packed += check_combination(case, monkeypatch, tmp_path_factory.mktemp("case"))
+    assert packed >= 5  # about 20 do

@@ -9,6 +9,7 @@ import transformers
 from peft import LoraConfig, get_peft_model
 
 from decoders import compare_step, device_kind, error, step  # noqa: F401
+from support.causal_models import tiny_model
 from support.encoders import FAMILIES
 from tsugi_kpool import use_backend
 
@@ -154,7 +155,8 @@ def test_other_models_match_peft(build, device_kind):  # noqa: F811
     base, inputs = build()
     model = with_lora(base)
     _, want, report = compare_step(model, inputs)
-    assert report.rewrites["attention"] == "" and "tsugi_kpool" not in str(pickle.dumps(model))
+    is_native = device_kind == "kernels" and build is not vit  # whose attention is dense
+    assert (report.rewrites["attention"] == "") == is_native and "tsugi_kpool" not in str(pickle.dumps(model))
 
     half = copy.deepcopy(model).bfloat16()
     got, _ = step(
@@ -175,3 +177,22 @@ def test_dense_attention_in_float32_is_left_to_torch(dtype, dropout, is_native):
     with torch.profiler.profile() as profile:
         model(IDS)
     assert any(event.name == "tsugi::_attention" for event in profile.events()) == is_native
+
+
+@on_kernels
+@pytest.mark.parametrize("kind", ["encoder", "masked LM", "decoder"])
+@torch.no_grad()
+def test_masked_tokens_that_are_not_padding_are_computed(kind):
+    """ColBERT fills its queries with mask tokens that nothing attends to, and reads their states."""
+    if kind == "decoder":
+        model = with_lora(tiny_model(pad_token_id=1, use_cache=False).model)
+    else:
+        model = encoder(head="ForMaskedLM" * (kind == "masked LM"))
+    expanded = IDS.where(MASK.bool(), 7)
+    want = model(expanded, MASK)[0]
+
+    report = use_backend(model, packing=True)
+    with pytest.warns(UserWarning, match="masked positions hold tokens that the caller may read"):
+        assert error(model(expanded, MASK)[0], want) < 1e-5
+    model(IDS, MASK)
+    assert report.rewrite_calls["packing"].fast_calls == 1

@@ -1,16 +1,18 @@
 """Every causal LM of transformers that builds in a tiny size has the same loss and gradients with all options on."""
 
-import re
-
 import pytest
 import torch
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
-from decoders import chats, error, step, with_lora
+from architectures import on_all_layers
+from decoders import chats, error, step
 from support import sampling
 from support.tiny_configs import shrunk_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites import grants, head
+
+#: CI always runs these families, which must pack and leave out their logits.
+MUST_PACK = "gemma gemma3_text gpt2 granite llama mistral mixtral olmo2 phi3 qwen2 qwen3 smollm3".split()
 
 
 def batches():
@@ -23,11 +25,7 @@ def build(model_type):
     """Return a model and its steps with PEFT, or None if no tiny size suits it."""
     for with_features in (True, False):
         try:
-            base = shrunk_model(model_type, with_features)
-            layers = {name: layer for name, layer in base.named_modules() if layer is not base.get_output_embeddings()}
-            names = [name for name, layer in layers.items() if type(layer).__name__ in ("Linear", "Conv1D")]
-            targets = "|".join(name for name in names if not re.search(r"(mixer|mamba)\.out_proj|\.gate$|router", name))
-            model = with_lora(base, {"target_modules": targets, "task_type": None})
+            model = on_all_layers(shrunk_model(model_type, with_features))
             steps = [seeded_step(model, batch) for batch in batches()]
         except Exception:
             continue
@@ -47,9 +45,9 @@ def seeded_step(model, batch):
 def test_every_architecture(monkeypatch):
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
-    tested, packed, chunked, wrong = 0, 0, 0, {}
+    tested, packed, chunked, wrong = set(), set(), set(), {}
 
-    for model_type in sampling.sample(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES, 20, "architectures"):
+    for model_type in sorted({*MUST_PACK, *sampling.sample(MODEL_FOR_CAUSAL_LM_MAPPING_NAMES, 15, "architectures")}):
         if (built := build(model_type)) is None:
             continue
         model, steps = built
@@ -61,9 +59,14 @@ def test_every_architecture(monkeypatch):
         except Exception as failure:
             wrong[model_type] = repr(failure)[:200]
             continue
-        tested, packed, chunked = tested + 1, packed + (report.packed_share < 1), chunked + (got.logits is None)
+        tested.add(model_type)
+        if report.packed_share < 1:
+            packed.add(model_type)
+        if got.logits is None:
+            chunked.add(model_type)
 
-    print(f"{tested} architectures, {packed} packed, {chunked} without logits")
+    print(f"{len(tested)} architectures, {len(packed)} packed, {len(chunked)} without logits")
     assert not wrong, "\n".join(map(str, wrong.items()))
-    share = 1 if sampling.EXHAUSTIVE else 0.05  # 1/10 of the architectures, less a margin for the draw
-    assert tested >= 170 * share and packed >= 90 * share and chunked >= 120 * share
+    assert set(MUST_PACK) - (packed & chunked) == set()
+    if sampling.EXHAUSTIVE:
+        assert len(tested) >= 170 and len(packed) >= 90 and len(chunked) >= 120

@@ -2,11 +2,12 @@
 
 import contextlib
 import copy
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from peft import LoraConfig
-from transformers import DynamicCache
+from transformers import AutoModelForCausalLM, DynamicCache
 
 from decoders import adapted, chats, error
 from support.causal_models import tiny_model
@@ -72,11 +73,12 @@ def test_16_bit_steps_are_as_close_to_float32_as_pefts(autocast, layer_calls):
     ("model_type", "fields", "lora", "reason"),
     [
         ("llama", dict(hidden_act="gelu"), {}, "the probe gave a different result"),
-        ("mistral", dict(sliding_window=9), {}, None),
-        ("granite", dict(residual_multiplier=0.5), {}, None),
-        ("llama", {}, dict(use_dora=True), ""),
+        ("mistral", dict(sliding_window=9), {}, "the model's cache has a window"),
+        ("granite", dict(residual_multiplier=0.5), {}, "no fused step for GraniteModel"),
+        ("llama", {}, dict(use_dora=True), "an adapter is not plain LoRA; call merge_and_unload()"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:tsugi_kpool cannot use")
 def test_other_models_keep_their_own_code(model_type, fields, lora, reason, layer_calls):
     report = compare(adapted(model_type, lora=lora, **fields))
     assert report.rewrites.get("generation") == reason and len(layer_calls) <= 2
@@ -134,7 +136,8 @@ def test_a_conversation_computes_only_its_new_tokens(model_type, fields):
 
 
 def test_the_operator_checks_every_tensor_and_takes_any_thread_count(layer_calls):
-    compare(adapted(intermediate_size=9000, attention_bias=True))
+    compare(model := adapted(intermediate_size=9000, attention_bias=True, lora={"lora_dropout": 0.2}))
+    model.train().generate(**PROMPTS, max_new_tokens=2)
     arguments, before = layer_calls[-1], torch.get_num_threads()
     with contextlib.ExitStack() as stack, torch.no_grad():
         stack.callback(torch.set_num_threads, before)
@@ -149,3 +152,83 @@ def test_the_operator_checks_every_tensor_and_takes_any_thread_count(layer_calls
         for wrong in spoiled:
             with pytest.raises(RuntimeError, match="_decode_layer: .*must"):
                 torch.ops.tsugi._decode_layer(*arguments[:index], wrong, *arguments[index + 1 :])
+
+    for rate in (1.0, -0.1, float("nan")):
+        with pytest.raises(RuntimeError, match=r"dropout_p is .* 7 rates in \[0, 1\)"):
+            torch.ops.tsugi._decode_layer(*arguments[:-2], [rate] * 7, arguments[-1])
+
+
+def fused_steps(report):
+    return report.rewrite_calls["generation"].fast_calls
+
+
+@pytest.mark.parametrize("targets", ["all-linear", ["q_proj", "v_proj"]])
+def test_a_step_draws_the_dropout_masks_of_the_separate_layers(targets):
+    settings = dict(lora_dropout=0.3, target_modules=targets)
+    model = adapted(lora=settings)
+    model.add_adapter("second", LoraConfig(r=3, init_lora_weights=False, **settings))
+    model.base_model.set_adapter(["default", "second"])
+    report = use_backend(model.train())
+
+    def last_step(mode, seed):
+        torch.manual_seed(0)
+        model(torch.tensor([[5, 6], [7, 8]]), past_key_values=(cache := DynamicCache()), use_cache=True)
+        torch.manual_seed(seed)
+        with mode():
+            return model(torch.tensor([[9], [9]]), past_key_values=cache, use_cache=True).logits
+
+    want = last_step(torch.enable_grad, 1)
+    assert error(last_step(torch.no_grad, 1), want) < 1e-5 < 1e-2 < error(last_step(torch.no_grad, 2), want)
+    assert fused_steps(report) == 2
+
+
+def test_a_call_for_hidden_states_leaves_later_steps_fused():
+    model = adapted()
+    model(**PROMPTS, output_hidden_states=True)
+    assert fused_steps(report := compare(model)) == 3
+
+    logits(model, output_hidden_states=True)
+    assert report.rewrite_calls["generation"].fallback_calls == {"the step has output_hidden_states": 3}
+
+
+@pytest.mark.parametrize("is_disabled", [False, True])
+@pytest.mark.parametrize("saved", [["q_norm", "k_norm"], ["norm"], ["mlp"], ["o_proj"], ["embed_tokens", "lm_head"]])
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+def test_steps_use_the_modules_to_save(saved, is_disabled):
+    model = adapted("qwen3", lora=dict(target_modules=["q_proj"], modules_to_save=saved))
+    for name, parameter in model.named_parameters():
+        parameter.data += 0.2 * torch.randn(parameter.shape) * ("modules_to_save" in name)
+    with model.disable_adapter() if is_disabled else contextlib.nullcontext():
+        assert fused_steps(compare(model)) == 3
+
+
+def is_plain(model):
+    return not any(hasattr(module, "_tsugi_peft_class") for module in model.modules())
+
+
+def test_a_merged_model_is_accelerated_only_while_it_generates(layer_calls):
+    want = logits(model := adapted())
+    use_backend(model)
+    merged = model.merge_and_unload()
+    with ThreadPoolExecutor(3) as threads:
+        assert all(error(got, want) < 1e-4 for got in threads.map(logits, [merged] * 3))
+    assert len(layer_calls) >= 2 * 3 * 3 and is_plain(merged)
+
+    with pytest.raises(ValueError, match="no_such_option"):
+        logits(merged, no_such_option=1)
+    assert is_plain(merged)
+
+    layer_calls.clear()
+    use_backend(merged, "peft")
+    assert error(logits(merged), want) < 1e-4 and not layer_calls
+
+
+@pytest.mark.filterwarnings("error:use_backend")
+def test_use_backend_accelerates_a_merged_model(tmp_path):
+    merged = adapted().merge_and_unload()
+    assert fused_steps(compare(merged)) == 3
+
+    merged.save_pretrained(tmp_path)
+    with pytest.warns(UserWarning, match="no LoRA layer, so only its other layers are accelerated"):
+        assert fused_steps(compare(loaded := AutoModelForCausalLM.from_pretrained(tmp_path))) == 3
+    assert not is_plain(loaded)

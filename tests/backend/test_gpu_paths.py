@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
-from decoders import adapted, chats, compare_step, device_kind, error  # noqa: F401
+from decoders import adapted, chats, compare_step, device_kind, error, step  # noqa: F401
 from support.varlen import emulated_kernels  # noqa: F401
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import dequantized, group, linear, matmuls, shared_input
-from tsugi_kpool.backend.rewrites import attention, decisions, mlp, norm, recompute
+from tsugi_kpool.backend.rewrites import attention, grants, mlp, norm, recompute
 
 
 @pytest.mark.parametrize("device_kind", ["torch"], indirect=True)
@@ -55,7 +55,7 @@ def test_only_the_mlps_drop_their_products(monkeypatch, checkpointing):
     again = recompute._recompute
     monkeypatch.setattr(recompute, "_recompute", lambda *arguments: dropped.append(1) or again(*arguments))
     compare_step(model, chats())
-    savings = decisions.decide_backbone(model.get_base_model().model, torch.device("cpu"))._savings
+    savings = grants.granted[model.get_base_model().model.layers[0].mlp].verdicts["gated MLP"]
     assert savings.slices == (checkpointing in ("reentrant", "not reentrant"))
     assert len(dropped) == (0 if checkpointing else 2)
 
@@ -193,3 +193,25 @@ def test_float32_adapters_under_autocast_give_the_same_result_without_gradients(
     x = torch.randn(2, 150, 64, generator=torch.Generator().manual_seed(1)).bfloat16()
     with torch.no_grad(), torch.autocast("cpu"):
         assert torch.equal(model(x), got[0])
+
+
+@pytest.mark.parametrize("device_kind", ["torch"], indirect=True)
+def test_attention_dropout_never_reaches_the_private_operators(device_kind, emulated_kernels):  # noqa: F811
+    use_backend(model := adapted("gpt2", attn_pdrop=0.3), packing=True)
+    step(model, chats())
+    assert not emulated_kernels
+
+    with torch.no_grad():
+        model.eval()(**chats())
+    assert emulated_kernels
+
+
+@pytest.mark.parametrize("adapters", [1, 2])
+def test_dropout_without_kernels_does_not_depend_on_grad_mode(without_kernels, adapters):
+    use_backend(model := layers("dense", torch.float32, torch.float32, adapters, lora_dropout=0.3))
+    outputs = []
+    for mode in (torch.enable_grad, torch.no_grad):
+        torch.manual_seed(5)
+        with mode():
+            outputs.append(model(torch.ones(9, 64)))
+    assert torch.equal(*outputs)

@@ -1,6 +1,7 @@
 """The head and the loss in chunks, for ``logits=False`` and for TRL."""
 
 import functools
+import weakref
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from transformers.loss import loss_utils
 from decoders import adapted, chats, compare_step, device_kind, error, gradient, step, with_lora  # noqa: F401
 from support.causal_models import MULTIMODAL, SIZES, TEXT
 from tsugi_kpool import adapter_rows, use_backend
-from tsugi_kpool.backend.rewrites import head, trl_head
+from tsugi_kpool.backend.rewrites import head
 
 TRAINED = int((chats()["labels"] != -100).sum())
 
@@ -152,15 +153,17 @@ def test_fused_head_of_trl(model_type, temperature, objective, order):
     assert report.packed_share < 0.5 or model_type == "gemma2"
 
 
-def test_trl_with_other_internals_is_still_packed(monkeypatch):
-    from trl.trainer.utils import add_fused_lm_head
+def test_a_loss_that_is_kept_after_backward_holds_no_hidden_states(monkeypatch):
+    splits, finish = [], head.Split.finish_without_logits
+    monkeypatch.setattr(head, "chunk_rows", lambda *_: 16)
+    monkeypatch.setattr(head.Split, "finish_without_logits", lambda *x: splits.append(weakref.ref(x[0])) or finish(*x))
+    use_backend(model := adapted(), logits=False)
 
-    monkeypatch.setattr(trl_head, "install", lambda: None)
-    add_fused_lm_head((model := adapted()).get_base_model())
-    batch = chats() | {"fused_lm_head": True}
-    want = step(model, batch)[1]
-    report = use_backend(model)
-    assert error(step(model, batch)[1], want) < 2e-4 and report.packed_share < 0.5
+    loss = model(**chats()).loss
+    loss.backward(retain_graph=True)
+    assert splits[-1]() is not None
+    loss.backward()
+    assert splits[-1]() is None
 
 
 def test_default_device_does_not_matter():

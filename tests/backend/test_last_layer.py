@@ -64,8 +64,8 @@ def test_experts_see_all_tokens(tokens_seen):
 def test_the_probe_finds_a_skipped_token_that_attention_reads(tokens_seen, monkeypatch):
     original = last_layer.narrowed
 
-    def with_the_last_layer_first(stack, selection):
-        copy = original(stack, selection)
+    def with_the_last_layer_first(*arguments):
+        copy = original(*arguments)
         copy.layers[0] = copy.layers[-1]
         return copy
 

@@ -240,7 +240,7 @@ def test_replica_of_data_parallel_falls_back():
 def test_graph_capture_reads_no_tensor_on_the_host(monkeypatch):
     use_backend(model := adapted(), **LEAN)
     step(model, chats())
-    for module in ("decoder", "model"):
+    for module in ("packing", "model"):
         monkeypatch.setattr(f"tsugi_kpool.backend.rewrites.{module}.is_capturing", lambda: True)
     for name in ("decoder.Batch", "model.targets_of"):
         monkeypatch.delattr(f"tsugi_kpool.backend.rewrites.{name}")

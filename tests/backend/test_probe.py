@@ -2,32 +2,32 @@
 
 import copy
 import gc
-import inspect
 import signal
-import textwrap
 import threading
 import time
 import types
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 import transformers
 from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers.integrations import sdpa_attention
 from transformers.loss import loss_utils
 
-from customizations import code_of, last_layer
+from customizations import code_of, last_layer, later_release
 from decoders import adapted, chats, compare_step, error, step, with_lora
 from support.causal_models import SIZES, tiny_model
 from support.sync_worker import launch
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.plan import original_class
-from tsugi_kpool.backend.rewrites import decisions, grants, loss, probe
+from tsugi_kpool.backend.rewrites import evidence, grants, loss, probe
 from tsugi_kpool.backend.rewrites.probe import run_probe
 
-pytestmark = pytest.mark.filterwarnings("ignore:use_backend")
+pytestmark = pytest.mark.filterwarnings("ignore:use_backend|tsugi_kpool cannot use")
 LEAN = dict(packing=True, logits=False)
 ALL_REWRITES = dict.fromkeys(("RMSNorm", "gated MLP", "RoPE", "attention"), "")
 
@@ -42,21 +42,12 @@ def small_tensors_are_rewritten(monkeypatch):
 def probes(monkeypatch):
     """The results of the probes that have run."""
     results = []
-    monkeypatch.setattr(decisions, "run_probe", lambda each: results.append(probe.run_probe(each)) or results[-1])
+    monkeypatch.setattr(evidence, "run_probe", lambda each: results.append(probe.run_probe(each)) or results[-1])
     return results
 
 
 def compare(model, batch):
     return compare_step(model, batch, **LEAN)[2]
-
-
-def later_release(function, old, new):
-    """Return an edited function of transformers that still looks like the library's own."""
-    source = textwrap.dedent(inspect.getsource(function))
-    assert old in source
-    names = {}
-    exec(compile(source.replace(old, new), function.__code__.co_filename, "exec"), function.__globals__, names)
-    return names[function.__name__]
 
 
 # ---- decisive --------------------------------------------------------------------------------------------------------
@@ -94,7 +85,8 @@ def test_changed_formula_of_a_later_release_is_kept(path, old, new, kind, monkey
 
     report = compare(model, chats())
     assert report.packed_share < 0.5
-    assert report.rewrites == ALL_REWRITES | ({kind: "the probe gave a different result"} if kind else {})
+    without_kernel = {"RMSNorm": "no kernel has its formula, so it only saves memory"}
+    assert report.rewrites == ALL_REWRITES | ({kind: "the probe gave a different result"} if kind else without_kernel)
 
 
 def test_changed_attention_and_loss_of_a_later_release_are_kept(monkeypatch):
@@ -237,7 +229,7 @@ def test_probes_run_once_for_each_state(probes):
         step(model, chats())
         return len(probes)
 
-    assert count_new() == 6 and count_new() == 0  # norm, MLP, RoPE, attention, packing and the head
+    assert count_new() == 5 and count_new() == 0  # norm, MLP, RoPE, packing and the head
     model.eval()
     assert count_new() > 0
 
@@ -271,3 +263,52 @@ def test_an_interrupt_during_a_probe_leaves_the_random_state_and_the_settings():
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert torch.equal(torch.get_rng_state(), state) and torch.backends.mkldnn.enabled
+
+
+# ---- other threads ---------------------------------------------------------------------------------------------------
+
+
+def settings():
+    cuda = torch.backends.cuda
+    return torch.backends.mkldnn.enabled, cuda.mem_efficient_sdp_enabled(), cuda.cudnn_sdp_enabled()
+
+
+def test_another_thread_keeps_its_settings_and_its_random_numbers():
+    torch.manual_seed(0)
+    want = [(settings(), torch.rand(1).item()) for _ in range(2)]
+
+    torch.manual_seed(0)
+    with ThreadPoolExecutor(1) as other:
+        during = run_probe(lambda: other.submit(lambda: (settings(), torch.rand(1).item())).result())
+    assert [during, (settings(), torch.rand(1).item())] == want
+
+
+def test_simultaneous_first_requests_are_all_fused():
+    def answer(model):
+        return model.generate(input_ids=chats()["input_ids"][:1], max_new_tokens=3, min_new_tokens=3, do_sample=False)
+
+    want, before = answer(model := adapted().eval()), settings()
+    report = use_backend(model)
+    with ThreadPoolExecutor(4) as threads:
+        assert all(torch.equal(got, want) for got in threads.map(answer, [model] * 4))
+    assert settings() == before and not report.rewrite_calls["generation"].fallback_calls
+
+
+@pytest.mark.parametrize(
+    "draw",
+    [torch.rand_like, torch.Tensor.uniform_, torch.Tensor.bernoulli_, nn.Dropout1d(), nn.functional.gumbel_softmax],
+)
+def test_code_that_draws_random_numbers_is_refused(draw):
+    state = torch.get_rng_state()
+    assert run_probe(lambda: draw(torch.ones(2, 2))).startswith("the model draws random numbers")
+    assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_probes_depend_on_no_choice_of_kernels(precision):
+    x = probe.noise(1, 2, 64, 64)
+    want = nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True) @ x
+
+    precision("medium")
+    with sdpa_kernel(SDPBackend.EFFICIENT_ATTENTION):  # which the CPU lacks
+        got = run_probe(lambda: nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True) @ x)
+    assert got.dtype is torch.float32 and error(got, want) < 1e-6

@@ -29,11 +29,12 @@ METHODS = {
 }
 
 
-def train(method, backend, folder, checkpointing):
+def train(method, backend, folder, checkpointing, dropout=0.0, **more):
     columns, settings, arguments = METHODS[method]
     common = dict(use_cpu=True, bf16=False, optim="sgd", learning_rate=0.05, max_steps=3, per_device_train_batch_size=4)
     common |= dict(gradient_checkpointing=checkpointing, save_strategy="no", report_to="none", disable_tqdm=True)
-    config, model = getattr(trl, f"{method}Config")(folder, **common, **settings), adapted()
+    config = getattr(trl, f"{method}Config")(folder, **common, **settings, **more)
+    model = adapted(lora={"lora_dropout": dropout})
     data = Dataset.from_list([row(index) for index in range(1, 9)]).select_columns(columns)
     trainer = getattr(trl, f"{method}Trainer")(
         model, args=config, train_dataset=data, processing_class=byte_tokenizer(), **arguments
@@ -52,3 +53,18 @@ def test_trainer_learns_the_same_adapter(method, checkpointing, tmp_path, device
     want, _ = train(method, "peft", tmp_path, checkpointing)
     got, report = train(method, "auto", tmp_path, checkpointing)
     assert error(got, want) < 1e-3 and report.packed_share < 0.8 and not report.fallback_calls, report
+    assert device_kind == "torch" or report.rewrite_calls["TRL's head"].fast_calls >= 3, report
+
+
+@pytest.mark.long("trains with each of TRL's trainers twice")
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("method", METHODS)
+def test_checkpointing_changes_nothing_with_dropout(method, reentrant, tmp_path):
+    settings = {"dropout": 0.2} | ({"disable_dropout": False} if method == "DPO" else {})
+    want, _ = train(method, "auto", tmp_path, False, **settings)
+    got, report = train(
+        method, "auto", tmp_path, True, **settings, gradient_checkpointing_kwargs={"use_reentrant": reentrant}
+    )
+    assert error(got, want) < 1e-3
+    assert method != "GRPO" or report.rewrites["generation"] == ""

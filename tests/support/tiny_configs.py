@@ -40,33 +40,53 @@ _FEATURES = dict(
 )  # fmt: skip
 
 
-def shrunk_model(model_type, with_features):
-    """Return a causal LM without dropout. Some architectures raise, because these sizes do not suit them."""
-    changes = {name: size for size, names in _SIZES.items() for name in names.split()} | {"is_decoder": True}
-    fields = _shrink(
-        transformers.AutoConfig.for_model(model_type).to_dict(), changes | _FEATURES if with_features else changes
-    )
+#: More sizes for the models that are not causal LMs.
+_OTHER_SIZES = dict(
+    image_size=64, dim=64, hidden_dim=128, d_ff=128, d_kv=16, num_decoder_layers=2, num_encoder_layers=2,
+    pooler_hidden_size=64, true_hidden_size=32, intra_bottleneck_size=32, output_hidden_size=64, num_frames=4,
+    max_source_positions=40, max_position_embeddings=80, entity_vocab_size=16, src_vocab_size=256, tgt_vocab_size=256,
+    decoder_vocab_size=256, num_queries=20, num_detection_tokens=4, sep_token_id=2, cls_token_id=1,
+)  # fmt: skip
+#: The largest entries of the lists that describe the stages of a model of images or sound.
+_LISTS = dict(depths=1, conv_dim=32, image_size=64, num_heads=2, num_attention_heads=2, embed_dim=64)
+#: Replaces a backbone from timm.
+_RESNET = dict(model_type="resnet", depths=[1], hidden_sizes=[16], embedding_size=16, out_features=["stage1"])
+
+
+def shrunk_model(model_type, with_features, auto=transformers.AutoModelForCausalLM, dropout=0.0):
+    """Return a model with one rate for all dropout. Some architectures raise, because these sizes do not suit them."""
+    changes = {name: size for size, names in _SIZES.items() for name in names.split()}
+    changes |= {"is_decoder": True} if auto is transformers.AutoModelForCausalLM else _OTHER_SIZES
+    changes |= _FEATURES if with_features else {}
+    fields = _shrink(transformers.AutoConfig.for_model(model_type).to_dict(), changes, dropout)
+    if auto is transformers.AutoModelForSeq2SeqLM:
+        fields["decoder_start_token_id"] = 1
     config = transformers.AutoConfig.for_model(model_type, **fields)
     with torch.device("meta"):
-        assert transformers.AutoModelForCausalLM.from_config(copy.deepcopy(config)).num_parameters() < 2e7
+        assert auto.from_config(copy.deepcopy(config)).num_parameters() < 2e7
 
     torch.manual_seed(0)
-    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+    model = auto.from_config(config, dtype=torch.float32)
     for parameter in model.parameters():  # constant norms, biases and gates would hide errors
         if parameter.is_floating_point() and parameter.numel() and parameter.min() == parameter.max():
             parameter.data += torch.randn_like(parameter) * (0.2 if parameter.ndim < 2 else 0.05)
     return model
 
 
-def _shrink(fields, changes):
+def _shrink(fields, changes, dropout):
     found = {}
     for name, value in fields.items():
-        if isinstance(value, dict) and name.endswith("config"):
-            found[name] = _shrink(value, changes) | {key: value[key] for key in ["model_type"] if value.get(key)}
+        if name == "backbone_config" and (value or {}).get("model_type") == "timm_backbone":
+            found[name] = dict(_RESNET)
+        elif isinstance(value, dict) and name.endswith(("config", "coder")):
+            kept = {key: value[key] for key in ["model_type"] if value.get(key)}
+            found[name] = _shrink(value, changes, dropout) | kept
+        elif name in _LISTS and isinstance(value, list | tuple):
+            found[name] = [min(each, _LISTS[name]) for each in value]
         elif name in changes:
             found[name] = changes[name]
         elif re.search("drop|jitter", name) and isinstance(value, float):
-            found[name] = 0.0
+            found[name] = dropout
         elif isinstance(value, list) and len(value) == fields.get("num_hidden_layers"):
             if other := next((each for each in value if each != value[0]), None):
                 found[name] = [value[0], other] * 2

@@ -40,8 +40,6 @@ def emulated_kernels(monkeypatch):
     chosen = []
 
     def find_kernel(query, key, value, options):
-        if options.dropout_p:
-            return None
         chosen.append(varlen._flash if options.window or len(chosen) % 2 else varlen._efficient)
         return chosen[-1]
 

@@ -2,7 +2,16 @@
 
 from .check import BackendCheck, check_backend
 from .report import BackendReport, LayerReport
+from .rewrite_report import RewriteReport
 from .rows import adapter_rows
 from .swap import use_backend
 
-__all__ = ["BackendCheck", "BackendReport", "LayerReport", "adapter_rows", "check_backend", "use_backend"]
+__all__ = [
+    "BackendCheck",
+    "BackendReport",
+    "LayerReport",
+    "RewriteReport",
+    "adapter_rows",
+    "check_backend",
+    "use_backend",
+]

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .plan import DTYPES, INACTIVE, PARAMETER, class_name, is_plain, is_plain_forward
+from .plan import DTYPES, INACTIVE, PARAMETER, class_name, is_hooked, is_plain
 
 _VARIANTS = "peft.tuners.lora.variants."
 
@@ -96,17 +96,6 @@ def _variant_a(layer: Any, name: str, variant: Any, a: Tensor) -> Tensor | None:
     if kind == "VeloraLinearVariant" and not (layer.training and torch.is_grad_enabled()):
         return a
     return None
-
-
-def is_hooked(module: Any) -> bool:
-    """Return whether calling the module may do more than its class's forward."""
-    return bool(
-        module._forward_hooks
-        or module._forward_pre_hooks
-        or module._backward_hooks
-        or module._backward_pre_hooks
-        or ("forward" in module.__dict__ and not (type(module) is nn.Linear and is_plain_forward(module)))
-    )
 
 
 def is_replicated(tensor: Any) -> bool:

@@ -22,7 +22,7 @@ class Calls:
     multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
     """
 
-    __slots__ = ("strict", "shared", "is_head", "fast", "fallback")
+    __slots__ = ("strict", "shared", "is_head", "fast", "fallback", "rewrites")
 
     def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False):
         self.strict = strict
@@ -30,6 +30,8 @@ class Calls:
         self.is_head = is_head
         self.fast = 0
         self.fallback: Counter[str] = Counter()
+        #: The calls of each rewrite, by its name and the reason for falling back, which is None if it ran.
+        self.rewrites: Counter[tuple[str, str | None]] = Counter()
 
     def __deepcopy__(self, memo: dict) -> "Calls":
         # A copied layer gets its own counters.
@@ -52,7 +54,7 @@ class Calls:
 
 
 class DecoderCalls(Calls):
-    """A decoder's options of ``use_backend``, and its passes. ``fast`` counts the packed ones, and ``fallback`` the others.
+    """A decoder's options of ``use_backend``, and how many positions its passes had and computed.
 
     ``is_quiet`` drops the warnings about these options, for callers that have chosen them in the user's place.
     """
@@ -62,32 +64,21 @@ class DecoderCalls(Calls):
         self.packing, self.logits = packing, logits
         self.is_quiet = False
         self.positions = self.computed = 0
-        self.without_logits = 0
-        self.with_logits: Counter[str] = Counter()  # the passes that ignored logits=False, by reason
-        self.rewrites: dict[str, str] = {}  # why a kind of layer was not rewritten in the latest pass, if so
+        self.refusals: dict[str, str] = {}  # the rewrites that the latest pass could not verify for some layers
         self._warned: set[str] = set()
 
     def __deepcopy__(self, memo: dict) -> Calls:
         return self if self.shared else DecoderCalls(self.packing, self.logits)
 
-    @property
-    def head_passes(self) -> int:
-        return self.without_logits + self.with_logits.total()
+    def total(self, name: str) -> int:
+        """Return the number of calls that were counted for a rewrite."""
+        return sum(count for (rewrite, _), count in [*self.rewrites.items()] if rewrite == name)
 
     def warn(self, message: str) -> None:
         """Warn once."""
         if message not in self._warned and not self.is_quiet:
             self._warned.add(message)
             warn_user(message)
-
-    def count(self, outcome: int | str, positions: int) -> None:
-        """Count a pass that has packed its positions into ``outcome`` tokens, or has not for this reason."""
-        self.positions += positions
-        self.computed += positions if isinstance(outcome, str) else outcome
-        if isinstance(outcome, str):
-            self.fallback[outcome] += 1
-        else:
-            self.fast += 1
 
 
 def has_swapped_child(module: Any) -> bool:

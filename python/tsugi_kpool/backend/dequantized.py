@@ -13,8 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ..ops.autograd import LazyWeight
-from .adapters import is_hooked
-from .plan import device_type, is_autocast
+from .plan import device_type, is_autocast, is_hooked
 from .quantized import is_quantized
 
 #: For fewer rows, as in generation, bitsandbytes has kernels that read the codes directly.

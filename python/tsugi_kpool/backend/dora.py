@@ -24,9 +24,20 @@ from torch import Tensor, nn
 from .. import ops
 from ..ops.arrays import array_of
 from ..ops.autograd import cached_for_process, transformed
-from .adapters import Adapter, is_dora, is_hooked
+from .adapters import Adapter, is_dora
 from .frozen import linear, lora_linear
-from .plan import ADAPTER_DTYPES, PARAMETER, Plan, class_name, is_autocast, is_dense, is_linear, is_plain, refuse_input
+from .plan import (
+    ADAPTER_DTYPES,
+    PARAMETER,
+    Plan,
+    class_name,
+    is_autocast,
+    is_dense,
+    is_hooked,
+    is_linear,
+    is_plain,
+    refuse_input,
+)
 from .quantized import int8_passes
 
 _HALF = (torch.bfloat16, torch.float16)

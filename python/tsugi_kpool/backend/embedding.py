@@ -8,10 +8,9 @@ from torch.nn.parameter import Parameter
 
 from .. import ops
 from ..ops import reference
-from ..ops.autograd import in_dispatch_mode
-from .adapters import Adapter, is_hooked, kind_of, read_each, read_scaling
+from .adapters import Adapter, kind_of, read_each, read_scaling
 from .dora import norm
-from .plan import ADAPTER_DTYPES, PARAMETER, Plan, is_plain, refuse_context, refuse_state
+from .plan import ADAPTER_DTYPES, PARAMETER, Plan, in_dispatch_mode, is_hooked, is_plain, refuse_context, refuse_state
 
 
 class EmbeddingPlan(Plan):

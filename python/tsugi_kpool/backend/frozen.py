@@ -128,6 +128,26 @@ class FrozenPlan(Plan):
         return _product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
 
+def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[nn.Linear, Tensor], Tensor]:
+    """Return the forward of a frozen ``nn.Linear``. It does not even plan a call with a few float32 rows."""
+
+    def forward(self: nn.Linear, input: Tensor) -> Tensor:  # nn.Linear also takes its argument by this name
+        if torch.compiler.is_compiling() or type(input) is not Tensor or input.dtype is not torch.float32:
+            return planned(self, input)
+        if (
+            torch._C._get_tracing_state()
+            or torch.is_autocast_enabled("cpu")
+            or input.numel() >= _MIN_ROWS * self.in_features
+        ):
+            return planned(self, input)
+
+        if (calls := self.__dict__.get(CALLS)) is not None:
+            calls.fallback[BY_TORCH] += 1
+        return nn.Linear.forward(self, input)
+
+    return forward
+
+
 def _is_too_small(rows: int, weight: Tensor) -> bool:
     """Return whether calling an operator takes longer than torch's matmul with this [O, I] weight."""
     return rows <= 1 and weight.numel() < 2**18 if is_slow_in_torch(weight) else rows < _MIN_ROWS

@@ -15,12 +15,15 @@ from transformers import PreTrainedModel
 
 from .. import ops
 from ..util.warn import warn_user
+from . import merged, replay
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers
 from .inspection import inspect_model, unsupported_reason
 from .prepacking import set_prepacked
 from .report import BackendReport
 from .rewrites import installation
+from .rewrites.backbones import find_backbones
+from .rewrites.rewrite import warn_of_version
 from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
 
 
@@ -85,6 +88,7 @@ def _wrap_replace_module(original: Callable) -> Callable:
             link_children(parent)
         elif self.model in _with_frozen_layers or CALLS in layer.__dict__:  # PEFT is unloading the model, or a copy
             _restore_frozen_layers(self.model)
+            merged.generate_within(self.model, _accelerate_merged)
 
     _replace_module.__dict__["_tsugi_original"] = original
     return _replace_module
@@ -122,17 +126,24 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
             swap_layer(layer, calls)
 
+    replay.install()
     _with_frozen_layers.update(_marked_modules(model))
     heads = _heads(model)
     for _, layer in frozen_layers(model) if ops.available() else ():
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
-    with contextlib.suppress(AttributeError, KeyError):  # other versions of transformers keep their own code
+
+    try:
         _patch_resizing(PreTrainedModel)
         backbones, others = installation.prepare(model)
-        for backbone in backbones:
-            swap(backbone, default.decoder_calls if default else DecoderCalls())
-        for module in others:
-            swap(module, default.frozen_calls[0] if default else Calls())
+    except (AttributeError, KeyError) as error:  # the model then keeps its own code
+        if find_backbones(model):
+            warn_of_version("decoder", "transformers", f"a function has moved ({error})")
+        return
+
+    for backbone in backbones:
+        swap(backbone, default.decoder_calls if default else DecoderCalls())
+    for module in others:
+        swap(module, default.frozen_calls[0] if default else Calls())
 
 
 def _heads(model: Any) -> set[nn.Module]:
@@ -167,6 +178,16 @@ def _restore_frozen_layers(model: nn.Module) -> None:
             restore_layer(module)
 
 
+def _accelerate_merged(model: nn.Module) -> Callable[[], None] | None:
+    """Accelerate a model that has no adapters any more, and return a function that undoes it."""
+    backend = backend_of(model) or (_default and _default.backend)
+    has_adapters = any(isinstance(module, BaseTunerLayer) for module in model.modules())
+    if backend not in ("auto", "tsugi") or has_adapters or CALLS in model.__dict__:
+        return None
+    swap_other_layers(model)
+    return functools.partial(_restore_frozen_layers, model)
+
+
 def set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
     global _default
     calls = Calls(strict=backend == "tsugi", shared=True)
@@ -192,4 +213,4 @@ def set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
                 restore_layer(layer)
         _default = before
 
-    return BackendReport(None, backend, inspect_model, undo, calls, decoder_calls)
+    return BackendReport(None, backend, inspect_model, undo, calls, (calls, *frozen_calls, decoder_calls))

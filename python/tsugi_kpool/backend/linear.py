@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from .. import ops
-from ..ops.autograd import in_dispatch_mode, native, overload
+from ..ops.autograd import native, overload
 from . import dequantized, group, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
@@ -17,6 +17,7 @@ from .plan import (
     Adapters,
     Plan,
     device_type,
+    in_dispatch_mode,
     is_autocast,
     is_dense,
     read_adapters,
@@ -145,8 +146,9 @@ class LinearPlan(Plan):
     def as_member(self, x: Tensor) -> group.Member | None:
         """Describe this call for ``group.py``, or return None unless that covers it."""
         A, B, scaling, p = self.groups[0]
-        fits = self.is_plain and len(A) == 1 and x.ndim > 1 and x.numel() > 0
-        if not (fits and torch.is_grad_enabled() and A[0].requires_grad and B[0].requires_grad):
+        fits = self.is_plain and len(A) == 1 and x.ndim > 1 and x.numel() > 0 and x.shape[-1] == A[0].shape[1]
+        is_wanted = torch.is_grad_enabled() or p > 0  # dropout must draw alike without gradients
+        if not (fits and is_wanted and A[0].requires_grad and B[0].requires_grad):
             return None
         if (frozen := self._frozen(x)) is None:
             return None
@@ -204,15 +206,16 @@ _SHORT = 1 << 34
 
 
 def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[nn.Module, Tensor]:
-    """Return the outputs of those of these layers that can share an autograd node, if there are several."""
+    """Return the outputs of the first of these layers that can share an autograd node, if there are several."""
     layer, first = next(iter(plans.items()))
     if len(plans) < 2 or first.refuse(layer, x) is not None or not ops.is_eager():
         return {}
 
     members = {}
     for layer, plan in plans.items():
-        if refuse_operands(layer, x, plan.groups[0][0][0]) is None and (member := plan.as_member(x)) is not None:
-            members[layer] = plan, member
+        if refuse_operands(layer, x, plan.groups[0][0][0]) or (member := plan.as_member(x)) is None:
+            break
+        members[layer] = plan, member
     if len(members) < 2 or (first.has_kernels and shared_input.reads_once(x, first.groups[0][0])):
         return {}
     return _compute(group.Kernels if first.has_kernels else group.Matmuls, x, members)

@@ -13,8 +13,7 @@ from torch import Tensor, nn
 from ..ops import autograd
 from ..ops.autograd import LazyWeight
 from . import dequantized
-from .adapters import is_hooked
-from .plan import Adapters, device_type, is_autocast
+from .plan import Adapters, device_type, is_autocast, is_hooked
 from .quantized import is_quantized
 
 
@@ -50,7 +49,8 @@ def _add(y: Tensor, rows: Tensor, groups: Sequence[Adapters], may_overwrite: boo
 
     for A, B, scaling, dropout_p in groups:
         for a, b, scale in zip(A, B, scaling):
-            h = F.linear(F.dropout(rows, dropout_p) if dropout_p else rows, a)
+            dropped = torch.native_dropout(rows, dropout_p, True)[0] if dropout_p else rows  # as in group.py
+            h = F.linear(dropped, a)
             if y.dtype is dtype:
                 y = add(y, h, b.to(dtype).t(), alpha=scale)
             else:

@@ -12,8 +12,9 @@ from torch.nn.modules import module as _nn_module
 from torch.nn.parameter import Parameter
 
 from .. import ops
-from ..ops import selftest
+from ..ops import autograd, selftest
 from ..ops.selftest import dtype_name
+from .replay import repeated
 
 
 class Plan:
@@ -101,6 +102,23 @@ def is_plain_forward(module: nn.Module) -> bool:
     return getattr(forward, "__func__", None) is type(module).forward and forward.__self__ is module
 
 
+def _hooks(own: dict[str, Any]) -> bool:
+    return bool(
+        own["_forward_hooks"] or own["_forward_pre_hooks"] or own["_backward_hooks"] or own["_backward_pre_hooks"]
+    )
+
+
+def has_hooks(module: nn.Module) -> bool:
+    return repeated((module, "hooks"), _hooks(module.__dict__))
+
+
+def is_hooked(module: nn.Module) -> bool:
+    """Return whether calling the module may do more than its class's forward."""
+    own = module.__dict__
+    is_replaced = "forward" in own and not (type(module) is nn.Linear and is_plain_forward(module))
+    return repeated(module, is_replaced or _hooks(own))
+
+
 def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters | str:
     """Return (A, B, scaling, dropout_p) of the active adapters, or a fallback reason.
 
@@ -125,21 +143,20 @@ def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters |
         if name not in lora_A:
             continue
         a, b, dropout = lora_A[name], lora_B[name], dropouts[name]
+        if type(a) is not nn.Linear or type(b) is not nn.Linear:
+            return UNCOMMON
         # Attribute access on a module is slow because nn.Module defines __getattr__.
         of_a, of_b, of_dropout = a.__dict__, b.__dict__, dropout.__dict__
         a_parameters, b_parameters = of_a["_parameters"], of_b["_parameters"]
-        if (
-            (variants and name in variants and only is None)
-            or type(a) is not nn.Linear or type(b) is not nn.Linear
-            or of_a["_forward_hooks"] or of_a["_forward_pre_hooks"]
-            or of_a["_backward_hooks"] or of_a["_backward_pre_hooks"]
-            or of_b["_forward_hooks"] or of_b["_forward_pre_hooks"]
-            or of_b["_backward_hooks"] or of_b["_backward_pre_hooks"]
-            or of_dropout["_forward_hooks"] or of_dropout["_forward_pre_hooks"]
-            or of_dropout["_backward_hooks"] or of_dropout["_backward_pre_hooks"]
+        is_watched = (
+            _hooks(of_a) or _hooks(of_b) or _hooks(of_dropout)
             or ("forward" in of_a and not is_plain_forward(a))
             or ("forward" in of_b and not is_plain_forward(b))
             or "forward" in of_dropout
+        )  # fmt: skip
+        if (
+            (variants and name in variants and only is None)
+            or repeated((a, b), is_watched)
             or a_parameters.get("bias") is not None or b_parameters.get("bias") is not None
         ):  # fmt: skip
             return UNCOMMON
@@ -181,18 +198,20 @@ def is_plain(weight: Any) -> TypeGuard[Tensor]:
     return type(weight) is Parameter or type(weight) is Tensor
 
 
-def is_dense(base: nn.Module, is_called: bool = False) -> bool:
+def is_dense(base: nn.Module, is_called: bool = False, may_train: bool = False) -> bool:
     """Return whether ``base`` is exactly ``F.linear`` with a frozen weight. If it ``is_called``, its hooks run anyway."""
     if type(base) is not nn.Linear and class_name(type(base)) not in (LINEAR, CONV1D):
         return False
     own = base.__dict__
-    hooks = own["_forward_hooks"] or own["_forward_pre_hooks"] or own["_backward_hooks"] or own["_backward_pre_hooks"]
-    if (hooks and not is_called) or ("forward" in own and not is_plain_forward(base)):
+    is_watched = (not is_called and _hooks(own)) or ("forward" in own and not is_plain_forward(base))
+    if repeated((base, is_called), is_watched):
         return False
     # A parametrized weight (weight norm, ...) is not in _parameters.
     weight, bias = own["_parameters"].get("weight"), own["_parameters"].get("bias", base)
+    if not is_plain(weight):
+        return False
     # Under no_grad, FSDP1's views of a frozen weight may still claim to require gradients.
-    if not is_plain(weight) or (weight.requires_grad and (type(weight) is Parameter or torch.is_grad_enabled())):
+    if weight.requires_grad and not may_train and (type(weight) is Parameter or torch.is_grad_enabled()):
         return False
     return bias is None or is_plain(bias)
 
@@ -237,12 +256,17 @@ def refuse_hooks() -> str | None:
     """Return a fallback reason if global module hooks (``FlopCounterMode``, ...) expect calls that we would skip."""
     forward = _nn_module._global_forward_hooks or _nn_module._global_forward_pre_hooks
     backward = _nn_module._global_backward_hooks or _nn_module._global_backward_pre_hooks
-    return "global module hooks are registered" if forward or backward else None
+    return "global module hooks are registered" if repeated("global hooks", bool(forward or backward)) else None
 
 
 def is_ordinary_call() -> bool:
     """Return whether this call is not compiled, traced, transformed or watched by global hooks. It may be on any device."""
     return ops.is_eager() and not (forward_ad._current_level >= 0 or _tracing_state() or refuse_hooks())
+
+
+def in_dispatch_mode() -> bool:
+    """Return whether a dispatch mode may cache results. One that counts operations may watch only one of two passes."""
+    return repeated("dispatch mode", autograd.in_dispatch_mode())
 
 
 def is_capturing() -> bool:

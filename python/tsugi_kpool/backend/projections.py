@@ -8,26 +8,34 @@ import threading
 from collections.abc import Iterable
 
 import torch
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
-from .adapters import is_hooked
 from .calls import CALLS
 from .linear import LinearPlan, compute_together
-from .plan import Plan, is_autocast
+from .plan import IDLE, Plan, is_autocast, is_hooked
 
 
 class SharedInput:
-    """A context in which these layers are likely to be called with one input."""
+    """A context in which these layers are expected to be called in this order, with one input.
+
+    A group ends before the first adapted layer that cannot join it, so dropout draws as it does for separate layers.
+
+    Attributes:
+        candidates: How many of the layers had an active adapter when the first was called.
+        is_grouped: Whether several were computed together.
+    """
 
     def __init__(self, layers: Iterable[nn.Module]):
-        self._layers = [*layers]
+        self.candidates, self.is_grouped = 0, False
+        self._layers: list[nn.Module] = [layer for layer in layers if isinstance(layer, BaseTunerLayer)]
         self._outputs: dict[nn.Module, Tensor] = {}
         self._x: Tensor | None = None
         self._state = 0, False, False
 
     def __enter__(self) -> None:
         self._outer = current.shared
-        current.shared = self if torch.is_grad_enabled() else None
+        current.shared = self
 
     def __exit__(self, *error: object) -> None:
         current.shared = self._outer
@@ -35,11 +43,24 @@ class SharedInput:
     def output_of(self, layer: nn.Module, x: Tensor) -> Tensor | None:
         """Return the layer's output, or None if it must compute that itself."""
         if layer in self._layers:
-            layers, self._layers = self._layers, []
-            plans = {each: plan for each in layers if type(plan := plan_of(each)) is LinearPlan}
+            plans = self._take_plans(layer)
             if layer in plans and (outputs := compute_together(plans, x)):
                 self._outputs, self._x, self._state = outputs, x, _state_of(x)
+                self.is_grouped = True
         return self._outputs.pop(layer, None) if x is self._x and _state_of(x) == self._state else None
+
+    def _take_plans(self, first: nn.Module) -> dict[nn.Module, LinearPlan]:
+        layers, self._layers = self._layers[self._layers.index(first) :], []
+        found = ((layer, plan_of(layer)) for layer in layers)
+        active = {layer: plan for layer, plan in found if not (isinstance(plan, str) and plan in IDLE)}
+        self.candidates = len(active)
+
+        plans = {}
+        for layer, plan in active.items():
+            if type(plan) is not LinearPlan:
+                break
+            plans[layer] = plan
+        return plans
 
 
 class _Current(threading.local):
@@ -50,7 +71,7 @@ current = _Current()
 
 
 def _state_of(x: Tensor) -> tuple[int, bool, bool]:
-    return x._version, torch.is_grad_enabled(), is_autocast(x)
+    return 0 if x.is_inference() else x._version, torch.is_grad_enabled(), is_autocast(x)
 
 
 def plan_of(layer: nn.Module) -> Plan | str | None:

@@ -13,9 +13,8 @@ from torch import Tensor, nn
 from .. import ops
 from ..ops.autograd import native, overload
 from ..ops.quantized import Sizes, quantized_linear
-from .adapters import is_hooked
 from .calls import CALLS
-from .plan import BY_TORCH, Plan, class_name, is_autocast, refuse_context, refuse_hooks
+from .plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, refuse_context, refuse_hooks
 
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field, replace
 
 from torch import nn
 
-from .calls import CALLS, Calls, DecoderCalls
+from .calls import CALLS, Calls
+from .rewrite_report import RewriteReport, Totals
 
 
 @dataclass(frozen=True)
@@ -72,22 +73,24 @@ class BackendReport:
         inspect: Callable[[nn.Module], list[LayerSnapshot]],
         undo: Callable[[], None],
         calls: Calls | None = None,
-        decoder: DecoderCalls | None = None,
+        others: Sequence[Calls] = (),
     ):
         self.backend = backend
         self._model = None if model is None else weakref.ref(model)
         self._inspect = inspect
         self._undo = undo
-        self._calls, self._decoder = calls, decoder  # given only by use_backend() without a model
+        self._calls, self._others = calls, others  # given only by use_backend() without a model
         self._snapshots: list[LayerSnapshot] = []
+        self._totals = Totals(())
         self._refresh()
 
     def _refresh(self) -> list[LayerSnapshot]:
         model = None if self._model is None else self._model()
         if model is not None:
             self._snapshots = self._inspect(model)
-            found = (module.__dict__.get(CALLS) for module in model.modules())
-            self._decoder = next((calls for calls in found if isinstance(calls, DecoderCalls)), None)
+            self._others = [module.__dict__[CALLS] for module in model.modules() if CALLS in module.__dict__]
+        if model is not None or self._others:
+            self._totals = Totals(self._others)
         return self._snapshots
 
     @property
@@ -132,20 +135,29 @@ class BackendReport:
     def packed_share(self) -> float:
         """The share of the positions that the decoder has computed. It is 1 without packing."""
         self._refresh()
-        return self._decoder.computed / self._decoder.positions if self._decoder and self._decoder.positions else 1.0
+        return self._totals.computed / self._totals.positions if self._totals.positions else 1.0
+
+    @property
+    def rewrite_calls(self) -> dict[str, RewriteReport]:
+        """For each rewrite that was called, how often it ran, and how often and why it fell back."""
+        self._refresh()
+        return self._totals.calls
 
     @property
     def rewrites(self) -> dict[str, str]:
-        """For each kind of the decoder's layers, why the latest pass did not rewrite it, or an empty string."""
+        """For each kind of layer that was called, an empty string if its rewrite ran, or else why it did not.
+
+        It also gives the reason if the latest pass could not verify the rewrite for some of those layers.
+        """
         self._refresh()
-        return {} if self._decoder is None else dict(self._decoder.rewrites)
+        return self._totals.reasons()
 
     def __enter__(self) -> "BackendReport":
         return self
 
     def __exit__(self, *exc: object) -> None:
         self._snapshots = [replace(seen, layer=seen.with_calls(), calls=None) for seen in self._refresh()]
-        self._model = None
+        self._model, self._others = None, ()
         self._undo()
 
     def __repr__(self) -> str:
@@ -188,22 +200,7 @@ class BackendReport:
             counted = (seen for seen in self._snapshots if seen.calls and not (seen.calls.fast or seen.calls.fallback))
             if idle := [seen.layer.name.removeprefix("base_model.model.") for seen in counted]:
                 lines.append(f"never called, so not faster: {idle[0]}" + f" and {len(idle) - 1} more" * (len(idle) > 1))
-        return lines + ([] if self._decoder is None else _decoder_lines(self._decoder))
-
-
-def _decoder_lines(decoder: DecoderCalls) -> list[str]:
-    lines = []
-    if active := [kind for kind, reason in decoder.rewrites.items() if not reason]:
-        lines.append(f"rewritten: {', '.join(sorted(active, key=str.lower))}")
-    lines += [f"not rewritten: {kind}: {reason}" for kind, reason in decoder.rewrites.items() if reason]
-
-    if decoder.positions:
-        lines.append(f"packing: {decoder.computed:,} of {decoder.positions:,} positions computed")
-        lines += [f"  {count:,} not packed: {reason}" for reason, count in decoder.fallback.most_common()]
-    if decoder.head_passes:
-        lines.append(f"logits: {decoder.without_logits:,} of {decoder.head_passes:,} passes without them")
-        lines += [f"  {count:,} with all logits: {reason}" for reason, count in decoder.with_logits.most_common()]
-    return lines
+        return lines + self._totals.lines()
 
 
 _HEAD = ("layers", "", "kind", "in -> out", "active", "computed by")

@@ -13,10 +13,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from .. import ops
-from ..ops.autograd import in_dispatch_mode
 from ..util.warn import warn_user
 from .adapters import kind_of
-from .plan import DISABLED, device_type
+from .plan import DISABLED, device_type, in_dispatch_mode
 
 OTHERS = "called with arguments that are the base layer's own"
 #: With per-row adapters, the operators support only A, B and a scalar scaling.

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from .. import ops
 from ..ops import autocast, autograd
 from . import frozen
-from .plan import device_type, is_autocast, read_adapters
+from .plan import device_type, in_dispatch_mode, is_autocast, read_adapters
 from .siblings import later
 
 #: Elements of x below which autograd's sum is cheaper than chaining.
@@ -167,7 +167,7 @@ def _apply(layer: nn.Module | None, int8: str, base: Tensor | None, x: Tensor, *
     shared = _take(x, x.dtype if weight is None else weight.dtype, id(B[0]))
     chained = x.numel() >= _WORTH_IT and x.requires_grad and torch.is_grad_enabled()
     h, is_plain = None, dropout_p == 0.0 and row_weights is None
-    if layer is not None and is_plain and reads_once(x, A) and not autograd.in_dispatch_mode():
+    if layer is not None and is_plain and reads_once(x, A) and not in_dispatch_mode():
         h = _compute_h(layer, A, shared, cast)
     if h is not None:
         y, shared.x = autograd.expand(base, shared.x, weight, bias, h, scaling, *cast(B))

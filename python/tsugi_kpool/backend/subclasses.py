@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from . import projections
 from .calls import CALLS, Calls
-from .frozen import experts_forward, is_experts
+from .frozen import experts_forward, is_experts, linear_forward
 from .inspection import replaced_reason
 from .kinds import KINDS, SUBCLASSES, Kind
 from .linear import LinearKind
@@ -89,8 +89,7 @@ def _accelerated_class(layer: nn.Module) -> Any:
         members = installation.methods_for(layer)
     else:
         fast, read_plan = _accelerated_methods(peft_class, KINDS[class_name(peft_class)])
-        # nn.Linear also takes its argument by the name "input".
-        members = {"forward": (lambda self, input: fast(self, input)) if class_name(peft_class) == LINEAR else fast}
+        members = {"forward": linear_forward(fast) if class_name(peft_class) == LINEAR else fast}
         members["_tsugi_plan"] = read_plan
     members |= {"__reduce_ex__": reduce_ex, "_tsugi_peft_class": peft_class}
     # Keep the name and module: PEFT, transformers and users print them and match on them.

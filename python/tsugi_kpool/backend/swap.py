@@ -6,12 +6,13 @@ from collections.abc import Callable
 from typing import Literal
 
 from torch import Tensor, nn
+from transformers import GenerationMixin
 
 from .. import ops
 from ..ops.selftest import dtype_name
 from ..ops.selftest_cases import NO_CODE
 from ..util.warn import warn_user
-from . import injection, inspection
+from . import injection, inspection, merged
 from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers, frozen_weights, is_slow_in_torch
 from .inspection import TunerLayer, inspect_model, unsupported_reason
@@ -108,13 +109,14 @@ def use_backend(
     for module in model.modules():
         link_children(module)
     injection.set_mark(model, backend)
-    if not layers:
-        warn_user(_no_lora_warning(model, tuner_layers))
+    may_be_merged = not tuner_layers and isinstance(model, GenerationMixin)
+    if not (layers or merged.is_merged(model)):
+        warn_user(_no_lora_warning(model, tuner_layers, may_be_merged))
     for message in () if ops.is_pure_python() else _describe(unsupported):
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if fault := _unexpected_fault(accelerated):
         warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
-    if layers or options or prepack:
+    if layers or may_be_merged or options or prepack:
         injection.swap_other_layers(model)
     if options:
         _set_options(model, options)
@@ -213,10 +215,11 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
     return undo
 
 
-def _no_lora_warning(model: nn.Module, others: list[TunerLayer]) -> str:
+def _no_lora_warning(model: nn.Module, others: list[TunerLayer], may_be_merged: bool) -> str:
     """Return the warning for a model without LoRA layers. ``others`` are its layers of other PEFT methods."""
+    effect = "only its other layers are accelerated" if may_be_merged else "there is nothing to accelerate"
     message = (
-        f"use_backend: this {type(model).__name__} has no LoRA layer, so there is nothing to accelerate. Call use_backend "
+        f"use_backend: this {type(model).__name__} has no LoRA layer, so {effect}. Call use_backend "
         "after get_peft_model(model, LoraConfig(...)). LoRA layers that PEFT adds to this model later will be covered."
     )
     if kinds := Counter(inspection.short_name(layer.module) for layer in others):

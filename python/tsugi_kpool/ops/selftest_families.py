@@ -6,6 +6,7 @@ this to test GPUs in a subprocess. The cases of the LoRA kernels are in ``selfte
 
 import contextlib
 import functools
+import itertools
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -172,7 +173,6 @@ def _loss_cases(device: torch.device) -> Iterator[Case]:
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
 _FORESTS = (([150, 151, 153, 156, 160, 165, 300], [-1] * 7), ([70, 140, 143, 200, 300], [-1, 0, 1, 1, 0]))
-_ATTENTION_SHAPES = (1, 300, 4, 64), (1, 4, 300, 64), (1, 2, 300, 64), (1, 2, 300, 64)
 Forest = tuple[list[int], list[int]]
 
 
@@ -195,7 +195,7 @@ def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *
         seen &= seen.flip(1).cumsum(1).flip(1) <= options.window
 
     def attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        key, value = key.repeat_interleave(2, 1), value.repeat_interleave(2, 1)
+        key, value = (each.repeat_interleave(query.shape[1] // each.shape[1], 1) for each in (key, value))
         scores = (query @ key.mT * options.scale).masked_fill(~seen.to(query.device), -torch.inf)
         return (scores.softmax(-1) @ value).transpose(1, 2)
 
@@ -203,14 +203,17 @@ def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *
 
 
 def _attention_cases(device: torch.device) -> Iterator[Case]:
-    for dtype, limit in _LIMITS.items():
-        inputs = _noise(dtype, *_ATTENTION_SHAPES)
+    """Yield every kind of call that ``varlen.find_kernel`` accepts. One forest has grouped queries."""
+    for dtype, width, (forest, heads) in itertools.product(varlen.DTYPES, varlen.WIDTHS, zip(_FORESTS, (2, 4))):
+        inputs = _noise(dtype, (1, 300, heads, width), (1, heads, 300, width), (1, 2, 300, width), (1, 2, 300, width))
         query, key, value = (each.to(device) for each in inputs[1:])
+        limit = max(_LIMITS[dtype], 5e-3)  # float32 may use TF32
+
         for options in (varlen.Options(0.1), varlen.Options(0.1, window=40)):
-            for forest in _FORESTS if varlen.find_kernel(query, key, value, options) else ():
+            if varlen.find_kernel(query, key, value, options):
                 ours = functools.partial(_attention, forest, options)
                 by_torch = functools.partial(_attention_by_torch, forest, options)
-                yield Case(dtype_name(dtype), inputs, ours, by_torch, max(limit, 5e-3))  # float32 may use TF32
+                yield Case(dtype_name(dtype), inputs, ours, by_torch, limit)
 
 
 # ---- verdicts --------------------------------------------------------------------------------------------------------

@@ -2,6 +2,8 @@
 
 FlashAttention needs sm_80 and 16 bits. The memory-efficient kernel covers a T4 and float32. It has no grouped queries,
 and its autograd formula has no window. Both operators are private, so the self-test checks them on each device.
+They get only options that it covers. Dropout is none of those: in torch 2.11, the memory-efficient kernel draws another
+mask in its backward pass.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,6 +14,9 @@ import torch
 from torch import Tensor
 from torch.backends.cuda import SDPAParams, can_use_efficient_attention, can_use_flash_attention
 
+#: The dtypes and head widths that the self-test covers. torch selects among its kernels by both.
+DTYPES = (torch.float32, torch.bfloat16, torch.float16)
+WIDTHS = (16, 32, 64, 80, 96, 128, 256)
 #: The ``custom_mask_type`` that aligns the last query with the last key, as FlashAttention does.
 _CAUSAL_FROM_BOTTOM_RIGHT = 2
 #: The workspace of the memory-efficient kernel has room for the longest segment in every segment.
@@ -79,7 +84,6 @@ class Options(NamedTuple):
     scale: float
     #: The number of keys that a query sees, including its own, or 0 for all.
     window: int = 0
-    dropout_p: float = 0.0
 
 
 Kernel = Callable[[Tensor, Tensor, Tensor, Segments, Options], Tensor]
@@ -87,11 +91,11 @@ Kernel = Callable[[Tensor, Tensor, Tensor, Segments, Options], Tensor]
 
 def find_kernel(query: Tensor, key: Tensor, value: Tensor, options: Options) -> Kernel | None:
     """Return a kernel that torch allows for these states of shape [1, heads, tokens, width], or None."""
-    if not query.is_cuda or query.shape[3] % 8 or value.shape[3] != query.shape[3]:
+    if not (query.is_cuda and query.dtype in DTYPES and query.shape[3] in WIDTHS and value.shape[3] == query.shape[3]):
         return None
-    if can_use_flash_attention(SDPAParams(query, key, value, None, options.dropout_p, True, True)):
+    if can_use_flash_attention(SDPAParams(query, key, value, None, 0.0, True, True)):
         return _flash
-    has_efficient = can_use_efficient_attention(SDPAParams(query, query, query, None, options.dropout_p, True, False))
+    has_efficient = can_use_efficient_attention(SDPAParams(query, query, query, None, 0.0, True, False))
     return _efficient if has_efficient and not options.window else None
 
 
@@ -105,7 +109,7 @@ def attend(kernel: Kernel, states: Sequence[Tensor], segments: Segments, options
 
 def _flash(query: Tensor, key: Tensor, value: Tensor, segments: Segments, options: Options) -> Tensor:
     window = {"window_size_left": options.window - 1, "window_size_right": 0} if options.window else {}
-    arguments = query, key, value, *segments.offsets, options.dropout_p
+    arguments = query, key, value, *segments.offsets, 0.0
     return torch.ops.aten._flash_attention_forward.default(*arguments, True, False, scale=options.scale, **window)[0]
 
 
@@ -121,7 +125,6 @@ def _efficient(query: Tensor, key: Tensor, value: Tensor, segments: Segments, op
 
 
 def _efficient_group(query: Tensor, key: Tensor, value: Tensor, offsets: Offsets, options: Options) -> Tensor:
-    has_backward = torch.is_grad_enabled()
-    arguments = query[None], key[None], value[None], None, *offsets, options.dropout_p
+    arguments = query[None], key[None], value[None], None, *offsets, 0.0
     operator = torch.ops.aten._efficient_attention_forward.default
-    return operator(*arguments, _CAUSAL_FROM_BOTTOM_RIGHT, has_backward, scale=options.scale)[0].squeeze(0)
+    return operator(*arguments, _CAUSAL_FROM_BOTTOM_RIGHT, True, scale=options.scale)[0].squeeze(0)

@@ -5,6 +5,6 @@ A rewrite replaces code of the library, so it runs only where it is shown to be 
 1. The modules and functions involved are the library's own (``provenance.py``).
 2. A numerical probe of the model's own code agrees with the rewrite (``probe.py``).
 
-``decisions.py`` applies this rule, and applies it again when the model changes. ``decoder.py``, ``encoder.py`` and
-``model.py`` are the forward passes that ask it.
+``table.py`` lists the rewrites. ``decisions.py`` applies this rule to them, and again when the model changes.
+``decoder.py``, ``encoder.py`` and ``model.py`` are the forward passes that ask it.
 """

@@ -1,10 +1,14 @@
-"""Names the arguments of a call of a model."""
+"""Names the arguments of a call, so that a library may add or reorder parameters."""
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
-from .packing import Inputs
+#: The arguments of a call, by name.
+Inputs = dict[str, Any]
+_CONSTANTS = (int, float, str, tuple)
+signature_of = functools.lru_cache(maxsize=256)(inspect.signature)
 
 
 def by_name(forward: Callable[..., object], args: tuple[object, ...], kwargs: Inputs) -> Inputs | None:
@@ -19,3 +23,28 @@ def by_name(forward: Callable[..., object], args: tuple[object, ...], kwargs: In
 def parameters_of(method: Callable[..., object]) -> list[str]:
     parameters = inspect.signature(method).parameters.values()
     return [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD][1:]
+
+
+def bind(
+    function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object], known: Collection[str]
+) -> Inputs | str:
+    """Return the values of the ``known`` parameters in a call, or a refusal if another one does not have its default.
+
+    Probes call a function with those defaults.
+    """
+    signature = signature_of(function)
+    try:
+        bound = signature.bind(*args, **kwargs)
+    except TypeError as error:
+        return str(error)
+    bound.apply_defaults()
+
+    for name, parameter in signature.parameters.items():
+        value = bound.arguments[name]
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            is_default = not value
+        else:
+            is_default = value is parameter.default or (type(value) in _CONSTANTS and value == parameter.default)
+        if not (name in known or is_default):
+            return f"the call has the argument {name}"
+    return {name: value for name, value in bound.arguments.items() if name in known}

@@ -8,7 +8,7 @@ about 7 times as long as in float32, so its attention then runs in float32.
 import functools
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -17,14 +17,23 @@ from torch.nn.attention import SDPBackend
 
 from ...ops import selftest, varlen
 from .. import frozen
-from ..calls import has_swapped_child
+from ..calls import CALLS, has_swapped_child
 from ..plan import DEVICE_TYPES, has_cpu_kernels, is_ordinary_call, refuse_context
-from . import cpu_attention
+from . import cpu_attention, small_passes
+from .arguments import parameters_of
 from .cpu_attention import compute_dtype
+from .evidence import Candidate
 from .grants import granted
 from .layout import Layout
-from .probe import Mismatch, functions_agree, noise
+from .probe import Mismatch, functions_agree, noise, run_probe
+from .provenance import foreign_function, functions_of
+from .rewrite import NOT_NEEDED, TOO_SMALL, Forward, Rewrite, warn_of_version
+from .survey import registered_functions
 
+NAME = "attention"
+_HOME = "transformers.integrations.sdpa_attention"
+_OTHER_SCORES = "an option changes its scores, such as a cap, sinks or a bias"
+_NO_KERNEL = "no enabled kernel takes its heads, dtype or window on this device"
 #: The keyword argument that takes the layout of a packed batch through the decoder's layers.
 LAYOUT = "tsugi_layout"
 #: The fewest queries of a row for the CPU's kernel.
@@ -49,11 +58,7 @@ def _registered() -> AttentionFunction:
     return sys.modules["transformers.modeling_utils"].ALL_ATTENTION_FUNCTIONS["sdpa"]
 
 
-def is_installed() -> bool:
-    return getattr(_registered(), "__globals__", None) is globals()
-
-
-def install() -> None:
+def install(rewrite: Rewrite) -> None:
     """Wrap the ``"sdpa"`` entry of transformers' ``ALL_ATTENTION_FUNCTIONS``, once."""
     functions = sys.modules["transformers.modeling_utils"].ALL_ATTENTION_FUNCTIONS
     original = functions._global_mapping["sdpa"]
@@ -71,43 +76,99 @@ def install() -> None:
         **options: Any,
     ) -> tuple[Tensor, Tensor | None]:
         layout = options.pop(LAYOUT, None)
-        if args or (layout is None and not is_ordinary_call()):
+        if (
+            layout is None
+            and not torch.compiler.is_compiling()
+            and small_passes.current.is_small
+            and not module.training
+        ):
+            return original(module, query, key, value, attention_mask, *args, **options)
+
+        named = dict(zip(parameters_of(original)[4:], args)) if args else {}
+        if len(named) < len(args) or (layout is None and not (CALLS in module.__dict__ and is_ordinary_call())):
             return _by_torch(original, module, query, key, value, attention_mask, *args, **options)
 
-        def by_torch(*inputs: Any) -> Tensor:
-            return _by_torch(original, module, *inputs, **options)[0]
-
-        states = query, key, value
-        is_causal = getattr(module, "is_causal", True) if options.get("is_causal") is None else options["is_causal"]
-        is_accelerated = layout is not None or has_swapped_child(module)  # a grant outlives a switch back to PEFT
-        is_granted = is_accelerated and module in granted
-        is_usual = is_granted and _has_usual_scores(options)
-        if layout is not None:
-            if bool(is_causal) != layout.is_causal:  # which ends the probe, so that no real pass gets here
-                raise RuntimeError("a packed batch needs one kind of attention in all layers")
-            return _packed(states, layout, options, by_torch, is_usual), None
-
-        # Where nothing is masked, dropped or converted, the CPU's kernel has no advantage over torch's.
-        is_dense = is_usual and not (is_causal or options.get("dropout")) and attention_mask is None
-        if query.shape[2] < _MIN_QUERIES or (is_dense and compute_dtype(query) is torch.float32):
-            return _by_torch(original, module, *states, attention_mask, **options)
-        is_plain = is_causal and attention_mask is None and query.shape[2] == key.shape[2]
-        if is_granted and cpu_attention.fits(*states, options.get("dropout") or 0.0):
-            if is_plain and is_usual:
-                return _causal_on_cpu(states, options), None
-            with cpu_attention.OnKernel():
-                return original(module, *states, attention_mask, **options)
-
-        key, value = _with_heads(*states) if is_plain else (key, value)
-        return _by_torch(original, module, query, key, value, attention_mask, **options)
+        call = _Call(rewrite, original, module, named | options)
+        if layout is None:
+            return _padded(call, (query, key, value), attention_mask)
+        if call.is_causal != layout.is_causal:  # which ends the probe, so that no real pass gets here
+            raise RuntimeError("a packed batch needs one kind of attention in all layers")
+        return _packed(call, (query, key, value), layout), None
 
     attention.__dict__["_tsugi_original"] = original
     functions.register("sdpa", attention)
 
 
-def verify() -> None:
-    """Raise :class:`Mismatch` unless the kernels compute what the library's attention function does."""
-    original = vars(_registered())["_tsugi_original"]
+class _Call(NamedTuple):
+    """A call of the attention function, without its tensors."""
+
+    rewrite: Rewrite
+    original: AttentionFunction
+    module: nn.Module
+    options: Options
+
+    @property
+    def is_causal(self) -> bool:
+        given = self.options.get("is_causal")
+        return bool(getattr(self.module, "is_causal", True) if given is None else given)
+
+    @property
+    def is_verified(self) -> bool:
+        """Every call asks, so that no hook or other pass can change which kernel draws its dropout masks."""
+        return CALLS in self.module.__dict__ and _refuse_function(self.original) is None
+
+    def by_torch(self, *inputs: Any) -> Tensor:
+        return _by_torch(self.original, self.module, *inputs, **self.options)[0]
+
+
+def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
+    """A refused layer may never reach the wrapped function, so its calls are counted here."""
+
+    def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
+        if (grant := granted.get(self)) and isinstance(reason := grant.verdicts.get(rewrite.name), str):
+            rewrite.count(self, reason)
+        return inner(self, *args, **kwargs)
+
+    return forward
+
+
+def refuse_implementation(config: object) -> str | None:
+    """Return why the layers with this config do not call the wrapped function, or None."""
+    implementation = getattr(config, "_attn_implementation", "sdpa")
+    if implementation != "sdpa":
+        return f"attn_implementation is {implementation!r}, not 'sdpa'; load the model with 'sdpa' if it supports that"
+    if reason := foreign_function(registered_functions()[:1]):
+        return reason
+    is_installed = getattr(_registered(), "__globals__", None) is globals()
+    return None if is_installed else "the attention function 'sdpa' is registered anew"
+
+
+def verify(layer: Candidate) -> str | None:
+    """Return a refusal unless the kernels compute what the library's attention function does."""
+    reason = refuse_implementation(vars(layer.module).get("config"))
+    return reason or _refuse_function(vars(_registered())["_tsugi_original"])
+
+
+def _refuse_function(original: AttentionFunction) -> str | None:
+    helpers = filter(callable, vars(sys.modules[_HOME]).values())
+    return _verdict(original, (getattr(original, "__code__", None), F.scaled_dot_product_attention, *helpers))
+
+
+@functools.lru_cache(maxsize=8)
+def _verdict(original: AttentionFunction, code: tuple[object, ...]) -> str | None:
+    """``code`` is what the verdict depends on."""
+    functions: list[tuple[str, object]] = [
+        ("the attention function 'sdpa'", original),
+        ("functional.scaled_dot_product_attention", F.scaled_dot_product_attention),
+    ]
+    if reason := foreign_function(functions + functions_of(_HOME)):
+        return reason
+    if reason := run_probe(functools.partial(_probe, original)):
+        warn_of_version(NAME, "transformers", reason)
+    return reason
+
+
+def _probe(original: AttentionFunction) -> None:
     module = nn.Module()
     vars(module).update(is_causal=True, num_key_value_groups=2)
     # The scores are large enough to show capping.
@@ -141,36 +202,89 @@ def _causal_on_cpu(states: Sequence[Tensor], options: Options) -> Tensor:
     return cpu_attention.attend(states, problem)
 
 
-def _packed(states: Sequence[Tensor], layout: Layout, options: Options, by_torch: Attend, is_usual: bool) -> Tensor:
+def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: Tensor | None) -> str | None:
+    """Return why torch attends within this padded batch, or None."""
+    query, key, value = states
+    if not query.is_cpu:
+        return NOT_NEEDED
+    if query.shape[2] < _MIN_QUERIES:
+        return TOO_SMALL
+
+    dropout_p = options.get("dropout") or 0.0
+    is_dense = not (is_causal or dropout_p) and mask is None and _has_usual_scores(options)
+    if is_dense and compute_dtype(query) is torch.float32:
+        return "torch is as fast in float32 without a mask or dropout"
+    return None if cpu_attention.fits(query, key, value, dropout_p) else _NO_KERNEL
+
+
+def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple[Tensor, Tensor | None]:
+    rewrite, original, module, options = call
+    query, key, value = states
+    is_plain = call.is_causal and mask is None and query.shape[2] == key.shape[2]
+
+    if reason := rewrite.decline(states, options, call.is_causal, mask):
+        rewrite.count(module, reason)
+    if reason or not call.is_verified:
+        key, value = _with_heads(*states) if is_plain and query.shape[2] >= _MIN_QUERIES else (key, value)
+        return _by_torch(original, module, query, key, value, mask, **options)
+
+    if is_plain and _has_usual_scores(options):
+        rewrite.count(module)
+        return _causal_on_cpu(states, options), None
+    with cpu_attention.OnKernel() as mode:
+        output = original(module, *states, mask, **options)
+    rewrite.count(module, None if mode.has_computed else "the kernel does not take its mask or its trained bias")
+    return output
+
+
+def _packed(call: _Call, states: Sequence[Tensor], layout: Layout) -> Tensor:
     """Attend within each sequence of a packed batch."""
     isolated = len(layout.kept) - layout.ends[-1]
     if isolated:
         states = [each[:, :, :-isolated] for each in states]
 
-    output = None
-    query, key, value = states
-    window, dropout_p = options.get("sliding_window"), options.get("dropout") or 0.0
-    if is_usual and cpu_attention.fits(query, key, value, dropout_p):
-        key_ends = () if layout.is_causal else layout.ends
-        scale = _scale_of(query, options)
-        problem = cpu_attention.Problem(layout.ends, layout.parents, scale, window or 0, key_ends, dropout_p)
-        output = cpu_attention.attend(states, problem)
-    elif is_usual and layout.is_causal and not layout.is_rectangular:  # torch has the most kernels for equal rows
-        output = _without_padding(states, layout, options)
-    if output is None:
-        output = _in_rows(by_torch, states, layout, window)
+    output = _on_packed_row(states, layout, call.options) if call.is_verified else NOT_NEEDED
+    call.rewrite.count(call.module, output if isinstance(output, str) else None)
+    if output is _OTHER_SCORES:
+        call.rewrite.warn_if_expected(call.module, _OTHER_SCORES)
+    if isinstance(output, str):
+        output = _in_rows(call.by_torch, states, layout, call.options.get("sliding_window"))
     return F.pad(output, (0, 0, 0, 0, 0, isolated)) if isolated else output
 
 
-def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | None:
-    """Attend with one of torch's variable-length kernels, or return None if none applies."""
+def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | str:
+    """Attend with a kernel that reads the packed row, or return why none applies."""
+    if not _has_usual_scores(options):
+        return _OTHER_SCORES
+
+    query, key, value = states
+    window, dropout_p = options.get("sliding_window"), options.get("dropout") or 0.0
+    if cpu_attention.fits(query, key, value, dropout_p):
+        key_ends = () if layout.is_causal else layout.ends
+        scale = _scale_of(query, options)
+        problem = cpu_attention.Problem(layout.ends, layout.parents, scale, window or 0, key_ends, dropout_p)
+        return cpu_attention.attend(states, problem)
+
+    if not layout.is_causal:
+        return _NO_KERNEL
+    if layout.is_rectangular:  # torch has the most kernels for equal rows
+        return NOT_NEEDED
+    if dropout_p:
+        return "torch's kernels take dropout only in padded rows"
+    return _without_padding(states, layout, options)
+
+
+def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | str:
+    """Attend with one of torch's variable-length kernels, or return why none applies."""
     dtype, window = compute_dtype(states[0]), options.get("sliding_window") or 0
     query, key, value = (each.to(dtype) for each in states)
-    settings = varlen.Options(_scale_of(query, options), window * (window < layout.longest), options.get("dropout", 0))
+    settings = varlen.Options(_scale_of(query, options), window * (window < layout.longest))
 
     kernel = varlen.find_kernel(query, key, value, settings)
-    if kernel is None or selftest.fault(query.device, "attention"):
-        return None
+    if kernel is None:
+        return _NO_KERNEL
+    if fault := selftest.fault(query.device, "attention"):
+        return fault
     return varlen.attend(kernel, (query, key, value), layout.segments(query.device), settings)
 
 

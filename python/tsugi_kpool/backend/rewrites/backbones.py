@@ -3,24 +3,19 @@
 import weakref
 
 from torch import nn
-from transformers import PreTrainedModel
+
+from .table import PACKING, marks_a_decoder
 
 _verdicts: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
-
-
-def _has_no_head(module: nn.Module) -> bool:
-    is_known = isinstance(module, PreTrainedModel) and type(module).__module__.startswith("transformers.models.")
-    return is_known and module.base_model is module
 
 
 def is_decoder(module: nn.Module) -> bool:
     """Return whether this is a language model without its head. That of a multimodal model includes all towers."""
     if module in _verdicts:
         return _verdicts[module]
-    if not _has_no_head(module) or getattr(module.config, "is_encoder_decoder", False):
+    if not PACKING.matches(module) or getattr(module.config, "is_encoder_decoder", False):
         return False
-    marks = (vars(each).get("is_causal") or type(each).__name__.endswith("RMSNorm") for each in module.modules())
-    return _verdicts.setdefault(module, any(marks))
+    return _verdicts.setdefault(module, any(map(marks_a_decoder, module.modules())))
 
 
 def find_backbones(model: nn.Module) -> list[nn.Module]:
@@ -28,11 +23,4 @@ def find_backbones(model: nn.Module) -> list[nn.Module]:
     if is_decoder(model):
         return [model]
     inner = [found for child in model.children() for found in find_backbones(child)]
-    return inner or [model] * _has_no_head(model)
-
-
-def stack_of(encoder: nn.Module) -> nn.Module | None:
-    """Return the module that runs an encoder's layers, between its embeddings and its pooler."""
-    stack = encoder._modules.get("encoder") or encoder._modules.get("transformer")
-    is_known = type(stack).__module__.startswith("transformers.models.")
-    return stack if is_known and not isinstance(stack, PreTrainedModel) else None
+    return inner or [model] * PACKING.matches(model)

@@ -1,5 +1,6 @@
 """Attention on the CPU's kernel, for packed batches and in place of ``scaled_dot_product_attention``."""
 
+import inspect
 import itertools
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -12,9 +13,9 @@ from torch.autograd.function import FunctionCtx
 from torch.overrides import TorchFunctionMode
 
 from ... import ops
-from ...ops import reference
 from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload, wants_grad
 from ..plan import has_cpu_kernels, is_autocast
+from ..replay import repeated
 
 _MAX_WIDTH = 256
 #: A row whose bias is below this everywhere would lose digits of its logsumexp, which the backward pass needs.
@@ -44,7 +45,8 @@ def compute_dtype(query: Tensor) -> torch.dtype:
 def fits(query: Tensor, key: Tensor, value: Tensor, dropout_p: float) -> bool:
     """Return whether the kernel takes these states, [rows, heads, tokens, width]."""
     # The user may have chosen another of torch's kernels, also for the CPU.
-    if not (query.is_cpu and 0 <= dropout_p < 1 and torch.backends.cuda.flash_sdp_enabled()):
+    is_allowed = repeated("flash attention", torch.backends.cuda.flash_sdp_enabled())
+    if not (query.is_cpu and 0 <= dropout_p < 1 and is_allowed):
         return False
     if not (query.ndim == key.ndim == 4 and key.shape == value.shape and query.numel() and key.numel()):
         return False
@@ -61,7 +63,7 @@ def attend(states: Sequence[Tensor], problem: Problem, bias: Tensor | None = Non
     dtype = compute_dtype(states[0])
     tokens = [each.to(dtype).transpose(1, 2).flatten(0, 1) for each in states]
     rng = ops.draw_rng() if problem.dropout_p else None
-    if wants_grad(tokens):
+    if wants_grad(tokens, bias):
         output = _attention(*tokens, bias, rng, problem)
     else:
         output, _ = below_autograd(overload("_attention"), *tokens, *problem.arguments(bias, rng))
@@ -92,6 +94,9 @@ def scaled_dot_product_attention(
         return None
     if is_causal and (attn_mask is not None or query.shape[2] != key.shape[2]):
         return None
+    # torch differentiates a bias faster. But dropout must draw the same masks with and without gradients.
+    if wants_grad(attn_mask) and not dropout_p:
+        return None
     bias = None if attn_mask is None else _as_bias(attn_mask, query, key.shape[2])
     if bias is None and attn_mask is not None:
         return None
@@ -100,23 +105,29 @@ def scaled_dot_product_attention(
     return attend(states, problem, bias).transpose(1, 2)
 
 
+_PARAMETERS = frozenset(inspect.signature(scaled_dot_product_attention).parameters)
+
+
 def _as_bias(mask: Tensor, query: Tensor, keys: int) -> Tensor | None:
     """Return what a mask adds to the scores, [rows, heads, queries, keys], or None if the kernel cannot take it."""
     shape = *query.shape[:3], keys
     has_shape = mask.ndim == 4 and all(size in (1, full) for size, full in zip(mask.shape, shape))
-    if not (type(mask) is Tensor and mask.is_cpu and has_shape) or mask.requires_grad:
+    if not (type(mask) is Tensor and mask.is_cpu and has_shape):
         return None
     if mask.dtype is torch.bool:
         return torch.where(mask, 0.0, -math.inf).float().expand(shape)
 
     if not (mask.dtype in (torch.float32, query.dtype) and has_cpu_kernels(mask)):
         return None
-    largest = mask.amax(-1)
+    largest = mask.detach().amax(-1)
     return None if ((largest < _MIN_BIAS) & (largest > -math.inf)).any() else mask.expand(shape)
 
 
 class OnKernel(TorchFunctionMode):
     """Replaces ``scaled_dot_product_attention``, so that the code that prepares its mask stays the library's."""
+
+    #: Whether the kernel has taken a call.
+    has_computed = False
 
     def __torch_function__(
         self,
@@ -127,12 +138,16 @@ class OnKernel(TorchFunctionMode):
     ) -> object:
         kwargs = kwargs or {}
         replacement: Callable[..., Tensor | None] = scaled_dot_product_attention
-        output = replacement(*args, **kwargs) if function is F.scaled_dot_product_attention else None
-        return function(*args, **kwargs) if output is None else output
+        if function is F.scaled_dot_product_attention:
+            if kwargs.keys() <= _PARAMETERS and (output := replacement(*args, **kwargs)) is not None:
+                self.has_computed = True
+                return output
+        return function(*args, **kwargs)
 
 
 class _Context(FunctionCtx):
     saved_tensors: tuple[Tensor, ...]
+    needs_input_grad: tuple[bool, ...]
     problem: Problem
 
 
@@ -149,16 +164,18 @@ class _Attention(torch.autograd.Function):
     @staticmethod
     def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
         *saved, bias, rng = ctx.saved_tensors
-        if not must_be_composed(grad, None):
+        trains_bias = ctx.needs_input_grad[3]
+        if not (trains_bias or must_be_composed(grad, None)):
             arguments = ctx.problem.arguments(bias, rng)
             return *below_autograd(overload("_attention_backward"), grad, *saved, *arguments), None, None, None
 
-        with torch.enable_grad():
+        with torch.enable_grad(), torch.autocast("cpu", enabled=False):
             inputs = [each.view_as(each) for each in saved[:3]]  # differentiation must stop here
+            bias = bias.view_as(bias) if trains_bias else bias
             output = composed(inputs, ctx.problem, bias, rng)
-        wanted = [each for each in inputs if each.requires_grad]
+        wanted = [*itertools.compress((*inputs, bias), ctx.needs_input_grad)]
         grads = iter(torch.autograd.grad(output, wanted, grad, create_graph=torch.is_grad_enabled()))
-        return *(next(grads) if each.requires_grad else None for each in inputs), None, None, None
+        return tuple(next(grads) if is_needed else None for is_needed in ctx.needs_input_grad)
 
 
 _attention = eager_apply(_Attention)
@@ -171,14 +188,16 @@ def composed(tokens: Sequence[Tensor], problem: Problem, bias: Tensor | None, rn
     q, k, v = (each.to(dtype).repeat_interleave(heads // each.shape[1], 1) for each in tokens)
     visible = _keys_of_segments(problem)
     if rng is not None:
-        factors = reference.dropout_factors(rng, count * heads, max(map(len, visible)), problem.dropout_p, dtype)
+        ones = torch.ones(count * heads, max(map(len, visible)), dtype=torch.float32, device="cpu")
+        factors = below_autograd(overload("_dropout"), ones, problem.dropout_p, rng)
+    biases = () if bias is None else bias.unbind()
 
     outputs = []
     for index, (start, end) in enumerate(itertools.pairwise([0, *problem.ends])):
         keys = visible[index]
         scores = problem.scale * torch.einsum("qhd,khd->qhk", q[start:end], k[keys])
         if bias is not None:
-            scores = scores + bias[index].transpose(0, 1)
+            scores = scores + biases[index].transpose(0, 1)
         if not problem.key_ends:
             positions = torch.arange(len(keys))
             ages = positions[len(keys) - (end - start) :, None, None] - positions

@@ -2,44 +2,38 @@
 
 import contextlib
 import functools
-from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
-from transformers import PreTrainedModel
+from torch import Tensor, nn
+from transformers import Cache, PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...ops.autograd import must_be_composed
 from ..calls import CALLS, DecoderCalls
-from ..plan import is_capturing, original_class
+from ..plan import has_hooks, original_class
 from . import attention, generation, last_layer
-from .arguments import parameters_of
+from .arguments import Inputs, parameters_of
 from .callers import Caller, caller_of
 from .decisions import BackboneDecisions, decide_backbone, latest_decisions
 from .layout import Layout, upload
-from .packing import NOT_PADDING, Batch, CallForm, Inputs, run_packed, tokens_of
-from .provenance import hooks_of
-from .recompute import dropping_results
-
-_INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids")
-#: Arguments that pass through a decoder, and that SDPA ignores.
-_UNUSED = (
-    "labels",
-    "shift_labels",
-    "num_items_in_batch",
-    "logits_to_keep",
-    "cu_seq_lens_q",
-    "cu_seq_lens_k",
-    "seq_idx",
+from .packing import (
+    GENERATES,
+    INPUTS,
+    NOT_PADDING,
+    Batch,
+    CallForm,
+    option,
+    refuse_masked_tokens,
+    run_packed,
+    tokens_of,
 )
-#: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
-_OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
+from .recompute import dropping_results
+from .rewrite import REPLICA, Rewrite
+from .table import GENERATION, LAST_LAYER, LLAMA, PACKING, feed_forward_of
+
 #: The share of the positions from which packing, or sharing prefixes, pays for its copies on a GPU.
 _MIN_SAVING = 0.1
-
-_GENERATES = "the pass generates with a cache"
-REPLICA = "the model is a replica of DataParallel"
 
 
 def can_pack(decoder: PreTrainedModel) -> bool:
@@ -59,100 +53,93 @@ def _run(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: 
     forward = functools.partial(original_class(decoder).forward, decoder)
     tokens = tokens_of(inputs)
     if tokens is None and not vars(decoder).get("_is_replica"):  # a model of images or sound
-        calls.rewrites = decide_backbone(decoder, decoder.device).outcomes
+        decide_backbone(decoder, decoder.device)
     if type(tokens) is not Tensor or tokens.ndim < 2 or tokens.shape[1] < 2:  # such as a step of generation
         return _generate(decoder, inputs) or forward(**inputs)
 
     positions = tokens.shape[:2].numel()
     if vars(decoder).get("_is_replica"):  # it is built anew for each pass, and has no parameters
-        count_fallback(calls, REPLICA, positions)
+        count_pass(decoder, REPLICA, positions)
         return forward(**inputs)
 
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
     device = decoder.device if calls.packing and decoder.device.type != "meta" else tokens.device
     decisions = decide_backbone(decoder, device)
-    calls.rewrites = decisions.outcomes
-    layout = _refuse_call(decoder, calls, inputs) or _plan(decoder, calls, decisions, inputs, caller, device)
+    layout = _plan(decoder, calls, decisions, inputs, caller, device)
+    count_pass(decoder, layout, positions, warns=layout != GENERATES)
 
     # On a GPU, hooks on every saved tensor would cost too much host time. There, only the MLPs drop their products.
     with dropping_results() if decisions.recomputes and device.type == "cpu" else contextlib.nullcontext():
         if isinstance(layout, str):
-            count_fallback(calls, layout, positions)
-            on_device = {name: upload(inputs[name], device) for name in _INPUTS if type(inputs.get(name)) is Tensor}
+            on_device = {name: upload(inputs[name], device) for name in INPUTS if type(inputs.get(name)) is Tensor}
             return forward(**inputs | on_device)
-        calls.count(len(layout.kept), positions)
-        narrow = last_layer.narrowed(decoder, _selection(decoder, decisions, inputs, caller, layout))
+        narrow = last_layer.narrowed(feed_forward_of, decoder, _selection(decoder, decisions, inputs, caller, layout))
         output = run_packed(functools.partial(original_class(decoder).forward, narrow), inputs, layout)
 
     if not (caller and caller.hides_the_rest):
         watch_padding(output.last_hidden_state, layout, calls)
-    return output if _option(decoder, inputs, "return_dict") else output.to_tuple()
+    return output if option(decoder, inputs, "return_dict") else output.to_tuple()
 
 
 def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
     """Return the output of a step of generation, or None to leave it to the model."""
-    if torch.is_grad_enabled() or not (generation.is_known(decoder) and attention.has_kernel(decoder.device)):
-        return None
-    if (cache := generation.cache_of(inputs)) is None or not cache.get_seq_length():  # a prompt of one token
-        decide_backbone(decoder, decoder.device)
-    decisions = latest_decisions(decoder)
-    if not (decisions and decisions.on_cpu and generation.is_step(decoder, inputs)):
+    cache = generation.cache_of(inputs)
+    if torch.is_grad_enabled() or cache is None or not attention.has_kernel(decoder.device):
         return None
 
-    has_other_outputs = any(_option(decoder, inputs, name) not in (None, False) for name in _OUTPUTS)
-    if has_other_outputs or not (_option(decoder, inputs, "use_cache") and _option(decoder, inputs, "return_dict")):
-        return None
+    output = _fused_step(decoder, inputs, cache)
+    GENERATION.count(decoder, output if isinstance(output, str) else None)
+    return None if isinstance(output, str) else output
+
+
+def _fused_step(decoder: PreTrainedModel, inputs: Inputs, cache: Cache) -> ModelOutput | str:
+    if not GENERATION.matches(decoder):
+        return f"no fused step for {type(decoder).__name__}"
+
+    decisions = latest_decisions(decoder)
+    if not (decisions and decisions.on_cpu and cache.get_seq_length()):  # such as for a prompt of one token
+        decisions = decide_backbone(decoder, decoder.device)
+    if reason := GENERATION.decline(decoder, inputs):
+        _warn_of_new_arguments(GENERATION, decoder, inputs)
+        return reason
 
     wrap = decisions.for_generation(decoder)
-    if isinstance(wrap, str) or (hidden := generation.step(decoder, inputs)) is None:
+    if isinstance(wrap, str):
+        return wrap
+    hidden = generation.step(LLAMA, decoder, inputs, cache)
+    return hidden if isinstance(hidden, str) else wrap(hidden, cache)
+
+
+def _warn_of_new_arguments(rewrite: Rewrite, decoder: PreTrainedModel, inputs: Inputs) -> None:
+    for name in parameters_of(original_class(decoder).forward):
+        if name not in (*INPUTS, *generation.INPUTS) and not isinstance(inputs.get(name), int | None):
+            rewrite.warn_if_expected(decoder, f"the decoder is called with {name}")
+
+
+def count_pass(backbone: nn.Module, outcome: Layout | str, positions: int, warns: bool = True) -> None:
+    """Count a pass that is packed into a layout, or that stays padded for a reason."""
+    calls: DecoderCalls = vars(backbone)[CALLS]
+    calls.positions += positions
+    if isinstance(outcome, Layout):
+        calls.computed += len(outcome.kept)
+        PACKING.count(backbone)
+        return
+
+    calls.computed += positions
+    PACKING.count(backbone, outcome)
+    if calls.packing and warns:
+        calls.warn(f"use_backend: packing=True has no effect: {outcome}")
+
+
+def select_tokens(
+    stack: nn.Module, layout: Layout, read: np.ndarray | None, is_equal: bool
+) -> last_layer.Selection | None:
+    """Return the tokens that the last layer of this stack must compute, or None for all."""
+    if read is None or not LAST_LAYER.matches(stack):
         return None
-    return wrap(hidden, cache)
-
-
-def count_fallback(calls: DecoderCalls, reason: str, positions: int) -> None:
-    calls.count(reason, positions)
-    if calls.packing and reason != _GENERATES:
-        calls.warn(f"use_backend: packing=True has no effect: {reason}")
-
-
-def _option(decoder: PreTrainedModel, inputs: Inputs, name: str) -> Any:
-    return getattr(decoder.config.get_text_config(), name, None) if inputs.get(name) is None else inputs[name]
-
-
-def _refuse_call(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> str | None:
-    if calls.packing is False:
-        return "packing is False"
-    if is_capturing():
-        return "the pass is captured in a CUDA graph"
-    if any(inputs.get(name) is not None for name in ("cache", "past_key_values")) and not torch.is_grad_enabled():
-        return _GENERATES
-
-    # The config asks for a cache by default, which training does not need.
-    drops_cache = calls.packing and decoder.training and not inputs.get("use_cache")
-    if _option(decoder, inputs, "use_cache") and not drops_cache:
-        return "the pass returns a cache; pass use_cache=False"
-    return refuse_arguments(decoder, inputs, _INPUTS)
-
-
-def refuse_arguments(decoder: PreTrainedModel, inputs: Inputs, known: tuple[str, ...]) -> str | None:
-    """Return why a call cannot be packed because of its outputs, its shapes, or a tensor that is not ``known``."""
-    for name in _OUTPUTS:
-        if _option(decoder, inputs, name) not in (None, False):
-            return f"the pass has {name}"
-    for name, value in inputs.items():
-        if not isinstance(value, int | None) and name not in known and name not in _UNUSED:
-            return f"the pass has {name}"
-    return _refuse_shapes(inputs)
-
-
-def _refuse_shapes(inputs: Inputs) -> str | None:
-    tokens, mask, positions = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("position_ids")
-    shape = tokens.shape[:2]
-    if tokens.is_meta or (mask is not None and not (type(mask) is Tensor and mask.shape == shape)):
-        return NOT_PADDING
-    if positions is not None and positions.shape not in (shape, (1, shape[1])):
-        return f"position_ids has the shape {list(positions.shape)}"
-    return None
+    reason = LAST_LAYER.decline(layout, read) or LAST_LAYER.verify(is_equal)
+    LAST_LAYER.count(stack, reason)
+    return None if reason else last_layer.select(layout, read)
 
 
 def _plan(
@@ -164,6 +151,9 @@ def _plan(
     device: torch.device,
 ) -> Layout | str:
     """Return the layout of a batch, or the reason to leave it padded."""
+    if reason := PACKING.decline(decoder, calls, inputs):
+        _warn_of_new_arguments(PACKING, decoder, inputs)
+        return reason
     if decisions.no_packing:  # before the batch is read, which waits for a GPU
         return decisions.no_packing
 
@@ -171,7 +161,7 @@ def _plan(
     isolated = _padding_read(batch, calls, caller)
     if isinstance(isolated, str):
         return isolated
-    if reason := _refuse_batch(decoder, inputs, batch):
+    if reason := _refuse_batch(decoder, inputs, batch, caller):
         return reason
 
     form = _form_of(decoder, decisions, inputs)
@@ -193,11 +183,11 @@ def _selection(
     decoder: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs, caller: Caller | None, layout: Layout
 ) -> last_layer.Selection | None:
     """Return the tokens that the last layer must compute, or None for all. On a GPU, it would cost host time."""
-    if not (decisions.on_cpu and caller and caller.hides_the_rest) or caller.read is None or hooks_of(decoder):
+    if not (decisions.on_cpu and caller and caller.hides_the_rest) or caller.read is None or has_hooks(decoder):
         return None
     verdict = decisions.packing(decoder, _form_of(decoder, decisions, inputs))
     is_equal = not isinstance(verdict, str) and verdict.narrows_last_layer
-    return last_layer.select(layout, caller.read.cpu().numpy()) if is_equal else None
+    return select_tokens(decoder, layout, caller.read.cpu().numpy(), is_equal)
 
 
 def _padding_read(batch: Batch, calls: DecoderCalls, caller: Caller | None) -> np.ndarray | str:
@@ -216,17 +206,19 @@ def _padding_read(batch: Batch, calls: DecoderCalls, caller: Caller | None) -> n
     return "a label or a pooler reads right padding" if (read & ~batch.leading).any() else read
 
 
-def _refuse_batch(decoder: PreTrainedModel, inputs: Inputs, batch: Batch) -> str | None:
+def _refuse_batch(decoder: PreTrainedModel, inputs: Inputs, batch: Batch, caller: Caller | None) -> str | None:
     has_joined_sequences = batch.starts.sum(1).max() > 1
     if not batch.real.any() or (has_joined_sequences and inputs.get("attention_mask") is not None):
         return NOT_PADDING
     # transformers separates such sequences only in a pass without a cache.
-    if has_joined_sequences and _option(decoder, inputs, "use_cache"):
+    if has_joined_sequences and option(decoder, inputs, "use_cache"):
         return "position_ids jump in a pass with a cache; pass use_cache=False"
 
     rope = str(getattr(decoder.config.get_text_config(), "rope_parameters", None))
     if batch.positions[batch.real].max() != batch.positions.max() and ("dynamic" in rope or "longrope" in rope):
         return "the model's RoPE depends on the padded length"
+    if caller is None and not batch.real.all():  # no head tells which positions are read
+        return refuse_masked_tokens(decoder, inputs, ~batch.real, "pad_token_id", "eos_token_id", "bos_token_id")
     return None
 
 
@@ -245,7 +237,7 @@ def _form_of(decoder: PreTrainedModel, decisions: BackboneDecisions, inputs: Inp
     # Other scalars, such as a step counter, only pass through the decoder.
     known = {"is_causal", *parameters_of(original_class(decoder).forward)} - {"return_dict"}
     options = {name: value for name, value in inputs.items() if name in known and isinstance(value, int)}
-    options["use_cache"] = bool(_option(decoder, inputs, "use_cache"))
+    options["use_cache"] = bool(option(decoder, inputs, "use_cache"))
     embeddings = inputs.get("inputs_embeds")
     return CallForm(
         has_mask=inputs.get("attention_mask") is not None,

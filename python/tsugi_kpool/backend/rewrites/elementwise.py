@@ -3,43 +3,58 @@
 import functools
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.autograd.function import FunctionCtx
 
 from ... import ops
 from ...ops import reference
 from ...ops.autograd import below_autograd, must_be_composed, overload
+from ...ops.selftest import LORA
 from ..frozen import SLOW_DTYPES
 from ..plan import has_cpu_kernels, is_autocast, original_class
-from .grants import Compute
+from .cpu_attention import compute_dtype
+from .evidence import Candidate
+from .grants import only_input, refuse_size
 from .probe import Mismatch, functions_agree, noise
+from .provenance import foreign_function
 from .recompute import recomputed
+from .rewrite import NOT_NEEDED, Forward, Rewrite, no_kernel
 from .twin import TwinBuilder
 
 #: The activations of the operator ``_activation``: GELU with the tanh approximation, and exact GELU.
 _GELUS = (1, 2)
 
 
-def is_gelu(cls: type) -> bool:
-    is_known = cls is nn.GELU or cls.__module__ == "transformers.activations"
-    return is_known and "GELU" in cls.__name__ and "Quick" not in cls.__name__
+def verify_gelu(layer: Candidate) -> int | str:
+    """Return which of :data:`_GELUS` an activation computes, or a refusal."""
+    if not layer.evidence.on_cpu:
+        return NOT_NEEDED
+    if reason := layer.refuse_code(type(layer.module).__module__):
+        return reason
+    return layer.probe(functools.partial(_probe_gelu, layer.module))
 
 
-def verify_gelu(module: nn.Module) -> Compute:
-    """Return the rewritten forward of an activation, or raise :class:`Mismatch`."""
+def _probe_gelu(module: nn.Module) -> int:
     twin = TwinBuilder().twin_of(module)
     # Small rows tell similar activations apart, and large ones would show clamping.
     x = torch.stack([scale * noise(64, seed=row) for row, scale in enumerate((0.3, 1.0, 2.0, 1000.0))])
     for kind in _GELUS if has_cpu_kernels(x) else ():
-        if functions_agree(functools.partial(_gelu, kind, twin), twin.forward, [x]):
-            return functools.partial(_gelu, kind)
+        if functions_agree(functools.partial(gelu, kind, twin), twin.forward, [x]):
+            return kind
     raise Mismatch
 
 
-def _gelu(kind: int, module: nn.Module, x: Tensor) -> Tensor:
+def _decline_input(x: Tensor) -> str | None:
+    return refuse_size(x) or (None if has_cpu_kernels(x) else no_kernel(LORA, x))
+
+
+def decline_gelu(kind: int, module: nn.Module, x: Tensor) -> str | None:
+    return _decline_input(x)
+
+
+def gelu(kind: int, module: nn.Module, x: Tensor) -> Tensor:
     own_code = functools.partial(original_class(module).forward, module)
-    if not has_cpu_kernels(x):
-        return own_code(x)
 
     def forward(x: Tensor) -> Tensor:
         return below_autograd(overload("_activation"), x, kind)
@@ -50,12 +65,35 @@ def _gelu(kind: int, module: nn.Module, x: Tensor) -> Tensor:
     return recomputed(own_code, (x,), (forward, backward))
 
 
-def dropout(module: nn.Module, x: Tensor) -> Tensor:
+def verify_dropout(layer: Candidate | None = None) -> str | None:
+    """This is one verdict for all layers, which every call asks for. So no hook or other pass can change its masks."""
+    return _foreign_dropout(nn.Dropout.forward, F.dropout)
+
+
+@functools.lru_cache(maxsize=8)
+def _foreign_dropout(forward: object, function: object) -> str | None:
+    return foreign_function([("Dropout.forward", forward), ("functional.dropout", function)])
+
+
+def decline_dropout(module: nn.Dropout, x: Tensor) -> str | None:
+    if not x.is_cpu:
+        return NOT_NEEDED
+    return "it works in place" if module.inplace else _decline_input(x)
+
+
+def dropout_forward(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
     """torch draws one number at a time, on one thread, and saves the mask."""
-    assert isinstance(module, nn.Dropout)
-    if module.training and 0 < module.p < 1 and not module.inplace and has_cpu_kernels(x):
-        return _Dropout.apply(x, module.p, ops.draw_rng())
-    return nn.Dropout.forward(module, x)
+
+    def forward(self: nn.Dropout, *args: object, **kwargs: object) -> object:
+        if self.training and 0 < self.p < 1:
+            x = only_input(plain, args, kwargs)
+            reason = x if isinstance(x, str) else rewrite.decline(self, x) or rewrite.verify()
+            rewrite.count(self, reason)
+            if reason is None:
+                return _Dropout.apply(x, self.p, ops.draw_rng())
+        return inner(self, *args, **kwargs)
+
+    return forward
 
 
 class _Context(FunctionCtx):
@@ -79,15 +117,19 @@ class _Dropout(torch.autograd.Function):
         return (grad * factors.view(grad.shape)).to(grad.dtype), None, None
 
 
-def is_convolution(cls: type) -> bool:
-    return cls is nn.Conv1d or cls is nn.Conv2d
+def verify_convolution(layer: Candidate) -> str | None:
+    """The rewrite calls the layer's own code, so it needs no probe."""
+    return layer.refuse_code() if layer.evidence.on_cpu and SLOW_DTYPES else NOT_NEEDED
 
 
-def convolution(module: nn.Module, x: Tensor) -> Tensor:
+def decline_convolution(verdict: None, module: nn.Module, x: Tensor) -> str | None:
+    dtype = compute_dtype(x)
+    is_emulated = x.is_cpu and dtype in SLOW_DTYPES and (is_autocast(x) or module.weight.dtype is dtype)
+    return refuse_size(x) if is_emulated else NOT_NEEDED
+
+
+def convolution(verdict: None, module: nn.Module, x: Tensor) -> Tensor:
     assert isinstance(module, nn.Conv1d | nn.Conv2d)
-    weight, bias = module.weight, module.bias
-    dtype = torch.get_autocast_dtype("cpu") if is_autocast(x) and x.dtype is not torch.float64 else x.dtype
-    if not (x.is_cpu and dtype in SLOW_DTYPES and (is_autocast(x) or weight.dtype is dtype)):
-        return module._conv_forward(x, weight, bias)
+    weight, bias, dtype = module.weight, module.bias, compute_dtype(x)
     with torch.autocast("cpu", enabled=False):
         return module._conv_forward(x.float(), weight.float(), None if bias is None else bias.float()).to(dtype)

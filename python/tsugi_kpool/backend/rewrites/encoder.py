@@ -9,18 +9,17 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from ..calls import CALLS, DecoderCalls
-from ..plan import original_class
-from . import attention, encoder_packing, last_layer
-from .arguments import by_name
-from .backbones import stack_of
+from ..plan import has_hooks, original_class
+from . import attention, encoder_packing, small_passes
+from .arguments import Inputs, by_name
 from .callers import IGNORED, Caller, caller_of
 from .decisions import BackboneDecisions, decide_backbone, reach_of
-from .decoder import count_fallback, refuse_arguments, watch_padding
+from .decoder import count_pass, select_tokens, watch_padding
 from .layout import Layout
-from .packing import Inputs, tokens_of
-from .provenance import hooks_of
+from .packing import refuse_masked_tokens, tokens_of
+from .rewrite import TOO_SMALL
+from .table import ENCODER_PACKING, feed_forward_of, is_sequence_classifier, stack_of
 
-_INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "token_type_ids")
 _NO_PADDING = "the batch has no padding"
 
 
@@ -31,20 +30,22 @@ def run_encoder(encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -
     if vars(encoder).get("_is_replica") or (has_tokens and tokens.shape[1] < 2):  # such as a step of generation
         return forward(**inputs)
 
+    if small_passes.current.is_small and has_tokens:
+        count_pass(encoder, TOO_SMALL, tokens.shape[:2].numel(), warns=False)
+        return forward(**inputs)
+
     decisions = decide_backbone(encoder, encoder.device)
-    calls.rewrites = decisions.outcomes
     if not has_tokens:
         return forward(**inputs)
 
     caller, positions = caller_of(encoder), tokens.shape[:2].numel()
     layout = _plan(encoder, calls, decisions, inputs, caller)
+    count_pass(encoder, layout, positions, warns=layout != _NO_PADDING)
     if isinstance(layout, str):
-        (calls.count if layout == _NO_PADDING else functools.partial(count_fallback, calls))(layout, positions)
         return forward(**inputs)
 
-    calls.count(len(layout.kept), positions)
-    read = _only_read(caller)
-    selection = None if read is None else last_layer.select(layout, read)
+    # A caller names the only positions that it reads if the probe of its head has shown that.
+    selection = select_tokens(stack_of(encoder) or encoder, layout, _only_read(caller), is_equal=True)
     output = forward(**inputs, **{attention.LAYOUT: layout, encoder_packing.SELECTION: selection})
     if not (caller and caller.hides_the_rest):
         watch_padding(output[0], layout, calls)
@@ -60,9 +61,7 @@ def _plan(
     encoder: PreTrainedModel, calls: DecoderCalls, decisions: BackboneDecisions, inputs: Inputs, caller: Caller | None
 ) -> Layout | str:
     """Return the layout of a batch, or the reason to leave it padded."""
-    if calls.packing is False:
-        return "packing is False"
-    if reason := _refuse_model(encoder, decisions) or refuse_arguments(encoder, inputs, _INPUTS):
+    if reason := ENCODER_PACKING.decline(encoder, calls, inputs) or _refuse_model(encoder, decisions):
         return reason
 
     mask = inputs.get("attention_mask")
@@ -71,19 +70,28 @@ def _plan(
         return _NO_PADDING
     if not real[:, 0].all():
         return "a row begins with padding, which a pooler reads"
-    if not (calls.packing or (caller and caller.hides_the_rest)):
-        return "the caller may read the outputs of padding; pass packing=True to use_backend"
-    if caller and not caller.hides_the_rest and (caller.read is None or (caller.read.numpy() & ~real).any()):
-        return "the model's head or a label reads the outputs of padding"
+    if not (caller and caller.hides_the_rest) and (reason := _refuse_padding(encoder, calls, inputs, caller, ~real)):
+        return reason
 
     return decisions.refuse_encoder_packing(encoder) or encoder_packing.layout_of(real, encoder.device)
+
+
+def _refuse_padding(
+    encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: Caller | None, padding: np.ndarray
+) -> str | None:
+    """Return why padding must be computed in a call that returns its outputs, or None."""
+    if not calls.packing:
+        return "the caller may read the outputs of padding; pass packing=True to use_backend"
+    if caller and (caller.read is None or (caller.read.numpy() & padding).any()):
+        return "the model's head or a label reads the outputs of padding"
+    return refuse_masked_tokens(encoder, inputs, padding, "pad_token_id")
 
 
 def _refuse_model(encoder: PreTrainedModel, decisions: BackboneDecisions) -> str | None:
     if not decisions.on_cpu:
         return "an encoder packs only on the CPU"
-    stack = stack_of(encoder)
-    is_swapped = stack is not None and CALLS in vars(stack) and "forward" not in vars(stack)
+    of_stack = vars(stack_of(encoder)) if ENCODER_PACKING.matches(encoder) else {}
+    is_swapped = CALLS in of_stack and "forward" not in of_stack
     return decisions.no_packing or (None if is_swapped else encoder_packing.OWN_LAYERS)
 
 
@@ -103,7 +111,7 @@ def stack_forward(plain: type[nn.Module]) -> Callable[..., object]:
         if attention.LAYOUT not in kwargs:
             return plain.forward(self, *args, **kwargs)
         inputs = by_name(plain.forward, args, kwargs) or {}
-        return encoder_packing.run_stack(self, inputs)
+        return encoder_packing.run_stack(feed_forward_of, self, inputs)
 
     return forward
 
@@ -115,11 +123,11 @@ def as_caller(model: PreTrainedModel, inputs: Inputs) -> Caller:
         return Caller(model.base_model)
 
     is_padded = type(mask) is Tensor and mask.is_cpu and not mask.all()
-    is_classifier = original_class(model).__name__.endswith("ForSequenceClassification")
+    is_classifier = is_sequence_classifier(model)
     if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), str):
         return Caller(model.base_model)
     # A hook of `train` averages the real tokens.
-    if reach.reads_first_tokens and is_classifier and not hooks_of(model.base_model):
+    if reach.reads_first_tokens and is_classifier and not has_hooks(model.base_model):
         read = torch.from_numpy(encoder_packing.first_tokens_of(tokens.shape[:2]))
         return Caller(model.base_model, read, hides_the_rest=True)
     if reach.hides_padding or not is_padded:

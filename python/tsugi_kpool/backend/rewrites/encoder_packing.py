@@ -4,7 +4,9 @@ Only the stack of layers sees the packed row. The embeddings and the pooler see 
 types and pooling stay the model's own.
 """
 
+import functools
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -13,15 +15,16 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ..calls import DecoderCalls
 from ..plan import original_class
 from . import attention, last_layer
-from .arguments import by_name
-from .backbones import stack_of
+from .arguments import Inputs, by_name
 from .layout import Layout
-from .packing import TOLERANCE, CallForm, FarIntoTheRow, Inputs, WithoutDropout, float_outputs, probe_batch
+from .packing import TOLERANCE, CallForm, FarIntoTheRow, WithoutDropout, float_outputs, probe_batch, refuse_arguments
 from .probe import Mismatch, agree
 from .twin import TwinBuilder
 
+_INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "token_type_ids")
 OWN_LAYERS = "the model has attention or layers of its own"
 #: The keyword argument that takes a ``last_layer.Selection`` to the stack.
 SELECTION = "tsugi_selection"
@@ -36,6 +39,10 @@ class Reach(NamedTuple):
     reads_first_tokens: bool
 
 
+def decline(encoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> str | None:
+    return "packing is False" if calls.packing is False else refuse_arguments(encoder, inputs, _INPUTS)
+
+
 def layout_of(real: np.ndarray, device: torch.device) -> Layout:
     """Each row is one sequence, and begins with a real token."""
     return Layout(real, first_tokens_of(real.shape), np.arange(real.size), device, is_causal=False)
@@ -47,9 +54,9 @@ def first_tokens_of(shape: tuple[int, ...]) -> np.ndarray:
     return is_first
 
 
-def run_stack(stack: nn.Module, inputs: Inputs) -> ModelOutput:
+def run_stack(find_block: last_layer.FindBlock, stack: nn.Module, inputs: Inputs) -> ModelOutput:
     layout: Layout = inputs[attention.LAYOUT]
-    narrow = last_layer.narrowed(stack, inputs.pop(SELECTION, None))
+    narrow = last_layer.narrowed(find_block, stack, inputs.pop(SELECTION, None))
     packed = {
         "hidden_states": layout.pack(inputs["hidden_states"]),
         "attention_mask": attention.packed_mask(layout.device),
@@ -59,11 +66,12 @@ def run_stack(stack: nn.Module, inputs: Inputs) -> ModelOutput:
     return output
 
 
-def verify(model: PreTrainedModel) -> Reach:
+def verify(
+    stack_of: Callable[[nn.Module], nn.Module | None], find_block: last_layer.FindBlock, model: PreTrainedModel
+) -> Reach:
     """Compare a packed and a padded pass of an encoder's twin, or raise :class:`Mismatch`.
 
-    Args:
-        model: The encoder, or a model with a head on it.
+    ``model`` is the encoder, or a model with a head on it.
     """
     twin: PreTrainedModel = TwinBuilder().twin_of(model)
     stack = stack_of(twin.base_model)
@@ -74,9 +82,10 @@ def verify(model: PreTrainedModel) -> Reach:
     mask = torch.tensor([[1] * 8, [1] * 5 + [0] * 3, [1, 1, 0, 0, 1, 1, 1, 1]])
     inputs = probe_batch(model, CallForm(options=())) | {"attention_mask": mask, "return_dict": True}
     layout = layout_of(mask.bool().numpy(), torch.device("cpu"))
+    run_packed = functools.partial(_run_packed, find_block, twin, stack, layout)
     with torch.no_grad(), WithoutDropout():
         padded = twin.forward(**inputs)
-        packed = _run_packed(twin, stack, inputs, layout)
+        packed = run_packed(inputs)
 
     def agrees(output: ModelOutput, name: str, only_real: bool) -> bool:
         got, want = output[name], padded[name]
@@ -94,7 +103,7 @@ def verify(model: PreTrainedModel) -> Reach:
     first_tokens = last_layer.select(layout, first_tokens_of(mask.shape), math.nan)
     try:
         with torch.no_grad(), WithoutDropout():
-            narrow = _run_packed(twin, stack, inputs | {SELECTION: first_tokens}, layout)
+            narrow = run_packed(inputs | {SELECTION: first_tokens})
     except Mismatch:  # the block takes other arguments, or has other results
         return Reach(hides_padding=True, reads_first_tokens=False)
 
@@ -102,14 +111,16 @@ def verify(model: PreTrainedModel) -> Reach:
     return Reach(hides_padding=True, reads_first_tokens=reads_first_tokens)
 
 
-def _run_packed(twin: nn.Module, stack: nn.Module, inputs: Inputs, layout: Layout) -> ModelOutput:
+def _run_packed(
+    find_block: last_layer.FindBlock, twin: nn.Module, stack: nn.Module, layout: Layout, inputs: Inputs
+) -> ModelOutput:
     plain, calls = original_class(stack).forward, []
 
     def forward(*args: object, **kwargs: object) -> ModelOutput:
         named = by_name(plain, args, kwargs) or {}
         calls.append(named)
         with FarIntoTheRow(len(layout.kept)):
-            return run_stack(stack, named)
+            return run_stack(find_block, stack, named)
 
     vars(stack)["forward"] = forward
     try:

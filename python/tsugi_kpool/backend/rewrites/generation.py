@@ -9,36 +9,58 @@ import contextlib
 import copy
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from typing import NamedTuple
 
 import torch
+from peft.utils.other import ModulesToSaveWrapper
 from torch import Tensor, nn
 from transformers import PreTrainedModel, cache_utils
 from transformers.utils import ModelOutput
 
+from ... import ops
 from ...ops.autograd import native, overload
-from ..adapters import is_hooked
+from ...ops.selftest import LORA
 from ..calls import CALLS, Calls
 from ..frozen import SLOW_DTYPES
 from ..linear import LinearPlan
-from ..plan import FLOATS, IDLE, Adapters, has_cpu_kernels, is_dense, weight_of
+from ..plan import FLOATS, IDLE, Adapters, has_cpu_kernels, is_dense, is_hooked, weight_of
 from ..projections import plan_of
-from .packing import TOLERANCE, CallForm, Inputs, probe_batch
+from .arguments import Inputs
+from .mlp import Parts as MlpParts
+from .packing import NOT_PADDING, OUTPUTS, TOLERANCE, CallForm, option, probe_batch
 from .probe import Mismatch, agree
+from .provenance import only_captures
+from .rewrite import NOT_NEEDED, no_kernel
 from .twin import LowRankLinear, TwinBuilder
 
-#: The families whose layers are known to have no effect, such as clamping, that a probe could miss.
-_FAMILIES = tuple(f"transformers.models.{name}." for name in ("llama", "mistral", "qwen2", "qwen3"))
 #: The names of the cache in the versions of transformers.
 _CACHES = ("cache", "past_key_values")
-_INPUTS = ("input_ids", "attention_mask", "position_ids", "cache_position", *_CACHES)
-_ATTENTION, _MLP = ("q_proj", "k_proj", "v_proj", "o_proj"), ("gate_proj", "up_proj", "down_proj")
+INPUTS = ("input_ids", "attention_mask", "position_ids", "cache_position", *_CACHES)
+_HOOKED = "a layer has a hook or a forward of its own"
 #: The most rows, where torch's matmul is fast and where it is emulated.
 _MAX_ROWS, _MAX_EMULATED_ROWS = 16, 32
 #: Builds the decoder's output from its hidden states and its cache.
 Wrap = Callable[[Tensor, cache_utils.Cache], ModelOutput]
+
+
+class Parts(NamedTuple):
+    """The names of the children of a decoder, of its layers, and of their blocks."""
+
+    embedding: str
+    rotary: str
+    layers: str
+    final_norm: str
+    attention: str
+    #: Of q, k, v and the output.
+    projections: tuple[str, ...]
+    mlp: str
+    of_mlp: MlpParts
+    #: Before attention and before the MLP.
+    norms: tuple[str, str]
+    #: Of q and of k, if the model has them.
+    head_norms: tuple[str, str]
 
 
 class _Layer(NamedTuple):
@@ -54,6 +76,7 @@ class _Layer(NamedTuple):
     scaling: list[float]
     adapted: list[int]
     scale: float
+    dropout_p: list[float]
 
 
 class _Reading(NamedTuple):
@@ -62,7 +85,7 @@ class _Reading(NamedTuple):
     counters: list[Calls]
 
 
-_readings: ContextVar[dict[nn.Module, _Reading | None] | None] = ContextVar("readings", default=None)
+_readings: ContextVar[dict[nn.Module, _Reading | str] | None] = ContextVar("readings", default=None)
 
 
 @contextlib.contextmanager
@@ -75,95 +98,141 @@ def unchanged_models() -> Iterator[None]:
         _readings.reset(token)
 
 
-def is_known(module: nn.Module) -> bool:
-    return type(module).__module__.startswith(_FAMILIES)
-
-
 def cache_of(inputs: Inputs) -> cache_utils.Cache | None:
     return next((inputs[name] for name in _CACHES if inputs.get(name) is not None), None)
 
 
-def is_step(decoder: PreTrainedModel, inputs: Inputs) -> bool:
-    """Return whether this call adds one token to each row of an ordinary cache, and asks for nothing else."""
+def decline(parts: Parts, decoder: PreTrainedModel, inputs: Inputs) -> str | None:
+    """Return a refusal unless this call adds one token to each row of an ordinary cache, and asks for nothing else."""
     ids, mask, cache = inputs.get("input_ids"), inputs.get("attention_mask"), cache_of(inputs)
-    if torch.is_grad_enabled() or type(ids) is not Tensor or not ids.is_cpu or ids.shape[1:] != (1,):
-        return False
-    if cache is None or type(cache) is not cache_utils.DynamicCache:
-        return False
-    if cache.offloading or not (length := cache.get_seq_length()):
-        return False
+    if cache is None or not (length := cache.get_seq_length()):
+        return NOT_NEEDED
+    if reason := _refuse_cache(cache):
+        return reason
+
+    others = [name for name, value in inputs.items() if name not in INPUTS and not isinstance(value, int | None)]
+    others += [name for name in OUTPUTS if option(decoder, inputs, name) not in (None, False)]
+    others += [f"{name}=False" for name in ("use_cache", "return_dict") if not option(decoder, inputs, name)]
+    if others:
+        return f"the step has {others[0]}"
+    if type(ids) is not Tensor or not ids.is_cpu or ids.shape[1:] != (1,) or not len(ids):
+        return "input_ids is not [rows, 1] on the CPU"
+    if mask is not None and not (type(mask) is Tensor and mask.shape == (len(ids), length + 1)):
+        return NOT_PADDING
+
+    most = _MAX_EMULATED_ROWS if getattr(decoder, parts.embedding).weight.dtype in SLOW_DTYPES else _MAX_ROWS
+    return f"the step has more than {most} rows" if len(ids) > most else None
+
+
+def _refuse_cache(cache: cache_utils.Cache) -> str | None:
+    if type(cache) is not cache_utils.DynamicCache or cache.offloading:
+        return "the cache is not the default one; leave out cache_implementation"
+    length = cache.get_seq_length()
     if any(type(layer) is not cache_utils.DynamicLayer or layer.get_seq_length() != length for layer in cache.layers):
-        return False
-
-    has_mask = mask is None or (type(mask) is Tensor and mask.shape == (len(ids), length + 1))
-    has_others = any(not isinstance(value, int | None) for name, value in inputs.items() if name not in _INPUTS)
-    most = _MAX_EMULATED_ROWS if decoder.embed_tokens.weight.dtype in SLOW_DTYPES else _MAX_ROWS
-    return has_mask and not has_others and 0 < len(ids) <= most
+        return "the model's cache has a window"
+    keys = cache.layers[0].keys
+    return None if has_cpu_kernels(keys) else no_kernel(LORA, keys)
 
 
-def step(decoder: PreTrainedModel, inputs: Inputs) -> Tensor | None:
-    """Return the hidden states and extend the cache, or return None if a layer needs its own code."""
-    cache, readings = cache_of(inputs), _readings.get()
+def step(parts: Parts, decoder: PreTrainedModel, inputs: Inputs, cache: cache_utils.Cache) -> Tensor | str:
+    """Return the hidden states and extend the cache, or return why a layer needs its own code."""
+    readings = _readings.get()
     readings = {} if readings is None else readings
     if decoder not in readings:
-        readings[decoder] = _read(decoder)
-    if (reading := readings[decoder]) is None or cache is None:
-        return None
+        readings[decoder] = _read(parts, decoder)
+    if isinstance(reading := readings[decoder], str):
+        return reading
     layers, counters = reading
-    if len(layers) != len(cache.layers) or not has_cpu_kernels(cache.layers[0].keys):
-        return None
+    if len(layers) != len(cache.layers):
+        return "the cache has other layers than the model"
 
-    hidden, positions = decoder.embed_tokens(inputs["input_ids"]), inputs.get("position_ids")
+    hidden = getattr(decoder, parts.embedding)(inputs["input_ids"])
+    positions = inputs.get("position_ids")
     positions = torch.tensor([[cache.get_seq_length()]]) if positions is None else positions
-    cos, sin = (each.expand(len(hidden), 1, -1) for each in decoder.rotary_emb(hidden, positions))
+    cos, sin = (each.expand(len(hidden), 1, -1) for each in getattr(decoder, parts.rotary)(hidden, positions))
     mask = inputs.get("attention_mask")
     bias = None if mask is None else torch.where(mask.bool(), 0.0, -math.inf).float()
+    seeds = _draw_seeds(layers)
 
     decode = overload("_decode_layer")
-    for layer, own in zip(layers, cache.layers):
-        hidden, own.keys, own.values = native(decode, hidden, *layer, cos, sin, own.keys, own.values, bias)
+    for (*held, dropout_p), rng, own in zip(layers, seeds, cache.layers):
+        arguments = *held, cos, sin, own.keys, own.values, bias, dropout_p, rng
+        hidden, own.keys, own.values = native(decode, hidden, *arguments)
     for calls in counters:
         calls.fast += 1
-    return decoder.norm(hidden)
+    return getattr(decoder, parts.final_norm)(hidden)
 
 
-def _read(decoder: PreTrainedModel) -> _Reading | None:
+def _draw_seeds(layers: list[_Layer]) -> list[list[int]]:
+    """Draw for each layer what its linear layers would draw one by one, so that the dropout masks are theirs."""
+    return [[word for p in layer.dropout_p if p for word in ops.draw_rng().tolist()] for layer in layers]
+
+
+def _read(parts: Parts, decoder: PreTrainedModel) -> _Reading | str:
     reading = _Reading([], [])
-    for module in itertools.islice(decoder.layers, decoder.config.num_hidden_layers):
-        if (layer := _read_layer(module, reading.counters)) is None:
-            return None
+    for module in itertools.islice(getattr(decoder, parts.layers), decoder.config.num_hidden_layers):
+        layer = _read_layer(parts, module, type(decoder).__module__, reading.counters)
+        if isinstance(layer, str):
+            return layer
         reading.layers.append(layer)
     return reading
 
 
-def _read_layer(module: nn.Module, counters: list[Calls]) -> _Layer | None:
-    children: dict[str, nn.Module] = vars(module)["_modules"]
-    if not all(map(is_known, (module, *children.values()))):
-        return None
-    attention, mlp = children["self_attn"], children["mlp"]
-    of_attention, of_mlp = vars(attention)["_modules"], vars(mlp)["_modules"]
-    norms = [children["input_layernorm"], children["post_attention_layernorm"]]
-    norms += [of_attention["q_norm"], of_attention["k_norm"]] if "q_norm" in of_attention else []
-    if any(map(is_hooked, (module, attention, mlp, of_mlp["act_fn"], *norms))):
-        return None
+def _read_layer(parts: Parts, module: nn.Module, home: str, counters: list[Calls]) -> _Layer | str:
+    """``home`` is the Python module that defines the family's classes."""
+    if reason := _refuse_modules(home, module):
+        return reason
+    attention, mlp, *norms = _children(module, (parts.attention, parts.mlp, *parts.norms))
+    if parts.head_norms[0] in vars(attention)["_modules"]:
+        norms += _children(attention, parts.head_norms)
+    if reason := _refuse_modules(home, attention, mlp, *norms):
+        return reason
+
+    *of_mlp, activation = _children(mlp, parts.of_mlp)
+    if is_hooked(activation):
+        return _HOOKED
     if attention.training and attention.attention_dropout:
-        return None
+        return "attention has dropout; call model.eval()"
 
     weights = [vars(norm)["_parameters"]["weight"] for norm in norms]
     eps = [vars(norm)["variance_epsilon"] for norm in norms]
-    layer = _Layer(weights, eps, [], [], [], [], [], [], [], vars(attention)["scaling"])
-    linears = [of_attention[name] for name in _ATTENTION] + [of_mlp[name] for name in _MLP]
-    return layer if all(_add_linear(layer, linear, counters) for linear in linears) else None
+    layer = _Layer(weights, eps, [], [], [], [], [], [], [], vars(attention)["scaling"], [])
+    for linear in (*_children(attention, parts.projections), *of_mlp):
+        if reason := _add_linear(layer, linear, counters):
+            return reason
+    return layer
 
 
-def _add_linear(layer: _Layer, linear: nn.Module, counters: list[Calls]) -> bool:
-    """Append the next linear layer's tensors. Return False unless the operator computes what the layer does."""
+def _children(module: nn.Module, names: Iterable[str]) -> list[nn.Module]:
+    children = vars(module)["_modules"]
+    found = [children[name] for name in names]
+    return [_active_copy(each) if type(each) is ModulesToSaveWrapper else each for each in found]
+
+
+def _active_copy(wrapper: ModulesToSaveWrapper) -> nn.Module:
+    """Return the module that PEFT's wrapper for ``modules_to_save`` would call, or else the wrapper."""
+    active = wrapper.active_adapters
+    if is_hooked(wrapper) or len(active) != 1:
+        return wrapper
+    is_saved = not wrapper.disable_adapters and active[0] in wrapper.modules_to_save
+    return wrapper.modules_to_save[active[0]] if is_saved else wrapper.original_module
+
+
+def _refuse_modules(home: str, *modules: nn.Module) -> str | None:
+    for module in modules:
+        if type(module).__module__ != home:
+            return f"a layer has a {type(module).__name__}"
+        if is_hooked(module) and not only_captures(module):
+            return _HOOKED
+    return None
+
+
+def _add_linear(layer: _Layer, linear: nn.Module, counters: list[Calls]) -> str | None:
+    """Append the next linear layer's tensors. Return a refusal unless the operator computes what the layer does."""
     if type(linear) is LowRankLinear:  # in a probe
         down, up = vars(linear)["factors"]
         zeros = down.new_zeros(linear.in_features).expand(linear.out_features, -1)
-        return _add_tensors(layer, zeros, None, [down], [up], [1.0])
-    if is_hooked(linear):
-        return False
+        return _add_tensors(layer, zeros, None, ([down], [up], [1.0], 0.0))
 
     own = vars(linear)
     base = own["_modules"].get("base_layer", linear)
@@ -174,32 +243,33 @@ def _add_linear(layer: _Layer, linear: nn.Module, counters: list[Calls]) -> bool
             adapters = plan.groups[0]
             counters.append(own[CALLS])
         elif not (isinstance(plan, str) and plan in IDLE):
-            return False
-        elif own["_disable_adapters"] and own["merged_adapters"]:  # PEFT would then unmerge
-            return False
+            return _HOOKED if is_hooked(linear) else "an adapter is not plain LoRA; call merge_and_unload()"
+        elif own["_disable_adapters"] and own["merged_adapters"]:
+            return "PEFT is about to unmerge the disabled adapters"
 
-    A, B, scaling, dropout_p = adapters
-    if dropout_p or not is_dense(base):
-        return False
-    return _add_tensors(layer, weight_of(base), base._parameters["bias"], A, B, scaling)
+    if not is_dense(base, may_train=True):
+        return _HOOKED if is_hooked(base) else "a weight is quantized or sharded"
+    return _add_tensors(layer, weight_of(base), base._parameters["bias"], adapters)
 
 
-def _add_tensors(
-    layer: _Layer, weight: Tensor, bias: Tensor | None, A: list[Tensor], B: list[Tensor], scaling: list[float]
-) -> bool:
+def _add_tensors(layer: _Layer, weight: Tensor, bias: Tensor | None, adapters: Adapters) -> str | None:
     index = len(layer.weights)
     layer.weights.append(weight)
     if bias is not None:
         layer.biases.append(bias)
         layer.biased.append(index)
+
+    A, B, scaling, dropout_p = adapters
     layer.A.extend(A)
     layer.B.extend(B)
     layer.scaling.extend(scaling)
     layer.adapted.extend([index] * len(A))
-    return all(each.is_cpu and each.dtype in FLOATS for each in (weight, *A))
+    layer.dropout_p.append(dropout_p)
+    fits = all(each.is_cpu and each.dtype in FLOATS for each in (weight, *A))
+    return None if fits else "a weight is not float32, bfloat16 or float16 on the CPU"
 
 
-def verify(decoder: PreTrainedModel) -> Wrap:
+def verify(parts: Parts, decoder: PreTrainedModel) -> Wrap:
     """Compare a step of the decoder's twin with :func:`step`, or raise :class:`Mismatch`."""
     twin: PreTrainedModel = TwinBuilder().twin_of(decoder).eval()
     inputs = probe_batch(decoder, CallForm(options=(("use_cache", True), ("return_dict", True))))
@@ -211,13 +281,13 @@ def verify(decoder: PreTrainedModel) -> Wrap:
         # Some models scale their attention only after thousands of tokens.
         inputs |= {"input_ids": ids[:, -1:], "position_ids": torch.tensor([[7], [2**17], [5]])}
         cache = copy.deepcopy(before[name])
-        if not is_step(twin, inputs | {name: cache}):
-            raise Mismatch("the model's cache has a window")
-        got = step(twin, inputs | {name: cache})
+        got = _refuse_cache(cache) or step(parts, twin, inputs, cache)
+        if isinstance(got, str):
+            raise Mismatch(got)
         want = twin.forward(**inputs, **{name: before[name]})
 
     pairs = [(ours.keys, theirs.keys) for ours, theirs in zip(cache.layers, want[name].layers)]
-    if got is None or not all(agree(*pair, TOLERANCE) for pair in [(got, want.last_hidden_state), *pairs]):
+    if not all(agree(*pair, TOLERANCE) for pair in [(got, want.last_hidden_state), *pairs]):
         raise Mismatch
     output_class = type(want)
     return lambda hidden, cache: output_class(last_hidden_state=hidden, **{name: cache})

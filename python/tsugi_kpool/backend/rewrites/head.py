@@ -20,9 +20,10 @@ from transformers.utils import ModelOutput
 
 from ..plan import original_class
 from . import loss
+from .arguments import Inputs
 from .callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
 from .layout import upload
-from .packing import CallForm, Inputs, float_outputs, probe_batch
+from .packing import CallForm, float_outputs, probe_batch
 from .probe import Mismatch, agree, noise
 from .twin import TwinBuilder
 
@@ -153,6 +154,7 @@ class Split:
 
     def _by_kernel(self, hidden: Tensor, targets: Tensor) -> Chunk:
         logits = self.logits_of(hidden)
+        loss.count_kernel(self._model.loss_function)
         gradient, statistics = loss.softmax_gradient(logits, targets.to(logits.device), SCALE)
         return Chunk(logits, gradient, [statistics[:, 0]])
 
@@ -170,10 +172,13 @@ def _spread(total: Tensor, rows: int) -> Tensor:
     return (total / rows).expand(rows)
 
 
-def refuse_call(model: PreTrainedModel, inputs: Inputs) -> str | None:
+def decline(model: PreTrainedModel, inputs: Inputs) -> str | None:
     """Return why the arguments of this call need all logits, or None."""
-    if not loss.is_usual(model.loss_function) or inputs.get("ignore_index", IGNORED) != IGNORED:
+    function = model.loss_function
+    if loss.verify(function) or inputs.get("ignore_index", IGNORED) != IGNORED:
         return "the loss is not the usual cross entropy of a causal LM"
+    if name := loss.unknown_option(function, inputs):
+        return f"the call has {name}"
     config = model.config.get_text_config()
     if inputs.get("output_router_logits") or getattr(config, "output_router_logits", False):
         return "the loss includes that of the MoE routers"
@@ -286,6 +291,10 @@ class ByChunks(torch.autograd.Function):
     @staticmethod
     def backward(ctx: _Context, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
         hidden, gradient = ctx.saved_tensors
+        whole = ctx.whole
+        if not torch._C._autograd._get_current_graph_task_keep_graph():
+            del ctx.whole  # it holds the hidden states, and a sum of losses keeps this node
+
         is_twice = torch.is_grad_enabled()
         if grads[0] is not None and not is_twice and all(grad is None for grad in grads[1:]):
             weights = (grads[0] / SCALE).to(hidden.device)
@@ -293,6 +302,6 @@ class ByChunks(torch.autograd.Function):
 
         with torch.enable_grad(), torch.autocast(*ctx.autocast):
             hidden = hidden.view_as(hidden)
-            values = ctx.whole(hidden)
+            values = whole(hidden)
         outputs, given = zip(*((value, grad) for value, grad in zip(values, grads) if grad is not None))
         return *torch.autograd.grad(outputs, hidden, given, create_graph=is_twice), None, None, None, None

@@ -6,23 +6,22 @@ from collections.abc import Callable, Iterator
 
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
-from torch import Tensor, nn
+from torch import nn
 from transformers import PreTrainedModel
 
 from ..calls import CALLS
 from ..plan import is_ordinary_call, original_class
-from ..projections import SharedInput
-from . import attention, elementwise, loss, mlp, norm, rope
+from . import attention, loss, rope, small_passes, table
 from .arguments import by_name
-from .backbones import find_backbones, is_decoder, stack_of
+from .backbones import find_backbones, is_decoder
 from .decoder import run_decoder
 from .encoder import run_encoder, stack_forward
-from .grants import block_forward
 from .model import find_heads, install_on_tuner, model_methods
+from .packing import tokens_of
+from .rewrite import Forward, Rewrite
 from .survey import registered_functions
 
-#: The names that attention layers give to their query, key and value projections.
-_PROJECTIONS = (("q_proj", "k_proj", "v_proj"), ("query", "key", "value"), ("q_lin", "k_lin", "v_lin"), ("q", "k", "v"))
+_is_compiling = torch.compiler.is_compiling
 
 
 def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
@@ -32,39 +31,29 @@ def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
         AttributeError, KeyError: If this version of transformers lacks one of those functions.
     """
     registered_functions()
-    attention.install()
-    loss.install(PreTrainedModel, sys.modules["transformers.modeling_utils"].LOSS_MAPPING["ForCausalLM"])
+    attention.install(table.ATTENTION)
+    loss.install(table.LOSS, PreTrainedModel, sys.modules["transformers.modeling_utils"].LOSS_MAPPING["ForCausalLM"])
     install_on_tuner()
 
     backbones = find_backbones(model)
     layers = [layer for backbone in backbones for layer in _candidates(backbone)]
-    for cls in filter(rope.is_rotary, map(original_class, layers)):
-        rope.install(cls)
-    stacks = [stack_of(backbone) for backbone in backbones if not is_decoder(backbone)]
+    for layer in filter(table.ROPE.matches, layers):
+        rope.install(table.ROPE, table.ROPE_FUNCTION, original_class(layer))
+    stacks = [table.stack_of(backbone) for backbone in backbones if not is_decoder(backbone)]
     return backbones, [*layers, *filter(None, stacks), *find_heads(model, backbones)]
 
 
+def _rewrites_of(module: nn.Module) -> list[Rewrite]:
+    return [rewrite for rewrite in table.OF_LAYERS if rewrite.matches(module)]
+
+
 def _candidates(parent: nn.Module) -> Iterator[nn.Module]:
-    """Select layers by their names. ``decisions.py`` finds out what they compute."""
     for module in parent.children():
-        if _is_block(module) or _projections_of(module):
+        if rewrites := _rewrites_of(module):
             yield module
         # An adapter's dropout and a gated MLP's activation are parts of their operators.
-        is_fused = isinstance(module, BaseTunerLayer) or (_is_block(module) and mlp.is_gated(module))
-        yield from () if is_fused else _candidates(module)
-
-
-def _is_block(module: nn.Module) -> bool:
-    cls = original_class(module)
-    if cls is nn.Dropout or elementwise.is_gelu(cls) or elementwise.is_convolution(cls):
-        return True
-    is_candidate = norm.is_norm(cls) or rope.is_rotary(cls) or (mlp.is_mlp(cls) and mlp.is_gated(module))
-    return is_candidate and cls.__module__.startswith("transformers.models.")
-
-
-def _projections_of(module: nn.Module) -> tuple[str, ...]:
-    is_attention = "is_causal" in vars(module) and type(module).__module__.startswith("transformers.models.")
-    return next((names for names in _PROJECTIONS if is_attention and names[0] in module._modules), ())
+        if not (isinstance(module, BaseTunerLayer) or table.MLP in rewrites):
+            yield from _candidates(module)
 
 
 def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
@@ -72,11 +61,8 @@ def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
     cls = type(module)
     if isinstance(module, PreTrainedModel):
         return {"forward": _backbone_forward(cls)} if module.base_model is module else model_methods(cls)
-    if names := _projections_of(module):
-        return {"forward": _attention_forward(cls, names)}
-    if not _is_block(module):
-        return {"forward": stack_forward(cls)}
-    return {"forward": rope.rotary_forward(cls) if rope.is_rotary(cls) else block_forward(cls)}
+    rewrites = _rewrites_of(module)
+    return {"forward": _layer_forward(cls, rewrites) if rewrites else stack_forward(cls)}
 
 
 def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
@@ -88,20 +74,26 @@ def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
         inputs = by_name(plain.forward, args, kwargs) if calls is not None and is_ordinary_call() else None
         if calls is None or inputs is None:
             return plain.forward(self, *args, **kwargs)
-        return (run_decoder if is_decoder(self) else run_encoder)(self, calls, inputs)
+        with small_passes.leaving_to_torch(small_passes.is_small(self, tokens_of(inputs))):
+            return (run_decoder if is_decoder(self) else run_encoder)(self, calls, inputs)
 
     return forward
 
 
-def _attention_forward(plain: type[nn.Module], names: tuple[str, ...]) -> Callable[..., object]:
+def _layer_forward(plain: type[nn.Module], rewrites: list[Rewrite]) -> Forward:
+    def own_code(self: nn.Module, *args: object, **kwargs: object) -> object:
+        return plain.forward(self, *args, **kwargs)  # which may be patched later
+
+    rewritten: Forward = own_code
+    for rewrite in rewrites:
+        assert rewrite.forward is not None
+        rewritten = rewrite.forward(rewrite, plain, rewritten)
+
     @functools.wraps(plain.forward)
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
-        if not (torch.is_grad_enabled() and CALLS in self.__dict__ and is_ordinary_call()):
-            return plain.forward(self, *args, **kwargs)
-
-        # In cross attention, the keys and values come from a second sequence.
-        sequences = sum(type(each) is Tensor and each.ndim == 3 for each in (*args, *kwargs.values()))
-        with SharedInput(filter(None, map(self._modules.get, names if sequences == 1 else names[1:]))):
-            return plain.forward(self, *args, **kwargs)
+        is_skipped = _is_compiling() or (small_passes.current.is_small and not self.training)
+        if not is_skipped and CALLS in self.__dict__ and is_ordinary_call():
+            return rewritten(self, *args, **kwargs)
+        return plain.forward(self, *args, **kwargs)
 
     return forward

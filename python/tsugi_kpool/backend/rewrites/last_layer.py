@@ -12,9 +12,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from . import mlp
+from ..replay import repeated
 from .layout import Layout
-from .provenance import hooks_of
+from .probe import Mismatch
+from .provenance import only_captures
+from .rewrite import NOT_NEEDED
 
 M = TypeVar("M", bound=nn.Module)
 #: The share of the tokens up to which skipping the others pays for gathering them.
@@ -33,43 +35,54 @@ class Selection:
     fill: float = 0.0
 
 
-def select(layout: Layout, read: np.ndarray, fill: float = 0.0) -> Selection | None:
-    """Select the tokens at the positions ``read`` [rows, length], or return None if skipping would not pay."""
-    if read.shape != layout.source.shape:
-        return None
+#: Returns the attribute that holds a layer's feed-forward block, or None.
+FindBlock = Callable[[nn.Module], str | None]
+
+
+def decline(layout: Layout, read: np.ndarray | None) -> str | None:
+    """Return why all tokens are computed if the positions ``read`` [rows, length] are read, or None."""
+    if read is None or read.shape != layout.source.shape:
+        return NOT_NEEDED
     tokens, total = np.unique(layout.source[read]), len(layout.kept)
-    is_usable = 0 < len(tokens) <= _MAX_SHARE * total and tokens[-1] < total
-    return Selection(torch.from_numpy(tokens), total, fill) if is_usable else None
+    return None if 0 < len(tokens) <= _MAX_SHARE * total and tokens[-1] < total else NOT_NEEDED
 
 
-def narrowed(stack: M, selection: Selection | None) -> M:
-    """Return a module that computes what ``stack`` does for the selected tokens. It may be ``stack`` itself."""
-    if selection is None:
-        return stack
+def select(layout: Layout, read: np.ndarray, fill: float = 0.0) -> Selection:
+    return Selection(torch.from_numpy(np.unique(layout.source[read])), len(layout.kept), fill)
 
+
+def verify(is_equal: bool) -> str | None:
+    """The probe of packing also runs a narrowed twin. ``is_equal`` is what it has found."""
+    return None if is_equal else str(Mismatch())
+
+
+def has_block(find_block: FindBlock, stack: nn.Module) -> bool:
+    return _locate(find_block, stack) is not None
+
+
+def _locate(find_block: FindBlock, stack: nn.Module) -> tuple[str, str] | None:
+    """Return the names of the list of layers, and of the last one's block. Sharded layers are left alone."""
     lists = {name: child for name, child in stack._modules.items() if type(child) is nn.ModuleList and len(child)}
     if len(lists) != 1:
-        return stack
+        return None
 
     [(list_name, layers)] = lists.items()
-    block_name = _block_of(layers[-1])
-    if block_name is None:
+    block_name = find_block(layers[-1]) if repeated((stack, Selection), only_captures(layers[-1])) else None
+    return None if block_name is None else (list_name, block_name)
+
+
+def narrowed(find_block: FindBlock, stack: M, selection: Selection | None) -> M:
+    """Return a module that computes what ``stack`` does for the selected tokens. It may be ``stack`` itself."""
+    if selection is None or (names := _locate(find_block, stack)) is None:
         return stack
 
+    list_name, block_name = names
+    layers = getattr(stack, list_name)
     last = _shallow_copy(layers[-1])
     vars(last)[block_name] = _on_selection(getattr(layers[-1], block_name), selection)
     copy = _shallow_copy(stack)
     copy._modules[list_name] = nn.ModuleList([*layers[:-1], last])
     return copy
-
-
-def _block_of(layer: nn.Module) -> str | None:
-    """Return the attribute that holds a layer's feed-forward block. Experts are left alone, like sharded layers."""
-    if hooks_of(layer) or "forward" in vars(layer):
-        return None
-    if mlp.is_mlp(type(layer._modules.get("mlp"))):
-        return "mlp"
-    return next((name for name in ("feed_forward_chunk", "ffn") if hasattr(layer, name)), None)
 
 
 def _shallow_copy(module: M) -> M:

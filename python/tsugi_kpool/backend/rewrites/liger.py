@@ -21,7 +21,7 @@ def _norm(module: nn.Module, x: Tensor) -> Tensor:
 
 
 def _mlp(module: nn.Module, x: Tensor) -> Tensor:
-    gate, up, down = map(module.get_submodule, ("gate_proj", "up_proj", "down_proj"))
+    gate, up, down, *_ = module.children()
     return down(F.silu(gate(x)) * up(x))
 
 

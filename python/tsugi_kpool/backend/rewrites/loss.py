@@ -7,7 +7,6 @@ its gradient in float32. This wraps ``ForCausalLMLoss`` for accelerated models o
 import functools
 import math
 from collections.abc import Callable
-from inspect import signature
 from typing import Any
 
 import torch
@@ -16,14 +15,17 @@ from torch import Tensor, nn
 
 from ... import ops
 from ...ops import autograd
-from ..calls import has_swapped_child
+from ..calls import CALLS
 from ..plan import has_kernels, is_capturing
 from . import provenance
+from .arguments import Inputs, bind, signature_of
 from .layout import upload
 from .probe import Mismatch, functions_agree, noise, run_probe
+from .rewrite import CAPTURED, TOO_SMALL, Rewrite, no_kernel, warn_of_version
 
-#: The parameters of the function that this module reimplements. If they differ, it is left alone.
-_PARAMETERS = ["logits", "labels", "vocab_size", "num_items_in_batch", "ignore_index", "shift_labels", "kwargs"]
+NAME = "loss"
+#: The parameters of the function that this module reimplements. Any others must keep their defaults.
+_PARAMETERS = ("logits", "labels", "vocab_size", "num_items_in_batch", "ignore_index", "shift_labels", "kwargs")
 #: The fewest logits for which the kernel pays off.
 _MIN_LOGITS = 2**18
 #: The gradient is kept multiplied by about this, so that small probabilities do not underflow in float16.
@@ -33,10 +35,25 @@ _SCALE = 2**15
 class _Loss(functools.partial[Tensor]):
     """Wraps ``ForCausalLMLoss``. A model that has stored it is pickled with that function instead."""
 
+    rewrite: Rewrite
+    #: The accelerated part of the model that counts the calls.
+    part: nn.Module
+
     def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        applies = logits.numel() >= _MIN_LOGITS and has_kernel(logits) and is_usual(self)
-        result = _causal_lm_loss(logits, *args, **kwargs) if applies else None
+        reason = self.rewrite.decline(logits) or self.rewrite.verify(self)
+        arguments = reason or bind(self.func, (logits, *args), kwargs, _PARAMETERS)
+        if isinstance(arguments, str):
+            self.count(arguments)
+            if not reason:
+                warn_of_version(NAME, "transformers", arguments)
+            return self.func(logits, *args, **kwargs)
+
+        result = _causal_lm_loss(**arguments)
+        self.count("the labels are not classes, or are all ignored" if result is None else None)
         return self.func(logits, *args, **kwargs) if result is None else result
+
+    def count(self, reason: str | None = None) -> None:
+        self.rewrite.count(self.part, reason)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, (self.func,)
@@ -47,47 +64,73 @@ def has_kernel(logits: Tensor) -> bool:
     return not is_capturing() and has_kernels("loss", logits)
 
 
+def count_kernel(function: object) -> None:
+    """Count a call of the kernel that has replaced one of this loss function. That of a twin has no counter."""
+    if isinstance(function, _Loss):
+        function.count()
+
+
 def softmax_gradient(logits: Tensor, targets: Tensor, scale: float) -> tuple[Tensor, Tensor]:
     """Return the gradient of the summed loss times ``scale``, and each row's statistics. The first is its loss."""
     return autograd.below_autograd(autograd.overload("_softmax_gradient"), logits, targets, scale)
 
 
-def install(model_class: Any, original: Callable) -> None:
+def install(rewrite: Rewrite, model_class: Any, original: Callable) -> None:
     """Wrap the ``loss_function`` property of transformers' ``PreTrainedModel``, once.
 
     ``original`` is ``ForCausalLMLoss``. ``LOSS_MAPPING`` stays as it is: ``Trainer`` compares its entries by identity
     to decide how to count tokens.
     """
     getter = model_class.loss_function.fget
-    is_known = original.__module__.startswith("transformers.") and [*signature(original).parameters] == _PARAMETERS
-    if hasattr(getter, "_tsugi_original") or not is_known:
+    if hasattr(getter, "_tsugi_original") or not original.__module__.startswith("transformers."):
         return
-    loss = functools.update_wrapper(_Loss(original), original)
 
     def loss_function(model: nn.Module) -> Callable:
         found = getter(model)
-        return loss if found is original and ops.is_eager() and has_swapped_child(model) else found
+        if not (found is original and ops.is_eager() and rewrite.matches(model)):
+            return found
+
+        loss = _Loss(original)
+        loss.rewrite = rewrite
+        loss.part = next(child for child in model.children() if CALLS in child.__dict__)
+        return functools.update_wrapper(loss, original)
 
     loss_function.__dict__["_tsugi_original"] = getter
     model_class.loss_function = model_class.loss_function.getter(loss_function)
 
 
-def is_usual(function: object) -> bool:
-    """Return whether this is ``ForCausalLMLoss``, and computes what this module does. Liger and others replace it."""
+def decline(logits: Tensor) -> str | None:
+    if logits.numel() < _MIN_LOGITS:
+        return TOO_SMALL
+    if is_capturing():
+        return CAPTURED
+    return None if has_kernel(logits) else no_kernel("loss", logits)
+
+
+def verify(function: object) -> str | None:
+    """Return a refusal unless this is ``ForCausalLMLoss``, and computes what this module does. Liger replaces it."""
     if not isinstance(function, _Loss):
-        return False
+        return "the model has another loss"
     helpers = provenance.functions_of(function.func.__module__)
-    return _is_equal(function.func, (*helpers, ("cross_entropy", F.cross_entropy)))
+    return _verdict(function.func, (*helpers, ("cross_entropy", F.cross_entropy)))
+
+
+def unknown_option(function: _Loss, inputs: Inputs) -> str | None:
+    """Return the name of an argument of a model's call that only a later version of its loss takes, or None."""
+    parameters = signature_of(function.func).parameters
+    return next((name for name in parameters if name not in _PARAMETERS and inputs.get(name) is not None), None)
 
 
 @functools.lru_cache(maxsize=8)
-def _is_equal(original: Callable[..., Tensor], helpers: tuple[tuple[str, object], ...]) -> bool:
-    if provenance.foreign_function((("loss_function", original), *helpers)):
-        return False
-    return run_probe(lambda: _verify(original)) is None
+def _verdict(original: Callable[..., Tensor], helpers: tuple[tuple[str, object], ...]) -> str | None:
+    if reason := provenance.foreign_function((("loss_function", original), *helpers)):
+        return reason
+    if reason := run_probe(lambda: _probe(original)):
+        warn_of_version(NAME, "transformers", reason)
+    return reason
 
 
-def _verify(original: Callable[..., Tensor]) -> None:
+def _probe(original: Callable[..., Tensor]) -> None:
     logits = 3 * noise(2, 4, 16)
     labels = torch.tensor([[1, 2, -100, 3], [4, 5, 6, 7]])
 
@@ -137,7 +180,8 @@ class _CrossEntropySum(torch.autograd.Function):
     def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> Tensor:
         gradient, statistics = _differentiate(logits, targets, is_ignored, scale)
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
-        ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
+        if ctx.needs_input_grad[0]:  # an inference tensor has no version
+            ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
         return statistics[:, 0].sum()
 
     @staticmethod

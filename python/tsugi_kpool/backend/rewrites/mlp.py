@@ -11,90 +11,114 @@ import torch
 from torch import Tensor, nn
 
 from ...ops.autograd import below_autograd, overload
-from ..plan import has_kernels
+from ..plan import has_hooks, has_kernels
 from ..projections import SharedInput
-from .grants import Compute
+from .evidence import Candidate
+from .grants import refuse_size
 from .probe import Mismatch, functions_agree, noise
-from .provenance import hooks_of
 from .recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
+from .rewrite import no_kernel
 from .twin import TwinBuilder
 
 #: Elements of the widest tensor from which an MLP runs in slices of tokens, so that its temporary tensors stay small.
 MAX_ELEMENTS = 2**27
-_CHILDREN = {"gate_proj", "up_proj", "down_proj", "act_fn"}
 #: The activations of the operator ``_gated``: SiLU, and GELU with the tanh approximation.
 _ACTIVATIONS = (0, 1)
 
 
-class Savings(NamedTuple):
-    """What an MLP may do to save memory."""
+class Parts(NamedTuple):
+    """The names of an MLP's children."""
 
-    slices: bool
+    gate: str
+    up: str
+    down: str
+    activation: str
+
+
+class Gated(NamedTuple):
+    """How to compute an MLP."""
+
+    parts: Parts
+    #: One of :data:`_ACTIVATIONS`, or None for any other.
+    kind: int | None
+    #: Whether it may run in slices.
+    slices: bool = False
     #: Whether it drops its product. On the CPU, the decoder drops all results.
-    drops: bool
+    drops: bool = False
 
 
-def is_mlp(cls: type) -> bool:
-    return cls.__name__.endswith("MLP")
+def verify(parts: Parts, layer: Candidate) -> Gated | str:
+    activation = layer.module.get_submodule(parts.activation)
+    if reason := layer.refuse_code() or layer.refuse_code("transformers.activations", part=activation):
+        return reason
+    if activation._parameters or getattr(activation, "inplace", False):
+        return "its activation has parameters, or works in place"
+
+    verdict = layer.probe(functools.partial(_probe, parts, layer.module), activation)
+    model = layer.evidence
+    if isinstance(verdict, str) or not model.recomputes:
+        return verdict
+    # On a GPU, slices cost time. Only under checkpointing are an MLP's temporary tensors much of the memory.
+    return verdict._replace(slices=model.on_cpu or model.is_checkpointed, drops=not model.on_cpu)
 
 
-def is_gated(module: nn.Module) -> bool:
-    return module._modules.keys() == _CHILDREN
-
-
-def verify(module: nn.Module, savings: Savings) -> Compute:
-    """Return the rewritten forward of a gated MLP, or raise :class:`Mismatch`."""
+def _probe(parts: Parts, module: nn.Module) -> Gated:
     builder = TwinBuilder()
     twin = builder.copy_without_children(module)
-    activation = module.get_submodule("act_fn")
-    if activation._parameters or getattr(activation, "inplace", False):
-        raise Mismatch("its activation has parameters, or works in place")
-    twin.act_fn = builder.twin_of(activation)
-    twin.gate_proj = builder.linear(32, 64)
-    twin.up_proj = builder.linear(32, 64)
-    twin.down_proj = builder.linear(64, 32)
+    twin.add_module(parts.activation, builder.twin_of(module.get_submodule(parts.activation)))
+    twin.add_module(parts.gate, builder.linear(32, 64))
+    twin.add_module(parts.up, builder.linear(32, 64))
+    twin.add_module(parts.down, builder.linear(64, 32))
 
     # Small rows tell similar activations apart, and large ones would show clamping.
     x = torch.stack([scale * noise(6, 32, seed=row) for row, scale in enumerate((0.3, 1.0, 2.0, 1000.0))])
     for kind in (*_ACTIVATIONS, None) if has_kernels("gated", x) else (None,):
-        if functions_agree(functools.partial(_in_slices, kind, twin, 2), twin.forward, [x]):
-            return functools.partial(_mlp, kind, savings)
+        if functions_agree(functools.partial(_in_slices, Gated(parts, kind), twin, 2), twin.forward, [x]):
+            return Gated(parts, kind)
     raise Mismatch
 
 
-def _mlp(kind: int | None, savings: Savings, module: nn.Module, x: Tensor) -> Tensor:
-    widest = x.shape[:-1].numel() * getattr(module.up_proj, "out_features", 0)
-    slices = min(widest // MAX_ELEMENTS + 1, x.shape[1]) if savings.slices and x.ndim == 3 else 1
+def decline(gated: Gated, module: nn.Module, x: Tensor) -> str | None:
+    if reason := refuse_size(x):
+        return reason
+    if not has_kernels("gated", x):
+        return no_kernel("gated", x)
+    return "no kernel has its activation, so it only saves memory" if gated.kind is None else None
+
+
+def compute(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
+    widest = x.shape[:-1].numel() * getattr(module._modules[gated.parts.up], "out_features", 0)
+    slices = min(widest // MAX_ELEMENTS + 1, x.shape[1]) if gated.slices and x.ndim == 3 else 1
     # FSDP's hooks would gather once for each slice, and ranks may differ in their number of slices.
-    if slices > 1 and not any(map(hooks_of, module.modules())):
-        return _in_slices(kind, module, slices, x)
-    return _gated(kind, module, x, savings.drops)
+    if slices > 1 and not any(map(has_hooks, module.modules())):
+        return _in_slices(gated._replace(drops=False), module, slices, x)
+    return _gated(gated, module, x)
 
 
-def _in_slices(kind: int | None, module: nn.Module, slices: int, x: Tensor) -> Tensor:
-    return torch.cat([_gated(kind, module, part) for part in x.tensor_split(slices, 1)], 1)
+def _in_slices(gated: Gated, module: nn.Module, slices: int, x: Tensor) -> Tensor:
+    return torch.cat([_gated(gated, module, part) for part in x.tensor_split(slices, 1)], 1)
 
 
-def _gated(kind: int | None, module: nn.Module, x: Tensor, may_drop: bool = False) -> Tensor:
+def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
     children = cast(dict[str, nn.Module], module._modules)
-    activation = children["act_fn"]
-    with SharedInput((children["gate_proj"], children["up_proj"])):
-        gate = children["gate_proj"](x)
-        up = children["up_proj"](x)
+    to_gate, to_up, down, activation = [children[name] for name in gated.parts]
+    with SharedInput((to_gate, to_up) if torch.is_grad_enabled() else ()):
+        gate = to_gate(x)
+        up = to_up(x)
     if type(gate) is not Tensor or type(up) is not Tensor:  # such as the DTensors of tensor parallelism
-        return children["down_proj"](activation(gate) * up)
+        return down(activation(gate) * up)
 
     def product(gate: Tensor, up: Tensor) -> Tensor:
         return activation.forward(gate) * up
 
-    kernels = _kernels(kind) if kind is not None and has_kernels("gated", gate, up) else None
+    kernels = _kernels(gated.kind) if gated.kind is not None and has_kernels("gated", gate, up) else None
     if kernels is None and not pays_off(gate):
-        return children["down_proj"](product(gate, up))
+        return down(product(gate, up))
 
     result = recomputed(product, (gate, up), kernels)
-    drops = may_drop and result.requires_grad and pays_off(result) and not is_checkpointing()
+    drops = gated.drops and result.requires_grad and pays_off(result) and not is_checkpointing()
     with dropping_results() if drops else contextlib.nullcontext():
-        return children["down_proj"](result)
+        return down(result)
 
 
 def _kernels(kind: int) -> Kernels:

@@ -8,6 +8,7 @@ import functools
 from collections.abc import Callable
 
 import torch
+import torch.nn.functional as F
 from peft.tuners.tuners_utils import BaseTuner
 from torch import Tensor, nn
 from transformers import PreTrainedModel
@@ -16,15 +17,17 @@ from transformers.utils import ModelOutput
 from ..calls import CALLS, DecoderCalls
 from ..plan import is_capturing, is_ordinary_call, original_class
 from . import trl_head
-from .arguments import by_name
+from .arguments import Inputs, by_name
 from .backbones import is_decoder
-from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, positions_read, targets_of
+from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
 from .decisions import has_usual_head, refuse_head
-from .decoder import REPLICA, count_fallback
+from .decoder import count_pass
 from .encoder import as_caller
 from .head import Split
-from .packing import Inputs, tokens_of
+from .packing import tokens_of
 from .provenance import hooks_of, wraps_class_forward
+from .rewrite import CAPTURED, REPLICA, warn_of_version
+from .table import CHUNKED_HEAD, TRL_HEAD, is_sequence_classifier, is_token_classifier
 
 
 def find_heads(model: nn.Module, backbones: list[nn.Module]) -> list[PreTrainedModel]:
@@ -63,7 +66,7 @@ def install_on_tuner() -> None:
 
     @functools.wraps(original)
     def forward(self: BaseTuner, *args: object, **kwargs: object) -> object:
-        if not kwargs.get("fused_lm_head"):
+        if not kwargs.get(trl_head.FLAG):
             return original(self, *args, **kwargs)
         return _watch(self.model, functools.partial(original, self), args, kwargs)
 
@@ -89,25 +92,34 @@ def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[obje
     if calls is None or inputs is None:
         return call(*args, **kwargs)
 
-    if inputs.get("fused_lm_head") and has_labels(inputs):
-        trl_head.install()
-        read = targets_of(inputs) != IGNORED
-        with calling(Caller(model.base_model, read, hides_the_rest=True, fused_head=model.get_output_embeddings())):
-            return call(*args, **kwargs)
+    if inputs.get(trl_head.FLAG) and has_labels(inputs):
+        return _with_head_of_trl(model, inputs, functools.partial(call, *args, **kwargs))
+    if TRL_HEAD.matches(model) and torch.is_grad_enabled() and not trl_head.takes_its_flag(model):
+        TRL_HEAD.count(model.base_model, reason := f"its forward has no {trl_head.FLAG}")
+        warn_of_version(TRL_HEAD.name, "trl", reason)
 
     # A wrapper that is older than use_backend holds the forward of the original class.
-    passes = calls.head_passes
+    passes = calls.total(CHUNKED_HEAD.name)
     if calls.logits is False and not (wraps_class_forward(model) or hooks_of(model)):
         if (output := _without_logits(model, calls, inputs, call)) is not None:
             return output
     output = _with_logits(model, calls, inputs, functools.partial(call, *args, **kwargs))
-    if calls.logits is False and calls.head_passes == passes and torch.is_grad_enabled():
-        _count_logits(calls, "the model's forward is replaced")
+    if calls.logits is False and calls.total(CHUNKED_HEAD.name) == passes and torch.is_grad_enabled():
+        _count_logits(model, calls, "the model's forward is replaced")
     return output
 
 
+def _with_head_of_trl(model: PreTrainedModel, inputs: Inputs, call: Callable[[], object]) -> object:
+    if reason := trl_head.install(TRL_HEAD):
+        TRL_HEAD.count(model.base_model, reason)
+
+    read = targets_of(inputs) != IGNORED
+    with calling(Caller(model.base_model, read, hides_the_rest=True, fused_head=model.get_output_embeddings())):
+        return call()
+
+
 def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, call: Callable[[], object]) -> object:
-    if not calls.packing:  # padding is then computed, whatever the call reads
+    if not calls.packing or is_capturing():  # padding is then computed, whatever the call reads
         return call()
 
     tokens = tokens_of(inputs)
@@ -115,11 +127,11 @@ def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, ca
         return call()
 
     positions = calls.positions
-    read = positions_read(model, inputs) if has_usual_head(model) else None
+    read = _positions_read(model, inputs) if has_usual_head(model) else None
     with calling(Caller(model.base_model, read)):
         output = call()
     if calls.positions == positions and torch.is_grad_enabled():
-        count_fallback(calls, BYPASSED, tokens.shape[:2].numel())
+        count_pass(model.base_model, BYPASSED, tokens.shape[:2].numel())
     return output
 
 
@@ -130,30 +142,61 @@ def _without_logits(
     if not torch.is_grad_enabled() and not (model.training and has_labels(inputs)):  # evaluation or generation
         return None
     if reason := _refuse_mode(model) or refuse_head(model, inputs):
-        _count_logits(calls, reason)
+        _count_logits(model, calls, reason)
         return None
     if not (targets_of(inputs) != IGNORED).any():
-        calls.with_logits["no token is trained"] += 1
+        CHUNKED_HEAD.count(model.base_model, "no token is trained")
         return None
 
     split = Split(model, inputs, call)
     if reason := split.refuse():
-        _count_logits(calls, reason)
+        _count_logits(model, calls, reason)
         return split.finish_with_logits(inputs)
-    calls.without_logits += 1
+    CHUNKED_HEAD.count(model.base_model)
     return split.finish_without_logits(inputs.get("num_items_in_batch"))
 
 
 def _refuse_mode(model: PreTrainedModel) -> str | None:
-    if not model.can_generate():
+    if not CHUNKED_HEAD.matches(model):
         return f"{type(model).__name__} is not a causal LM"
     if not model.training:
         return "the model is in evaluation mode; call model.train()"
     if vars(model).get("_is_replica"):
         return REPLICA
-    return "the pass is captured in a CUDA graph" if is_capturing() else None
+    return CAPTURED if is_capturing() else None
 
 
-def _count_logits(calls: DecoderCalls, reason: str) -> None:
-    calls.with_logits[reason] += 1
+def _count_logits(model: PreTrainedModel, calls: DecoderCalls, reason: str) -> None:
+    CHUNKED_HEAD.count(model.base_model, reason)
     calls.warn(f"use_backend: logits=False has no effect: {reason}")
+
+
+def _positions_read(model: PreTrainedModel, inputs: Inputs) -> Tensor | None:
+    """Return the positions that this call's loss depends on, or None if it may depend on all."""
+    mask, labels = inputs.get("attention_mask"), inputs.get("labels")
+    if not isinstance(mask, Tensor) or mask.ndim != 2:
+        return None
+
+    if is_sequence_classifier(model):
+        return _pooled(model, inputs, mask)
+    if not (model.can_generate() or is_token_classifier(model)):
+        return None
+    if not has_labels(inputs):
+        # The caller has labels of its own. As collators write them, a row's first token is predicted from left padding.
+        return F.pad(mask, (0, 1))[:, 1:].bool()
+
+    read = targets_of(inputs) != IGNORED
+    if isinstance(labels, Tensor) and labels.shape == read.shape:
+        read = read | (labels != IGNORED)  # some models do not shift their labels
+    return read
+
+
+def _pooled(model: PreTrainedModel, inputs: Inputs, mask: Tensor) -> Tensor:
+    """A classifier reads the first token, or the last that is not its config's padding, whatever the mask says."""
+    padding_token = model.config.get_text_config().pad_token_id
+    columns = torch.arange(mask.shape[1], device=tokens_of(inputs).device)
+    if padding_token is None or inputs.get("input_ids") is None:
+        last = columns[-1:].expand(len(mask))
+    else:
+        last = (columns * (inputs["input_ids"] != padding_token)).argmax(1)
+    return (columns == last[:, None]) | (columns == 0)

@@ -13,12 +13,16 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...ops.autograd import below_autograd, overload
-from ..plan import has_cpu_kernels, original_class
-from .grants import Compute
+from ...ops.selftest import LORA
+from ..plan import has_cpu_kernels, has_hooks, original_class
+from .evidence import Candidate
+from .grants import refuse_size
 from .probe import Mismatch, functions_agree, noise
-from .provenance import hooks_of
 from .recompute import Kernels, pays_off, recomputed
+from .rewrite import no_kernel
 from .twin import TwinBuilder
+
+_NO_FORMULA = "no kernel has its formula, so it only saves memory"
 
 
 class Formula(NamedTuple):
@@ -28,12 +32,18 @@ class Formula(NamedTuple):
     add_one: bool
 
 
-def is_norm(cls: type) -> bool:
-    return cls.__name__.endswith(("RMSNorm", "T5LayerNorm"))
+def verify(layer: Candidate) -> Formula | None | str:
+    """Return the formula of a norm, None if no kernel has it, or a refusal."""
+    if reason := layer.refuse_code():
+        return reason
+
+    verdict = layer.probe(functools.partial(_probe, layer.module))
+    if verdict is None:
+        layer.rewrite.warn_if_expected(layer.module, _NO_FORMULA)
+    return verdict
 
 
-def verify(module: nn.Module) -> Compute:
-    """Return the rewritten forward of a norm, or raise :class:`Mismatch`."""
+def _probe(module: nn.Module) -> Formula | None:
     if module._modules or [*module._parameters] != ["weight"] or module._parameters["weight"] is None:
         raise Mismatch("it has other parameters than one weight")
 
@@ -42,15 +52,16 @@ def verify(module: nn.Module) -> Compute:
     assert weight is not None
     # Small rows depend on epsilon, and large ones would show clamping.
     x = torch.stack([scale * noise(*weight.shape, seed=row) for row, scale in enumerate((1e-4, 1e-3, 0.1, 1.0, 300.0))])
-    if not functions_agree(functools.partial(_norm, None, twin), twin.forward, [x]):
+    if not functions_agree(functools.partial(without_kernel, None, twin), twin.forward, [x]):
         raise Mismatch
 
     numbers = [value for value in vars(twin).values() if type(value) is float]
     has_kernel = weight.ndim == 1 and _keeps_dtype(twin, x, weight)
+    by_formula = compute if has_cpu_kernels(x) else without_kernel
     for formula in itertools.starmap(Formula, itertools.product(numbers if has_kernel else (), (False, True))):
-        if functions_agree(functools.partial(_norm, formula, twin), twin.forward, [x]):
-            return functools.partial(_norm, formula)
-    return functools.partial(_norm, None)
+        if functions_agree(functools.partial(by_formula, formula, twin), twin.forward, [x]):
+            return formula
+    return None
 
 
 def _keeps_dtype(module: nn.Module, x: Tensor, weight: Tensor) -> bool:
@@ -65,21 +76,43 @@ def _own_code(module: nn.Module, x: Tensor, weight: Tensor) -> Tensor:
     return plain.forward(proxy, x)
 
 
-def _norm(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
-    weight = module._parameters.get("weight")
-    # Hooks may offload or shard the weight before the result is needed again.
-    if weight is None or hooks_of(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False):
+def _weight_of(module: nn.Module) -> Tensor | None:
+    """Return the weight, unless hooks may offload or shard it before the result is needed again."""
+    may_move = has_hooks(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False)
+    return None if may_move else module._parameters.get("weight")
+
+
+def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> str | None:
+    if reason := refuse_size(x):
+        return reason
+    if (weight := _weight_of(module)) is None:
+        return "its weight is offloaded or sharded"
+    if formula is None or weight.shape != x.shape[-1:]:
+        return _NO_FORMULA
+    if weight.dtype is not x.dtype:
+        return "its weight and its input differ in dtype, so it only saves memory"
+
+    if x.is_cpu and weight.requires_grad:
+        return "its weight is trained, so it only saves memory"
+    return None if not x.is_cpu or has_cpu_kernels(x, weight) else no_kernel(LORA, x)
+
+
+def compute(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
+    weight = module._parameters["weight"]
+    assert formula is not None and weight is not None
+    if not x.is_cpu:  # torch's kernel saves only its input too
+        return _by_torch(formula, x, weight)
+    return recomputed(functools.partial(_own_code, module), (x, weight), _kernels(formula))
+
+
+def without_kernel(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
+    if (weight := _weight_of(module)) is None:
         return original_class(module).forward(module, x)
 
-    own_code = functools.partial(_own_code, module)
-    if not formula or weight.shape != x.shape[-1:] or weight.dtype is not x.dtype:
-        return recomputed(own_code, (x, weight), None) if pays_off(x) else own_code(x, weight)
-    if not weight.requires_grad and has_cpu_kernels(x, weight):
-        return recomputed(own_code, (x, weight), _kernels(formula))
-
-    # On a GPU, torch's kernel saves only its input too.
-    by_torch = functools.partial(_by_torch, formula)
-    return recomputed(by_torch, (x, weight), None) if x.is_cpu else by_torch(x, weight)
+    function = functools.partial(_own_code, module)
+    if formula and weight.shape == x.shape[-1:] and weight.dtype is x.dtype:
+        function = functools.partial(_by_torch, formula)
+    return recomputed(function, (x, weight), None) if pays_off(x) else function(x, weight)
 
 
 def _by_torch(formula: Formula, x: Tensor, weight: Tensor) -> Tensor:

@@ -14,15 +14,32 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
+from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ..calls import DecoderCalls
+from ..plan import is_capturing
 from . import attention, last_layer
+from .arguments import Inputs
 from .layout import Layout
 from .probe import Mismatch, agree, noise
+from .rewrite import CAPTURED
 from .twin import TwinBuilder
 
-#: The arguments of a call of a model, by name.
-Inputs = dict[str, Any]
+INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids")
+#: Arguments that pass through a decoder, and that SDPA ignores.
+_UNUSED = (
+    "labels",
+    "shift_labels",
+    "num_items_in_batch",
+    "logits_to_keep",
+    "cu_seq_lens_q",
+    "cu_seq_lens_k",
+    "seq_idx",
+)
+#: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
+OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
+GENERATES = "the pass generates with a cache"
 NOT_PADDING = "attention_mask does not just mark the padding"
 #: The relative error of a token's hidden state up to which two passes agree. At the sizes of real models, rounding
 #: gives up to 2e-5, and one wrong layer among 80 gives 5e-2.
@@ -31,6 +48,63 @@ TOLERANCE = 1e-3
 
 def tokens_of(inputs: Inputs) -> Any:
     return inputs.get("input_ids") if inputs.get("inputs_embeds") is None else inputs["inputs_embeds"]
+
+
+def option(decoder: PreTrainedModel, inputs: Inputs, name: str) -> Any:
+    return getattr(decoder.config.get_text_config(), name, None) if inputs.get(name) is None else inputs[name]
+
+
+def decline(decoder: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> str | None:
+    if calls.packing is False:
+        return "packing is False"
+    if is_capturing():
+        return CAPTURED
+    if any(inputs.get(name) is not None for name in ("cache", "past_key_values")) and not torch.is_grad_enabled():
+        return GENERATES
+
+    # The config asks for a cache by default, which training does not need.
+    drops_cache = calls.packing and decoder.training and not inputs.get("use_cache")
+    if option(decoder, inputs, "use_cache") and not drops_cache:
+        return "the pass returns a cache; pass use_cache=False"
+    return refuse_arguments(decoder, inputs, INPUTS)
+
+
+def refuse_arguments(decoder: PreTrainedModel, inputs: Inputs, known: tuple[str, ...]) -> str | None:
+    """Return why a call cannot be packed because of its outputs, its shapes, or a tensor that is not ``known``."""
+    for name in OUTPUTS:
+        if option(decoder, inputs, name) not in (None, False):
+            return f"the pass has {name}"
+    for name, value in inputs.items():
+        if not isinstance(value, int | None) and name not in known and name not in _UNUSED:
+            return f"the pass has {name}"
+    return _refuse_shapes(inputs)
+
+
+def _refuse_shapes(inputs: Inputs) -> str | None:
+    tokens, mask, positions = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("position_ids")
+    shape = tokens.shape[:2]
+    if tokens.is_meta or (mask is not None and not (type(mask) is Tensor and mask.shape == shape)):
+        return NOT_PADDING
+    if positions is not None and positions.shape not in (shape, (1, shape[1])):
+        return f"position_ids has the shape {list(positions.shape)}"
+    return None
+
+
+def refuse_masked_tokens(backbone: PreTrainedModel, inputs: Inputs, padding: np.ndarray, *names: str) -> str | None:
+    """Return a refusal if a masked position has a token other than the config's of these names.
+
+    Such a token is there to be read, like those with which ColBERT expands a query.
+    """
+    if inputs.get("input_ids") is None:
+        return None
+
+    config = backbone.config.get_text_config()
+    masked = np.unique(inputs["input_ids"].cpu().numpy()[padding]).tolist()
+    fillers = [token for name in names for token in np.ravel(getattr(config, name, [])).tolist()]
+    others = [token for token in masked if token not in fillers]
+    if not others or (len(masked) == 1 and getattr(config, "pad_token_id", None) is None):
+        return None
+    return "masked positions hold tokens that the caller may read; if those are padding, set config.pad_token_id"
 
 
 class Batch:
@@ -117,7 +191,7 @@ class Packing:
     narrows_last_layer: bool
 
 
-def verify(decoder: nn.Module, form: CallForm) -> Packing:
+def verify(find_block: last_layer.FindBlock, decoder: nn.Module, form: CallForm) -> Packing:
     """Compare a packed and a padded pass of the decoder's twin, or raise :class:`Mismatch`."""
     twin = TwinBuilder({window: 3 + rank for rank, window in enumerate(form.windows)}).twin_of(decoder)
     inputs = probe_batch(decoder, form)
@@ -126,8 +200,7 @@ def verify(decoder: nn.Module, form: CallForm) -> Packing:
     layout = batch.layout(torch.device("cpu"), True, isolated)
 
     with torch.no_grad(), WithoutDropout() as dropout:
-        with torch.random.fork_rng(devices=[]):
-            padded = twin.forward(**inputs, return_dict=True)
+        padded = twin.forward(**inputs, return_dict=True)
         if others := float_outputs(padded) - {"last_hidden_state"}:
             raise Mismatch(f"the decoder returns {min(others)}")
         try:
@@ -146,7 +219,7 @@ def verify(decoder: nn.Module, form: CallForm) -> Packing:
         raise Mismatch("the probe gave a different result: the model has its own positions, masks or layers")
 
     read = batch.real & (np.arange(batch.real.shape[1]) % 2 == 1)
-    narrow = last_layer.narrowed(twin, last_layer.select(layout, read, math.nan))
+    narrow = last_layer.narrowed(find_block, twin, last_layer.select(layout, read, math.nan))
     try:
         with torch.no_grad(), WithoutDropout():
             narrows = agrees_at(run_packed(narrow.forward, inputs, layout), read)
@@ -184,7 +257,7 @@ def probe_batch(model: nn.Module, form: CallForm) -> Inputs:
 
 
 class WithoutDropout(TorchFunctionMode):
-    """Skips dropout of single elements, whose distribution packing keeps. Other randomness makes the probe disagree."""
+    """Skips dropout of single elements, whose distribution packing keeps. Other randomness ends the probe."""
 
     was_used = False
 

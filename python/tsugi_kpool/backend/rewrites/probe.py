@@ -1,15 +1,14 @@
 """Runs a numerical comparison so that the user's program cannot tell."""
 
-import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
 import torch
 from torch import Tensor
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ...util.texts import first_line
+from .isolation import DrawsRandomNumbers, Isolated
 
 T = TypeVar("T")
 #: The relative error up to which a float32 kernel equals the library's code. GELU and its approximation differ by 1e-4.
@@ -27,27 +26,22 @@ def run_probe(probe: Callable[[], T]) -> T | str:
     """Return the result of a probe, or why it failed.
 
     A new thread has none of the caller's autocast, grad mode, default device, dispatch modes or saved-tensor hooks.
+    No global state changes, so several threads may probe at once.
     """
-    # After an interrupt, the thread ends before the settings and the random state are restored.
-    with _exact_kernels(), torch.random.fork_rng(devices=[]), ThreadPoolExecutor(1, "tsugi-probe") as thread:
+
+    def isolated() -> T:
+        with Isolated():
+            return probe()
+
+    with ThreadPoolExecutor(1, "tsugi-probe") as thread:
         try:
-            return thread.submit(probe).result()
+            return thread.submit(isolated).result()
         except Mismatch as mismatch:
             return str(mismatch)
+        except DrawsRandomNumbers as name:
+            return f"the model draws random numbers in its own way ({name})"
         except Exception as error:
             return f"the probe could not run ({type(error).__name__}: {first_line(error)[:120]})"
-
-
-@contextlib.contextmanager
-def _exact_kernels() -> Iterator[None]:
-    """Undo the global settings that would round float32 to bfloat16, or leave the CPU without attention."""
-    was_enabled = torch._C._get_mkldnn_enabled()
-    torch._C._set_mkldnn_enabled(False)
-    try:
-        with sdpa_kernel([SDPBackend.FLASH_ATTENTION, SDPBackend.MATH]):
-            yield
-    finally:
-        torch._C._set_mkldnn_enabled(was_enabled)
 
 
 def noise(*shape: int, seed: int = 0) -> Tensor:

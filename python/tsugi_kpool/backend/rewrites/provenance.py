@@ -26,8 +26,10 @@ _TORCH_LAYERS = (
     "torch.distributed.algorithms._checkpoint.",
     "torch.distributed.fsdp._fully_shard",
 )
+#: transformers leaves this on its layers for good. It does nothing unless a call asks for their outputs.
+_CAPTURING_HOOK = "output_capturing_hook"
 #: Hooks of the libraries that treat all tokens alike, by a part of their qualified name.
-_HARMLESS_HOOKS = ("make_inputs_require_grad", "output_capturing_hook", "FSDPState", "_register_group_forward_hooks")
+_HARMLESS_HOOKS = ("make_inputs_require_grad", _CAPTURING_HOOK, "FSDPState", "_register_group_forward_hooks")
 #: The parts of this package whose hooks only count passes, and read their losses or their real tokens.
 _OBSERVERS = tuple(f"tsugi_kpool.{part}." for part in ("finetuning.tasks", "handle", "hf_trainer", "pool", "sync"))
 HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
@@ -50,6 +52,12 @@ def foreign_origin(function: object) -> str | None:
         if package_of(origin := _origin_of(each)) not in _LIBRARIES and not liger.is_known(each):
             return origin
     return None
+
+
+def functions_from(package: str, function: object) -> list[FunctionType]:
+    """Return the functions of a package that this one is or wraps."""
+    found = (each for each in _unwrapped(function) if isinstance(each, FunctionType))
+    return [each for each in found if package_of(_origin_of(each)) == package]
 
 
 def _unwrapped(function: object) -> Iterator[object]:
@@ -152,6 +160,12 @@ def foreign_attribute(module: nn.Module) -> str | None:
 
 def hooks_of(module: nn.Module) -> list[Callable[..., object]]:
     return [hook for kind in HOOKS for hook in vars(module)[kind].values()]
+
+
+def only_captures(module: nn.Module) -> bool:
+    """Return whether nothing but transformers' capturing of outputs tells this instance from its class."""
+    names = ((package_of(_origin_of(hook)), getattr(hook, "__name__", "")) for hook in hooks_of(module))
+    return "forward" not in vars(module) and all(each == ("transformers", _CAPTURING_HOOK) for each in names)
 
 
 def _has_usual_forward(module: nn.Module) -> bool:

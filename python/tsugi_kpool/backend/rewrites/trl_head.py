@@ -2,11 +2,10 @@
 
 TRL multiplies by the weight of ``lm_head`` itself, and without Triton for every position. Here it does so for trained
 positions only, and on the CPU with this package's kernels. This relies on private functions of TRL. If those differ,
-they are left alone, and batches are still packed.
+they are left alone with a warning, and batches are still packed.
 """
 
 import functools
-import inspect
 import sys
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -18,98 +17,156 @@ from .. import frozen
 from ..calls import CALLS
 from ..plan import has_cpu_kernels, is_plain
 from . import callers, head, loss
+from .arguments import Inputs, bind, parameters_of, signature_of
 from .probe import Mismatch, functions_agree, noise, run_probe
-from .provenance import foreign_origin
+from .provenance import foreign_function, functions_from
+from .rewrite import NOT_NEEDED, Rewrite, warn_of_version
 
+NAME = "TRL's head"
+#: The argument with which TRL's trainers ask a model for its fused head.
+FLAG = "fused_lm_head"
+_FUNCTION, _SWITCH = "_ChunkedLogProbFunction", "_use_triton"
 _OUTPUTS = ("entropy", "log_sum_sq_probs", "mean_logits", "is_top1")
 
 
 class _Arguments(NamedTuple):
-    """The parameters of TRL's function."""
+    """The parameters of TRL's function that this module implements. Any others must keep their defaults."""
 
     hidden: Tensor
     weight: Tensor
     bias: Tensor | None
     targets: Tensor
-    temperature: float
-    chunk_size: int
-    final_logit_softcapping: float | None
-    logit_scale: float
-    outputs: Sequence[str]
-    support_ids: Tensor | None = None
-    score_ids: Tensor | None = None
+    temperature: float = 1.0
+    chunk_size: int = 0
+    final_logit_softcapping: float | None = None
+    logit_scale: float = 1.0
+    outputs: Sequence[str] = _OUTPUTS
+    vocab_size: int | None = None
 
 
-#: Returns the targets' log-probabilities, then :data:`_OUTPUTS`, and the log-probabilities of ``score_ids``.
-LogProbs = Callable[..., Sequence[Tensor | None]]
+#: The parameters of TRL 1.21 that only its own function implements.
+_LEFT_TO_TRL = ("support_ids", "score_ids")
+#: The targets' log-probabilities, then :data:`_OUTPUTS`, and what the other parameters ask for.
+Results = Sequence[Tensor | None]
+Function = type[torch.autograd.Function]
 
 
-def install() -> None:
-    """Make TRL's head faster in the passes of accelerated models, once."""
+def has_forward_of_trl(model: nn.Module) -> bool:
+    return bool(functions_from("trl", vars(model).get("forward")))
+
+
+def takes_its_flag(model: nn.Module) -> bool:
+    """Return whether TRL's forward takes :data:`FLAG`. It hides its own signature."""
+    return any(FLAG in each.__code__.co_varnames for each in functions_from("trl", model.forward))
+
+
+def install(rewrite: Rewrite) -> str | None:
+    """Make TRL's head faster in the passes of accelerated models, once. Return why that is not possible, or None."""
     utils = getattr(sys.modules.get("trl.trainer.utils"), "__dict__", {})
-    theirs, uses_triton = utils.get("_ChunkedLogProbFunction"), utils.get("_use_triton")
-    if theirs is None or uses_triton is None or not hasattr(theirs, "forward") or not _is_known(theirs):
-        return
+    theirs, uses_triton = utils.get(_FUNCTION), utils.get(_SWITCH)
+    if uses_triton is not None and hasattr(theirs, "_tsugi_original"):
+        return None
+    if theirs is None or uses_triton is None or not hasattr(theirs, "forward"):
+        reason = f"trl.trainer.utils has no {_SWITCH if uses_triton is None else _FUNCTION}"
+        warn_of_version(NAME, "trl", reason)
+        return reason
 
     def selects_positions(device: torch.device) -> bool:
-        return uses_triton(device) or (device.type in ("cpu", "mps") and _fused_head() is not None)
+        return uses_triton(device) or (device.type in ("cpu", "mps") and _fused_caller() is not None)
 
-    utils["_use_triton"] = selects_positions
-    utils["_ChunkedLogProbFunction"] = type("_LogProbs", (), {"apply": functools.partial(_log_probs, theirs.apply)})
-
-
-@functools.cache
-def _is_known(theirs: type[torch.autograd.Function]) -> bool:
-    names = tuple(inspect.signature(theirs.forward).parameters)[1:]
-    if names != _Arguments._fields or foreign_origin(theirs.forward) or foreign_origin(theirs.backward):
-        return False
-    return run_probe(lambda: _verify(theirs.apply)) is None
+    members = {"apply": functools.partial(_log_probs, rewrite, theirs), "_tsugi_original": theirs}
+    utils[_SWITCH] = selects_positions
+    utils[_FUNCTION] = type("_LogProbs", (), members)
+    return None
 
 
-def _verify(theirs: LogProbs) -> None:
-    hidden = noise(6, 8)
-    arguments = _Arguments(
-        hidden, noise(40, 8, seed=1), noise(40, seed=2), torch.arange(6), 0.7, 16, 5.0, 1.5, _OUTPUTS
-    )
+def verify(theirs: Function) -> int | str:
+    """Return the number of results of TRL's function, or why it differs from this module's."""
+    return _verdict(theirs, theirs.forward, theirs.backward)
 
-    def values(function: LogProbs, hidden: Tensor) -> Tensor:
-        log_probs, *others = (each for each in function(*arguments._replace(hidden=hidden)) if each is not None)
-        return torch.stack([log_probs, *(each.detach().float() for each in others)], 1)
 
-    def ours(*given: object) -> Sequence[Tensor | None]:
-        return _by_chunks(theirs, _Arguments._make(given))
+@functools.lru_cache(maxsize=8)
+def _verdict(theirs: Function, *methods: object) -> int | str:
+    if reason := foreign_function((theirs.__name__, method) for method in methods):
+        return reason
+    verdict = run_probe(functools.partial(_probe, theirs))
+    if isinstance(verdict, str):
+        warn_of_version(NAME, "trl", verdict)
+    return verdict
 
-    both = functools.partial(values, ours), functools.partial(values, theirs)
-    if has_cpu_kernels(hidden) and not functions_agree(*both, [hidden], 1e-4):
+
+def _probe(theirs: Function) -> int:
+    hidden, weight, bias = noise(6, 8), noise(40, 8, seed=1), noise(40, seed=2)
+    everything = _Arguments(hidden, weight, bias, torch.arange(6), 0.7, 16, 5.0, 1.5, _OUTPUTS, 37)
+    names = parameters_of(theirs.forward)
+    arguments = _Arguments(**{name: value for name, value in everything._asdict().items() if name in names})
+
+    def values(function: Callable[[Function, _Arguments], Results], hidden: Tensor) -> Tensor:
+        results = function(theirs, arguments._replace(hidden=hidden))
+        # The index shows a result that has moved.
+        log_probs, *others = (each.float() + index for index, each in enumerate(results) if each is not None)
+        return torch.stack([log_probs, *(each.detach() for each in others)], 1)
+
+    if not functions_agree(functools.partial(values, _by_chunks), functools.partial(values, _by_trl), [hidden], 1e-4):
         raise Mismatch
+    return len(_by_trl(theirs, arguments))
 
 
-def _fused_head() -> nn.Module | None:
+def _by_trl(theirs: Function, arguments: _Arguments) -> Results:
+    _, *parameters = signature_of(theirs.forward).parameters.values()
+    values = arguments._asdict()
+    return theirs.apply(*(values.get(each.name, each.default) for each in parameters))
+
+
+def decline(named: Inputs) -> str | None:
+    if given := [name for name in _LEFT_TO_TRL if named.get(name) is not None]:
+        return f"the call has {given[0]}"
+    if unknown := set(named.get("outputs", ())) - {"log_probs", *_OUTPUTS}:
+        return f"the call asks for {min(unknown)}"
+
+    weight, bias = named["weight"], named["bias"]
+    if not is_plain(weight) or weight.requires_grad or (bias is not None and bias.requires_grad):
+        return "the output layer is trained or quantized"
+    return None if len(named["targets"]) else NOT_NEEDED
+
+
+def _fused_caller() -> callers.Caller | None:
     caller = callers.current.get()
-    return None if caller is None else caller.fused_head
+    return None if caller is None or caller.fused_head is None else caller
 
 
-def _log_probs(theirs: LogProbs, *given: object) -> Sequence[Tensor | None]:
-    layer, arguments = _fused_head(), _Arguments(*given)  # type: ignore[arg-type]
-    is_trained = any(each is not None and each.requires_grad for each in (arguments.weight, arguments.bias))
-    is_usual = len(arguments.targets) and arguments.support_ids is None and arguments.score_ids is None
-    if (
-        layer is None
-        or is_trained
-        or not (is_usual and is_plain(arguments.weight) and has_cpu_kernels(arguments.hidden))
-    ):
-        return theirs(*given)
+def _log_probs(rewrite: Rewrite, theirs: Function, *args: object, **kwargs: object) -> Results:
+    caller = _fused_caller()
+    first = next(each for each in (*args, *kwargs.values()) if isinstance(each, Tensor))
+    if caller is None or not has_cpu_kernels(first):  # on a GPU, TRL has kernels of its own
+        return theirs.apply(*args, **kwargs)
 
-    if (calls := vars(layer).get(CALLS)) is not None:
+    count = rewrite.verify(theirs)
+    arguments = count if isinstance(count, str) else _read_call(rewrite, theirs, args, kwargs)
+    if isinstance(arguments, str):
+        rewrite.count(caller.decoder, arguments)
+        return theirs.apply(*args, **kwargs)
+
+    rewrite.count(caller.decoder)
+    if (calls := vars(caller.fused_head).get(CALLS)) is not None:
         calls.fast += 1
-    return _by_chunks(theirs, arguments)
+    results = _by_chunks(theirs, arguments)
+    return *results, *[None] * (count - len(results))
 
 
-def _by_chunks(theirs: LogProbs, arguments: _Arguments) -> Sequence[Tensor | None]:
+def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwargs: Inputs) -> _Arguments | str:
+    named = bind(theirs.forward, (None, *args), kwargs, ("ctx", *_Arguments._fields, *_LEFT_TO_TRL))
+    if isinstance(named, str):
+        warn_of_version(NAME, "trl", named)
+        return named
+    return rewrite.decline(named) or _Arguments(**{name: named[name] for name in _Arguments._fields if name in named})
+
+
+def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
     hidden, cap, scale = arguments.hidden, arguments.final_logit_softcapping, arguments.logit_scale
     dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else hidden.dtype
-    weight = arguments.weight.to(dtype)
-    bias = None if arguments.bias is None else arguments.bias.to(dtype)
+    weight = arguments.weight[: arguments.vocab_size].to(dtype)
+    bias = None if arguments.bias is None else arguments.bias[: arguments.vocab_size].to(dtype)
 
     def per_row(rows: Tensor, labels: Tensor) -> head.Chunk:
         logits = frozen._product(rows.to(dtype), weight, bias)
@@ -120,10 +177,10 @@ def _by_chunks(theirs: LogProbs, arguments: _Arguments) -> Sequence[Tensor | Non
         gradient, statistics = loss.softmax_gradient(logits, labels, -head.SCALE)
         return head.Chunk(logits, gradient, [-statistics[:, 0], *statistics[:, 1:].unbind(1)])
 
-    def whole(hidden: Tensor) -> Sequence[Tensor | None]:
-        return theirs(*arguments._replace(hidden=hidden))
+    def whole(hidden: Tensor) -> Results:
+        return _by_trl(theirs, arguments._replace(hidden=hidden))
 
     size = head.chunk_rows(len(weight), hidden.device)
     log_probs, entropy, squares, mean, is_top1 = head.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     others = zip(_OUTPUTS, (entropy, squares.detach(), mean.detach(), is_top1 > 0))
-    return log_probs, *(value if name in arguments.outputs else None for name, value in others), None
+    return log_probs, *(value if name in arguments.outputs else None for name, value in others)

@@ -59,12 +59,17 @@ class TwinBuilder:
     Args:
         windows: Replaces the values of :data:`WINDOWS`, so that a short batch reaches them.
         stubs: Modules whose twins have no children, and this function for their forward.
+        device: With "meta", the twin computes only shapes.
     """
 
     def __init__(
-        self, windows: dict[int, int] | None = None, stubs: dict[nn.Module, Callable[..., object]] | None = None
+        self,
+        windows: dict[int, int] | None = None,
+        stubs: dict[nn.Module, Callable[..., object]] | None = None,
+        device: str = "cpu",
     ):
         self._windows, self._stubs = windows or {}, stubs or {}
+        self._is_meta = device == "meta"
         self._twins: dict[int, object] = {}  # of the modules and configs, by id
         self._values: dict[int, Tensor] = {}  # by the length of the rows that they are scaled for
         self._offset = 0
@@ -138,8 +143,9 @@ class TwinBuilder:
 
     def _copy_tensor(self, tensor: Tensor) -> Tensor:
         """Buffers keep their values, because masks and the frequencies of RoPE are part of a model's definition."""
-        if tensor.numel() > _MAX_ELEMENTS:
-            return torch.empty(tensor.shape, dtype=torch.float32, device="meta")
+        if self._is_meta or tensor.numel() > _MAX_ELEMENTS:
+            dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
+            return torch.empty(tensor.shape, dtype=dtype, device="meta")
         if not tensor.is_floating_point():
             return tensor.detach().to("cpu", copy=True)
         if not (isinstance(tensor, nn.Parameter) or tensor.is_meta):
@@ -154,6 +160,8 @@ class TwinBuilder:
 
     def _draw(self, count: int, fan_in: int) -> Tensor:
         """Return random values for a product over ``fan_in`` inputs that keeps their scale."""
+        if self._is_meta:
+            return torch.empty(count, dtype=torch.float32, device="meta")
         if len(self._values.get(fan_in, ())) < count + _OFFSETS:
             self._values[fan_in] = noise(count + _OFFSETS, seed=fan_in) / math.sqrt(max(fan_in, 1))
         self._offset = (self._offset + 997) % _OFFSETS
