@@ -23,13 +23,14 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
 	@echo "make test          lints and the short tests, in about 5 minutes once set up"
 	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, and a sample of PEFT's LoRA suite"
 	@echo "make test-all      both, with every case of the sweeps, and the fuzzers"
+	@echo "make test-latest   the manual's recipes on the newest torch, transformers, PEFT and TRL (downloads about 3 GB)"
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
@@ -71,8 +72,8 @@ KERNEL_TESTS := $(CARGO_TEST) $(FEATURES) --workspace --lib -- kernel_tests:: --
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
-test test-long test-python test-peft: export OMP_NUM_THREADS ?= 1
-test test-long test-python test-peft: export OMP_WAIT_POLICY ?= passive
+test test-long test-latest test-python test-peft: export OMP_NUM_THREADS ?= 1
+test test-long test-latest test-python test-peft: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
@@ -89,6 +90,17 @@ test-long: lint-all $(SERVERS)
 
 test-all: build/tokenizers
 	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory test test-long fuzz
+
+# The checkout's native library works with every torch, so only the other packages need an environment of their own.
+LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography pytest pytest-timeout
+OLDEST_TRL := trl==1.20.0
+test-latest: ready
+	test -x build/latest/bin/python || sh tools/python -m venv build/latest
+	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --upgrade --upgrade-strategy eager $(LATEST)
+	@build/latest/bin/python -m pip freeze | grep -E '^(torch|transformers|peft|trl)=='
+	build/latest/bin/python -m pytest -q $(patsubst %,tests/backend/test_%.py,recipes replay trl every_architecture)
+	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps $(OLDEST_TRL)
+	build/latest/bin/python -m pytest -q tests/backend/test_recipes.py tests/backend/test_trl.py -k trl
 
 lint: setup
 	@cargo fmt --version >/dev/null && cargo clippy --version >/dev/null || \

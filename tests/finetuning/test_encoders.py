@@ -1,7 +1,9 @@
 """Encoders train as classifiers, and what is saved gives the reported score without this package."""
 
 import contextlib
+import itertools
 import json
+import random
 import re
 import signal
 from pathlib import Path
@@ -161,3 +163,20 @@ def test_interrupted_prediction_keeps_its_answers_apart(train, bert, monkeypatch
     rows = [*map(json.loads, Path("labels-incomplete.jsonl").read_text().splitlines())]
     assert rows[:3] == whole[:3] and [row["prediction"] for row in rows[3:]] == [None] * (len(TEXTS) - 3)
     assert Path("labels.jsonl").read_text() == before
+
+
+def test_pretrained_encoder_beats_its_frozen_self(train):
+    """The label says who acts. That depends on the order of the words, which a sentence embedding blurs."""
+    animals, people = "dog cat horse goat goose fox bear wolf".split(), "baker nurse pilot farmer judge".split()
+    rows = []
+    for animal, person, verb in itertools.product(animals, people, ("chased", "followed")):
+        for label, (first, second) in {"animal": (animal, person), "person": (person, animal)}.items():
+            rows.append({"text": f"The {first} {verb} the {second}.", "label": label})
+            rows.append({"text": f"The {second} was {verb} by the {first}.", "label": label})
+    random.Random(0).shuffle(rows)
+
+    result = train(
+        "sentence-transformers/all-MiniLM-L6-v2", rows[80:], eval_data=rows[:80], max_steps=40, learning_rate=None
+    )
+    trained, frozen = result.scores["model"], result.scores["untrained"]
+    assert trained.accuracy > max(0.95, frozen.accuracy) and trained.loss < frozen.loss / 2

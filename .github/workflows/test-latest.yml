@@ -1,0 +1,18 @@
+# Shows when a release of torch, transformers, PEFT or TRL turns a fast path off.
+name: Newest libraries
+on:
+  schedule: [{ cron: "43 4 * * *" }]
+  workflow_dispatch:
+permissions: { contents: read }
+concurrency: { group: "${{ github.workflow }}", cancel-in-progress: true }
+
+jobs:
+  test-latest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
+        with: { persist-credentials: false }
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with: { python-version: "3.13" }
+      - run: make test-latest
