@@ -2,7 +2,7 @@
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
 The others add ``packing=True, prepack=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
-checked without dropout before anything is timed.
+checked without dropout before anything is timed. They may be 1.5 times as far off as PEFT's gradient in bfloat16.
 """
 
 import argparse
@@ -35,13 +35,13 @@ MODELS = {
     "t5": ("AutoModelForSeq2SeqLM", "google/flan-t5-small", (128, 90, 60, 40)),
     "whisper": ("AutoModelForSpeechSeq2Seq", "openai/whisper-tiny", (24,)),
 }
-#: The dtype and the matmul precision of each contender, and the largest relative error of its gradient.
+#: The dtype and the matmul precision of each contender.
 CONTENDERS = {
-    "PEFT": (torch.float32, "highest", 0.0),
-    "as loaded": (torch.float32, "highest", 1e-3),
-    "medium": (torch.float32, "medium", 0.1),
-    "bfloat16": (torch.bfloat16, "highest", 0.3),
-    "float16": (torch.float16, "highest", 0.1),
+    "PEFT": (torch.float32, "highest"),
+    "as loaded": (torch.float32, "highest"),
+    "medium": (torch.float32, "medium"),
+    "bfloat16": (torch.bfloat16, "highest"),
+    "float16": (torch.float16, "highest"),
 }
 #: As with a ``GradScaler``. Without it, the gradients of GPT-2's logits underflow in float16.
 _LOSS_SCALE = 256.0
@@ -75,7 +75,7 @@ class Contender:
 
     @classmethod
     def load(cls, name: str, contender: str, batch: dict[str, Tensor]) -> "Contender":
-        (auto_class, checkpoint, _), (dtype, precision, _) = MODELS[name], CONTENDERS[contender]
+        (auto_class, checkpoint, _), (dtype, precision) = MODELS[name], CONTENDERS[contender]
         torch.manual_seed(0)
         base = getattr(transformers, auto_class).from_pretrained(checkpoint, dtype=dtype)
         task = "SEQ_CLS" if "SequenceClassification" in auto_class else None
@@ -111,11 +111,20 @@ def load_step(name: str, contender: str) -> Callable[[], Tensor]:
     return Contender.load(name, contender, batch_for(name)).step
 
 
+def error_of_peft(name: str, batch: dict[str, Tensor], exact: dict[str, Tensor]) -> float:
+    """Return the relative error of PEFT's own gradient in bfloat16."""
+    peer = Contender.load(name, "bfloat16", batch)
+    use_backend(peer.model, "peft")
+    return measure.relative_error(peer.answer()["gradient"], exact["gradient"])
+
+
 def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterator[dict[str, object]]:
     batch = batch_for(name)
     answers = {each: Contender.load(name, each, batch).answer() for each in ("PEFT", *names)}
+    rounding = error_of_peft(name, batch, answers["PEFT"]) if names != ["as loaded"] else 0.0
     for each in names:
-        measure.check(f"{name}, {each}", answers[each], answers["PEFT"], CONTENDERS[each][2])
+        limit = 1e-3 if each == "as loaded" else 1.5 * rounding + 0.015  # int8 input gradients add up to 0.013
+        measure.check(f"{name}, {each}", answers[each], answers["PEFT"], limit)
 
     times = turns.time({each: functools.partial(load_step, name, each) for each in answers}, seconds)
     for each, own in times.items():

@@ -3,9 +3,10 @@
 All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech from Shakespeare and its reply, with the same LoRA
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
-the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, with TRL's learning rate.
-Plain PEFT in float32 then evaluates every saved adapter. GRPO samples 8 completions of up to 64 tokens for each step, and is
-only timed.
+the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, except that it gets the same LoRA
+alpha and learning rate as the others. Plain PEFT in float32 then evaluates every saved adapter, which must have learned about as
+much as TRL's. GRPO samples 8 completions of up to 64 tokens for each step. Those differ between contenders, so each accelerated
+one instead compares the loss and the gradient of its first batch with PEFT's.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ CONTENDERS |= {
 
 
 def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str = "sft") -> list[dict[str, Any]]:
-    """Write the training and the held-out rows, and return the latter."""
+    """Write the training and the held-out rows, and return those to score.
+
+    Random replies teach DPO nothing about other rows, so it is scored on rows that it has trained.
+    """
     rows = []
     for title, file in PLAYS.items():
         speeches = [" ".join(text.split()) for text in re.split(r"\n\s*\n", read(packaged_text(file)))]
@@ -85,7 +89,7 @@ def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str =
         training = [row | {"length": max(len(str(row["prompt"] + row[k])) for k in REPLIES)} for row in training]
     for name, part in {"data/train.jsonl": training, "held-out.jsonl": rows[:HELD_OUT]}.items():
         (folder / name).write_text("".join(json.dumps(row) + "\n" for row in part))
-    return rows[:HELD_OUT]
+    return rows[HELD_OUT:][: min(count, HELD_OUT)] if method == "dpo" else rows[:HELD_OUT]
 
 
 def command(name: str, method: str, folder: Path, steps: int | None) -> list[str]:
@@ -107,23 +111,45 @@ def brevity(completion_ids: list[list[int]], **_: object) -> list[float]:
 
 
 def run_manual(method: str, folder: str, steps: str) -> None:
-    """Run the manual's recipe, and stop it after these steps, or after one epoch."""
+    """Run the manual's recipe for these steps, or for one epoch."""
     import datasets
 
-    class Stop(transformers.TrainerCallback):
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            control.should_training_stop = state.global_step == int(steps) or state.epoch >= 1
-
-    transformers.trainer.DEFAULT_CALLBACKS.append(Stop)
     os.chdir(folder)
     rows = datasets.Dataset.from_json("data/train.jsonl")
     names = {"texts": rows, "pairs": rows, "tokenizer": transformers.AutoTokenizer.from_pretrained(MODEL)}
     names["base"] = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
-    exec(block_with("frameworks.md", f"{method.upper()}Trainer("), names)
+    schedule = f"max_steps={int(steps) or -1}, num_train_epochs=1, learning_rate=2e-4, warmup_steps=1"
+    recipe = block_with("frameworks.md", f"{method.upper()}Trainer(")
+    exec(recipe.replace("max_steps=100", schedule).replace("r=16", "r=16, lora_alpha=32"), names)
 
     report = use_backend(names["trainer"].model)
     assert report.packed_share < 1 and not report.left_to_peft, report
     names["trainer"].save_model("manual")
+
+
+def check_first_batch(trainer: transformers.Trainer) -> None:
+    """Let the first call of ``compute_loss``, which is not timed, compare the backend with PEFT on its batch."""
+    compute_loss = trainer.compute_loss
+
+    def answer(*args: object, **kwargs: object) -> tuple[float, Tensor]:
+        loss = compute_loss(*args, **kwargs)
+        gradients = torch.autograd.grad(loss, [each for each in trainer.model.parameters() if each.requires_grad])
+        return loss.item(), torch.cat([each.flatten().float() for each in gradients])
+
+    def checking(*args: object, **kwargs: object) -> Tensor:
+        del trainer.compute_loss
+        loss, gradient = answer(*args, **kwargs)
+        with use_backend(trainer.model, "peft"):
+            peft_loss, peft_gradient = answer(*args, **kwargs)
+
+        # In bfloat16, PEFT's own gradient is up to 24% away from float32's (step.py).
+        is_exact = trainer.model.dtype is torch.float32 and not trainer.args.bf16
+        error = measure.relative_error(gradient, peft_gradient)
+        assert abs(loss - peft_loss) < 1e-3, f"the loss is {loss}, but PEFT's is {peft_loss}"
+        assert peft_gradient.any() and error < (1e-3 if is_exact else 0.24), f"the gradient is off by {error}"
+        return compute_loss(*args, **kwargs)
+
+    trainer.compute_loss = checking
 
 
 def run_stepwise() -> None:
@@ -141,6 +167,8 @@ def run_stepwise() -> None:
         trainer.add_callback(Pause())
         if trainer.args.output_dir.endswith(ACCELERATED):
             use_backend(trainer.model)
+            if "GRPO" in type(trainer).__name__:
+                check_first_batch(trainer)
         return train(trainer, *args, **kwargs)
 
     transformers.Trainer.train = stepwise_train
@@ -201,26 +229,36 @@ def mean_loss(trained: list[list[Tensor]], untrained: list[list[Tensor]]) -> flo
     return -torch.nn.functional.logsigmoid(0.1 * (chosen - rejected)).mean().item()
 
 
+def is_peer(name: str) -> bool:
+    return name.startswith("trl") and not name.endswith(ACCELERATED)
+
+
+def check_learning(before: float, losses: dict[str, float]) -> None:
+    """Raise unless every loss has fallen, by at least half as much as that of the slowest learner among TRL's own."""
+    gains = {name: before - loss for name, loss in losses.items()}
+    least = min((gain for name, gain in gains.items() if is_peer(name)), default=0.0)
+    assert min(gains.values()) > max(least / 2, 0.0), f"the loss {before} did not fall alike: {losses}"
+
+
 def compare(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        held_out = write_rows(folder, o.rows, o.own_system_prompts, o.method)
+        scored = write_rows(folder, o.rows, o.own_system_prompts, o.method)
         steps = take_turns({name: command(name, o.method, folder, o.steps) for name in o.contenders}, folder)
-        untrained = [] if o.steps else token_losses(held_out, None)
-        losses = {name: mean_loss(token_losses(held_out, folder / name), untrained) for name in steps if untrained}
+        untrained = [] if o.steps else token_losses(scored, None)
+        losses = {name: mean_loss(token_losses(scored, folder / name), untrained) for name in steps if untrained}
+    column = "trained_rows" if o.method == "dpo" else "held_out"
     if losses:
         before = mean_loss(untrained, untrained)
-        # Random replies teach DPO little, so its loss need not fall.
-        assert o.method == "dpo" or max(losses.values()) < before, f"the loss {before} did not fall: {losses}"
-        yield {"contender": "untrained", "held_out": before}
+        check_learning(before, losses)
+        yield {"contender": "untrained", column: before}
     spans = {name: [end - start for start, end in zip(own[0], own[-1])] for name, own in steps.items()}
     speeds = {name: tokens / seconds for name, (tokens, seconds) in spans.items()}
-    peers = (name for name in speeds if name.startswith("trl") and not name.endswith(ACCELERATED))
-    fastest = max(map(speeds.__getitem__, peers), default=None)
+    fastest = max(map(speeds.__getitem__, filter(is_peer, speeds)), default=None)
     for name, speed in speeds.items():
         row = {"contender": name, "steps": len(steps[name]), "tokens": int(steps[name][-1][0]), "tokens_per_s": speed}
         row |= {"over_fastest_trl": fastest and speed / fastest}
-        yield row | ({"held_out": losses[name]} if losses else {})
+        yield row | ({column: losses[name]} if losses else {})
 
 
 def main(arguments: list[str] | None = None) -> None:
