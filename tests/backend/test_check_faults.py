@@ -8,7 +8,7 @@ from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from decoders import adapted, chats
 from test_replay import t5_with_dropout
 from tsugi_kpool import check_backend, ops, use_backend
-from tsugi_kpool.backend import group
+from tsugi_kpool.backend import group, quantized
 from tsugi_kpool.backend.calls import CALLS
 from tsugi_kpool.backend.rewrites import cpu_attention, elementwise, grants
 
@@ -149,6 +149,19 @@ def test_a_fault_is_caught(fault, dtype, monkeypatch):
     fault(model, monkeypatch)
     check = check_backend(model, inputs)
     assert not check.agrees and subject in [each.subject for each in check.comparisons if each.verdict == "DIFFERS"]
+
+
+@pytest.mark.long("checks a wide model twice")
+@pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU has no int8 GEMM")
+def test_a_fault_of_the_int8_gemm_does_not_pass_for_its_rounding(monkeypatch):
+    def backward(grad, x, weight, member, *others, plain=group.Kernels.backward):
+        return plain(grad, x, weight if weight is None or member.int8 == "off" else -weight, member, *others)
+
+    model = adapted(dtype=torch.bfloat16, hidden_size=256, intermediate_size=256, initializer_range=0.05)
+    assert check_backend(model, chats()).agrees
+    monkeypatch.setattr(group.Kernels, "backward", backward)
+    verdicts = {each.subject: each.verdict for each in check_backend(model, chats()).comparisons}
+    assert verdicts["effect of the int8 GEMM"] == "DIFFERS"
 
 
 PRETRAINED = {

@@ -31,15 +31,18 @@ class Comparison:
         return "agrees" if self.bound <= self.widest_bound else "inconclusive"
 
 
+def uses_int8(report: BackendReport) -> bool:
+    return any("int8 GEMM" in layer.kernel for layer in report.layers)
+
+
 def gradient_bound(rounding: float, report: BackendReport) -> float:
-    uses_int8 = any("int8 GEMM" in layer.kernel for layer in report.layers)
-    return MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if uses_int8 else _NEGLIGIBLE)
+    return MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if uses_int8(report) else _NEGLIGIBLE)
 
 
 def loss_bound(rounding: float, report: BackendReport) -> float:
     of_forward = (layer.kernel.partition("backward")[0] for layer in report.layers)
-    uses_int8 = any("int8 GEMM" in kernel for kernel in of_forward)
-    return _LOSS_MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if uses_int8 else _NEGLIGIBLE_IN_LOSS)
+    is_int8 = any("int8 GEMM" in kernel for kernel in of_forward)
+    return _LOSS_MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if is_int8 else _NEGLIGIBLE_IN_LOSS)
 
 
 @dataclass(frozen=True)
@@ -52,7 +55,7 @@ class BackendCheck:
         loss_difference: The difference between the two.
         gradient_difference: The difference between the gradients of all trainable parameters.
         loss_rounding: How much PEFT's own loss changes when the outputs of its linear layers are rounded differently.
-        gradient_rounding: The same for its gradient.
+        gradient_rounding: The same for its gradient. Where the int8 GEMM is used, its effect is added.
         seconds: The time of a forward and backward pass with this package and with dropout, after one such pass.
         peft_seconds: The same without this package.
         is_random: Whether the model drew random numbers with its dropout rates at zero. If the two backends drew

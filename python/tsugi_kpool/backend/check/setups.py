@@ -11,6 +11,7 @@ import torch
 from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 
+from ..calls import CALLS
 from ..plan import is_linear
 from ..quantized import HALF
 from ..rewrites.probe import noise
@@ -98,6 +99,20 @@ def without_dropout(model: nn.Module) -> Iterator[None]:
     finally:
         for attributes, name, value in rates:
             attributes[name] = value
+
+
+@contextlib.contextmanager
+def without_int8(model: nn.Module) -> Iterator[None]:
+    """Treat every accelerated layer as a head, which never multiplies in int8."""
+    found = (vars(module).get(CALLS) for module in model.modules())
+    others = [calls for calls in found if calls is not None and not calls.is_head]
+    try:
+        for calls in others:
+            calls.is_head = True
+        yield
+    finally:
+        for calls in others:
+            calls.is_head = False
 
 
 def epsilon_of(model: nn.Module) -> float:

@@ -153,7 +153,7 @@ def loss_difference(loss: float, reference: Step) -> float:
 def gradient_difference(step: Step, reference: Step, names: Collection[str] = ()) -> float:
     """Return the relative difference of the gradients of these parameters, or by default of all."""
     wanted = {name: reference.gradients[name] for name in names or reference.gradients}
-    return norm(subtract(wanted, step.gradients).values()) / norm(wanted.values())
+    return norm(subtract(wanted, step.gradients).values()) / (norm(wanted.values()) or 1)
 
 
 def worst_difference(step: Step, reference: Step, names: list[str]) -> float:

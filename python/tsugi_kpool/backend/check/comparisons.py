@@ -1,0 +1,130 @@
+"""The passes that ``check_backend`` runs, and what it compares.
+
+The int8 GEMM alone can move a gradient by 5%, and that of one layer by 20%. So its effect is measured by itself, and
+the finer comparisons run without it.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from ..report import BackendReport
+from . import setups
+from .consistency import compare_derivative, watching_recomputation
+from .result import MARGIN, BackendCheck, Comparison, gradient_bound, loss_bound, uses_int8
+from .steps import Runner, Step, gradient_difference, loss_difference, norm, worst_difference
+
+#: Switches the backend on, until the report is exited.
+Accelerate = Callable[[], BackendReport]
+#: The number of differently rounded losses from which the rounding is estimated.
+_LOSSES = 4
+#: The worst of many parameters varies more than all of them together do.
+_WORST_MARGIN = 2
+#: Wrong masks in attention or in the residual stream move the slope by 0.2 to 0.5.
+_WIDEST_SLOPE = 0.2
+#: The most that the int8 GEMM may move a gradient: about as far as bfloat16 can.
+_MOST_BY_INT8 = 0.25
+
+
+class _Plain(NamedTuple):
+    """The steps with all dropout rates at zero."""
+
+    peft: Step
+    #: PEFT's step, rounded differently.
+    rounded: Step
+    ours: Step
+    without_int8: Step
+    loss_rounding: float
+
+
+def compare(runner: Runner, accelerate: Accelerate) -> BackendCheck:
+    """Compare the model, whose backend is PEFT, with its accelerated self."""
+    with setups.without_dropout(runner.model):
+        plain = _plain_steps(runner, accelerate)
+
+    # These are the steps that are trained.
+    peft = runner.step()
+    with accelerate() as report:
+        with watching_recomputation(runner) as recomputed:
+            runner.step()  # which also runs the probes
+        ours = runner.step()
+
+    further = [*_compare_factors(plain, report)]
+    rounding = gradient_difference(plain.rounded, plain.peft)
+    by_int8 = gradient_difference(plain.ours, plain.without_int8) if uses_int8(report) else 0.0
+    if by_int8:
+        further.append(Comparison("effect of the int8 GEMM", by_int8, _MOST_BY_INT8 + rounding))
+    if recomputed:
+        further.append(Comparison("recomputation", max(recomputed), MARGIN * setups.epsilon_of(runner.model) + 1e-4))
+
+    if ours.draws:
+        further += _compare_dropout(runner, accelerate, plain, peft, report)
+    elif peft.draws:
+        further.append(Comparison("dropout is applied", 1.0, 0.0))
+
+    return BackendCheck(
+        loss=plain.ours.loss,
+        peft_loss=plain.peft.loss,
+        loss_difference=loss_difference(plain.ours.loss, plain.peft),
+        gradient_difference=gradient_difference(plain.ours, plain.peft),
+        loss_rounding=plain.loss_rounding,
+        gradient_rounding=math.hypot(rounding, by_int8),
+        seconds=ours.seconds,
+        peft_seconds=peft.seconds,
+        is_random=bool(plain.peft.draws),
+        report=report,
+        further=tuple(further),
+    )
+
+
+def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
+    peft = runner.step()
+    if not 0 < (size := norm(peft.gradients.values())) < math.inf:
+        raise ValueError(f"check_backend: PEFT's gradient for batch has the norm {size}")
+
+    with accelerate() as report:
+        ours = without_int8 = runner.step()
+        if uses_int8(report):
+            with setups.without_int8(runner.model):
+                without_int8 = runner.step()
+
+    reseeds = bool(peft.draws) and ours.draws != peft.draws  # other random numbers then count as rounding
+    with setups.rounding_differently(runner.model, 1):
+        rounded = runner.step(1 if reseeds else 0)
+    losses = [rounded.loss]
+    for seed in range(2, _LOSSES + 1):
+        with setups.rounding_differently(runner.model, seed):
+            losses.append(runner.loss(seed if reseeds else 0))
+
+    typical = math.hypot(*(loss - peft.loss for loss in losses)) / math.sqrt(_LOSSES)
+    return _Plain(peft, rounded, ours, without_int8, max(typical, peft.resolution / 2) / (abs(peft.loss) or 1))
+
+
+def _compare_factors(plain: _Plain, report: BackendReport) -> Iterator[Comparison]:
+    """One wrong layer hardly shows in the whole gradient, and neither do all A while B is small."""
+    peft, rounded, ours = plain.peft, plain.rounded, plain.without_int8
+    for factor in "AB":
+        names = [name for name in peft.gradients if f"lora_{factor}" in name or f"lora_embedding_{factor}" in name]
+        if not any(peft.gradients[name].any() for name in names):
+            continue
+
+        bound = gradient_bound(gradient_difference(rounded, peft, names), report)
+        yield Comparison(f"gradient of all {factor}", gradient_difference(ours, peft, names), bound)
+        bound = _WORST_MARGIN * gradient_bound(worst_difference(rounded, peft, names), report)
+        yield Comparison(f"gradient of the worst {factor}", worst_difference(ours, peft, names), bound)
+
+
+def _compare_dropout(
+    runner: Runner, accelerate: Accelerate, plain: _Plain, peft: Step, report: BackendReport
+) -> Iterator[Comparison]:
+    """``peft`` is PEFT's step with dropout."""
+    with accelerate(), setups.without_int8(runner.model):
+        ours = runner.step()
+        without_gradients = loss_difference(runner.loss(), ours)
+        error, uncertainty = compare_derivative(runner, ours, plain.without_int8, plain.loss_rounding)
+    yield Comparison("dropout: loss under no_grad", without_gradients, loss_bound(plain.loss_rounding, report))
+
+    uncertainty = max(uncertainty, gradient_difference(plain.rounded, plain.peft) / MARGIN)
+    if error > gradient_bound(uncertainty, report):  # the model itself may stop gradients, or have no smooth loss
+        uncertainty = max(uncertainty, sum(compare_derivative(runner, peft, plain.peft, plain.loss_rounding)))
+    yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty, report), _WIDEST_SLOPE)
