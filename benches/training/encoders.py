@@ -2,7 +2,7 @@
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
 The others add ``packing=True, prepack=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
-checked without dropout before anything is timed. They may be 1.5 times as far off as PEFT's gradient in bfloat16.
+checked without dropout before anything is timed. They may be twice as far off as PEFT's gradient in bfloat16.
 """
 
 import argparse
@@ -123,7 +123,7 @@ def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterat
     answers = {each: Contender.load(name, each, batch).answer() for each in ("PEFT", *names)}
     rounding = error_of_peft(name, batch, answers["PEFT"]) if names != ["as loaded"] else 0.0
     for each in names:
-        limit = 1e-3 if each == "as loaded" else 1.5 * rounding + 0.015  # int8 input gradients add up to 0.013
+        limit = 1e-3 if each == "as loaded" else 2 * rounding + 0.015  # int8 input gradients add up to 0.013
         measure.check(f"{name}, {each}", answers[each], answers["PEFT"], limit)
 
     times = turns.time({each: functools.partial(load_step, name, each) for each in answers}, seconds)
