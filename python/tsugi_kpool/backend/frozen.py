@@ -132,13 +132,10 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
     """Return the forward of a frozen ``nn.Linear``. It does not even plan a call with a few float32 rows."""
 
     def forward(self: nn.Linear, input: Tensor) -> Tensor:  # nn.Linear also takes its argument by this name
-        if torch.compiler.is_compiling() or type(input) is not Tensor or input.dtype is not torch.float32:
+        is_traced = torch.compiler.is_compiling() or torch._C._get_tracing_state() or type(input) is not Tensor
+        if is_traced or input.dtype is not torch.float32 or torch.is_autocast_enabled("cpu"):
             return planned(self, input)
-        if (
-            torch._C._get_tracing_state()
-            or torch.is_autocast_enabled("cpu")
-            or input.numel() >= _MIN_ROWS * self.in_features
-        ):
+        if input.numel() >= _MIN_ROWS * self.in_features:
             return planned(self, input)
 
         if (calls := self.__dict__.get(CALLS)) is not None:

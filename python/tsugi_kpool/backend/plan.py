@@ -199,7 +199,10 @@ def is_plain(weight: Any) -> TypeGuard[Tensor]:
 
 
 def is_dense(base: nn.Module, is_called: bool = False, may_train: bool = False) -> bool:
-    """Return whether ``base`` is exactly ``F.linear`` with a frozen weight. If it ``is_called``, its hooks run anyway."""
+    """Return whether ``base`` is exactly ``F.linear`` with a frozen weight. If it ``is_called``, its hooks run anyway.
+
+    A caller that computes no gradient accepts a weight that ``may_train``.
+    """
     if type(base) is not nn.Linear and class_name(type(base)) not in (LINEAR, CONV1D):
         return False
     own = base.__dict__

@@ -48,7 +48,7 @@ def use_backend(
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
     Args:
-        model: A module with PEFT LoRA layers; warns if there are none. Layers and adapters added later are covered too.
+        model: A module with PEFT LoRA layers, or a merged model. Layers and adapters added later are covered too.
             If None, sets the default for every LoRA layer that PEFT creates from now on in this process.
         backend: ``"auto"`` falls back to PEFT where necessary and warns once per reason. ``"tsugi"`` raises instead.
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.

@@ -95,7 +95,8 @@ def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[obje
     if inputs.get(trl_head.FLAG) and has_labels(inputs):
         return _with_head_of_trl(model, inputs, functools.partial(call, *args, **kwargs))
     if TRL_HEAD.matches(model) and torch.is_grad_enabled() and not trl_head.takes_its_flag(model):
-        TRL_HEAD.count(model.base_model, reason := f"its forward has no {trl_head.FLAG}")
+        reason = f"its forward has no {trl_head.FLAG}"
+        TRL_HEAD.count(model.base_model, reason)
         warn_of_version(TRL_HEAD.name, "trl", reason)
 
     # A wrapper that is older than use_backend holds the forward of the original class.

@@ -71,8 +71,9 @@ def install(rewrite: Rewrite) -> str | None:
         warn_of_version(NAME, "trl", reason)
         return reason
 
-    def selects_positions(device: torch.device) -> bool:
-        return uses_triton(device) or (device.type in ("cpu", "mps") and _fused_caller() is not None)
+    def selects_positions(device: torch.device, *args: object, **kwargs: object) -> bool:
+        is_ours = getattr(device, "type", None) in ("cpu", "mps") and _fused_caller() is not None
+        return is_ours or uses_triton(device, *args, **kwargs)
 
     members = {"apply": functools.partial(_log_probs, rewrite, theirs), "_tsugi_original": theirs}
     utils[_SWITCH] = selects_positions
