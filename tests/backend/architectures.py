@@ -6,6 +6,7 @@ import re
 import numpy as np
 import torch
 import transformers
+from peft.tuners import lora
 from transformers.models.auto import modeling_auto
 
 from decoders import chats, gradient, with_lora
@@ -62,12 +63,17 @@ KINDS = {
 }
 
 
-def on_all_layers(base, **lora):
+def on_all_layers(base, lora_dropout=0.0):
     head = base.get_output_embeddings() if base.can_generate() else None
     layers = {name: layer for name, layer in base.named_modules() if layer is not head}
     names = [name for name, layer in layers.items() if type(layer).__name__ in ("Linear", "Conv1D")]
     targets = "|".join(name for name in names if not re.search(r"(mixer|mamba)\.out_proj|\.gate$|router", name))
-    return with_lora(base, {"target_modules": targets, "task_type": None} | lora)
+    model = with_lora(base, {"target_modules": targets, "task_type": None})
+
+    # PEFT also adapts the experts of some models, and then refuses dropout in the config.
+    for layer in [each for each in model.modules() if lora_dropout and isinstance(each, lora.Linear)]:
+        layer.lora_dropout["default"] = torch.nn.Dropout(lora_dropout)
+    return model
 
 
 def seeded_loss(model, batch):
