@@ -28,6 +28,7 @@ jobs:
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/
+      - run: echo "TSUGI_TEST_SEED=$(sh .ci/seed)" | tee -a "$GITHUB_ENV"
       - run: make ${{ matrix.target }}
 
   cross:
