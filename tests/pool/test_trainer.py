@@ -587,7 +587,7 @@ def test_model_without_adapter_raises(tmp_path):
 
 def test_trainer_is_imported_lazily():
     """Importing it takes seconds."""
-    loaded_by_peft = {"ModelOutput", "PreTrainedModel", "PretrainedConfig", "cache_utils"}
+    loaded_by_peft = {"Cache", "GenerationMixin", "ModelOutput", "PreTrainedModel", "PretrainedConfig", "cache_utils"}
     for path in Path(tsugi_kpool.__file__).parent.rglob("*.py"):
         for node in ast.parse(path.read_text()).body:
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
