@@ -365,7 +365,12 @@ fn output(command: &mut Command) -> String {
 /// library is found by its SONAME and no path is built in.
 fn bridge() {
     let torch = torch_dir();
-    let mut build = cxx_build::bridges(["src/torch.rs", "src/bridge.rs", "src/bridge/decoder.rs"]);
+    let mut build = cxx_build::bridges([
+        "src/torch.rs",
+        "src/bridge.rs",
+        "src/bridge/decoder.rs",
+        "src/bridge/recurrence.rs",
+    ]);
     if std::env::var_os("CARGO_FEATURE_CUDA").is_some() {
         build.define("TSUGI_CUDA", None);
     }

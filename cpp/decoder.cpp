@@ -8,6 +8,7 @@
 
 #include "tsugi-kpool/cpp/torch.h"
 #include "tsugi-kpool/src/bridge/decoder.rs.h"
+#include "tsugi-kpool/src/bridge/recurrence.rs.h"
 
 namespace tsugi {
 namespace {
@@ -48,6 +49,15 @@ std::tuple<Torch, Torch, Torch> triple(const std::vector<Tensor>& out) {
 
 std::tuple<Torch, Torch> pair(const std::vector<Tensor>& out) {
   return {out.at(0).torch(), out.at(1).torch()};
+}
+
+List list(const std::vector<Tensor>& out) {
+  List tensors;
+  tensors.reserve(out.size());
+  for (const Tensor& tensor : out) {
+    tensors.push_back(tensor.torch());
+  }
+  return tensors;
 }
 
 std::tuple<Torch, Torch> _attention(
@@ -99,6 +109,54 @@ Torch _dropout(Torch x, double p, Torch rng) {
   return bridge::dropout(BORROW(x), p, BORROW(rng))->torch();
 }
 
+Torch _causal_conv(Torch x, Torch weight, Maybe bias, Integers ends, Integers parents, bool silu) {
+  return bridge::causal_conv({BORROW(x), BORROW(weight), BORROW_ALL(bias), borrow(ends), borrow(parents), silu})
+      ->torch();
+}
+
+Torch _causal_conv_backward(Torch grad, Torch x, Torch weight, Maybe bias, Integers ends, Integers parents, bool silu) {
+  return bridge::causal_conv_backward(
+             {BORROW(x), BORROW(weight), BORROW_ALL(bias), borrow(ends), borrow(parents), silu}, BORROW(grad))
+      ->torch();
+}
+
+std::tuple<Torch, Torch> _delta_rule(
+    Torch q, Torch k, Torch v, Torch g, Torch beta, Maybe initial, Integers ends, Integers parents, bool with_states) {
+  return pair(*bridge::scan(
+      {/*is_delta_rule=*/true, BORROW(q), BORROW(k), BORROW(v), BORROW(g), BORROW(beta), BORROW_ALL(initial),
+       borrow(ends), borrow(parents)},
+      with_states));
+}
+
+List _delta_rule_backward(
+    Torch grad, Torch q, Torch k, Torch v, Torch g, Torch beta, Maybe initial, Integers ends, Integers parents) {
+  return list(*bridge::scan_backward(
+      {/*is_delta_rule=*/true, BORROW(q), BORROW(k), BORROW(v), BORROW(g), BORROW(beta), BORROW_ALL(initial),
+       borrow(ends), borrow(parents)},
+      BORROW(grad)));
+}
+
+std::tuple<Torch, Torch> _mamba2_scan(
+    Torch q, Torch k, Torch v, Torch g, Torch beta, Maybe initial, Integers ends, Integers parents, bool with_states) {
+  return pair(*bridge::scan(
+      {/*is_delta_rule=*/false, BORROW(q), BORROW(k), BORROW(v), BORROW(g), BORROW(beta), BORROW_ALL(initial),
+       borrow(ends), borrow(parents)},
+      with_states));
+}
+
+List _mamba2_scan_backward(
+    Torch grad, Torch q, Torch k, Torch v, Torch g, Torch beta, Maybe initial, Integers ends, Integers parents) {
+  return list(*bridge::scan_backward(
+      {/*is_delta_rule=*/false, BORROW(q), BORROW(k), BORROW(v), BORROW(g), BORROW(beta), BORROW_ALL(initial),
+       borrow(ends), borrow(parents)},
+      BORROW(grad)));
+}
+
+List _decode(Torch x, Integers code, Floats numbers, List weights, List inputs, Integers rng) {
+  return list(
+      *bridge::decode({BORROW(x), borrow(code), borrow(numbers), BORROW_ALL(weights), BORROW_ALL(inputs), borrow(rng)}));
+}
+
 std::tuple<Torch, Torch, Torch> _decode_layer(
     Torch x, List norms, Floats eps, List weights, List biases, Integers biased, List A, List B, Floats scaling,
     Integers adapted, double scale, Torch cos, Torch sin, Torch keys, Torch values, Maybe mask, Floats dropout_p,
@@ -127,6 +185,13 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_activation(Tensor x, int kind) -> Tensor");
   m.def("_activation_backward(Tensor grad, Tensor x, int kind) -> Tensor");
   m.def("_dropout(Tensor x, float p, Tensor rng) -> Tensor");
+  m.def("_causal_conv(Tensor x, Tensor weight, Tensor? bias, int[] ends, int[] parents, bool silu) -> Tensor");
+  m.def("_causal_conv_backward(Tensor grad, Tensor x, Tensor weight, Tensor? bias, int[] ends, int[] parents, bool silu) -> Tensor");
+  m.def("_delta_rule(Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents, bool with_states=False) -> (Tensor, Tensor)");
+  m.def("_delta_rule_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
+  m.def("_mamba2_scan(Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents, bool with_states=False) -> (Tensor, Tensor)");
+  m.def("_mamba2_scan_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
+  m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
   m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask, float[] dropout_p=[], int[] rng=[]) -> (Tensor, Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
@@ -147,6 +212,13 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   m.impl("_rms_norm_backward", TORCH_BOX(&tsugi::_rms_norm_backward));
   m.impl("_activation", TORCH_BOX(&tsugi::_activation));
   m.impl("_activation_backward", TORCH_BOX(&tsugi::_activation_backward));
+  m.impl("_causal_conv", TORCH_BOX(&tsugi::_causal_conv));
+  m.impl("_causal_conv_backward", TORCH_BOX(&tsugi::_causal_conv_backward));
+  m.impl("_delta_rule", TORCH_BOX(&tsugi::_delta_rule));
+  m.impl("_delta_rule_backward", TORCH_BOX(&tsugi::_delta_rule_backward));
+  m.impl("_mamba2_scan", TORCH_BOX(&tsugi::_mamba2_scan));
+  m.impl("_mamba2_scan_backward", TORCH_BOX(&tsugi::_mamba2_scan_backward));
+  m.impl("_decode", TORCH_BOX(&tsugi::_decode));
   m.impl("_decode_layer", TORCH_BOX(&tsugi::_decode_layer));
   m.impl("_dropout", TORCH_BOX(&tsugi::_dropout));
   implement_on_every_device(m);

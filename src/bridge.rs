@@ -15,6 +15,7 @@
 )]
 
 mod decoder;
+mod recurrence;
 
 use crate::cuda::{self, lora::Mask};
 use crate::error::{Error, Result};

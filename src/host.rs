@@ -6,6 +6,7 @@
 
 use crate::error::{Error, Result};
 use std::ops::Range;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Runs `body` over `0..n` in contiguous chunks of at least `grain`, on the host's threads.
@@ -68,6 +69,35 @@ pub fn parallel_queue(
             body(start..end_of(start));
         }
     })
+}
+
+/// Calls `body(workspace, task)` for `count` tasks that may fail. Each thread has one workspace, and takes the next task when it
+/// is free.
+pub(crate) fn parallel_tasks<W>(
+    op: &'static str,
+    count: usize,
+    workspace: impl Fn() -> Result<W> + Sync,
+    body: impl Fn(&mut W, usize) -> Result<()> + Sync,
+) -> Result<()> {
+    let next = AtomicUsize::new(0);
+    let work = || -> Result<()> {
+        let mut workspace = workspace()?;
+        loop {
+            let task = next.fetch_add(1, Ordering::Relaxed);
+            if task >= count {
+                return Ok(());
+            }
+            body(&mut workspace, task)?;
+        }
+    };
+
+    let failure = OnceLock::new();
+    parallel_for(op, threads().min(count), 1, &|_| {
+        if let Err(error) = work() {
+            failure.get_or_init(|| error);
+        }
+    })?;
+    failure.into_inner().map_or(Ok(()), Err)
 }
 
 #[cfg(feature = "extension")]

@@ -1,7 +1,8 @@
-//! Attention, RMSNorm, RoPE, gating and the loss, and their shares of the CPU's peak: `cargo bench --bench decoder`.
+//! The kernels of a decoder layer, and their shares of the CPU's peak: `cargo bench --bench decoder`.
 //!
-//! Attention is compared with the float32 FMA peak, counting useful work only. The other kernels are compared with a copy that
-//! moves as many bytes. The shapes are SmolLM2-135M's. Each answer is first checked against the scalar code's.
+//! Attention and the scans are compared with the float32 FMA peak, counting useful work only. The other kernels are compared
+//! with a copy that moves as many bytes. The shapes are SmolLM2-135M's, and for recurrent layers those of Qwen3.5-0.8B and
+//! Granite 4.0 H 350M. Each answer is first checked against the scalar code's.
 
 use criterion::{Criterion, Throughput};
 use half::bf16;
@@ -12,11 +13,14 @@ use std::time::Instant;
 use tsugi_kpool::cpu::attention::{backward, forward};
 use tsugi_kpool::cpu::num::Stored;
 use tsugi_kpool::cpu::rows::RowsMut;
+use tsugi_kpool::cpu::scan::{self, Gradients, Rule};
 use tsugi_kpool::cpu::simd::Isa;
 use tsugi_kpool::error::Result;
 use tsugi_kpool::host::{parallel_for, threads};
 use tsugi_kpool::ops::attention::{self, Options};
 use tsugi_kpool::ops::{
+    self,
+    causal_conv::{self, CausalConv},
     gated::Gated,
     rms_norm::RmsNorm,
     rope::Rope,
@@ -277,12 +281,84 @@ fn measure_rowwise<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng) {
     );
 }
 
+/// Four sequences of 256 tokens.
+const ENDS: [i64; 4] = [256, 512, 768, 1024];
+
+fn measure_convolution<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng) {
+    const CHANNELS: usize = 6144;
+    let [x, grad] = [(); 2].map(|()| random::<E>(rng, &[TOKENS, CHANNELS]));
+    let weight = random::<E>(rng, &[CHANNELS, 4]);
+    let args = causal_conv::Args {
+        x: x.view(),
+        weight: weight.view(),
+        bias: None,
+        ends: &ENDS,
+        parents: &[-1; 4],
+        silu: true,
+    };
+    let convolution = CausalConv::check(OP, &args).unwrap();
+    let passes = |count| Work::Bytes(count * size_of_val(&x.data[..]));
+
+    measure(
+        criterion,
+        "causal_conv",
+        passes(2),
+        [x.clone()],
+        |isa, [y]| convolution.forward(isa, y.rows_mut()),
+    );
+    measure(
+        criterion,
+        "causal_conv backward",
+        passes(3),
+        [x.clone()],
+        |isa, [dx]| convolution.backward(isa, &grad.view(), dx.rows_mut()),
+    );
+}
+
+fn measure_scan<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, rule: Rule) {
+    const KEY_WIDTH: usize = 128;
+    // The last is how often the recurrence multiplies each element of the state.
+    let (name, key_heads, heads, width, products) = match rule {
+        Rule::Delta => ("delta_rule", 16, 16, 128, 3),
+        Rule::Mamba2 => ("mamba2_scan", 1, 48, 32, 2),
+    };
+    let [q, k] = [(); 2].map(|()| random::<E>(rng, &[TOKENS, key_heads, KEY_WIDTH]));
+    let [v, grad] = [(); 2].map(|()| random::<E>(rng, &[TOKENS, heads, width]));
+    let [g, beta] = [-0.1f32..0.0, 0.0..0.1]
+        .map(|range| Tensor::new(&[TOKENS, heads], |_| rng.random_range(range.clone())));
+    let options = ops::scan::Options {
+        ends: &ENDS,
+        parents: &[-1; 4],
+        initial: None,
+    };
+    let views = [q.view(), k.view(), v.view(), g.view(), beta.view()];
+    let scan = ops::scan::check(OP, rule, &views, &options).unwrap();
+    let work = |passes: usize| Work::MultiplyAdds(passes * products * v.data.len() * KEY_WIDTH);
+
+    measure(criterion, name, work(1), [v.clone()], |isa, [out]| {
+        scan::forward(isa, &scan, out.rows_mut(), None)
+    });
+
+    let grad = ops::scan::check_grad(&scan, &grad.view()).unwrap();
+    let (mut dg, mut d_beta) = (g.clone(), beta.clone());
+    let (name, outputs) = (format!("{name} backward"), [&q, &k, &v].map(Tensor::clone));
+    measure(criterion, &name, work(2), outputs, |isa, outputs| {
+        let [q, k, v] = outputs.each_mut().map(Tensor::rows_mut);
+        let (g, beta) = (dg.rows_mut(), d_beta.rows_mut());
+        scan::backward(isa, &scan, grad, Gradients { q, k, v, g, beta })
+    });
+}
+
 fn measure_all<E: Stored>(criterion: &mut Criterion) {
     let rng = &mut StdRng::seed_from_u64(0);
     for length in [64, 256, 1024] {
         measure_attention::<E>(criterion, rng, length);
     }
     measure_rowwise::<E>(criterion, rng);
+    measure_convolution::<E>(criterion, rng);
+    for rule in [Rule::Delta, Rule::Mamba2] {
+        measure_scan::<E>(criterion, rng, rule);
+    }
 }
 
 fn main() {

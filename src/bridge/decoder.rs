@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::ops::activation::{self, Activation};
 use crate::ops::activations::check_first;
 use crate::ops::attention::{self, Options};
-use crate::ops::decode_layer;
+use crate::ops::decode::{self, llama_layer};
 use crate::ops::dropout::{self, Dropout};
 use crate::ops::gated::{self, Gated};
 use crate::ops::rms_norm::{self, RmsNorm};
@@ -43,7 +43,17 @@ mod ffi {
         rng: &'a CxxVector<Tensor>,
     }
 
-    /// See `decode_layer::Args`.
+    /// See `decode::Args`.
+    struct Decode<'a> {
+        x: &'a Tensor,
+        code: &'a [i64],
+        numbers: &'a [f64],
+        weights: &'a CxxVector<Tensor>,
+        inputs: &'a CxxVector<Tensor>,
+        rng: &'a [i64],
+    }
+
+    /// See `llama_layer::Args`.
     struct DecodeLayer<'a> {
         x: &'a Tensor,
         norms: &'a CxxVector<Tensor>,
@@ -104,6 +114,7 @@ mod ffi {
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn activation(x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
         fn activation_backward(grad: &Tensor, x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
+        fn decode(args: &Decode<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn decode_layer(args: &DecodeLayer<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>>;
         fn softmax_gradient(
@@ -115,10 +126,10 @@ mod ffi {
 }
 
 /// Arguments in a layout that the kernels read: each is the tensor itself, or a contiguous copy.
-struct Inputs<'a, const N: usize>([Rows<'a>; N]);
+pub(super) struct Inputs<'a, const N: usize>([Rows<'a>; N]);
 
 impl<'a, const N: usize> Inputs<'a, N> {
-    fn new(
+    pub fn new(
         op: &'static str,
         tensors: [&'a Tensor; N],
         fits: fn(&TensorRef<'_>) -> bool,
@@ -126,13 +137,13 @@ impl<'a, const N: usize> Inputs<'a, N> {
         all(op, tensors.map(|tensor| addressable(op, tensor, fits))).map(Inputs)
     }
 
-    fn views(&self, op: &'static str) -> Result<[TensorRef<'_>; N]> {
+    pub fn views(&self, op: &'static str) -> Result<[TensorRef<'_>; N]> {
         all(op, self.0.each_ref().map(|rows| rows.view(op)))
     }
 }
 
 /// Returns all values, or the first error. `array::try_map` is not stable.
-fn all<T, const N: usize>(op: &'static str, results: [Result<T>; N]) -> Result<[T; N]> {
+pub(super) fn all<T, const N: usize>(op: &'static str, results: [Result<T>; N]) -> Result<[T; N]> {
     let values = results.into_iter().collect::<Result<Vec<T>>>()?;
     values.try_into().map_err(|_| Error::Internal {
         op,
@@ -141,12 +152,15 @@ fn all<T, const N: usize>(op: &'static str, results: [Result<T>; N]) -> Result<[
 }
 
 /// Allocates a contiguous tensor with another's sizes and dtype.
-fn empty_like(op: &'static str, like: &Tensor) -> Result<UniquePtr<Tensor>> {
+pub(super) fn empty_like(op: &'static str, like: &Tensor) -> Result<UniquePtr<Tensor>> {
     torch::empty(op, like.sizes(), like.dtype(), like)
 }
 
 /// The rows of a new tensor.
-fn output<'a, const N: usize>(op: &'static str, tensor: &'a Tensor) -> Result<RowsMut<'a, N>> {
+pub(super) fn output<'a, const N: usize>(
+    op: &'static str,
+    tensor: &'a Tensor,
+) -> Result<RowsMut<'a, N>> {
     RowsMut::new(tensor.view_mut(op)?).ok_or_else(|| Error::Internal {
         op,
         what: "an output has no contiguous rows".into(),
@@ -332,7 +346,7 @@ fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>> {
 }
 
 fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
-    let op = decode_layer::OP;
+    let op = llama_layer::OP;
     guard(op, || {
         let lists = [args.norms, args.weights, args.biases, args.a, args.b].map(|list| {
             let each = list.iter().map(|tensor| frozen(op, tensor, has_whole_rows));
@@ -345,7 +359,7 @@ fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
         let inputs = Inputs::new(op, tensors, has_whole_rows)?;
         let [x, cos, sin, keys, values] = inputs.views(op)?;
         let mask = optional(args.mask, |mask| addressable(op, mask, has_whole_rows))?;
-        let call = decode_layer::check(&decode_layer::Args {
+        let program = llama_layer::check(&llama_layer::Args {
             x,
             norms,
             eps: args.eps,
@@ -363,17 +377,47 @@ fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
             dropout_p: args.dropout_p,
             rng: args.rng,
         })?;
-
-        let out = empty_like(op, args.x)?;
-        let extended = [args.keys, args.values]
-            .map(|old| torch::empty(op, &call.extended_sizes(), old.dtype(), old));
-        let [keys, values] = all(op, extended)?;
-        call.run(
-            out_rows(op, &out)?,
-            [out_rows(op, &keys)?, out_rows(op, &values)?],
-        )?;
-        Ok(torch::list([out, keys, values]))
+        run_program(op, &program, args.x)
     })
+}
+
+fn decode(args: &ffi::Decode<'_>) -> Result<Tensors> {
+    let op = decode::OP;
+    guard(op, || {
+        let x = addressable(op, args.x, has_whole_rows)?;
+        let weights = args
+            .weights
+            .iter()
+            .map(|each| frozen(op, each, has_whole_rows));
+        let weights = weights.collect::<Result<Vec<_>>>()?;
+        let inputs = args
+            .inputs
+            .iter()
+            .map(|each| addressable(op, each, has_whole_rows));
+        let inputs = inputs.collect::<Result<Vec<_>>>()?;
+
+        let program = decode::check(decode::Args {
+            x: x.view(op)?,
+            code: args.code,
+            numbers: args.numbers,
+            weights: &row_views(op, &weights)?,
+            inputs: &row_views(op, &inputs)?,
+            rng: args.rng,
+        })?;
+        run_program(op, &program, args.x)
+    })
+}
+
+/// Returns the layer's output, and then its new states.
+fn run_program(op: &'static str, program: &decode::Program, x: &Tensor) -> Result<Tensors> {
+    let (out, mut states) = (empty_like(op, x)?, Vec::new());
+    for (sizes, dtype) in program.states() {
+        states.push(torch::empty(op, &sizes, dtype, x)?);
+    }
+
+    let rows = states.iter().map(|each| out_rows(op, each));
+    program.run(out_rows(op, &out)?, &rows.collect::<Result<Vec<_>>>()?)?;
+    Ok(torch::list([out].into_iter().chain(states)))
 }
 
 fn softmax_gradient(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Tensors> {

@@ -10,9 +10,12 @@ pub(crate) mod few_rows;
 pub mod gemm;
 pub(crate) mod grouped;
 pub mod integer;
+pub(crate) mod matrix;
 pub mod num;
 pub mod quantized;
 pub mod rows;
+pub mod scan;
+pub mod segments;
 pub mod simd;
 pub mod weight;
 

@@ -148,6 +148,21 @@ impl<'a, const N: usize> RowsMut<'a, N> {
     }
 
     /// # Safety
+    /// No other reference to these elements exists while the result lives.
+    #[inline(always)]
+    #[allow(clippy::mut_from_ref)]
+    pub unsafe fn part<E: Element>(&self, index: [usize; N], columns: Range<usize>) -> &mut [E] {
+        assert!(columns.start <= columns.end && columns.end <= self.0.width);
+        // SAFETY: as in `get`, for a part of the row.
+        unsafe {
+            std::slice::from_raw_parts_mut(
+                self.0.start::<E>(index).add(columns.start),
+                columns.len(),
+            )
+        }
+    }
+
+    /// # Safety
     /// No other reference to this element exists while the result lives.
     #[inline(always)]
     #[allow(clippy::mut_from_ref)]

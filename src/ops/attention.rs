@@ -53,14 +53,15 @@ pub fn check<'a>(
     let mut forest = Forest::new(op, tokens, options.ends, options.parents, options.window)?;
     let is_causal = options.key_ends.is_empty();
     if !is_causal {
-        if options.window != 0 {
+        let has_window = options.window != 0;
+        if has_window && options.key_ends != options.ends {
             refuse!(
                 op,
-                "window is {}; with key_ends, it must be 0",
+                "window is {}; with key_ends other than ends, it must be 0",
                 options.window
             );
         }
-        forest = forest.with_keys(op, keys, options.key_ends)?;
+        forest = forest.with_keys(op, keys, options.key_ends, has_window)?;
     }
     let sizes = [if is_causal { tokens } else { keys }, kv_heads, head_dim].map(|size| size as i64);
     let bias = options.bias.as_ref();

@@ -15,7 +15,7 @@ from transformers.models.gemma.modeling_gemma import GemmaRMSNorm
 from transformers.models.llama.modeling_llama import LlamaRMSNorm, rotate_half
 
 import tsugi_kpool.ops  # noqa: F401 (registers the operators)
-from support.good_arguments import OF_DECODER, misaligned
+from support.good_arguments import OF_DECODER, RECURRENT, misaligned
 
 native = torch.ops.tsugi
 dtypes = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
@@ -407,7 +407,9 @@ def test_a_bad_argument_is_named_with_its_value(op, changes, message):
         getattr(native, op)(**good_arguments(op) | changes)
 
 
-@pytest.mark.parametrize("op", sorted(set(OF_DECODER) - {"_activation", "_dropout", "_decode_layer"}))
+@pytest.mark.parametrize(
+    "op", sorted(set(OF_DECODER) - {"_activation", "_dropout", "_decode", "_decode_layer", *RECURRENT})
+)
 def test_every_tensor_is_checked(op):
     good = good_arguments(op)
     getattr(native, op)(**good)

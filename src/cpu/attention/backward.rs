@@ -4,10 +4,10 @@
 //! own buffer, and the buffers are added in order. The runs depend on the shapes only, so the thread count changes no bit.
 
 use super::forest::Tile;
-use super::matrix::Matrix;
-use super::operands::{KeysAndValues, Panel, mask, store_row};
+use super::operands::{KeysAndValues, Panel, mask};
 use super::overlay::Overlay;
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
+use crate::cpu::matrix::{Matrix, store_row};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, with_simd};
 use crate::error::Result;

@@ -1,6 +1,7 @@
 //! Which tokens attend to which: a forest of segments, cut into tiles of queries and blocks of keys.
 
 use super::{BLOCK_KEYS, TILE_ROWS};
+use crate::cpu::segments::{check_segments, chunks};
 use crate::error::Result;
 use crate::refuse;
 use std::ops::Range;
@@ -9,7 +10,7 @@ use std::ops::Range;
 struct Segment {
     index: usize,
     tokens: Range<usize>,
-    /// The keys that all its tokens attend to, if attention is not causal.
+    /// The keys that its tokens attend to, if attention is not causal.
     keys: Option<Range<usize>>,
     /// The position of the first token, which is the total length of the ancestors.
     position: usize,
@@ -20,13 +21,14 @@ struct Segment {
 /// The attention mask. A token attends to its segment's ancestors and causally to its segment, within a window.
 pub struct Forest {
     segments: Vec<Segment>,
-    /// The number of positions that a token attends to at most, including its own.
+    /// The number of positions that a token attends to at most, up to and including its own.
     window: usize,
+    /// The same for the positions after its own.
+    ahead: usize,
 }
 
 impl Forest {
-    /// Segment `s` ends before token `ends[s]`, and continues segment `parents[s]`, or none if that is -1. A window of 0 is
-    /// unlimited.
+    /// See [`check_segments`]. A window of 0 is unlimited.
     pub fn new(
         op: &'static str,
         tokens: usize,
@@ -34,58 +36,45 @@ impl Forest {
         parents: &[i64],
         window: i64,
     ) -> Result<Self> {
-        if ends.len() != parents.len() {
-            refuse!(
-                op,
-                "ends has {} entries and parents has {}; both must have one per segment",
-                ends.len(),
-                parents.len()
-            );
-        }
         let window = match usize::try_from(window) {
             Ok(0) => tokens,
             Ok(window) => window.min(tokens),
             Err(_) => refuse!(op, "window is {window}; it must be positive, or 0 for none"),
         };
         let mut segments: Vec<Segment> = Vec::with_capacity(ends.len());
-        let mut start = 0;
-        for (index, (&end, &parent)) in ends.iter().zip(parents).enumerate() {
-            if !(start as i64..=tokens as i64).contains(&end) {
-                refuse!(
-                    op,
-                    "ends[{index}] is {end}; it must be between the segment's start, {start}, and the number of tokens, {tokens}"
-                );
-            }
-            if !(-1..index as i64).contains(&parent) {
-                refuse!(
-                    op,
-                    "parents[{index}] is {parent}; it must be the index of an earlier segment, or -1 for none"
-                );
-            }
-            let parent = match usize::try_from(parent) {
-                Ok(parent) if segments[parent].tokens.is_empty() => segments[parent].parent,
-                parent => parent.ok(),
+        for (index, checked) in check_segments(op, tokens, ends, parents)?
+            .into_iter()
+            .enumerate()
+        {
+            let parent = match checked.parent {
+                Some(parent) if segments[parent].tokens.is_empty() => segments[parent].parent,
+                parent => parent,
             };
             segments.push(Segment {
                 index,
-                tokens: start..end as usize,
+                tokens: checked.tokens,
                 keys: None,
                 position: parent.map_or(0, |p| segments[p].position + segments[p].tokens.len()),
                 parent,
             });
-            start = end as usize;
         }
-        if start != tokens {
-            refuse!(
-                op,
-                "ends covers {start} tokens; it must cover all {tokens} tokens of q"
-            );
-        }
-        Ok(Forest { segments, window })
+        Ok(Forest {
+            segments,
+            window,
+            ahead: 0,
+        })
     }
 
     /// Makes attention bidirectional: segment `s` attends to all the keys from `key_ends[s - 1]` to `key_ends[s]`, and to no other.
-    pub fn with_keys(mut self, op: &'static str, keys: usize, key_ends: &[i64]) -> Result<Self> {
+    ///
+    /// With `has_window`, it reaches as far ahead as back, and the keys must be the tokens.
+    pub fn with_keys(
+        mut self,
+        op: &'static str,
+        keys: usize,
+        key_ends: &[i64],
+        has_window: bool,
+    ) -> Result<Self> {
         if key_ends.len() != self.segments.len() || key_ends.last() != Some(&(keys as i64)) {
             refuse!(
                 op,
@@ -108,6 +97,11 @@ impl Forest {
             segment.keys = Some(start..end as usize);
             start = end as usize;
         }
+        self.ahead = if has_window {
+            self.window.saturating_sub(1)
+        } else {
+            keys
+        };
         Ok(self)
     }
 
@@ -135,13 +129,6 @@ impl Forest {
             })
         })
     }
-}
-
-fn chunks(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
-    let end = range.end;
-    range
-        .step_by(size)
-        .map(move |start| start..end.min(start + size))
 }
 
 /// Up to `TILE_ROWS` consecutive queries of one segment.
@@ -231,13 +218,8 @@ impl<'a> Tile<'a> {
         });
         path.flat_map(move |segment| {
             let first = segment.position;
-            let (tokens, visible) = match &segment.keys {
-                Some(keys) => (keys, 0..keys.len()),
-                None => {
-                    let visible = oldest.max(first)..end.min(first + segment.tokens.len());
-                    (&segment.tokens, visible)
-                }
-            };
+            let tokens = segment.keys.as_ref().unwrap_or(&segment.tokens);
+            let visible = oldest.max(first)..(end + self.forest.ahead).min(first + tokens.len());
             chunks(visible, BLOCK_KEYS).map(move |positions| {
                 let start = tokens.start + (positions.start - first);
                 Block {
@@ -251,16 +233,20 @@ impl<'a> Tile<'a> {
     /// The keys of a block that only some rows attend to: the key's index in the block, and those rows' indices in the tile.
     #[inline(always)]
     pub fn masked_keys(&self, block: &Block) -> impl Iterator<Item = (usize, Range<usize>)> {
-        let (positions, window) = (self.positions(), self.forest.window);
-        let (first, is_causal) = (block.position, self.segment.keys.is_none());
-        let count = if is_causal { block.tokens.len() } else { 0 };
+        let (positions, Forest { window, ahead, .. }) = (self.positions(), self.forest);
+        let (first, count) = (block.position, block.tokens.len());
         let index = move |position: usize| position.saturating_sub(first).min(count);
-        // These keys are older than the last token's window, or newer than the first token.
-        let old = 0..index(positions.end.saturating_sub(window));
-        let new = index(positions.start + 1).max(old.end)..count;
+        // These keys are too far before the last token, or too far after the first.
+        let old = 0..index(positions.end.saturating_sub(*window));
+        let new = index(positions.start + 1 + ahead).max(old.end)..count;
         let Range { start, end } = self.rows;
         let row = move |position: usize| (position * self.group).clamp(start, end) - start;
-        old.chain(new)
-            .map(move |key| (key, row(first + key)..row(first + key + window)))
+        old.chain(new).map(move |key| {
+            let position = first + key;
+            (
+                key,
+                row(position.saturating_sub(*ahead))..row(position + window),
+            )
+        })
     }
 }

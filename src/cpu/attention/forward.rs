@@ -1,10 +1,10 @@
 //! The forward pass: an online softmax over a tile's blocks of keys.
 
 use super::forest::Tile;
-use super::matrix::Matrix;
 use super::operands::{KeysAndValues, Panel, mask};
 use super::overlay::Overlay;
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
+use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
 use crate::error::Result;

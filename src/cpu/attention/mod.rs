@@ -13,7 +13,6 @@
 mod backward;
 mod forest;
 mod forward;
-mod matrix;
 mod operands;
 mod overlay;
 
@@ -25,12 +24,11 @@ use crate::cpu::room;
 use crate::cpu::rows::Rows;
 use crate::cpu::simd::Isa;
 use crate::error::Result;
-use crate::host::{parallel_for, threads};
+use crate::host::parallel_tasks;
 use crate::philox::Dropout;
 use forest::Tile;
 use operands::KeysAndValues;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Queries per tile: two vectors of AVX-512.
 const TILE_ROWS: usize = 32;
@@ -77,8 +75,7 @@ impl Attention<'_> {
 
     /// Calls `body(workspace, kv_head, keys_and_values, task)` for `tasks` tasks of each key/value head.
     ///
-    /// Tasks differ in cost, so each thread takes the next one when it is free. They are taken head by head, which keeps the
-    /// keys and values in the cache.
+    /// They are taken head by head, which keeps the keys and values in the cache.
     fn for_each_task<W>(
         &self,
         isa: Isa,
@@ -86,32 +83,22 @@ impl Attention<'_> {
         workspace: impl Fn() -> Result<W> + Sync,
         body: impl Fn(&mut W, usize, &KeysAndValues, usize) -> Result<()> + Sync,
     ) -> Result<()> {
-        let count = self.kv_heads() * tasks;
-        if count == 0 {
-            return Ok(());
-        }
         let heads: Vec<_> = (0..self.kv_heads()).map(|_| OnceLock::new()).collect();
-        let next = AtomicUsize::new(0);
-        let work = || -> Result<()> {
-            let mut workspace = workspace()?;
-            loop {
-                let index = next.fetch_add(1, Ordering::Relaxed);
+        parallel_tasks(
+            self.op,
+            heads.len() * tasks,
+            workspace,
+            |workspace, index| {
                 let (kv_head, task) = (index / tasks, index % tasks);
-                let Some(head) = heads.get(kv_head) else {
-                    return Ok(());
-                };
-                let head = head.get_or_init(|| KeysAndValues::load(isa, self, kv_head));
-                let head = head.as_ref().map_err(Clone::clone)?;
-                body(&mut workspace, kv_head, head, task)?;
-            }
-        };
-        let failure = OnceLock::new();
-        parallel_for(self.op, threads().min(count), 1, &|_| {
-            if let Err(error) = work() {
-                failure.get_or_init(|| error);
-            }
-        })?;
-        failure.into_inner().map_or(Ok(()), Err)
+                let head = heads[kv_head].get_or_init(|| KeysAndValues::load(isa, self, kv_head));
+                body(
+                    workspace,
+                    kv_head,
+                    head.as_ref().map_err(Clone::clone)?,
+                    task,
+                )
+            },
+        )
     }
 }
 

@@ -1,46 +1,14 @@
 //! What the forward and backward passes share: float32 copies of the operands, and masked scores.
 
 use super::forest::{Block, Tile};
-use super::matrix::{Matrix, View};
 use super::{Attention, TILE_ROWS};
-use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
+use crate::cpu::matrix::{Matrix, View, load_row, store_row};
+use crate::cpu::rows::{Rows, RowsMut};
+use crate::cpu::simd::{Isa, Simd, with_simd};
 use crate::error::Result;
 
 /// Prefetch distance in tokens. One head's rows are too far apart for the hardware prefetcher.
 const AHEAD: usize = 8;
-
-/// Sets `to` to `factor` times one row of a tensor.
-#[inline(always)]
-fn load_row<S: Simd>(simd: S, from: &Rows<'_, 2>, index: [usize; 2], factor: f32, to: &mut [f32]) {
-    with_element!(from.dtype(), E => {
-        let from = from.get::<E>(index);
-        for_vectors!(simd, at in from.len() => {
-            (simd.load(&from[at]) * factor).store(&mut to[at.whole(simd)]);
-        });
-    });
-}
-
-/// Sets one row of a tensor to `factor` times `from`.
-///
-/// # Safety
-/// No other thread accesses that row.
-#[inline(always)]
-pub(super) unsafe fn store_row<S: Simd>(
-    simd: S,
-    from: &[f32],
-    factor: f32,
-    to: &RowsMut<'_, 2>,
-    index: [usize; 2],
-) {
-    with_element!(to.dtype(), E => {
-        // SAFETY: guaranteed by the caller.
-        let to = unsafe { to.get::<E>(index) };
-        for_vectors!(simd, at in to.len() => {
-            (simd.load(&from[at.whole(simd)]) * factor).store(&mut to[at]);
-        });
-    });
-}
 
 /// The keys and values of one head, or their gradients, with one row per token.
 pub(super) struct KeysAndValues {

@@ -1,9 +1,9 @@
 //! The bias and the dropout factors of a tile and a block, in the layout of their scores.
 
 use super::forest::{Block, Tile};
-use super::matrix::Matrix;
 use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::gemm::mask_line;
+use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::with_element;
 use crate::cpu::simd::{Simd, for_vectors};
 use crate::error::Result;

@@ -3,12 +3,13 @@
 //! It has a microkernel of its own, because attention took about 8% longer on that of `cpu::gemm`.
 
 use crate::cpu::aligned::Aligned;
-use crate::cpu::simd::{MAX_WIDTH, Simd};
+use crate::cpu::rows::{Rows, RowsMut, with_element};
+use crate::cpu::simd::{MAX_WIDTH, Simd, for_vectors};
 use crate::error::Result;
 use std::ops::Range;
 
 /// A row-major matrix whose rows are aligned and padded to whole vectors. It is initially zero.
-pub(super) struct Matrix {
+pub(crate) struct Matrix {
     values: Aligned<f32>,
     stride: usize,
 }
@@ -22,6 +23,12 @@ impl Matrix {
         }
         let values = Aligned::new(op, rows.next_multiple_of(MAX_WIDTH).saturating_mul(stride))?;
         Ok(Matrix { values, stride })
+    }
+
+    pub fn try_clone(&self, op: &'static str) -> Result<Self> {
+        let mut values = Aligned::new(op, self.values.len())?;
+        values.copy_from_slice(&self.values);
+        Ok(Matrix { values, ..*self })
     }
 
     /// A row, including its padding.
@@ -157,6 +164,99 @@ impl Matrix {
     }
 }
 
+/// Sets `to` to `factor` times one row of a tensor.
+#[inline(always)]
+pub(crate) fn load_row<S: Simd>(
+    simd: S,
+    from: &Rows<'_, 2>,
+    index: [usize; 2],
+    factor: f32,
+    to: &mut [f32],
+) {
+    with_element!(from.dtype(), E => {
+        let from = from.get::<E>(index);
+        for_vectors!(simd, at in from.len() => {
+            (simd.load(&from[at]) * factor).store(&mut to[at.whole(simd)]);
+        });
+    });
+}
+
+/// Sets one row of a tensor to `factor` times `from`.
+///
+/// # Safety
+/// No other thread accesses that row.
+#[inline(always)]
+pub(crate) unsafe fn store_row<S: Simd>(
+    simd: S,
+    from: &[f32],
+    factor: f32,
+    to: &RowsMut<'_, 2>,
+    index: [usize; 2],
+) {
+    with_element!(to.dtype(), E => {
+        // SAFETY: guaranteed by the caller.
+        let to = unsafe { to.get::<E>(index) };
+        for_vectors!(simd, at in to.len() => {
+            (simd.load(&from[at.whole(simd)]) * factor).store(&mut to[at]);
+        });
+    });
+}
+
+/// The dot product of the first `width` values of two rows.
+#[inline(always)]
+pub(crate) fn dot<S: Simd>(simd: S, a: &[f32], b: &[f32], width: usize) -> f32 {
+    let (a, b) = (&a[..width], &b[..width]);
+    simd.sum(
+        width,
+        #[inline(always)]
+        |at| simd.load(&a[at]) * simd.load(&b[at]),
+    )
+}
+
+/// The vectors that hold the first `width` values of a padded row.
+#[inline(always)]
+fn vectors_of<S: Simd>(row: &mut [f32], width: usize) -> impl Iterator<Item = &mut [f32]> {
+    row[..width.next_multiple_of(S::WIDTH)].chunks_exact_mut(S::WIDTH)
+}
+
+/// `row *= factor`, for a padded row.
+#[inline(always)]
+pub(crate) fn scale<S: Simd>(simd: S, row: &mut [f32], factor: f32, width: usize) {
+    for values in vectors_of::<S>(row, width) {
+        (simd.load(values) * factor).store(values);
+    }
+}
+
+/// `to = factor from`, for padded rows.
+#[inline(always)]
+pub(crate) fn set_scaled<S: Simd>(
+    simd: S,
+    to: &mut [f32],
+    from: &[f32],
+    factor: f32,
+    width: usize,
+) {
+    for (to, from) in vectors_of::<S>(to, width).zip(from.chunks_exact(S::WIDTH)) {
+        (simd.load(from) * factor).store(to);
+    }
+}
+
+/// `to += factor from`, for padded rows.
+#[inline(always)]
+pub(crate) fn add_scaled<S: Simd>(
+    simd: S,
+    to: &mut [f32],
+    from: &[f32],
+    factor: f32,
+    width: usize,
+) {
+    for (to, from) in vectors_of::<S>(to, width).zip(from.chunks_exact(S::WIDTH)) {
+        simd.load(from)
+            .mul_add(simd.splat(factor), simd.load(to))
+            .store(to);
+    }
+}
+
 /// Transposes `WIDTH` rows of one vector.
 ///
 /// # Safety
@@ -183,7 +283,7 @@ unsafe fn transpose_square<S: Simd>(
 
 /// Some rows of a [`Matrix`], or their transpose. The layout is in the type, so that the microkernel's addresses are simple.
 #[derive(Clone, Copy)]
-pub(super) struct View<'a, const TRANSPOSED: bool = false> {
+pub(crate) struct View<'a, const TRANSPOSED: bool = false> {
     values: &'a [f32],
     rows: usize,
     columns: usize,

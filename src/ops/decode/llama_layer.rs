@@ -1,11 +1,21 @@
-//! The arguments of `_decode_layer`, and their checks.
+//! `_decode_layer`: the program of a Llama-like layer, behind a released schema.
+//!
+//! ```text
+//! q, k, v = projections(norm(x))      q and k are normalized per head if there are four norms, and rotated
+//! x      += o(attention(q, [keys; k], [values; v]))
+//! x      += down(silu(gate(norm(x))) up(norm(x)))
+//! ```
 
-use super::{Call, Norm, OP};
-use crate::cpu::few_rows::reads;
+use super::attention::Attention;
+use super::linear::{Adapter, Linear};
+use super::rowwise::{Gate, Norm, Rotation};
+use super::{Program, Step};
 use crate::error::Result;
 use crate::philox::Dropout;
 use crate::refuse;
-use crate::tensor::{Device, Mat, TensorRef, shape};
+use crate::tensor::{Mat, TensorRef, shape};
+
+pub const OP: &str = "_decode_layer";
 
 /// Every tensor is float32, bfloat16 or float16, and has contiguous rows.
 pub struct Args<'a> {
@@ -37,22 +47,7 @@ pub struct Args<'a> {
     pub rng: &'a [i64],
 }
 
-/// A frozen layer with its adapters.
-pub struct Linear {
-    pub(super) weight: Mat,
-    pub(super) bias: Option<Mat>,
-    pub(super) adapters: Vec<Adapter>,
-}
-
-/// Adds `scaling B A dropout(x)`.
-pub(super) struct Adapter {
-    pub a: Mat,
-    pub b: Mat,
-    pub scaling: f32,
-    pub dropout: Option<Dropout>,
-}
-
-pub fn check(args: &Args<'_>) -> Result<Call> {
+pub fn check(args: &Args<'_>) -> Result<Program> {
     let &[rows, kv_heads, length, head_dim] = args.cache[0].sizes() else {
         let found = shape(args.cache[0].sizes());
         refuse!(
@@ -82,28 +77,59 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
 
     let outputs = [queries, keys, keys, width, inner, inner, width];
     let inputs = [width, width, width, queries, width, width, inner];
-    let of_angles = [rows, 1, head_dim];
-    let of_cache = args.cache[0].sizes();
-    let mask = args.mask.as_ref();
-    Ok(Call {
-        x: matrix("x", &args.x, &[rows, 1, width])?,
-        norms: check_norms(args, [width, width, head_dim, head_dim])?,
-        linears: check_linears(args, outputs, inputs)?,
-        angles: [
-            matrix("cos", &args.angles[0], &of_angles)?,
-            matrix("sin", &args.angles[1], &of_angles)?,
-        ],
+    let x = matrix("x", &args.x, &[rows, 1, width])?;
+    let norms = check_norms(args, [width, width, head_dim, head_dim])?;
+    let linears = check_linears(args, outputs, inputs)?;
+    let rotation = Rotation {
+        cos: matrix("cos", &args.angles[0], &[rows, 1, head_dim])?,
+        sin: matrix("sin", &args.angles[1], &[rows, 1, head_dim])?,
+        head_dim: head_dim as usize,
+    };
+    let attention = Attention {
         cache: [
-            matrix("keys", &args.cache[0], of_cache)?,
-            matrix("values", &args.cache[1], of_cache)?,
+            matrix("keys", &args.cache[0], args.cache[0].sizes())?,
+            matrix("values", &args.cache[1], args.cache[0].sizes())?,
         ],
         kv_heads: kv_heads as usize,
         length: length as usize,
-        bias: mask
-            .map(|mask| matrix("mask", mask, &[rows, length + 1]))
+        bias: args
+            .mask
+            .map(|mask| matrix("mask", &mask, &[rows, length + 1]))
             .transpose()?,
         scale: args.scale as f32,
-    })
+    };
+    Ok(compose(x, &norms, linears, rotation, attention))
+}
+
+fn compose(
+    x: Mat,
+    norms: &[Norm],
+    linears: [Linear; 7],
+    rotation: Rotation,
+    attention: Attention,
+) -> Program {
+    let [q, k, v, o, gate, up, down] = linears;
+    let mut program = Program::new(OP, x);
+
+    let normalized = program.push(Step::Norm(0, norms[0]));
+    let first = program.push(Step::Project(normalized, vec![q, k, v]));
+    let [q, k] = [0, 1].map(|which| {
+        let mut heads = first + which;
+        if let Some(norm) = norms.get(2 + which) {
+            heads = program.push(Step::Norm(heads, *norm));
+        }
+        program.push(Step::Rotate(heads, rotation))
+    });
+    let attended = program.push(Step::Attend(q, Some([k, first + 2]), attention));
+    let output = program.push(Step::Project(attended, vec![o]));
+    let x = program.push(Step::Add(output, 0));
+
+    let normalized = program.push(Step::Norm(x, norms[1]));
+    let first = program.push(Step::Project(normalized, vec![gate, up]));
+    let product = program.push(Step::Multiply(first, first + 1, Gate::Silu));
+    let output = program.push(Step::Project(product, vec![down]));
+    program.push(Step::Add(output, x));
+    program
 }
 
 fn check_norms(args: &Args<'_>, widths: [i64; 4]) -> Result<Vec<Norm>> {
@@ -118,7 +144,9 @@ fn check_norms(args: &Args<'_>, widths: [i64; 4]) -> Result<Vec<Norm>> {
     let checked = norms.map(|((weight, &eps), width)| {
         let weight = matrix("an entry of norms", weight, &[width])?;
         Ok(Norm {
-            weight,
+            width: weight.cols,
+            weight: Some(weight),
+            add_one: false,
             eps: eps as f32,
         })
     });
@@ -214,23 +242,6 @@ fn check_linears(args: &Args<'_>, outputs: [i64; 7], inputs: [i64; 7]) -> Result
     ])
 }
 
-/// Flattens a tensor of these sizes to its rows.
 fn matrix(name: &str, tensor: &TensorRef<'_>, sizes: &[i64]) -> Result<Mat> {
-    if tensor.sizes() != sizes {
-        refuse!(
-            OP,
-            "{name} is {}; it must be {}",
-            shape(tensor.sizes()),
-            shape(sizes)
-        );
-    }
-    match tensor.rows() {
-        Some(mat) if tensor.device() == Device::Cpu && reads(&mat) => Ok(mat),
-        _ => refuse!(
-            OP,
-            "{name} is {} on {}; it must be float32, bfloat16 or float16 on the CPU, with contiguous rows",
-            tensor.dtype(),
-            tensor.device()
-        ),
-    }
+    super::parse::matrix(OP, name, tensor, sizes)
 }
