@@ -19,11 +19,11 @@ from torch import Tensor, nn
 
 from benches import measure
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.rewrites import decoder, model
+from tsugi_kpool.backend.rewrites import model, passes, planning
 from tsugi_kpool.cli.workload import silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
-CHECKS = [(decoder, "decide_backbone"), (decoder, "_plan"), (model, "refuse_head")]
+CHECKS = [(passes, "decide_backbone"), (planning.Planner, "plan"), (model, "refuse_head")]
 
 
 def timed_step(adapted: nn.Module, batch: dict[str, Tensor]) -> tuple[float, float]:

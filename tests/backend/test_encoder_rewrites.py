@@ -15,7 +15,7 @@ from tsugi_kpool import use_backend
 
 pytestmark = pytest.mark.usefixtures("device_kind")
 on_kernels = pytest.mark.parametrize("device_kind", ["kernels"], indirect=True)
-PACKED = ("bert", "roberta", "distilbert", "electra")
+PACKED = ("bert", "roberta", "distilbert", "electra", "modernbert")
 MASK = (torch.arange(24) < torch.tensor([24, 9, 1, 17])[:, None]).long()
 IDS = torch.randint(4, 50, MASK.shape, generator=torch.Generator().manual_seed(0)).where(MASK.bool(), 1)
 CLASSES = torch.tensor([0, 1, 1, 0])
@@ -38,10 +38,11 @@ def batch(**more):
 
 @on_kernels
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_classifier_packs_by_default_if_its_layers_allow_it(family):
+def test_a_classifier_packs_by_default(family):
     got, want, report = compare_step(encoder(family), batch())
     assert error(got.logits, want.logits) < 1e-5
-    assert report.packed_share == (MASK.double().mean().item() if family in PACKED else 1)
+    assert report.packed_share == MASK.double().mean().item()
+    assert report.rewrite_calls["packing into one row"].fast_calls == (family in PACKED)
     assert report.rewrites["GELU"] == ""
 
 
@@ -60,8 +61,8 @@ def test_token_types_gaps_and_checkpointing():
     [
         ("ForTokenClassification", {"labels": (IDS % 2).where(MASK.bool(), -100)}, True, None),
         ("ForTokenClassification", {"labels": (IDS % 2).where(MASK.bool(), -100)}, None, "the caller may read"),
-        ("ForMaskedLM", {"labels": IDS}, True, "a label reads"),
-        ("ForQuestionAnswering", {"start_positions": CLASSES, "end_positions": CLASSES, "labels": None}, True, "reads"),
+        ("ForMaskedLM", {"labels": IDS}, True, "a label or a pooler reads"),
+        ("ForQuestionAnswering", {"start_positions": CLASSES, "end_positions": CLASSES, "labels": None}, True, "head"),
         ("ForSequenceClassification", {"attention_mask": MASK.flip(1)}, True, "a row begins with padding"),
         ("ForSequenceClassification", {"attention_mask": MASK * CLASSES[:, None]}, True, "a row begins with padding"),
         ("ForSequenceClassification", {"output_hidden_states": True}, True, "output_hidden_states"),

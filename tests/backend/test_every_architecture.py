@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long("builds many architectures"), pytest.mark.filterw
 
 #: CI always runs these, and they must build. Most of them once had a wrong gradient, a wrong report or a crash.
 ALWAYS = {
-    "decoder": ["gpt2", "gpt_neox", "llama"],
+    "decoder": ["gpt2", "gpt_neox", "llama", "qwen3_5_text"],
     "encoder": ["mobilebert", "modernbert"],
     "classifier": ["bert"],
     "encoder-decoder": ["bart", "t5"],
@@ -34,6 +34,9 @@ OPERATORS = {
     "attention": ("_attention", 1),
     "GELU": ("_activation", 1),
     "dropout": ("_dropout", 1),
+    "causal convolution": ("_causal_conv", 1),
+    "delta rule": ("_delta_rule", 1),
+    "Mamba-2 scan": ("_mamba2_scan", 1),
     "loss": ("_softmax_gradient", 1),
 }
 
@@ -79,6 +82,7 @@ def assert_report_agrees_with_the_profiler(model, batch, options):
 
     ran = Counter(event.name() for event in profile.kineto_results.events())
     counted = Counter({name: calls.fast_calls for name, calls in report.rewrite_calls.items()})
+    ran.subtract(dict.fromkeys(("tsugi::_rms_norm", "tsugi::_gated"), counted["gated RMSNorm"]))
     for name, (operator, per_call) in OPERATORS.items():
         assert ran[f"tsugi::{operator}"] == per_call * counted[name], f"{name}\n{report}"
         assert report.rewrites.get(name) != "" or counted[name], name

@@ -13,6 +13,7 @@ from tsugi_kpool.backend.rewrites import grants, head
 
 #: CI always runs these families, which must pack and leave out their logits.
 MUST_PACK = "gemma gemma3_text gpt2 granite llama mistral mixtral olmo2 phi3 qwen2 qwen3 smollm3".split()
+MUST_PACK += "gpt_oss granitemoehybrid lfm2 qwen3_5_text".split()
 
 
 def batches():
@@ -39,6 +40,21 @@ def seeded_step(model, batch):
     return step(model, batch)
 
 
+@torch.no_grad()
+def effect_on_other_rows(model, batch):
+    """Return how much other tokens in the first row change the outputs of the rest."""
+    changed = batch["input_ids"].clone()
+    changed[0, 3:] = changed[0, 3:].flip(0)
+
+    outputs = []
+    for ids in (batch["input_ids"], changed):
+        torch.manual_seed(0)
+        output = model(**{name: value for name, value in batch.items() if name != "labels"} | {"input_ids": ids})
+        output = output.get("logits", output[0])[1:]
+        outputs.append(output[batch["attention_mask"][1:].bool()] if output.ndim == 3 else output)
+    return error(*outputs)
+
+
 @pytest.mark.long("builds many architectures")
 @pytest.mark.timeout(1800)
 @pytest.mark.filterwarnings("ignore")
@@ -51,11 +67,13 @@ def test_every_architecture(monkeypatch):
         if (built := build(model_type)) is None:
             continue
         model, steps = built
+        leak = effect_on_other_rows(model, chats())
         report = use_backend(model, packing=True, logits=False)
         try:
             for batch, (want, want_gradient) in zip(batches(), steps):
                 got, got_gradient = seeded_step(model, batch)
                 assert error(got.loss, want.loss) < 1e-4 and error(got_gradient, want_gradient) < 1e-3
+            assert effect_on_other_rows(model, chats()) < 1e-4 + 2 * leak
         except Exception as failure:
             wrong[model_type] = repr(failure)[:200]
             continue
@@ -69,4 +87,4 @@ def test_every_architecture(monkeypatch):
     assert not wrong, "\n".join(map(str, wrong.items()))
     assert set(MUST_PACK) - (packed & chunked) == set()
     if sampling.EXHAUSTIVE:
-        assert len(tested) >= 170 and len(packed) >= 90 and len(chunked) >= 120
+        assert len(tested) >= 170 and len(packed) >= 130 and len(chunked) >= 120

@@ -14,6 +14,7 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.pytorch_utils import Conv1D
 
+from support.causal_models import tiny_model
 from support.moe_models import IMPLEMENTATIONS, adapted_moe, experts_of, small_moe
 from support.peft_models import assert_as_exact, assert_same, error, exact, lora_model, run, tiny_llama
 from tsugi_kpool import use_backend
@@ -188,7 +189,7 @@ def test_gpt2_conv1d():
     assert_as_exact(run(model, IDS), theirs, exact(model, IDS), 1.5)
 
 
-def test_trainable_layer_uses_torch_and_warns():
+def test_trainable_layer_uses_torch_and_trainable_experts_warn():
     model = lora_model(tiny_llama(), count=1, targets=["q_proj"], dtype=torch.bfloat16, modules_to_save=["lm_head"])
     theirs = run(model, IDS)
     report = use_backend(model)
@@ -196,14 +197,14 @@ def test_trainable_layer_uses_torch_and_warns():
     ours = run(model, IDS)
     trained = next(name for name in ours if "lm_head" in name)
     assert (ours[trained] - theirs[trained]).norm() <= 0.02 * theirs[trained].norm()
-    large = tiny_llama(hidden_size=64, vocab_size=2**16)
-    model = lora_model(large, count=1, targets=["q_proj"], dtype=torch.bfloat16, modules_to_save=["lm_head"])
+    large = tiny_model("mixtral", intermediate_size=2**14)
+    model = lora_model(large, count=1, targets=["q_proj"], dtype=torch.bfloat16).requires_grad_()
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
         use_backend(model)
         use_backend(model)
     (warning,) = (str(each.message) for each in told if "is trained in" in str(each.message))
-    assert "'lm_head" in warning and "bfloat16" in warning and "dtype=torch.float32" in warning
+    assert "experts'" in warning and "bfloat16" in warning and "dtype=torch.float32" in warning
 
 
 def test_later_cast_and_autocast():

@@ -10,9 +10,8 @@ from peft import LoraConfig
 from transformers import AutoModelForCausalLM, DynamicCache
 
 from decoders import adapted, chats, error
-from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import generation
+from tsugi_kpool.backend.rewrites.generation import step
 from tsugi_kpool.finetuning.generation import PromptCache, generate
 
 PROMPTS = {name: chats("left")[name] for name in ("input_ids", "attention_mask")}
@@ -21,8 +20,8 @@ PROMPTS = {name: chats("left")[name] for name in ("input_ids", "attention_mask")
 @pytest.fixture
 def layer_calls(monkeypatch):
     """Collects the arguments of the operator's calls."""
-    calls, native = [], generation.native
-    monkeypatch.setattr(generation, "native", lambda op, *arguments: calls.append(arguments) or native(op, *arguments))
+    calls, native = [], step.native
+    monkeypatch.setattr(step, "native", lambda op, *arguments: calls.append(arguments) or native(op, *arguments))
     return calls
 
 
@@ -46,21 +45,29 @@ def compare(model, tolerance=1e-5, **options):
         ("mistral", dict(sliding_window=None)),
         ("qwen2", {}),
         ("qwen3", {}),
+        ("mistral", dict(sliding_window=3)),
+        ("gemma3_text", dict(sliding_window=26)),
+        ("gemma4_text", dict(hidden_size_per_layer_input=0, num_kv_shared_layers=0, attention_k_eq_v=True)),
+        ("lfm2", dict(conv_bias=True)),
+        *((model_type, {}) for model_type in ("gemma3", "gemma4", "qwen3_5", "qwen3_vl", "mistral3")),
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"num_beams": 2}, {"prompts": {"input_ids": torch.tensor([[5, 6]])}}])
 def test_steps_match_peft(model_type, fields, options, layer_calls):
     model = adapted(model_type, **fields)
-    for parameter in model.parameters():
-        parameter.data += 0.2 * torch.randn(parameter.shape) * (parameter.ndim == 1)
+    for name, tensor in model.state_dict().items():
+        tensor += 0.2 * torch.randn(tensor.shape) * (tensor.ndim == 1) - 5 * ("dt_bias" in name)
     report = compare(model, **options)
-    assert report.rewrites["generation"] == "" and len(layer_calls) == 2 * (1 + 3)  # the probe and three steps
-    assert report.fast_calls == 4 * len(report.layers)
+
+    depth = model.config.get_text_config().num_hidden_layers
+    assert report.rewrites["generation"] == "" and len(layer_calls) == depth * (1 + 3)  # the probe and three steps
+    assert {layer.fast_calls for layer in report.layers if "vis" not in layer.name} == {4}
 
 
 @pytest.mark.parametrize("autocast", [False, True])
-def test_16_bit_steps_are_as_close_to_float32_as_pefts(autocast, layer_calls):
-    model, options = adapted(), {"max_new_tokens": 2, "min_new_tokens": 2, "suppress_tokens": range(8, 200)}
+@pytest.mark.parametrize("model_type", ["llama", "qwen3_5", "lfm2"])
+def test_16_bit_steps_are_as_close_to_float32_as_pefts(model_type, autocast, layer_calls):
+    model, options = adapted(model_type), {"max_new_tokens": 2, "min_new_tokens": 2, "sequence_bias": [[[7], 1e3]]}
     exact = logits(model, **options)[1]
     model = model if autocast else model.bfloat16()
     with torch.autocast("cpu", enabled=autocast):
@@ -72,8 +79,13 @@ def test_16_bit_steps_are_as_close_to_float32_as_pefts(autocast, layer_calls):
 @pytest.mark.parametrize(
     ("model_type", "fields", "lora", "reason"),
     [
-        ("llama", dict(hidden_act="gelu"), {}, "the probe gave a different result"),
-        ("mistral", dict(sliding_window=9), {}, "the model's cache has a window"),
+        ("llama", dict(hidden_act="gelu"), {}, "no fused step for the activation GELUActivation"),
+        (
+            "gemma4_text",
+            dict(enable_moe_block=True, num_experts=2, top_k_experts=1, moe_intermediate_size=8),
+            {},
+            "no fused step for a layer with router",
+        ),
         ("granite", dict(residual_multiplier=0.5), {}, "no fused step for GraniteModel"),
         ("llama", {}, dict(use_dora=True), "an adapter is not plain LoRA; call merge_and_unload()"),
     ],
@@ -122,40 +134,31 @@ def test_a_change_between_two_steps_takes_effect(change):
     assert error(last_step(ours), last_step(theirs)) < 1e-5
 
 
-@pytest.mark.parametrize(("model_type", "fields"), [("llama", {}), ("mistral", {"sliding_window": 4})])
-def test_a_conversation_computes_only_its_new_tokens(model_type, fields):
-    model, cache, lengths = tiny_model(model_type, **fields), PromptCache(), []
-    first = [5, 6, 7, 8, 9, 10]
-    answer = generate(model, first, [], 3, cache=cache)
-    prompts = [[*first, *answer, 11], [*first[:4], 12, 13], [*first[:4], 12, 13], [14, 15]]
-    expected = [generate(model, prompt, [], 1) for prompt in prompts]
+@pytest.mark.parametrize(
+    "model_type", ["llama", "gemma3", "gemma4", "qwen3_5", "lfm2", "granitemoehybrid", "falcon_mamba"]
+)
+def test_a_conversation_computes_only_its_new_tokens(model_type):
+    model, cache, lengths, seen = adapted(model_type), PromptCache(), [], []
+    first = [*range(5, 35)]
+    with use_backend(model):
+        second = [*first, *generate(model, first, [], 3, cache=cache), *range(40, 60)]
+    # The third prompt lacks the end of the second, as after a chat template has dropped a <think> block.
+    prompts = [second, [*second[:-4], 12, 13], [*first[:4], 12, 13], [14, 15]]
 
-    with model.model.embed_tokens.register_forward_pre_hook(lambda _, ids: lengths.append(ids[0].shape[1])):
-        assert [generate(model, prompt, [], 1, cache=cache) for prompt in prompts] == expected
-    assert lengths == ([*map(len, prompts)] if fields else [2, 2, 1, 2])
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, ids: lengths.append(ids[0].shape[1]))
+    model.get_output_embeddings().register_forward_hook(lambda *arguments: seen.append(arguments[2]))
+    computed = []
+    for prompt in prompts:
+        generate(model, prompt, [], 1)
+        want = seen[-1]
+        lengths.clear()
+        with use_backend(model):
+            generate(model, prompt, [], 1, cache=cache)
+        assert error(seen[-1], want) < 1e-4
+        computed.append(sum(lengths))
 
-
-def test_the_operator_checks_every_tensor_and_takes_any_thread_count(layer_calls):
-    compare(model := adapted(intermediate_size=9000, attention_bias=True, lora={"lora_dropout": 0.2}))
-    model.train().generate(**PROMPTS, max_new_tokens=2)
-    arguments, before = layer_calls[-1], torch.get_num_threads()
-    with contextlib.ExitStack() as stack, torch.no_grad():
-        stack.callback(torch.set_num_threads, before)
-        results = [torch.set_num_threads(threads) or torch.ops.tsugi._decode_layer(*arguments) for threads in (1, 3)]
-    torch.testing.assert_close(*results, rtol=0, atol=0)
-
-    for index, argument in enumerate(arguments):
-        if isinstance(argument, list):
-            spoiled = [argument[:-1], *([[argument[0][:-1], *argument[1:]]] if torch.is_tensor(argument[0]) else [])]
-        else:
-            spoiled = [argument[:-1], argument.double()] if torch.is_tensor(argument) else []
-        for wrong in spoiled:
-            with pytest.raises(RuntimeError, match="_decode_layer: .*must"):
-                torch.ops.tsugi._decode_layer(*arguments[:index], wrong, *arguments[index + 1 :])
-
-    for rate in (1.0, -0.1, float("nan")):
-        with pytest.raises(RuntimeError, match=r"dropout_p is .* 7 rates in \[0, 1\)"):
-            torch.ops.tsugi._decode_layer(*arguments[:-2], [rate] * 7, arguments[-1])
+    if model_type != "falcon_mamba":  # which continues its cache only in some versions of transformers
+        assert computed == ([21, 2, 2, 2] if model_type == "llama" else [21, 14, 6, 2])
 
 
 def fused_steps(report):

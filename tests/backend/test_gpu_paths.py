@@ -42,7 +42,7 @@ def test_torchs_norm_keeps_the_dtype_and_the_digits_of_a_small_weight(add_one):
 def test_only_the_mlps_drop_their_products(monkeypatch, checkpointing):
     monkeypatch.setattr(attention, "has_kernel", lambda _: False)
     monkeypatch.setattr("tsugi_kpool.backend.rewrites.grants.MIN_ELEMENTS", 0)
-    monkeypatch.setattr("tsugi_kpool.backend.rewrites.decoder.dropping_results", torch.enable_grad)
+    monkeypatch.setattr("tsugi_kpool.backend.rewrites.passes.dropping_results", torch.enable_grad)
     monkeypatch.setattr(mlp, "MAX_ELEMENTS", 2**12)
     model, dropped = adapted(lora={"target_modules": "all-linear"}), []
     if checkpointing in ("reentrant", "not reentrant"):

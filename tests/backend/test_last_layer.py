@@ -62,17 +62,9 @@ def test_experts_see_all_tokens(tokens_seen):
 
 
 def test_the_probe_finds_a_skipped_token_that_attention_reads(tokens_seen, monkeypatch):
-    original = last_layer.narrowed
-
-    def with_the_last_layer_first(*arguments):
-        copy = original(*arguments)
-        copy.layers[0] = copy.layers[-1]
-        return copy
-
+    narrowing = last_layer.narrowing
+    monkeypatch.setattr(last_layer, "narrowing", lambda _, *others: narrowing(("layers", "0", "mlp"), *others))
     model = adapted()
-    layers = model.get_base_model().model.layers
-    layers[0] = layers[-1]
-    monkeypatch.setattr(last_layer, "narrowed", with_the_last_layer_first)
     _, _, report = compare_step(model, last_two_trained(), packing=True, logits=False)
     assert report.packed_share < 1 and not tokens_seen
 

@@ -54,7 +54,7 @@ def test_every_way_to_load_an_adapter_gets_the_fast_path(way, model_type, tmp_pa
     assert compare(model, chats() | {"fused_lm_head": True})[1].packed_share < 0.5
 
 
-@pytest.mark.filterwarnings("error:use_backend")
+@pytest.mark.filterwarnings("error:use_backend", "error:tsugi_kpool cannot use")
 @pytest.mark.parametrize("kind", ["pool", "attach", "callback"])
 def test_hooks_of_this_package_keep_the_fast_path(kind, tmp_path):
     config = KPoolLoraConfig(r=2, n_adapters=2, target_modules=["q_proj"])
@@ -240,9 +240,9 @@ def test_replica_of_data_parallel_falls_back():
 def test_graph_capture_reads_no_tensor_on_the_host(monkeypatch):
     use_backend(model := adapted(), **LEAN)
     step(model, chats())
-    for module in ("packing", "model"):
+    for module in ("packing.batch", "model"):
         monkeypatch.setattr(f"tsugi_kpool.backend.rewrites.{module}.is_capturing", lambda: True)
-    for name in ("decoder.Batch", "model.targets_of"):
+    for name in ("planning.Batch", "model.targets_of"):
         monkeypatch.delattr(f"tsugi_kpool.backend.rewrites.{name}")
     messages = messages_of(lambda: step(model, chats()))
     assert [message.endswith("captured in a CUDA graph") for message in messages] == [True] * 2

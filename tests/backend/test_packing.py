@@ -2,7 +2,6 @@
 
 import copy
 import pickle
-import re
 
 import numpy as np
 import pytest
@@ -17,11 +16,8 @@ from tsugi_kpool.backend.rewrites.layout import Layout
 pytestmark = [pytest.mark.usefixtures("device_kind"), pytest.mark.filterwarnings("ignore:use_backend")]
 #: The tokens of ``chats()``: 24 + 15 + 8 + 19 + 9 real ones, of which 6 + 6 + 11 + 9 repeat those of the first row.
 POSITIONS, REAL, DISTINCT = 120, 75, 43
-UNPACKED = {
-    **dict.fromkeys("qwen3_next qwen3_5 qwen3_5_moe".split(), "linear_attention layers"),
-    **dict.fromkeys("lfm2 granitemoehybrid falcon_h1 falcon_mamba nemotron_h".split(), "the model has .* layers"),
-    **dict.fromkeys(("gpt_oss", "gemma2"), "attn_implementation is 'eager'"),
-}
+RECURRENT = "qwen3_next qwen3_5 qwen3_5_moe lfm2 granitemoehybrid falcon_h1 nemotron_h".split()
+WITHOUT_KERNELS = ["gpt_oss", "gemma2", "falcon_mamba"]
 
 
 def compare(model, batch, tolerance=2e-5, **options):
@@ -34,13 +30,11 @@ def compare(model, batch, tolerance=2e-5, **options):
 
 @pytest.mark.sample(16)
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
-def test_architecture_matches_the_padded_pass(model_type):
+def test_architecture_matches_the_padded_pass(model_type, device_kind):  # noqa: F811
     report = compare(adapted(model_type), chats(), packing=True)
-    if model_type in UNPACKED:
-        assert report.packed_share == 1
-        assert re.search(f"1 not packed: .*{UNPACKED[model_type]}", str(report))
-    else:
-        assert report.packed_share == DISTINCT / POSITIONS, report
+    needs_rows = model_type in WITHOUT_KERNELS or (model_type in RECURRENT and device_kind == "torch")
+    assert report.packed_share == DISTINCT / POSITIONS, report
+    assert report.rewrite_calls["packing into one row"].fast_calls == (not needs_rows), report
 
 
 @pytest.mark.sample(9)
@@ -161,17 +155,18 @@ LONGROPE = dict(
 HOLE = chats()["attention_mask"].index_fill(1, torch.tensor([2]), 0)
 FALLBACKS = {
     "returns a cache": ("llama", {}, dict(use_cache=True)),
-    "does not just mark the padding": ("llama", {}, dict(attention_mask=HOLE)),
     "not just mark the padding": ("llama", {}, dict(attention_mask=torch.ones(5, 1, 24, 24, dtype=torch.bool))),
     "has output_hidden_states": ("llama", {}, dict(output_hidden_states=True)),
     "has output_router_logits": ("mixtral", dict(output_router_logits=True), {}),
-    "has token_type_ids": ("gpt2", {}, dict(token_type_ids=torch.ones(5, 24, dtype=torch.long))),
-    "the probe failed on a packed batch": ("llama", {}, dict(is_causal=False)),
     "position_ids jump in a pass with a cache": (
         "llama",
         {},
         dict(attention_mask=None, use_cache=None, position_ids=torch.arange(24)[None] % 12),
     ),
+}
+ONLY_BLOCKS = {
+    "does not just mark the padding": ("llama", {}, dict(attention_mask=HOLE)),
+    "has token_type_ids": ("gpt2", {}, dict(token_type_ids=torch.ones(5, 24, dtype=torch.long))),
     "RoPE depends on the padded length": (
         "phi3",
         dict(rope_parameters=LONGROPE, original_max_position_embeddings=22, max_position_embeddings=88),
@@ -180,11 +175,15 @@ FALLBACKS = {
 }
 
 
-@pytest.mark.parametrize("reason", FALLBACKS)
+@pytest.mark.parametrize("reason", FALLBACKS | ONLY_BLOCKS)
 def test_fallback_gives_its_reason(reason):
-    model_type, fields, inputs = FALLBACKS[reason]
+    model_type, fields, inputs = (FALLBACKS | ONLY_BLOCKS)[reason]
     report = compare(adapted(model_type, **fields), chats() | inputs, packing=True)
-    assert report.packed_share == 1 and reason in str(report)
+    assert (report.packed_share == 1) == (reason in FALLBACKS) and reason in str(report)
+
+
+def test_a_bidirectional_decoder_shares_no_prefix():
+    assert compare(adapted(), chats() | {"is_causal": False}, packing=True).packed_share == REAL / POSITIONS
 
 
 def test_hooks_see_the_padded_batch():

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-import transformers
 from torch import nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -19,8 +18,8 @@ from transformers.integrations import sdpa_attention
 from transformers.loss import loss_utils
 
 from customizations import code_of, last_layer, later_release
-from decoders import adapted, chats, compare_step, error, step, with_lora
-from support.causal_models import SIZES, tiny_model
+from decoders import adapted, chats, compare_step, error, step
+from support.causal_models import tiny_model
 from support.sync_worker import launch
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.plan import original_class
@@ -56,15 +55,17 @@ def compare(model, batch):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_verdicts_do_not_depend_on_the_dtype_or_the_weights(dtype):
     good = adapted(dtype=dtype)
-    fields = dict(is_decoder=True, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
-    bad = with_lora(transformers.RobertaForCausalLM(transformers.RobertaConfig(**SIZES, **fields)).to(dtype))
-    nn.init.zeros_(bad.get_base_model().roberta.embeddings.position_embeddings.weight)  # until it is trained
+    bad = adapted("gemma3_text", dtype, sliding_window=12)
+    attention = last_layer(bad.get_base_model()).self_attn
+    attention.sliding_window = None  # so only its mask has the window
+    for parameter in attention.o_proj.parameters():  # until it is trained
+        nn.init.zeros_(parameter)
 
     reports = [use_backend(model, **LEAN) for model in (good, bad)]
     with torch.autocast("cpu", dtype):
         step(good, chats()), step(bad, chats())
     assert reports[0].packed_share < 0.5 and reports[0].rewrites == ALL_REWRITES
-    assert "1 not packed: the probe gave a different result" in str(reports[1])
+    assert "packing into one row: the probe gave a different result" in str(reports[1])
 
 
 @pytest.mark.parametrize(
@@ -107,14 +108,14 @@ def test_effect_that_begins_after_many_tokens_is_found(monkeypatch):
     cls = original_class(last_layer(model.get_base_model()).mlp)
     scaled = "return down_proj * (1 + torch.arange(x.shape[1]) // 30)[:, None]"
     monkeypatch.setattr(cls, "forward", later_release(cls.forward, "return down_proj", scaled))
-    assert compare(model, chats()).packed_share == 1
+    assert not compare(model, chats()).rewrite_calls["packing into one row"].fast_calls
 
 
 @pytest.mark.parametrize("window, is_packed", [(12, False), (24, True)])
 def test_window_that_is_only_in_the_mask_matters_once_a_batch_reaches_it(window, is_packed):
     model = adapted("gemma3_text", sliding_window=window)
     last_layer(model.get_base_model()).self_attn.sliding_window = None
-    assert (compare(model, chats()).packed_share < 1) == is_packed
+    assert compare(model, chats()).rewrite_calls["packing into one row"].fast_calls == is_packed
 
 
 def test_kernels_of_the_hub_are_accepted():

@@ -28,7 +28,7 @@ def test_calls_are_counted(is_default):
     step(model, chats())
 
     of_layers = dict.fromkeys(("attention", "gated MLP", "grouped projections", "RoPE"), 2) | {"RMSNorm": 5}
-    counts = of_layers | dict.fromkeys(("chunked head", "last layer", "loss", "packing"), 1)
+    counts = of_layers | dict.fromkeys(("chunked head", "last layer", "loss", "packing", "packing into one row"), 1)
     assert report.rewrite_calls == {name: RewriteReport(count, {}) for name, count in counts.items()}
     assert "rewritten: attention x2, gated MLP x2" in str(report) and "to gain more" not in str(report)
 
@@ -36,7 +36,7 @@ def test_calls_are_counted(is_default):
 def test_a_verified_rewrite_that_declines_every_call_is_not_called_rewritten(monkeypatch):
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 2**14)
     _, _, report = compare_step(adapted("phi3", partial_rotary_factor=0.5), chats())
-    assert report.rewrites["RoPE"] == "it rotates only a part of each head"
+    assert report.rewrites["RoPE"] == "" and report.rewrites["gated MLP"] == "the input is too small to gain"
     assert "not rewritten: RMSNorm: the input is too small to gain (x5)" in str(report)
 
 

@@ -110,7 +110,7 @@ def test_arguments_are_bound_by_name(monkeypatch, cls, old, new, rewrite):
         ("LlamaAttention", "scaling=self.scaling,", "scaling=self.scaling, temperature=2.0,", "attention"),
         ("LlamaMLP", "self.up_proj(x)", "2 * self.up_proj(x)", "gated MLP"),
         ("LlamaRMSNorm", "variance + self", "2 * variance + self", "RMSNorm"),
-        ("LlamaDecoderLayer", "self.mlp(hidden_states)", "self.mlp(hidden_states.cumsum(1))", "packing"),
+        ("LlamaDecoderLayer", "self.mlp(hidden_states)", "self.mlp(hidden_states.cumsum(1))", "packing into one row"),
     ],
 )
 def test_transformers_that_turns_a_rewrite_off_warns_once(monkeypatch, cls, old, new, rewrite):

@@ -69,6 +69,34 @@ def test_masked_cross_attention_matches_torch(seed, dtype):
         assert_close(found, wanted, dtype)
 
 
+@pytest.mark.parametrize("diagonal", [0, 1])
+def test_a_mask_that_is_causal_or_nearly_so(diagonal):
+    torch.manual_seed(0)
+    states, mask = [*torch.randn(3, 2, 2, 130, 7)], (torch.rand(2, 1, 130, 130) < 0.5).tril(diagonal)
+    expected = with_gradients(by_torch(mask), states, torch.float64)
+    for found, wanted in zip(with_gradients(by_kernel(mask), states), expected):
+        assert_close(found, wanted, torch.float32)
+
+
+@pytest.mark.parametrize("window", [1, 2, 33, 100, 500])
+@pytest.mark.parametrize("heads", [1, 3])
+def test_a_bidirectional_window_reaches_as_far_ahead_as_back(window, heads):
+    torch.manual_seed(window)
+    states, ends = [torch.randn(1, count, 260, 7) for count in (heads, 1, 1)], [1, 40, 260]
+    problem = cpu_attention.Problem(ends, [-1] * 3, 7**-0.5, window, ends)
+    tokens = torch.arange(260)
+    segments = torch.bucketize(tokens, torch.tensor(ends), right=True)
+    mask = (segments == segments[:, None]) & ((tokens - tokens[:, None]).abs() < window)
+
+    expected = with_gradients(by_torch(mask), states, torch.float64)
+    for found, wanted in zip(
+        with_gradients(lambda *x: cpu_attention.attend(x, problem).transpose(1, 2), states), expected
+    ):
+        assert_close(found, wanted, torch.float32)
+    composed = cpu_attention.composed([each[0].transpose(0, 1) for each in states], problem, None, None)
+    assert_close(composed.transpose(0, 1)[None], expected[0], torch.float32)
+
+
 @pytest.mark.parametrize("operand", range(3))
 @pytest.mark.parametrize("token", [3, 30])
 def test_a_nan_reaches_what_it_does_in_torch_even_behind_the_mask(operand, token):

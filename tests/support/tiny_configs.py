@@ -90,7 +90,12 @@ def _shrink(fields, changes, dropout):
         elif isinstance(value, list) and len(value) == fields.get("num_hidden_layers"):
             if other := next((each for each in value if each != value[0]), None):
                 found[name] = [value[0], other] * 2
+    return _made_to_fit(found, fields)
 
+
+def _made_to_fit(found, fields):
+    if any(re.search("conv_kernel$|conv_kernel_dim|d_conv", name) for name in fields):
+        found.pop("hidden_act", None)  # the kernel of a causal convolution has only SiLU
     if "kv_lora_rank" in found:  # latent attention has no grouped queries
         found |= {"num_key_value_heads": 4} | ({"head_dim": 8} if "head_dim" in found else {})
     return found

@@ -20,8 +20,20 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from .. import ops
+from . import widened
 from .calls import CALLS
-from .plan import BY_TORCH, Plan, is_dense, is_linear, refuse_context, refuse_hooks, refuse_input, weight_of
+from .plan import (
+    BY_TORCH,
+    FLOATS,
+    Plan,
+    is_dense,
+    is_linear,
+    refuse_call,
+    refuse_context,
+    refuse_hooks,
+    refuse_input,
+    weight_of,
+)
 from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
 
 SLOW_DTYPES = frozenset(each for each in HALF if KERNELS.get(each, "torch") != "torch")
@@ -133,8 +145,11 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
 
     def forward(self: nn.Linear, input: Tensor) -> Tensor:  # nn.Linear also takes its argument by this name
         is_traced = torch.compiler.is_compiling() or torch._C._get_tracing_state() or type(input) is not Tensor
-        if is_traced or input.dtype is not torch.float32 or torch.is_autocast_enabled("cpu"):
+        if is_traced:
             return planned(self, input)
+        if input.dtype is not torch.float32 or torch.is_autocast_enabled("cpu"):
+            output = _trained_in_float32(self, input)
+            return planned(self, input) if output is None else output
         if input.numel() >= _MIN_ROWS * self.in_features:
             return planned(self, input)
 
@@ -143,6 +158,24 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
         return nn.Linear.forward(self, input)
 
     return forward
+
+
+def _trained_in_float32(layer: nn.Linear, x: Tensor) -> Tensor | None:
+    """Compute a layer that is fully trained in a dtype that the CPU emulates, or return None for any other."""
+    weight, bias = layer._parameters.get("weight"), layer._parameters.get("bias")
+    if weight is None or not (weight.requires_grad and weight.is_cpu) or CALLS not in layer.__dict__:
+        return None
+
+    tensors = [each for each in (x, weight, bias) if each is not None]
+    is_cast = torch.is_autocast_enabled("cpu")
+    dtype = torch.get_autocast_dtype("cpu") if is_cast else x.dtype
+    if dtype not in SLOW_DTYPES or any(each.dtype not in (FLOATS if is_cast else (dtype,)) for each in tensors):
+        return None
+    if x.shape[:-1].numel() < widened.MIN_ROWS or refuse_call(x) or not is_dense(layer, is_called=True, may_train=True):
+        return None
+
+    layer.__dict__[CALLS].fallback[BY_TORCH] += 1
+    return widened.linear(*(each.to(dtype) for each in tensors))
 
 
 def _is_too_small(rows: int, weight: Tensor) -> bool:

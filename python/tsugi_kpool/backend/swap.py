@@ -180,6 +180,8 @@ _LARGE = 2**22  # weight elements from which a slow matmul dominates the step
 def _slow_training_warning(model: nn.Module) -> str | None:
     """Return a warning if a large layer is fully trained in a dtype whose matmul is slow on this CPU."""
     for name, layer in frozen_layers(model):
+        if isinstance(layer, nn.Linear):  # which then multiplies in float32
+            continue
         weight = max(frozen_weights(layer), key=Tensor.numel, default=None)
         if weight is not None and is_slow_in_torch(weight) and weight.requires_grad and weight.numel() >= _LARGE:
             dtype = dtype_name(weight.dtype)

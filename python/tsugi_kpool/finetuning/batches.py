@@ -7,10 +7,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..backend.rewrites import decoder, encoder, head
+from ..backend.rewrites import head
 from ..backend.rewrites.backbones import find_backbones, is_decoder
 from ..backend.rewrites.decisions import refuse_head
 from ..backend.rewrites.layout import upload
+from ..backend.rewrites.planning import can_pack
 from ..data.tokens import Tokens
 
 #: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
@@ -85,8 +86,7 @@ class Collator:
 
 def _can_pack(model: nn.Module) -> bool:
     backbones = find_backbones(model)
-    decoders = [*filter(is_decoder, backbones)]
-    return any(map(decoder.can_pack, decoders)) if decoders else any(map(encoder.can_pack, backbones))
+    return any(map(can_pack, [*filter(is_decoder, backbones)] or backbones))
 
 
 def _split_by_length(ordered: list[Tokens]) -> Iterator[list[Tokens]]:

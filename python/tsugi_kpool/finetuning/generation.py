@@ -1,42 +1,72 @@
 """Generate text without the sampling settings that a model ships with, which would hide what it has learned."""
 
+import copy
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from transformers import LogitsProcessor
 from transformers.cache_utils import DynamicCache, DynamicLayer
 
-from ..backend.rewrites.generation import unchanged_models
+from ..backend.rewrites.backbones import find_backbones
+from ..backend.rewrites.generation.caches import continues_its_cache
+from ..backend.rewrites.generation.step import unchanged_models
 
 #: The most rows and the most positions of a batch, which bound the memory of its cache.
 _BATCH_ROWS, _BATCH_POSITIONS = 32, 8192
+#: How many of a prompt's last tokens the next prompt may lack. Qwen's templates drop a reply's opening <think> block.
+_UNSETTLED = 16
+
+
+class _Saved(NamedTuple):
+    """A cache, the tokens that it has seen, and the argument of ``generate`` that takes it."""
+
+    cache: DynamicCache
+    ids: list[int]
+    argument: str
+
+    def reusable(self, prompt: Sequence[int]) -> int:
+        common = len(os.path.commonprefix([self.ids, [*prompt[:-1]]]))
+        return common if common == len(self.ids) or _can_cut(self.cache) else 0
 
 
 class PromptCache:
-    """The keys and values of a conversation so far, so that its next turn computes only what is new."""
+    """The cache of a conversation so far, so that its next turn computes only what is new.
+
+    A window or a recurrent state cannot be cut back. Such a cache is also kept as it was before the latest reply.
+    """
 
     def __init__(self) -> None:
-        self._ids: list[int] = []
-        self._arguments: dict[str, DynamicCache] = {}
+        self._saved: list[_Saved] = []
+
+    def reusable(self, prompt: Sequence[int]) -> int:
+        """Return the number of this prompt's tokens that need not be computed again."""
+        return max((saved.reusable(prompt) for saved in self._saved), default=0)
 
     def take(self, prompt: Sequence[int]) -> dict[str, DynamicCache]:
         """Return the argument of ``generate`` that holds the start of this prompt, if any."""
-        arguments, self._arguments = self._arguments, {}
-        common = len(os.path.commonprefix([self._ids, [*prompt[:-1]]]))
-        for cache in arguments.values():
-            if surplus := cache.get_seq_length() - common:
-                cache.crop(-surplus)
-        return arguments if common else {}
+        candidates, self._saved = self._saved, []
+        best = max(candidates, key=lambda saved: saved.reusable(prompt), default=None)
+        if best is None or not (common := best.reusable(prompt)):
+            return {}
+
+        if not _can_cut(best.cache):
+            self._saved = [copy.deepcopy(best)]
+        elif surplus := len(best.ids) - common:
+            best.cache.crop(-surplus)
+        return {best.argument: best.cache}
 
     def keep(self, output: Mapping[str, Any]) -> None:
-        """Keep the cache of a result of ``generate``, unless it has a window or a state, which cannot be cut."""
-        caches = {name: value for name, value in output.items() if type(value) is DynamicCache}
-        for name, cache in caches.items():
-            if all(type(layer) is DynamicLayer for layer in cache.layers):
-                self._ids, self._arguments = output["sequences"][0, : cache.get_seq_length()].tolist(), {name: cache}
+        """Keep the cache of a result of ``generate``, which has not seen the last token."""
+        for name, cache in output.items():
+            if type(cache) is DynamicCache:
+                self._saved.append(_Saved(cache, output["sequences"][0, :-1].tolist(), name))
+
+
+def _can_cut(cache: DynamicCache) -> bool:
+    return all(type(layer) is DynamicLayer for layer in cache.layers)
 
 
 def generate(
@@ -49,6 +79,11 @@ def generate(
     cache: PromptCache | None = None,
 ) -> list[int]:
     """Return up to ``most`` new tokens, within the model's context. The last is a stop token if the model has stopped."""
+    cache = cache if cache is not None and _can_continue(model) else None
+    settled = prompt[:-_UNSETTLED]
+    if cache and cache.reusable(prompt) < len(settled) and not _can_cut(DynamicCache(config=model.config)):
+        generate_batch(model, [settled], stop_ids, 1, cache)
+
     sampling = {"do_sample": True, "temperature": temperature} if temperature else {}
     return generate_batch(model, [prompt], stop_ids, most, cache, streamer=streamer, **sampling)[0]
 
@@ -87,17 +122,18 @@ def generate_batch(
         | options
         | (cache.take(prompts[0]) if cache else {}),
     )
-    if cache is not None and _has_fixed_positions(model):
+    if cache is not None:
         cache.keep(output)
     replies = output.sequences[:, length:].tolist()
     return [row[: next((i + 1 for i, token in enumerate(row) if token in stop_ids), None)] for row in replies]
 
 
-def _has_fixed_positions(model: Any) -> bool:
-    """Some kinds of RoPE change with the length, and multimodal models keep positions outside their cache."""
-    config = model.config.get_text_config()
-    rope = str(getattr(config, "rope_parameters", None))
-    return config is model.config and "dynamic" not in rope and "longrope" not in rope
+def _can_continue(model: Any) -> bool:
+    """Some kinds of RoPE change with the length, and some recurrent layers take only one token after their cache."""
+    rope = str(getattr(model.config.get_text_config(), "rope_parameters", None))
+    if "dynamic" in rope or "longrope" in rope:
+        return False
+    return _can_cut(DynamicCache(config=model.config)) or all(map(continues_its_cache, find_backbones(model)))
 
 
 def batches_of(prompts: Sequence[Sequence[int]], most: int) -> Iterator[list[int]]:

@@ -22,6 +22,7 @@ from ..ops.selftest import dtype_name
 from ..util.warn import warn_user
 from .config import FinetuneConfig
 from .errors import FinetuneError, loading
+from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit
 from .memory import free_memory
 from .placement import devices_of, placement
@@ -72,7 +73,7 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
 def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
     """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
     dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
-    # Kernels from the Hub need the network, and would replace layers with code that the backend has not been tested with.
+    # Kernels from the Hub need the network, and would replace layers that the backend computes.
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
         arguments["trust_remote_code"] = source.trust_remote_code
@@ -91,6 +92,7 @@ def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device
         if {"cpu", "disk"} & set(getattr(model, "hf_device_map", {}).values()) and device.type == "cuda":
             raise MemoryError  # accelerate offloads what the GPUs cannot hold
     check_weights(source.base, type(model).__name__, found)
+    load_recurrent_kernels(model, device)
     return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
 
 

@@ -6,5 +6,5 @@ A rewrite replaces code of the library, so it runs only where it is shown to be 
 2. A numerical probe of the model's own code agrees with the rewrite (``probe.py``).
 
 ``table.py`` lists the rewrites. ``decisions.py`` applies this rule to them, and again when the model changes.
-``decoder.py``, ``encoder.py`` and ``model.py`` are the forward passes that ask it.
+``passes.py`` and ``model.py`` are the forward passes that ask it.
 """

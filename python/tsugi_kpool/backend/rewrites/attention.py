@@ -24,7 +24,7 @@ from .arguments import parameters_of
 from .cpu_attention import compute_dtype
 from .evidence import Candidate
 from .grants import granted
-from .layout import Layout
+from .layout import LAYOUT, Layout
 from .probe import Mismatch, functions_agree, noise, run_probe
 from .provenance import foreign_function, functions_of
 from .rewrite import NOT_NEEDED, TOO_SMALL, Forward, Rewrite, warn_of_version
@@ -34,8 +34,8 @@ NAME = "attention"
 _HOME = "transformers.integrations.sdpa_attention"
 _OTHER_SCORES = "an option changes its scores, such as a cap, sinks or a bias"
 _NO_KERNEL = "no enabled kernel takes its heads, dtype or window on this device"
-#: The keyword argument that takes the layout of a packed batch through the decoder's layers.
-LAYOUT = "tsugi_layout"
+#: The floating-point options that the kernels implement, or that only pass through on their way to the loss.
+_USUAL_OPTIONS = ("scaling", "dropout", "labels", "num_items_in_batch")
 #: The fewest queries of a row for the CPU's kernel.
 _MIN_QUERIES = 16
 #: The keyword arguments of an attention function, which differ between models.
@@ -189,7 +189,7 @@ def _probe(original: AttentionFunction) -> None:
 
 def _has_usual_scores(options: Options) -> bool:
     # Soft-capping, sinks and biases all arrive as floating-point options.
-    others = (value for name, value in options.items() if name not in ("scaling", "dropout"))
+    others = (value for name, value in options.items() if name not in _USUAL_OPTIONS)
     return not any(x.is_floating_point() if isinstance(x, Tensor) else type(x) is float and x for x in others)
 
 
@@ -290,25 +290,11 @@ def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options)
 
 def _in_rows(attend: Attend, states: Sequence[Tensor], layout: Layout, window: int | None) -> Tensor:
     """Gather packed states [1, heads, tokens, width] into one row per sequence, attend, and pack the result again."""
-    to_rows, from_rows = layout.as_rows
-    rows = (_select(each.squeeze(0).transpose(0, 1), to_rows).unflatten(0, (-1, layout.longest)) for each in states)
-    query, key, value = (each.transpose(1, 2) for each in rows)
-
-    # Causal attention ignores the padding, because it follows all real tokens of its row.
-    if not layout.is_causal:
-        lengths = torch.tensor([*map(len, layout.sequences)], device=query.device)
-        is_real = torch.arange(layout.longest, device=query.device) < lengths[:, None]
-        output = attend(query, key, value, is_real[:, None, None])
-    elif window and layout.longest > window:
-        band = query.new_ones(1, 1, layout.longest, layout.longest, dtype=torch.bool).tril_().triu_(1 - window)
-        output = attend(query, key, value, band)
-    else:
-        output = attend(query, *_with_heads(query, key, value), None)
-    return _select(output.flatten(0, 1), from_rows)[None]
-
-
-def _select(tokens: Tensor, index: Tensor | None) -> Tensor:
-    return tokens if index is None else tokens.index_select(0, index.to(tokens.device))
+    query, key, value = (layout.to_rows(each.squeeze(0).transpose(0, 1)).transpose(1, 2) for each in states)
+    mask = layout.mask_of_rows(window, query.device)
+    if mask is None:
+        key, value = _with_heads(query, key, value)
+    return layout.from_rows(attend(query, key, value, mask))[None]
 
 
 def _with_heads(query: Tensor, key: Tensor, value: Tensor) -> tuple[Tensor, Tensor]:

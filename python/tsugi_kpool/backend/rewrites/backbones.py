@@ -4,7 +4,7 @@ import weakref
 
 from torch import nn
 
-from .table import PACKING, marks_a_decoder
+from .table import PACKING, decodes
 
 _verdicts: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
 
@@ -15,7 +15,7 @@ def is_decoder(module: nn.Module) -> bool:
         return _verdicts[module]
     if not PACKING.matches(module) or getattr(module.config, "is_encoder_decoder", False):
         return False
-    return _verdicts.setdefault(module, any(map(marks_a_decoder, module.modules())))
+    return _verdicts.setdefault(module, any(map(decodes, module.modules())))
 
 
 def find_backbones(model: nn.Module) -> list[nn.Module]:

@@ -101,6 +101,9 @@ def scaled_dot_product_attention(
     if bias is None and attn_mask is not None:
         return None
 
+    # The kernel then skips the keys after each query.
+    if attn_mask is not None and attn_mask.dtype is torch.bool and query.shape[2] == key.shape[2]:
+        is_causal = attn_mask.shape[2:] == (key.shape[2],) * 2 and not attn_mask.triu(1).any()
     problem = in_rows(states, query.shape[3] ** -0.5 if scale is None else scale, is_causal, dropout_p)
     return attend(states, problem, bias).transpose(1, 2)
 
@@ -198,9 +201,10 @@ def composed(tokens: Sequence[Tensor], problem: Problem, bias: Tensor | None, rn
         scores = problem.scale * torch.einsum("qhd,khd->qhk", q[start:end], k[keys])
         if bias is not None:
             scores = scores + biases[index].transpose(0, 1)
-        if not problem.key_ends:
+        if problem.window or not problem.key_ends:
             positions = torch.arange(len(keys))
             ages = positions[len(keys) - (end - start) :, None, None] - positions
+            ages = ages.abs() if problem.key_ends else ages
             scores = scores.masked_fill((ages < 0) | (ages >= (problem.window or len(keys))), -math.inf)
 
         probabilities = torch._safe_softmax(scores, -1)

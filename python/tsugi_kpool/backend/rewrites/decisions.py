@@ -12,15 +12,17 @@ from transformers import PreTrainedModel
 from ..calls import CALLS
 from ..plan import original_class
 from ..replay import repeated
-from . import attention, encoder_packing, generation, head, liger, provenance
+from . import attention, head, liger, provenance
 from .arguments import Inputs
 from .evidence import Candidate, Evidence
 from .grants import Grant, granted
-from .packing import CallForm, Packing
+from .packing.forms import CallForm
+from .packing.reach import Reach, find_reach
+from .packing.verification import Packing
 from .rewrite import NOT_NEEDED
 from .survey import SHARED_CODE, Survey, modules_of, registered_functions, take_survey
-from .table import CHUNKED_HEAD, ENCODER_PACKING, GENERATION, OF_LAYERS, PACKING
-from .twin import WINDOWS
+from .table import CHUNKED_HEAD, DENSE_LAYERS, GENERATION, OF_LAYERS, PACKED_ROW, PACKING, RECURRENT_LAYERS, is_mixer
+from .twin import windows_of
 
 #: How many states of one model are remembered. Trainers alternate between a few, for example to evaluate.
 _REMEMBERED = 8
@@ -40,50 +42,68 @@ class BackboneDecisions(Decisions):
         refusals: Why a rewrite, by its name, is not verified for some of the layers that it matches.
         windows: The lengths beyond which a layer attends to only a part of a sequence.
         no_packing: Why no call can be packed, or None.
+        no_packed_row: Why attention or a recurrence needs the padded rows of any call, or None.
+        is_sparse: Whether attention may be sparse. That equals the usual kind on a short batch, so no probe could tell.
         has_dropout: Whether a dropout layer is active. The probe finds the dropout that needs no layer.
     """
 
     def __init__(self, modules: list[nn.Module], survey: Survey, on_cpu: bool):
         super().__init__(modules, survey, on_cpu)
-        self.windows = _windows_of([modules[index] for index in survey.settings])
-        self.has_dropout = any(_drops(modules[index]) for index in survey.settings)
-        self.no_packing = self._refuse_packing(modules[0])
+        layers = [modules[index] for index in survey.settings]
+        self.windows = _windows_of(layers)
+        self.has_dropout = any(map(_drops, layers))
+        self.is_bidirectional = {vars(layer).get("is_causal") for layer in layers} - {None} == {False}
+
+        config = cast(PreTrainedModel, modules[0]).config.get_text_config()
+        declared = set(getattr(config, "layer_types", None) or ()) - DENSE_LAYERS
+        mixers = [*filter(is_mixer, layers)]
+        self.is_recurrent = bool(mixers or declared & RECURRENT_LAYERS)
+        self.is_sparse = bool(declared - RECURRENT_LAYERS)
+
+        self._other_attention = attention.refuse_implementation(config)
+        if self._other_attention and not getattr(modules[0], "_supports_sdpa", True):
+            self._other_attention = "the model has attention or a recurrence of its own"
+        self.no_packing = self._refuse_packing(config)
+        self.no_packed_row = self.no_packing or self._other_attention or self._refuse_layers(declared, mixers)
 
         self.refusals: dict[str, str] = {}
         indexes = {module: index for index, module in enumerate(modules)}
         swapped = (index for index in survey.settings if CALLS in vars(modules[index]))
         self._grants = {index: self._verify_layer(modules[index], indexes) for index in swapped}
 
-    def packing(self, decoder: nn.Module, form: CallForm) -> Packing | str:
-        """Return how calls of this form can be packed, or why they cannot."""
-        if self.no_packing:
-            return self.no_packing
-        return self.probe(PACKING, decoder, form, functools.partial(PACKING.verify, decoder, form))
+    def packed_row(self, backbone: nn.Module, form: CallForm) -> Packing | str:
+        """Return how calls of this form can be packed into one row, or why they cannot."""
+        if self.no_packed_row:
+            return self.no_packed_row
+        probe = functools.partial(PACKED_ROW.verify, backbone, form)
+        return self.probe(PACKED_ROW, backbone if form.is_usual else None, form, probe)
 
-    def for_generation(self, decoder: PreTrainedModel) -> generation.Wrap | str:
-        """Return how to build the output of ``generation.step``, or why that cannot compute this decoder."""
-        if reason := self.no_packing or ("the model's attention has a window" if self.windows else None):
-            return reason
-        return self.probe(GENERATION, decoder, None, functools.partial(GENERATION.verify, decoder))
+    def packed_blocks(self, backbone: nn.Module, form: CallForm) -> Packing | str:
+        return self.probe(PACKING, None, form, functools.partial(PACKING.verify, backbone, form))
 
-    def refuse_encoder_packing(self, encoder: PreTrainedModel) -> str | None:
-        """Return why an encoder's layers cannot run on a packed batch, or None."""
-        if self.windows:
-            return "the encoder's attention has a window"
-        verdict = self.probe(ENCODER_PACKING, encoder, None, functools.partial(ENCODER_PACKING.verify, encoder))
-        return verdict if isinstance(verdict, str) else None
+    def refuse_generation(self, decoder: PreTrainedModel) -> str | None:
+        probe = functools.partial(GENERATION.verify, decoder, self.windows)
+        return self.no_packing or self._other_attention or self.probe(GENERATION, decoder, None, probe)
 
     def apply(self, modules: list[nn.Module]) -> None:
         for index, grant in self._grants.items():
             granted[modules[index]] = grant
 
-    def _refuse_packing(self, backbone: PreTrainedModel) -> str | None:
+    def _refuse_packing(self, config: object) -> str | None:
+        is_eager = getattr(config, "_attn_implementation", None) == "eager"
         return (
-            _refuse_layers(backbone)
-            or attention.refuse_implementation(backbone.config.get_text_config())
+            (None if is_eager else self._other_attention)
             or provenance.foreign_function(registered_functions())
             or self.first_foreign(*SHARED_CODE)
         )
+
+    def _refuse_layers(self, declared: set[str], mixers: list[nn.Module]) -> str | None:
+        if self.is_sparse:
+            return f"the model has {min(declared - RECURRENT_LAYERS)} layers"
+        # No probe runs these kernels, and they know nothing of the layout.
+        if self.is_recurrent and (not self.on_cpu or any(map(provenance.has_hub_kernel, mixers))):
+            return "its recurrent layers keep the kernels of the Hub and of other packages"
+        return None
 
     def _verify_layer(self, module: nn.Module, indexes: dict[nn.Module, int]) -> Grant:
         matching = (rewrite for rewrite in OF_LAYERS if rewrite.matches(module))
@@ -106,11 +126,11 @@ class HeadDecisions(Decisions):
         probe = functools.partial(CHUNKED_HEAD.verify, model, form)
         return self._customized or self.probe(CHUNKED_HEAD, model, form, probe)
 
-    def reach(self, model: PreTrainedModel) -> encoder_packing.Reach | str:
+    def reach(self, model: PreTrainedModel) -> Reach | str:
         """Many heads read the padding, so a refusal says nothing about the version of transformers."""
         if self._customized:
             return self._customized
-        return self.probe(ENCODER_PACKING, None, None, functools.partial(ENCODER_PACKING.verify, model))
+        return self.probe(PACKING, None, None, functools.partial(find_reach, model))
 
 
 D = TypeVar("D", bound=Decisions)
@@ -152,7 +172,7 @@ def has_usual_head(model: PreTrainedModel) -> bool:
     return not decisions.foreign
 
 
-def reach_of(model: PreTrainedModel) -> encoder_packing.Reach | str:
+def reach_of(model: PreTrainedModel) -> Reach | str:
     """Return what a head on an encoder reads, or why packing may change more than the outputs of padding."""
     decisions = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
     return decisions.reach(model)
@@ -177,17 +197,9 @@ def _decide_now(kind: type[D], modules: list[nn.Module], on_cpu: bool) -> D:
     return cast(D, decisions)
 
 
-def _refuse_layers(decoder: PreTrainedModel) -> str | None:
-    """Sparse attention equals the usual kind on a short batch, so no probe could tell the two apart."""
-    declared = getattr(decoder.config.get_text_config(), "layer_types", None) or ()
-    others = set(declared) - {"full_attention", "sliding_attention"}
-    return f"the model has {min(others)} layers" if others else None
-
-
 def _windows_of(modules: list[nn.Module]) -> list[int]:
     holders = {id(each): each for module in modules for each in (module, vars(module).get("config"))}
-    values = (getattr(holder, "__dict__", {}).get(name) for holder in holders.values() for name in WINDOWS)
-    return sorted({value for value in values if type(value) is int and value > 0})
+    return sorted({window for holder in holders.values() for window in windows_of(holder)})
 
 
 def _drops(module: nn.Module) -> bool:

@@ -11,7 +11,7 @@ from ... import ops
 from ...ops import reference
 from ...ops.autograd import below_autograd, must_be_composed, overload
 from ...ops.selftest import LORA
-from ..frozen import SLOW_DTYPES
+from ..frozen import SLOW_DTYPES, fast
 from ..plan import has_cpu_kernels, is_autocast, original_class
 from .cpu_attention import compute_dtype
 from .evidence import Candidate
@@ -129,7 +129,16 @@ def decline_convolution(verdict: None, module: nn.Module, x: Tensor) -> str | No
 
 
 def convolution(verdict: None, module: nn.Module, x: Tensor) -> Tensor:
-    assert isinstance(module, nn.Conv1d | nn.Conv2d)
+    assert isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d)
     weight, bias, dtype = module.weight, module.bias, compute_dtype(x)
+    if _is_one_patch(module, x):
+        y = fast(F.linear)(x.flatten(1), weight.flatten(1), bias)
+        return y.view(*y.shape, *[1] * len(module.kernel_size))
     with torch.autocast("cpu", enabled=False):
         return module._conv_forward(x.float(), weight.float(), None if bias is None else bias.float()).to(dtype)
+
+
+def _is_one_patch(module: nn.Conv1d | nn.Conv2d | nn.Conv3d, x: Tensor) -> bool:
+    """Return whether this call is a frozen linear layer, as where Qwen's vision towers embed their patches."""
+    is_dense = set(module.padding) == {0} and set(module.dilation) == {1} and module.groups == 1
+    return is_dense and x.shape[1:] == module.weight.shape[1:] and not (module.weight.requires_grad or is_autocast(x))

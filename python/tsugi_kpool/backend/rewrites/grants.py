@@ -36,6 +36,11 @@ def verdict_of(rewrite: Rewrite[Callable[..., V | str], object], plain: type[nn.
     return cast(V | str, grant.verdicts.get(rewrite.name, NOT_NEEDED))
 
 
+def inherit_grant(copy: nn.Module, module: nn.Module) -> None:
+    if grant := repeated((module, Grant), granted.get(module)):
+        granted[copy] = grant
+
+
 def refuse_size(x: Tensor) -> str | None:
     return TOO_SMALL if x.numel() < MIN_ELEMENTS else None
 

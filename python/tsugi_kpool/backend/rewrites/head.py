@@ -23,7 +23,7 @@ from . import loss
 from .arguments import Inputs
 from .callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
 from .layout import upload
-from .packing import CallForm, float_outputs, probe_batch
+from .packing.forms import CallForm, float_outputs, probe_batch
 from .probe import Mismatch, agree, noise
 from .twin import TwinBuilder
 

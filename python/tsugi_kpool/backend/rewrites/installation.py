@@ -11,13 +11,12 @@ from transformers import PreTrainedModel
 
 from ..calls import CALLS
 from ..plan import is_ordinary_call, original_class
-from . import attention, loss, rope, small_passes, table
+from . import attention, loss, recurrence, rope, small_passes, table
 from .arguments import by_name
-from .backbones import find_backbones, is_decoder
-from .decoder import run_decoder
-from .encoder import run_encoder, stack_forward
+from .backbones import find_backbones
 from .model import find_heads, install_on_tuner, model_methods
-from .packing import tokens_of
+from .packing.batch import tokens_of
+from .passes import run_backbone
 from .rewrite import Forward, Rewrite
 from .survey import registered_functions
 
@@ -39,8 +38,10 @@ def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
     layers = [layer for backbone in backbones for layer in _candidates(backbone)]
     for layer in filter(table.ROPE.matches, layers):
         rope.install(table.ROPE, table.ROPE_FUNCTION, original_class(layer))
-    stacks = [table.stack_of(backbone) for backbone in backbones if not is_decoder(backbone)]
-    return backbones, [*layers, *filter(None, stacks), *find_heads(model, backbones)]
+    for rewrite, function in table.RECURRENCES.items():
+        for layer in filter(rewrite.matches, layers):
+            recurrence.install(rewrite, function, original_class(layer))
+    return backbones, [*layers, *find_heads(model, backbones)]
 
 
 def _rewrites_of(module: nn.Module) -> list[Rewrite]:
@@ -61,13 +62,10 @@ def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
     cls = type(module)
     if isinstance(module, PreTrainedModel):
         return {"forward": _backbone_forward(cls)} if module.base_model is module else model_methods(cls)
-    rewrites = _rewrites_of(module)
-    return {"forward": _layer_forward(cls, rewrites) if rewrites else stack_forward(cls)}
+    return {"forward": _layer_forward(cls, _rewrites_of(module))}
 
 
 def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
-    """A class such as ``BertModel`` is a decoder or an encoder, depending on its config."""
-
     @functools.wraps(plain.forward)
     def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
         calls = self.__dict__.get(CALLS)
@@ -75,7 +73,7 @@ def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
         if calls is None or inputs is None:
             return plain.forward(self, *args, **kwargs)
         with small_passes.leaving_to_torch(small_passes.is_small(self, tokens_of(inputs))):
-            return (run_decoder if is_decoder(self) else run_encoder)(self, calls, inputs)
+            return run_backbone(self, calls, inputs)
 
     return forward
 

@@ -8,6 +8,9 @@ from torch import Tensor
 
 from ...ops.varlen import Segments
 
+#: The keyword argument that takes the layout of a packed batch through a model's layers.
+LAYOUT = "tsugi_layout"
+
 
 def upload(values: Tensor | np.ndarray, device: torch.device) -> Tensor:
     """Move values to a device. A copy from the host does not wait for a GPU's queue."""
@@ -108,8 +111,32 @@ class Layout:
                 self._segments[device] = Segments.of(self.ends, self.parents, device)
         return self._segments[device]
 
+    def to_rows(self, tokens: Tensor) -> Tensor:
+        """Turn the forest's tokens [tokens, ...] into one right-padded row per sequence."""
+        return _select(tokens, self._row_indexes[0]).unflatten(0, (-1, self.longest))
+
+    def from_rows(self, rows: Tensor) -> Tensor:
+        return _select(rows.flatten(0, 1), self._row_indexes[1])
+
+    def mask_of_rows(self, window: int | None, device: torch.device) -> Tensor | None:
+        """Return which keys the queries of :meth:`to_rows` attend to, or None for plain causal attention.
+
+        A window includes the query, and reaches as far ahead unless the layout is causal.
+        """
+        band = None
+        if window and self.longest > window:
+            band = torch.ones(1, 1, self.longest, self.longest, dtype=torch.bool, device=device)
+            band.tril_(0 if self.is_causal else window - 1).triu_(1 - window)
+        if self.is_causal:  # the padding follows all real tokens of its row
+            return band
+
+        lengths = np.array([*map(len, self.sequences)])
+        is_real = upload(np.arange(self.longest) < lengths[:, None, None, None], device)
+        # Some kernels return NaN for padding that attends to nothing.
+        return is_real if band is None else band & (is_real | ~is_real.mT)
+
     @functools.cached_property
-    def as_rows(self) -> tuple[Tensor | None, Tensor | None]:
+    def _row_indexes(self) -> tuple[Tensor | None, Tensor | None]:
         """Indexes from the forest's tokens to one right-padded row per sequence and back, or None for a view."""
         if self.is_rectangular:
             return None, None
@@ -117,7 +144,12 @@ class Layout:
         to_rows = np.zeros((len(self.sequences), self.longest), np.int64)
         from_rows = np.empty(self.ends[-1], np.int64)
         for row, own in enumerate(self.sequences):
+            to_rows[row] = own[-1]  # so that no NaN of another sequence gets here
             to_rows[row, : len(own)] = own
             from_rows[own] = row * self.longest + np.arange(len(own))
         with torch.inference_mode(False):
             return upload(to_rows.ravel(), self.device), upload(from_rows, self.device)
+
+
+def _select(tokens: Tensor, index: Tensor | None) -> Tensor:
+    return tokens if index is None else tokens.index_select(0, index.to(tokens.device))

@@ -5,9 +5,11 @@ A fused kernel computes the two if the probe finds it equal to the model's activ
 
 import contextlib
 import functools
+from collections.abc import Callable
 from typing import NamedTuple, cast
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ...ops.autograd import below_autograd, overload
@@ -30,9 +32,11 @@ class Parts(NamedTuple):
     """The names of an MLP's children."""
 
     gate: str
+    #: If this is the gate's name, that layer computes both halves.
     up: str
     down: str
-    activation: str
+    #: None for an MLP that calls SiLU as a function.
+    activation: str | None
 
 
 class Gated(NamedTuple):
@@ -47,8 +51,10 @@ class Gated(NamedTuple):
     drops: bool = False
 
 
-def verify(parts: Parts, layer: Candidate) -> Gated | str:
-    activation = layer.module.get_submodule(parts.activation)
+def verify(find_parts: Callable[[nn.Module], Parts | None], layer: Candidate) -> Gated | str:
+    parts = find_parts(layer.module)
+    assert parts is not None
+    activation = layer.module.get_submodule(parts.activation or "")  # or the MLP itself
     if reason := layer.refuse_code() or layer.refuse_code("transformers.activations", part=activation):
         return reason
     if activation._parameters or getattr(activation, "inplace", False):
@@ -65,9 +71,10 @@ def verify(parts: Parts, layer: Candidate) -> Gated | str:
 def _probe(parts: Parts, module: nn.Module) -> Gated:
     builder = TwinBuilder()
     twin = builder.copy_without_children(module)
-    twin.add_module(parts.activation, builder.twin_of(module.get_submodule(parts.activation)))
-    twin.add_module(parts.gate, builder.linear(32, 64))
-    twin.add_module(parts.up, builder.linear(32, 64))
+    if parts.activation:
+        twin.add_module(parts.activation, builder.twin_of(module.get_submodule(parts.activation)))
+    for name in (parts.gate, parts.up):
+        twin.add_module(name, builder.linear(32, 128 if parts.gate == parts.up else 64))
     twin.add_module(parts.down, builder.linear(64, 32))
 
     # Small rows tell similar activations apart, and large ones would show clamping.
@@ -101,15 +108,20 @@ def _in_slices(gated: Gated, module: nn.Module, slices: int, x: Tensor) -> Tenso
 
 def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
     children = cast(dict[str, nn.Module], module._modules)
-    to_gate, to_up, down, activation = [children[name] for name in gated.parts]
-    with SharedInput((to_gate, to_up) if torch.is_grad_enabled() else ()):
-        gate = to_gate(x)
-        up = to_up(x)
+    parts = gated.parts
+    to_gate, to_up, down = children[parts.gate], children[parts.up], children[parts.down]
+    activation = children[parts.activation].forward if parts.activation else F.silu
+    if parts.gate == parts.up:
+        gate, up = to_gate(x).chunk(2, -1)
+    else:
+        with SharedInput((to_gate, to_up) if torch.is_grad_enabled() else ()):
+            gate = to_gate(x)
+            up = to_up(x)
     if type(gate) is not Tensor or type(up) is not Tensor:  # such as the DTensors of tensor parallelism
         return down(activation(gate) * up)
 
     def product(gate: Tensor, up: Tensor) -> Tensor:
-        return activation.forward(gate) * up
+        return activation(gate) * up
 
     kernels = _kernels(gated.kind) if gated.kind is not None and has_kernels("gated", gate, up) else None
     if kernels is None and not pays_off(gate):

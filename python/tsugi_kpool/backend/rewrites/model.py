@@ -15,16 +15,16 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ..calls import CALLS, DecoderCalls
-from ..plan import is_capturing, is_ordinary_call, original_class
+from ..plan import has_hooks, is_capturing, is_ordinary_call, original_class
 from . import trl_head
 from .arguments import Inputs, by_name
 from .backbones import is_decoder
 from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
-from .decisions import has_usual_head, refuse_head
-from .decoder import count_pass
-from .encoder import as_caller
+from .decisions import has_usual_head, reach_of, refuse_head
 from .head import Split
-from .packing import tokens_of
+from .packing.batch import tokens_of
+from .packing.forms import first_tokens_of
+from .passes import count_pass
 from .provenance import hooks_of, wraps_class_forward
 from .rewrite import CAPTURED, REPLICA, warn_of_version
 from .table import CHUNKED_HEAD, TRL_HEAD, is_sequence_classifier, is_token_classifier
@@ -50,7 +50,7 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return plain.forward(self, *args, **kwargs)
 
         if not is_decoder(self.base_model):
-            with calling(as_caller(self, inputs) if calls.packing is not False else None):
+            with calling(_caller_of_encoder(self, calls, inputs) if calls.packing is not False else None):
                 return plain.forward(self, *args, **kwargs)
 
         if calls.logits is False and (output := _without_logits(self, calls, inputs)) is not None:
@@ -201,3 +201,29 @@ def _pooled(model: PreTrainedModel, inputs: Inputs, mask: Tensor) -> Tensor:
     else:
         last = (columns * (inputs["input_ids"] != padding_token)).argmax(1)
     return (columns == last[:, None]) | (columns == 0)
+
+
+def _caller_of_encoder(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> Caller:
+    """Return what this call of a model with a head reads of its encoder's output."""
+    tokens, mask, labels = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("labels")
+    if not (type(tokens) is Tensor and tokens.ndim >= 2 and tokens.numel()):
+        return Caller(model.base_model)
+    if not tokens.is_cpu and (not calls.packing or tokens.is_meta or is_capturing()):
+        return Caller(model.base_model)
+
+    is_padded = type(mask) is Tensor and not mask.all()
+    is_classifier = is_sequence_classifier(model)
+    if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), str):
+        return Caller(model.base_model)
+    # A hook of `train` averages the real tokens.
+    if reach.reads_first_tokens and is_classifier and not has_hooks(model.base_model):
+        return Caller(model.base_model, torch.from_numpy(first_tokens_of(tokens.shape[:2])), hides_the_rest=True)
+    if reach.hides_padding or not is_padded:
+        return Caller(model.base_model, hides_the_rest=reach.hides_padding)
+
+    # The head has an output for each token.
+    if labels is None:
+        return Caller(model.base_model, tokens.new_zeros(tokens.shape[:2], dtype=torch.bool))
+    if type(labels) is not Tensor or labels.shape != tokens.shape[:2]:
+        return Caller(model.base_model)
+    return Caller(model.base_model, _positions_read(model, inputs) if model.can_generate() else labels != IGNORED)

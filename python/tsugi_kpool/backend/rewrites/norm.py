@@ -43,15 +43,23 @@ def verify(layer: Candidate) -> Formula | None | str:
     return verdict
 
 
-def _probe(module: nn.Module) -> Formula | None:
-    if module._modules or [*module._parameters] != ["weight"] or module._parameters["weight"] is None:
+def only_weight(module: nn.Module) -> Tensor:
+    weight = module._parameters.get("weight")
+    if module._modules or len(module._parameters) != 1 or weight is None:
         raise Mismatch("it has other parameters than one weight")
+    return weight
 
+
+def rows_of_all_sizes(weight: Tensor) -> Tensor:
+    """Small rows depend on epsilon, and large ones would show clamping."""
+    scales = (1e-4, 1e-3, 0.1, 1.0, 300.0)
+    return torch.stack([scale * noise(*weight.shape, seed=row) for row, scale in enumerate(scales)])
+
+
+def _probe(module: nn.Module) -> Formula | None:
     twin = TwinBuilder().twin_of(module)
-    weight = twin._parameters["weight"]
-    assert weight is not None
-    # Small rows depend on epsilon, and large ones would show clamping.
-    x = torch.stack([scale * noise(*weight.shape, seed=row) for row, scale in enumerate((1e-4, 1e-3, 0.1, 1.0, 300.0))])
+    weight = only_weight(twin)
+    x = rows_of_all_sizes(weight)
     if not functions_agree(functools.partial(without_kernel, None, twin), twin.forward, [x]):
         raise Mismatch
 
@@ -65,18 +73,18 @@ def _probe(module: nn.Module) -> Formula | None:
 
 
 def _keeps_dtype(module: nn.Module, x: Tensor, weight: Tensor) -> bool:
-    return _own_code(module, x.bfloat16(), weight.bfloat16()).dtype is torch.bfloat16
+    return own_code(module, x.bfloat16(), weight.bfloat16()).dtype is torch.bfloat16
 
 
-def _own_code(module: nn.Module, x: Tensor, weight: Tensor) -> Tensor:
+def own_code(module: nn.Module, x: Tensor, weight: Tensor, *others: Tensor) -> Tensor:
     """Call the forward of a module's class with this weight."""
     plain = original_class(module)
     proxy = object.__new__(plain)
     vars(proxy).update(vars(module), weight=weight)
-    return plain.forward(proxy, x)
+    return plain.forward(proxy, x, *others)
 
 
-def _weight_of(module: nn.Module) -> Tensor | None:
+def weight_of(module: nn.Module) -> Tensor | None:
     """Return the weight, unless hooks may offload or shard it before the result is needed again."""
     may_move = has_hooks(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False)
     return None if may_move else module._parameters.get("weight")
@@ -85,7 +93,7 @@ def _weight_of(module: nn.Module) -> Tensor | None:
 def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> str | None:
     if reason := refuse_size(x):
         return reason
-    if (weight := _weight_of(module)) is None:
+    if (weight := weight_of(module)) is None:
         return "its weight is offloaded or sharded"
     if formula is None or weight.shape != x.shape[-1:]:
         return _NO_FORMULA
@@ -102,14 +110,14 @@ def compute(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
     assert formula is not None and weight is not None
     if not x.is_cpu:  # torch's kernel saves only its input too
         return _by_torch(formula, x, weight)
-    return recomputed(functools.partial(_own_code, module), (x, weight), _kernels(formula))
+    return recomputed(functools.partial(own_code, module), (x, weight), kernels_of(formula))
 
 
 def without_kernel(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
-    if (weight := _weight_of(module)) is None:
+    if (weight := weight_of(module)) is None:
         return original_class(module).forward(module, x)
 
-    function = functools.partial(_own_code, module)
+    function = functools.partial(own_code, module)
     if formula and weight.shape == x.shape[-1:] and weight.dtype is x.dtype:
         function = functools.partial(_by_torch, formula)
     return recomputed(function, (x, weight), None) if pays_off(x) else function(x, weight)
@@ -123,7 +131,7 @@ def _by_torch(formula: Formula, x: Tensor, weight: Tensor) -> Tensor:
         return torch.addcmul(normalized, normalized, weight)  # 1 + weight would lose digits in 16 bits
 
 
-def _kernels(formula: Formula) -> Kernels:
+def kernels_of(formula: Formula) -> Kernels:
     inverse_rms: list[Tensor] = []
 
     def forward(x: Tensor, weight: Tensor) -> Tensor:

@@ -1,5 +1,6 @@
 """Runs a numerical comparison so that the user's program cannot tell."""
 
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
@@ -13,6 +14,7 @@ from .isolation import DrawsRandomNumbers, Isolated
 T = TypeVar("T")
 #: The relative error up to which a float32 kernel equals the library's code. GELU and its approximation differ by 1e-4.
 KERNEL_TOLERANCE = 2e-5
+_THREAD = "tsugi-probe"
 
 
 class Mismatch(Exception):
@@ -33,7 +35,7 @@ def run_probe(probe: Callable[[], T]) -> T | str:
         with Isolated():
             return probe()
 
-    with ThreadPoolExecutor(1, "tsugi-probe") as thread:
+    with ThreadPoolExecutor(1, _THREAD) as thread:
         try:
             return thread.submit(isolated).result()
         except Mismatch as mismatch:
@@ -42,6 +44,10 @@ def run_probe(probe: Callable[[], T]) -> T | str:
             return f"the model draws random numbers in its own way ({name})"
         except Exception as error:
             return f"the probe could not run ({type(error).__name__}: {first_line(error)[:120]})"
+
+
+def is_probing() -> bool:
+    return threading.current_thread().name.startswith(_THREAD)
 
 
 def noise(*shape: int, seed: int = 0) -> Tensor:

@@ -162,10 +162,28 @@ def hooks_of(module: nn.Module) -> list[Callable[..., object]]:
     return [hook for kind in HOOKS for hook in vars(module)[kind].values()]
 
 
-def only_captures(module: nn.Module) -> bool:
-    """Return whether nothing but transformers' capturing of outputs tells this instance from its class."""
+def has_own_hooks(module: nn.Module) -> bool:
+    """Return whether this instance has hooks other than transformers' capturing of outputs."""
     names = ((package_of(_origin_of(hook)), getattr(hook, "__name__", "")) for hook in hooks_of(module))
-    return "forward" not in vars(module) and all(each == ("transformers", _CAPTURING_HOOK) for each in names)
+    return any(each != ("transformers", _CAPTURING_HOOK) for each in names)
+
+
+def only_captures(module: nn.Module) -> bool:
+    """Return whether nothing but that capturing tells this instance from its class."""
+    return _has_class_forward(module) and not has_own_hooks(module)
+
+
+def _has_class_forward(module: nn.Module) -> bool:
+    """Some versions of the kernels package set that on the instances for which the Hub has nothing."""
+    forward = module.forward
+    return getattr(forward, "__func__", None) is type(module).forward and getattr(forward, "__self__", None) is module
+
+
+def has_hub_kernel(module: nn.Module) -> bool:
+    """Return whether a kernel from the Hub computes this layer, or a function that it calls."""
+    own = vars(module)
+    is_replaced = "forward" in own and _is_hub_kernel(module, own.get("_old_forward", own["forward"]))
+    return is_replaced or not all(map(_has_class_forward, own.get("_kernel_funcs", {}).values()))
 
 
 def _has_usual_forward(module: nn.Module) -> bool:

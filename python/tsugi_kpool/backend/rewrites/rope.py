@@ -18,6 +18,7 @@ from ..plan import has_kernels, is_ordinary_call
 from . import liger
 from .arguments import bind
 from .evidence import Candidate
+from .family_functions import wrap_function
 from .grants import verdict_of
 from .probe import Mismatch, functions_agree, noise
 from .rewrite import NOT_NEEDED, OTHER_ARGUMENTS, Forward, Rewrite, no_kernel
@@ -31,8 +32,8 @@ Rotate = Callable[..., tuple[Tensor, Tensor]]
 class _Mark:
     """Names the rotary embedding that has made these cosines. Copies and pickles of them are not marked."""
 
-    def __init__(self, module: nn.Module):
-        self.module = module
+    def __init__(self, module: nn.Module, rotates_parts: bool):
+        self.module, self.rotates_parts = module, rotates_parts
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
         return bool, ()
@@ -43,43 +44,43 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
 
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         angles = inner(self, *args, **kwargs)
-        if reason := verdict_of(rewrite, plain, self):
-            rewrite.count(self, reason)
+        if isinstance(verdict := verdict_of(rewrite, plain, self), str):
+            rewrite.count(self, verdict)
         elif isinstance(angles, tuple):
-            setattr(angles[0], _MARK, _Mark(self))
+            setattr(angles[0], _MARK, _Mark(self, verdict))
         return angles
 
     return forward
 
 
 def install(rewrite: Rewrite, name: str, plain: type[nn.Module]) -> None:
-    """Wrap the function of this class's model family, unless it is wrapped or replaced already."""
-    names = vars(sys.modules[plain.__module__])
-    original = names.get(name)
-    if original is None or getattr(original, "__module__", None) != plain.__module__:
-        return
-    if not isinstance(original, nn.Module):
-        names[name] = functools.partial(_apply, rewrite, original)
-    elif "forward" not in vars(original):  # the kernels package has wrapped it, and finds it by name when unpickling
-        vars(original)["forward"] = functools.partial(_apply, rewrite, original.forward)
+    wrap_function(plain, name, functools.partial(_apply, rewrite))
 
 
-def verify(name: str, layer: Candidate) -> str | None:
-    """Return a refusal unless the model's family rotates as the kernel does. Some pair neighboring features."""
+def verify(name: str, layer: Candidate) -> bool | str:
+    """Return whether fewer angles rotate the first features of a head, or a refusal: some families pair neighbors."""
     home = type(layer.module).__module__
     function = vars(sys.modules[home]).get(name)
     if liger.is_known(function):
         return "Liger-Kernel computes it"
     if not ops.available():
         return NOT_NEEDED
-    return layer.refuse_code(home) or layer.probe(functools.partial(_probe, name, function))
+    if reason := layer.refuse_code(home):
+        return reason
+    return layer.probe(functools.partial(_probe, name, function))
 
 
-def _probe(name: str, function: Rotate | None) -> None:
+def _probe(name: str, function: Rotate | None) -> bool:
     if function is None:
         raise Mismatch(f"the model has no {name}")
+    if not _agrees(function, 8):
+        raise Mismatch
+    return _agrees(function, 4)
+
+
+def _agrees(function: Rotate, rotated: int) -> bool:
     q, k, cos, sin = noise(4, 2, 3, 5, 8)
-    cos, sin = cos[:, 0], sin[:, 0]
+    cos, sin = cos[:, 0, :, :rotated], sin[:, 0, :, :rotated]
 
     def ours(q: Tensor, k: Tensor) -> Tensor:
         return torch.cat(_rotate(q, k, cos, sin), 1)
@@ -88,17 +89,15 @@ def _probe(name: str, function: Rotate | None) -> None:
         return torch.cat(function(q, k, cos, sin), 1)
 
     try:
-        is_equal = functions_agree(ours, theirs, [q, k])
+        return functions_agree(ours, theirs, [q, k])
     except (TypeError, RuntimeError, IndexError):  # it takes other arguments, or another layout
-        is_equal = False
-    if not is_equal:
-        raise Mismatch
+        return False
 
 
-def decline(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> str | None:
-    if cos.shape[-1] < q.shape[-1]:
-        return "it rotates only a part of each head"
-    if q.ndim != 4 or not cos.shape[1:] == q.shape[2:] == k.shape[2:]:
+def decline(rotates_parts: bool, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> str | None:
+    if cos.shape[-1] < q.shape[-1] and not rotates_parts:
+        return "it rotates a part of each head in its own way"
+    if q.ndim != 4 or q.shape[2:] != k.shape[2:] or cos.shape[1:-1] != q.shape[2:3] or cos.shape[2] > q.shape[3]:
         return "its inputs are not [rows, heads, tokens, width]"
     if cos.requires_grad or sin.requires_grad:
         return "its angles are trained"
@@ -112,7 +111,7 @@ def _apply(rewrite: Rewrite, original: Rotate, *args: Tensor, **kwargs: object) 
         return original(*args, **kwargs)
 
     inputs = args if len(args) == 4 and not kwargs else _by_name(original, args, kwargs)
-    reason = rewrite.decline(*inputs) if inputs else OTHER_ARGUMENTS
+    reason = rewrite.decline(mark.rotates_parts, *inputs) if inputs else OTHER_ARGUMENTS
     rewrite.count(mark.module, reason)
     if not inputs:
         rewrite.warn_if_expected(mark.module, reason)
@@ -132,7 +131,20 @@ def _rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Ten
 
 
 def _rotated(cos: Tensor, sin: Tensor, *states: Tensor) -> tuple[Tensor, ...]:
-    return tuple([below_autograd(overload("_rope"), x, cos, sin, False) for x in states])
+    return tuple([_on_first_features(_by_kernel, x, cos, sin) for x in states])
+
+
+def _on_first_features(rotate: Callable[..., Tensor], x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    width = cos.shape[-1]
+    if width == x.shape[-1]:
+        return rotate(x, cos, sin)
+    # Attention reads the heads of a token side by side.
+    parts = rotate(x[..., :width], cos, sin), x[..., width:]
+    return torch.cat([part.transpose(1, 2) for part in parts], -1).transpose(1, 2)
+
+
+def _by_kernel(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
+    return below_autograd(overload("_rope"), x, cos, sin, False)
 
 
 class _Context(FunctionCtx):
@@ -147,7 +159,7 @@ class _Rotation(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: _Context, *grads: Tensor) -> tuple[Tensor | None, ...]:
-        return None, None, *[_rotated_back(grad, *ctx.angles) for grad in grads]
+        return None, None, *[_on_first_features(_rotated_back, grad, *ctx.angles) for grad in grads]
 
 
 def _rotated_back(grad: Tensor, cos: Tensor, sin: Tensor) -> Tensor:

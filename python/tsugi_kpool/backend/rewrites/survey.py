@@ -74,6 +74,8 @@ def take_survey(modules: list[nn.Module]) -> Survey:
             settings[index] = [value for value in own.values() if type(value) in _SCALARS]
             if any(map(callable, own.values())):
                 patch = patch or provenance.foreign_attribute(module)
+            if "_kernel_funcs" in own:
+                settings[index].append(provenance.has_hub_kernel(module))
             if "config" in own:
                 configs[id(own["config"])] = own["config"]
         elif own.get("lora_variant") and any(map(provenance.foreign_origin, own["lora_variant"].values())):

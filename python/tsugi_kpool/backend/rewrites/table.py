@@ -4,6 +4,7 @@ A name only selects a candidate. Its entry's ``verify`` then shows that the rewr
 ``decline`` decides about each call. ``rewrite.py`` describes the fields.
 """
 
+import sys
 from collections.abc import Callable
 from functools import partial
 
@@ -15,42 +16,73 @@ from ..plan import original_class
 from . import (
     attention,
     elementwise,
-    encoder_packing,
-    generation,
+    emulated,
+    gated_norm,
     grouping,
     head,
     last_layer,
     loss,
     mlp,
     norm,
-    packing,
+    recurrence,
+    recurrent_functions,
     rope,
     trl_head,
 )
+from .arguments import parameters_of
+from .copies import Path, part_at
+from .generation import layers, program, step
 from .grants import block
+from .packing import batch, verification
 from .rewrite import Rewrite, family_of
 
 # ---- names -----------------------------------------------------------------------------------------------------------
 
-#: The families whose layers are known to have no effect, such as clamping, that a probe of generation could miss.
 _LLAMAS = ("llama", "mistral", "qwen2", "qwen3")
-_QKV = ("q_proj", "k_proj", "v_proj")
-_PROJECTIONS = (*_QKV, "query", "key", "value", "q_lin", "k_lin", "v_lin", "q", "k", "v")
-_MLP = mlp.Parts(gate="gate_proj", up="up_proj", down="down_proj", activation="act_fn")
+#: The families whose layers are known to have no effect, such as clamping, that a probe of generation could miss.
+_WITH_FUSED_STEPS = (*_LLAMAS, "gemma3", "gemma4", "lfm2", "qwen3_5", "qwen3_vl")
+#: The entries of a config's ``layer_types`` whose behavior does not change with the length, except for their windows.
+DENSE_LAYERS = frozenset({"full_attention", "sliding_attention", "mlp", "moe"})
+RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
+_PROJECTIONS = (
+    *("q_proj", "k_proj", "v_proj", "q_lin", "k_lin", "v_lin", "q", "k", "v"),
+    *("query", "key", "value", "query_proj", "key_proj", "value_proj"),
+    *("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a"),
+)
+_MLPS = (
+    mlp.Parts(gate="gate_proj", up="up_proj", down="down_proj", activation="act_fn"),
+    mlp.Parts(gate="w1", up="w3", down="w2", activation=None),
+    mlp.Parts(gate="gate_up_proj", up="gate_up_proj", down="down_proj", activation="activation_fn"),
+    mlp.Parts(gate="input_linear", up="input_linear", down="output_linear", activation="activation"),
+)
 #: The function that the attention layers of a family call with the cosines and sines.
 ROPE_FUNCTION = "apply_rotary_pos_emb"
-LLAMA = generation.Parts(
-    embedding="embed_tokens",
-    rotary="rotary_emb",
-    layers="layers",
-    final_norm="norm",
-    attention="self_attn",
-    projections=(*_QKV, "o_proj"),
-    mlp="mlp",
-    of_mlp=_MLP,
-    norms=("input_layernorm", "post_attention_layernorm"),
-    head_norms=("q_norm", "k_norm"),
-)
+#: What the families with fused steps call the part of a layer that has each role.
+_NAMES_OF_ROLES = {
+    "first norm": ("input_layernorm", "operator_norm"),
+    "second norm": ("post_attention_layernorm", "ffn_norm"),
+    "third norm": ("pre_feedforward_layernorm",),
+    "fourth norm": ("post_feedforward_layernorm",),
+    "attention": ("self_attn",),
+    "delta net": ("linear_attn",),
+    "convolution": ("conv", "conv1d"),
+    "mlp": ("mlp", "feed_forward"),
+    "embedding gate": ("per_layer_input_gate",),
+    "q": ("q_proj",),
+    "k": ("k_proj",),
+    "v": ("v_proj",),
+    "q norm": ("q_norm", "q_layernorm"),
+    "k norm": ("k_norm", "k_layernorm"),
+    "v norm": ("v_norm",),
+    "input": ("in_proj", "in_proj_qkv"),
+    "beta": ("in_proj_b",),
+    "decay": ("in_proj_a",),
+    "gate": ("gate_proj", "w1", "in_proj_z"),
+    "up": ("up_proj", "w3"),
+    "activation": ("act_fn",),
+    "output": ("o_proj", "out_proj", "down_proj", "w2", "per_layer_projection"),
+    "output norm": ("norm", "post_per_layer_input_norm"),
+}
 
 
 def _named(*endings: str) -> Callable[[nn.Module], bool]:
@@ -69,8 +101,38 @@ def is_sequence_classifier(model: nn.Module) -> bool:
     return any(cls.__name__.endswith("ForSequenceClassification") for cls in type(model).__mro__)
 
 
-def marks_a_decoder(module: nn.Module) -> bool:
-    return bool(vars(module).get("is_causal")) or type(module).__name__.endswith("RMSNorm")
+def decodes(module: nn.Module) -> bool:
+    """Return whether this module makes the backbone around it a decoder."""
+    if not isinstance(module, PreTrainedModel):
+        return bool(vars(module).get("is_causal"))
+    takes_cache = not {"use_cache", *batch.CACHES}.isdisjoint(parameters_of(original_class(module).forward))
+    return takes_cache and getattr(module.config, "is_decoder", True) and getattr(module.config, "causal", True)
+
+
+def _parts_of_mlp(module: nn.Module) -> mlp.Parts | None:
+    fitting = (parts for parts in _MLPS if module._modules.keys() == set(parts) - {None})
+    return next(fitting, None) if _is_mlp(module) else None
+
+
+def _may_call(function: str) -> Callable[[nn.Module], bool]:
+    """Recurrent layers all have a convolution, which PEFT may have wrapped."""
+
+    def matches(module: nn.Module) -> bool:
+        if not (family_of(module) and function in vars(sys.modules[type(module).__module__])):
+            return False
+        wrapped = (each for child in module.children() if not family_of(child) for each in child.children())
+        return any(isinstance(each, nn.Conv1d) for each in (*module.children(), *wrapped))
+
+    return matches
+
+
+def is_mixer(module: nn.Module) -> bool:
+    return any(rewrite.matches(module) for rewrite in RECURRENCES)
+
+
+def _has_projections(module: nn.Module) -> bool:
+    is_layer = bool(family_of(module)) and not isinstance(module, PreTrainedModel)
+    return is_layer and len(module._modules.keys() & _PROJECTIONS) > 1
 
 
 def _is_attention(module: nn.Module) -> bool:
@@ -91,18 +153,44 @@ def _can_generate(module: nn.Module) -> bool:
     return isinstance(module, PreTrainedModel) and module.can_generate()
 
 
-def stack_of(encoder: nn.Module) -> nn.Module | None:
-    """Return the module that runs an encoder's layers, between its embeddings and its pooler."""
-    stack = encoder._modules.get("encoder") or encoder._modules.get("transformer")
-    return stack if stack is not None and family_of(stack) and not isinstance(stack, PreTrainedModel) else None
+def _stack_of(backbone: nn.Module) -> Path:
+    """Return the child that runs the layers, between the embeddings and the pooler. Most decoders have none."""
+    for name in ("encoder", "transformer"):
+        child = backbone._modules.get(name)
+        if child is not None and family_of(child) and not isinstance(child, PreTrainedModel):
+            return (name,)
+    return ()
 
 
-def feed_forward_of(layer: nn.Module) -> str | None:
-    """Return the attribute that holds a layer's feed-forward block, unless that has experts."""
-    if type(layer._modules.get("mlp")).__name__.endswith("MLP"):
-        return "mlp"
-    return next((name for name in ("feed_forward_chunk", "ffn") if hasattr(layer, name)), None)
+def _layers_of(backbone: nn.Module) -> Path:
+    """Return the list of layers, which a multimodal model has in its language model, or an empty path."""
+    path = _stack_of(backbone) or tuple(backbone._modules.keys() & {"language_model", "text_model"})[:1]
+    children = part_at(backbone, path)._modules.items()
+    lists = [name for name, child in children if type(child) is nn.ModuleList and len(child)]
+    return (*path, *lists) if len(lists) == 1 else ()
 
+
+def last_block_of(backbone: nn.Module) -> Path:
+    """Return the last layer's feed-forward block unless that has experts, or else an empty path."""
+    if not (path := _layers_of(backbone)):
+        return ()
+    *_, (index, layer) = vars(part_at(backbone, path))["_modules"].items()
+    names = [name for name in ("mlp", "feed_forward", "shared_mlp") if _is_mlp(getattr(layer, name, layer))]
+    names += [name for name in ("feed_forward_chunk", "ffn") if hasattr(layer, name)]
+    return (*path, index, names[0]) if names and not hasattr(getattr(layer, names[0]), "experts") else ()
+
+
+def _has_fused_steps(decoder: nn.Module) -> bool:
+    path = _layers_of(decoder)
+    return bool(path) and family_of(part_at(decoder, path[:-1])) in _WITH_FUSED_STEPS
+
+
+LAYER_NAMES = layers.Names(
+    find_layers=_layers_of,
+    roles={name: role for role, names in _NAMES_OF_ROLES.items() for name in names},
+    gates={"silu": program.SILU, "SiLU": program.SILU, "SiLUActivation": program.SILU, "GELUTanh": program.GELU},
+    centered_norms=("Gemma3RMSNorm", "Qwen3_5RMSNorm"),
+)
 
 # ---- rewrites of a layer ---------------------------------------------------------------------------------------------
 
@@ -116,8 +204,8 @@ NORM = Rewrite(
 )
 MLP = Rewrite(
     "gated MLP",
-    matches=lambda module: _is_mlp(module) and module._modules.keys() == set(_MLP),
-    verify=partial(mlp.verify, _MLP),
+    matches=lambda module: _parts_of_mlp(module) is not None,
+    verify=partial(mlp.verify, _parts_of_mlp),
     decline=mlp.decline,
     forward=block(mlp.compute, mlp.compute),
     expected_in=_LLAMAS,
@@ -140,7 +228,7 @@ ATTENTION = Rewrite(
 )
 GROUPS = Rewrite(
     "grouped projections",
-    matches=lambda module: _is_attention(module) and len(module._modules.keys() & _PROJECTIONS) > 1,
+    matches=_has_projections,
     verify=partial(grouping.verify, _PROJECTIONS),
     decline=grouping.decline,
     forward=grouping.forward_of,
@@ -161,41 +249,75 @@ DROPOUT = Rewrite(
 )
 CONVOLUTION = Rewrite(
     "convolution",
-    matches=_of_class(nn.Conv1d, nn.Conv2d),
+    matches=_of_class(nn.Conv1d, nn.Conv2d, nn.Conv3d),
     verify=elementwise.verify_convolution,
     decline=elementwise.decline_convolution,
     forward=block(elementwise.convolution),
 )
+GATED_NORM = Rewrite(
+    "gated RMSNorm",
+    matches=_named("RMSNormGated"),
+    verify=gated_norm.verify,
+    decline=gated_norm.decline,
+    forward=gated_norm.forward_of,
+)
+EMULATED = Rewrite(
+    "float32 matmul",
+    matches=partial(emulated.has_matmuls, "eager_attention_forward"),
+    verify=emulated.verify,
+    decline=emulated.decline,
+    forward=emulated.forward_of,
+)
+#: The function of a family that each of these rewrites wraps.
+RECURRENCES: dict[Rewrite, recurrence.Recurrence] = {
+    Rewrite(
+        name,
+        matches=_may_call(function.name),
+        verify=partial(recurrence.verify, function),
+        decline=recurrence.decline,
+        forward=recurrence.forward_of,
+        expected_in=("granitemoehybrid", "lfm2", "qwen3_5"),
+    ): function
+    for name, function in {
+        "causal convolution": recurrence.Recurrence("causal_conv1d_fn", recurrent_functions.Convolution),
+        "delta rule": recurrence.Recurrence("torch_chunk_gated_delta_rule", recurrent_functions.DeltaRule),
+        "Mamba-2 scan": recurrence.Recurrence("mamba2_chunk_scan", recurrent_functions.Mamba2Scan),
+    }.items()
+}
 #: ``installation.py`` swaps the layers that these match, and ``decisions.py`` verifies them.
-OF_LAYERS: tuple[Rewrite, ...] = (NORM, MLP, ROPE, ATTENTION, GROUPS, GELU, DROPOUT, CONVOLUTION)
+OF_LAYERS: tuple[Rewrite, ...] = (
+    *(NORM, GATED_NORM, MLP, ROPE, ATTENTION, *RECURRENCES),
+    *(GROUPS, GELU, DROPOUT, CONVOLUTION, EMULATED),
+)
 
 # ---- rewrites of a pass ----------------------------------------------------------------------------------------------
 
+#: It counts every packed pass, and its probe is that of the least that is packed: the blocks between the attentions.
 PACKING = Rewrite(
     "packing",
     matches=_is_backbone,
-    verify=partial(packing.verify, feed_forward_of),
-    decline=packing.decline,
+    verify=partial(verification.verify_blocks, last_block_of),
+    decline=batch.decline,
     expected_in=_LLAMAS,
 )
-ENCODER_PACKING = Rewrite(
-    PACKING.name,
-    matches=lambda encoder: stack_of(encoder) is not None,
-    verify=partial(encoder_packing.verify, stack_of, feed_forward_of),
-    decline=encoder_packing.decline,
-    expected_in=("bert", "distilbert", "roberta"),
+PACKED_ROW = Rewrite(
+    "packing into one row",
+    matches=_is_backbone,
+    verify=partial(verification.verify_row, _stack_of, last_block_of),
+    decline=partial(batch.decline_row, _stack_of),
+    expected_in=(*_LLAMAS, "bert", "distilbert", "roberta"),
 )
 LAST_LAYER = Rewrite(
     "last layer",
-    matches=partial(last_layer.has_block, feed_forward_of),
-    verify=last_layer.verify,
+    matches=lambda backbone: bool(last_block_of(backbone)),
+    verify=verification.verify_narrowing,
     decline=last_layer.decline,
 )
 GENERATION = Rewrite(
     "generation",
-    matches=lambda decoder: family_of(decoder) in _LLAMAS,
-    verify=partial(generation.verify, LLAMA),
-    decline=partial(generation.decline, LLAMA),
+    matches=_has_fused_steps,
+    verify=partial(step.verify, LAYER_NAMES),
+    decline=step.decline,
     expected_in=_LLAMAS,
 )
 CHUNKED_HEAD = Rewrite(

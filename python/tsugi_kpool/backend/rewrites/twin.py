@@ -8,7 +8,7 @@ linear layer becomes a map of low rank. The twin has no hooks and its own buffer
 import copy
 import math
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import MethodType
 from typing import cast
 
@@ -22,11 +22,13 @@ from transformers import PretrainedConfig
 from ..calls import CALLS
 from ..plan import is_linear, original_class
 from . import liger
-from .probe import noise
+from .probe import Mismatch, noise
 from .provenance import QUANTIZERS, package_of
 
 #: The attributes of configs and modules that limit how far attention reaches.
 WINDOWS = ("sliding_window", "attention_chunk_size")
+#: ModernBERT's config has twice its window under this name.
+_BOTH_SIDES = "local_attention"
 _RANK = 8
 #: The number of offsets at which synthetic tensors begin in one run of random values.
 _OFFSETS = 2**12
@@ -38,14 +40,14 @@ _LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl"
 class LowRankLinear(nn.Module):
     """Stands for a linear layer and its adapters. Every output depends on every input, and keeps about its scale."""
 
-    def __init__(self, weight: Tensor, down: Tensor, up: Tensor):
+    def __init__(self, weight: Tensor, down: Tensor, up: Tensor, bias: Tensor | None):
         super().__init__()
         self.out_features, self.in_features = weight.shape
-        vars(self).update(weight=weight, bias=None, factors=(down, up))  # some models read the weight's dtype
+        vars(self).update(weight=weight, bias=bias, factors=(down, up))  # some models read the weight's dtype
 
     def forward(self, x: Tensor) -> Tensor:
         down, up = vars(self)["factors"]
-        return F.linear(F.linear(x.float(), down), up)
+        return F.linear(F.linear(x.float(), down), up, vars(self)["bias"])
 
 
 def _experts(hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
@@ -57,18 +59,18 @@ class TwinBuilder:
     """Builds the twin of one model.
 
     Args:
-        windows: Replaces the values of :data:`WINDOWS`, so that a short batch reaches them.
+        windows: The values of :data:`WINDOWS` that shrink, in ascending order, so that a short batch reaches them.
         stubs: Modules whose twins have no children, and this function for their forward.
         device: With "meta", the twin computes only shapes.
     """
 
     def __init__(
         self,
-        windows: dict[int, int] | None = None,
+        windows: Sequence[int] = (),
         stubs: dict[nn.Module, Callable[..., object]] | None = None,
         device: str = "cpu",
     ):
-        self._windows, self._stubs = windows or {}, stubs or {}
+        self._windows, self._stubs = _shrunk(windows), stubs or {}
         self._is_meta = device == "meta"
         self._twins: dict[int, object] = {}  # of the modules and configs, by id
         self._values: dict[int, Tensor] = {}  # by the length of the rows that they are scaled for
@@ -81,11 +83,13 @@ class TwinBuilder:
 
     def _build(self, module: nn.Module) -> nn.Module:
         if isinstance(module, BaseTunerLayer):
-            return self.twin_of(module.get_base_layer())
+            base = module.get_base_layer()
+            features = _features_of(base)
+            return self.linear(*features, _has_bias(module)) if features else self.twin_of(base)
         if isinstance(module, AuxiliaryTrainingWrapper):
             return self.twin_of(module.original_module)
         if features := _features_of(module):
-            return self.linear(*features)
+            return self.linear(*features, _has_bias(module))
 
         twin = self.copy_without_children(module)
         if module in self._stubs:
@@ -97,17 +101,18 @@ class TwinBuilder:
             twin._modules.update({name: None if child is None else self.twin_of(child) for name, child in children})
         return twin
 
-    def linear(self, in_features: int, out_features: int) -> nn.Module:
+    def linear(self, in_features: int, out_features: int, has_bias: bool = False) -> nn.Module:
         down = self._draw(_RANK * in_features, in_features).view(_RANK, in_features)
         up = self._draw(out_features * _RANK, _RANK).view(out_features, _RANK)
-        return LowRankLinear(self._synthetic(out_features, in_features), down, up)
+        bias = self._draw(out_features, 16) if has_bias else None
+        return LowRankLinear(self._synthetic(out_features, in_features), down, up, bias)
 
     def copy_without_children(self, module: nn.Module) -> nn.Module:
         twin: nn.Module = object.__new__(original_class(module))
         self._twins[id(module)] = twin
         own = vars(twin)
         for name, value in vars(module).items():
-            if name in _LEFT_OUT:
+            if name in _LEFT_OUT or name in module._modules:  # the latter is from copies.py
                 continue
             if name == "_modules" or (isinstance(value, dict) and "hooks" in name):
                 own[name] = OrderedDict()
@@ -129,6 +134,8 @@ class TwinBuilder:
             return self._copy_tensor(value)
         if type(value) is int and name in WINDOWS:
             return self._windows.get(value, value)
+        if type(value) is int and name == _BOTH_SIDES and value // 2 in self._windows:
+            return 2 * self._windows[value // 2]
         if type(value) in (dict, OrderedDict) and isinstance(value, dict):
             return {key: self._copy(key, item) for key, item in value.items()}
         if isinstance(value, PretrainedConfig):
@@ -139,6 +146,8 @@ class TwinBuilder:
         if id(config) not in self._twins:
             twin = self._twins[id(config)] = object.__new__(type(config))
             vars(twin).update({name: self._copy(name, value) for name, value in vars(config).items()})
+            if windows_of(twin) != {self._windows.get(window, window) for window in windows_of(config)}:
+                raise Mismatch("the model derives its window in its own way")
         return self._twins[id(config)]
 
     def _copy_tensor(self, tensor: Tensor) -> Tensor:
@@ -166,6 +175,29 @@ class TwinBuilder:
             self._values[fan_in] = noise(count + _OFFSETS, seed=fan_in) / math.sqrt(max(fan_in, 1))
         self._offset = (self._offset + 997) % _OFFSETS
         return self._values[fan_in][self._offset : self._offset + count]
+
+
+def windows_of(holder: object) -> set[int]:
+    """Return the windows of a module or a config."""
+    own = getattr(holder, "__dict__", {})
+    is_derived = (isinstance(getattr(type(holder), name, None), property) for name in WINDOWS)
+    values = (getattr(holder, name) if derived else own.get(name) for name, derived in zip(WINDOWS, is_derived))
+    return {value for value in values if type(value) is int and value > 0}
+
+
+def _shrunk(windows: Sequence[int]) -> dict[int, int]:
+    """Two windows differ by 1 only if they did before, because that is how a bidirectional one is converted."""
+    shrunk, size = {}, 1
+    for window in windows:
+        size += 1 if window - 1 in windows else 2
+        shrunk[window] = size
+    return shrunk
+
+
+def _has_bias(layer: nn.Module) -> bool:
+    """With a bias, padding that a recurrent layer has set to zero still reaches the tokens after it."""
+    base = layer.get_base_layer() if isinstance(layer, BaseTunerLayer) else layer
+    return getattr(base, "bias", None) is not None or any(vars(layer).get("lora_bias", {}).values())
 
 
 def _features_of(module: nn.Module) -> tuple[int, int] | None:

@@ -1,0 +1,74 @@
+"""Reads the modules of a layer without calling them, or raises :class:`Unfit` if that would change a result."""
+
+from collections.abc import Mapping
+from typing import cast
+
+from peft.utils.other import ModulesToSaveWrapper
+from torch import nn
+
+from ...calls import CALLS, Calls
+from ...linear import LinearPlan
+from ...plan import IDLE, Adapters, is_dense, is_hooked, weight_of
+from ...projections import plan_of
+from ..provenance import only_captures
+from ..twin import LowRankLinear
+from .program import Linear
+
+_HOOKED = "a layer has a hook or a forward of its own"
+_NO_ADAPTERS: Adapters = [], [], [], 0.0
+
+
+class Unfit(Exception):
+    """The message is the reason for the report."""
+
+
+def check_module(module: nn.Module) -> None:
+    """Raise unless this is a module of transformers or torch, whose call runs only its class's code."""
+    if not type(module).__module__.startswith(("transformers.", "torch.nn.modules.")):
+        raise Unfit(f"a layer has a {type(module).__name__}")
+    if is_hooked(module) and not only_captures(module):
+        raise Unfit(_HOOKED)
+
+
+def parts_of(module: nn.Module, roles: Mapping[str, str]) -> dict[str, nn.Module]:
+    """Return a module's children by their roles, which all must have."""
+    check_module(module)
+    parts = {}
+    for name, child in vars(module)["_modules"].items():
+        if name not in roles:
+            raise Unfit(f"no fused step for a layer with {name}")
+        parts[roles[name]] = _active_copy(child) if type(child) is ModulesToSaveWrapper else child
+    return parts
+
+
+def _active_copy(wrapper: ModulesToSaveWrapper) -> nn.Module:
+    """Return the module that PEFT's wrapper for ``modules_to_save`` would call, or else the wrapper."""
+    active = wrapper.active_adapters
+    if is_hooked(wrapper) or len(active) != 1:
+        return wrapper
+    is_saved = not wrapper.disable_adapters and active[0] in wrapper.modules_to_save
+    return wrapper.modules_to_save[active[0]] if is_saved else wrapper.original_module
+
+
+def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
+    """Also append the layer's counter, if it has an active adapter."""
+    own = vars(linear)
+    if type(linear) is LowRankLinear:  # in a probe
+        down, up = own["factors"]
+        zeros = down.new_zeros(linear.in_features).expand(linear.out_features, -1)
+        return Linear(zeros, own["bias"], ([down], [up], [1.0], 0.0))
+
+    base, adapters = cast(nn.Module, own["_modules"].get("base_layer", linear)), _NO_ADAPTERS
+    if base is not linear:
+        plan = plan_of(linear)
+        if type(plan) is LinearPlan and plan.is_plain:
+            adapters = plan.groups[0]
+            counters.append(own[CALLS])
+        elif not (isinstance(plan, str) and plan in IDLE):
+            raise Unfit(_HOOKED if is_hooked(linear) else "an adapter is not plain LoRA; call merge_and_unload()")
+        elif own["_disable_adapters"] and own["merged_adapters"]:
+            raise Unfit("PEFT is about to unmerge the disabled adapters")
+
+    if not is_dense(base, may_train=True):
+        raise Unfit(_HOOKED if is_hooked(base) else "a weight is quantized or sharded")
+    return Linear(weight_of(base), base._parameters["bias"], adapters)

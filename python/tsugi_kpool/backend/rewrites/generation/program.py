@@ -1,0 +1,126 @@
+"""Writes a program for the operator ``_decode``. ``src/ops/decode/parse.rs`` reads it."""
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from torch import Tensor
+
+from ...plan import Adapters
+
+#: The index of a [rows, width] result.
+Value = int
+#: The layer's input.
+X: Value = 0
+_LOAD, _SCALE, _ADD, _MULTIPLY, _SLICE, _NORM, _PROJECT, _ROTATE, _ATTEND, _CONVOLVE, _DELTA_RULE = range(11)
+#: The gates. GELU is its tanh approximation.
+SILU, GELU, SIGMOID, IDENTITY = range(4)
+
+
+class Input(enum.IntEnum):
+    """A tensor that changes from token to token."""
+
+    COS = enum.auto()
+    SIN = enum.auto()
+    KEYS = enum.auto()
+    VALUES = enum.auto()
+    MASK = enum.auto()
+    CONVOLUTION = enum.auto()
+    RECURRENCE = enum.auto()
+    #: An embedding of the token for this layer.
+    EMBEDDING = enum.auto()
+
+
+class Linear(NamedTuple):
+    weight: Tensor
+    bias: Tensor | None
+    adapters: Adapters
+
+
+class Program:
+    """Each method adds a step, and returns its value. The last value is the layer's output.
+
+    Attributes:
+        states: The inputs whose next values the operator returns after the output.
+        draws: The number of linear layers whose adapters have dropout.
+    """
+
+    def __init__(self) -> None:
+        self.code: list[int] = []
+        self.numbers: list[float] = []
+        self.weights: list[Tensor] = []
+        self.inputs: list[Input] = []
+        self.states: list[Input] = []
+        self.draws = 0
+        self._last = X
+
+    def _step(self, *code: int) -> Value:
+        self.code += code
+        self._last += 1
+        return self._last
+
+    def _optional(self, weight: Tensor | None) -> int:
+        if weight is None:
+            return 0
+        self.weights.append(weight)
+        return 1
+
+    def load(self, tensor: Input, like: Value) -> Value:
+        self.inputs.append(tensor)
+        return self._step(_LOAD, like)
+
+    def scale(self, x: Value, factor: Tensor) -> Value:
+        self.weights.append(factor)
+        return self._step(_SCALE, x)
+
+    def add(self, x: Value, y: Value) -> Value:
+        return self._step(_ADD, x, y)
+
+    def multiply(self, x: Value, y: Value, gate: int = IDENTITY) -> Value:
+        """Compute ``gate(x) * y``."""
+        return self._step(_MULTIPLY, x, y, gate)
+
+    def split(self, x: Value, width: int, parts: int) -> list[Value]:
+        """Deal pieces of this width to the parts in turn."""
+        return [self._step(_SLICE, x, width, parts, index) for index in range(parts)]
+
+    def norm(self, x: Value, width: int, weight: Tensor | None, add_one: bool, eps: float) -> Value:
+        self.numbers.append(eps)
+        return self._step(_NORM, x, width, self._optional(weight), int(add_one))
+
+    def project(self, x: Value, layers: Sequence[Linear]) -> range:
+        first = self._step(_PROJECT, x, len(layers))
+        for weight, bias, (A, B, scaling, dropout_p) in layers:
+            self.weights.append(weight)
+            self.code += self._optional(bias), len(A)
+            for factors in zip(A, B):
+                self.weights += factors
+            self.numbers += dropout_p, *scaling
+            self.draws += dropout_p > 0
+
+        self._last += len(layers) - 1
+        return range(first, self._last + 1)
+
+    def rotate(self, x: Value, head_dim: int) -> Value:
+        self.inputs += Input.COS, Input.SIN
+        return self._step(_ROTATE, x, head_dim)
+
+    def attend(self, q: Value, new: Sequence[Value], scale: float) -> Value:
+        """``new`` has the token's key and value, unless the inputs include them."""
+        self.inputs += Input.KEYS, Input.VALUES, Input.MASK
+        if new:
+            self.states += Input.KEYS, Input.VALUES
+        self.numbers.append(scale)
+        return self._step(_ATTEND, q, int(bool(new)), *new)
+
+    def convolve(self, x: Value, weight: Tensor, bias: Tensor | None, gate: int) -> Value:
+        self.inputs.append(Input.CONVOLUTION)
+        self.states.append(Input.CONVOLUTION)
+        self.weights.append(weight.flatten())
+        return self._step(_CONVOLVE, x, weight.shape[-1], self._optional(bias), gate)
+
+    def delta_rule(self, qkv: Value, a: Value, b: Value, key_heads: int, a_log: Tensor, dt_bias: Tensor) -> Value:
+        self.inputs.append(Input.RECURRENCE)
+        self.states.append(Input.RECURRENCE)
+        self.weights += a_log, dt_bias
+        return self._step(_DELTA_RULE, qkv, a, b, key_heads)

@@ -1,0 +1,9 @@
+"""Skips the padding of a batch, and computes its common prefixes once (``../layout.py``). Callers get padded outputs.
+
+- ``row.py`` gives the model one row of tokens. Only this package's attention and recurrences tell the sequences apart,
+  so the tokens must interact through nothing else.
+- ``blocks.py`` serves all other models and calls. The model gets the padded batch, with its own masks and positions,
+  and only the layers that work token by token run packed.
+
+``verification.py`` shows which of the two equals the padded pass, and ``../planning.py`` chooses for each batch.
+"""

@@ -1,0 +1,185 @@
+"""Reads the arguments of a backbone's call: whether they can be packed, and which sequences they hold."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from transformers import PreTrainedModel
+
+from ...calls import DecoderCalls
+from ...plan import is_capturing
+from ..arguments import Inputs
+from ..copies import Path, part_at
+from ..layout import Layout, upload
+from ..provenance import has_own_hooks
+from ..rewrite import CAPTURED
+from .forms import CallForm
+
+TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
+INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", *TOKEN_TYPES)
+#: The names of the cache in the versions of transformers.
+CACHES = ("cache", "past_key_values", "cache_params")
+#: Attention ignores these, but recurrent layers do not.
+_BOUNDARIES = ("cu_seq_lens_q", "cu_seq_lens_k", "seq_idx")
+#: Arguments that pass through a backbone.
+_UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *_BOUNDARIES)
+#: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
+OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
+GENERATES = "the pass generates with a cache"
+NOT_PADDING = "attention_mask does not just mark the padding"
+
+
+def tokens_of(inputs: Inputs) -> Any:
+    return inputs.get("input_ids") if inputs.get("inputs_embeds") is None else inputs["inputs_embeds"]
+
+
+def option(backbone: PreTrainedModel, inputs: Inputs, name: str) -> Any:
+    return getattr(backbone.config.get_text_config(), name, None) if inputs.get(name) is None else inputs[name]
+
+
+def other_inputs(inputs: Inputs) -> list[str]:
+    """Return the names of the arguments that no probe has, such as images and their positions."""
+    names = [name for name, value in inputs.items() if not isinstance(value, int | str | None)]
+    others = [name for name in names if name not in INPUTS and name not in _UNUSED]
+    if (positions := inputs.get("position_ids")) is not None:
+        rows, length = tokens_of(inputs).shape[:2]
+        if positions.shape not in ((rows, length), (1, length)):
+            others.append(f"position_ids of {positions.ndim} dimensions")
+    return others
+
+
+def on_device(inputs: Inputs, device: torch.device) -> Inputs:
+    return inputs | {name: upload(inputs[name], device) for name in INPUTS if type(inputs.get(name)) is Tensor}
+
+
+def for_packing(inputs: Inputs, is_decoder: bool) -> Inputs:
+    """Return the arguments of a packed pass. With ``logits_to_keep``, Gemma 4 would cut the packed row short."""
+    kept = {name: value for name, value in inputs.items() if name != "logits_to_keep"}
+    return kept | {"return_dict": True} | ({"use_cache": False} if is_decoder else {})
+
+
+def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_decoder: bool) -> str | None:
+    """Return why a call cannot be packed in any way, without reading its tensors."""
+    if calls.packing is False:
+        return "packing is False"
+    if is_capturing():
+        return CAPTURED
+    caches = [name for name in CACHES if inputs.get(name) is not None]
+    if caches and not torch.is_grad_enabled():
+        return GENERATES
+
+    # The config asks for a cache by default, which training does not need.
+    drops_cache = calls.packing and backbone.training and not inputs.get("use_cache")
+    if is_decoder and option(backbone, inputs, "use_cache") and not drops_cache:
+        return "the pass returns a cache; pass use_cache=False"
+
+    # A multimodal model puts its other inputs in the place of tokens.
+    is_multimodal = is_decoder and backbone.config.get_text_config() is not backbone.config
+    refused = [name for name in OUTPUTS if option(backbone, inputs, name) not in (None, False)]
+    refused += caches if is_multimodal else other_inputs(inputs)
+    if refused:
+        return f"the pass has {refused[0]}"
+
+    tokens, mask = tokens_of(inputs), inputs.get("attention_mask")
+    is_plain = mask is None or (type(mask) is Tensor and mask.shape == tokens.shape[:2])
+    return None if is_plain and not tokens.is_meta else NOT_PADDING
+
+
+def decline_row(
+    find_stack: Callable[[nn.Module], Path], backbone: PreTrainedModel, inputs: Inputs, batch: "Batch", form: CallForm
+) -> str | None:
+    """Return why attention needs this call's padded rows, or None."""
+    refused = other_inputs(inputs)
+    refused += [name for name in _BOUNDARIES if form.is_recurrent and inputs.get(name) is not None]
+    if refused:
+        return f"the pass has {refused[0]}"
+    if stack := find_stack(backbone):
+        return "the model's layers are sharded" if has_own_hooks(part_at(backbone, stack)) else None
+
+    if batch.has_token_types:
+        return f"the pass has {form.token_types[0]} other than zero"
+    if batch.has_gaps:
+        return NOT_PADDING
+    rope = str(getattr(backbone.config.get_text_config(), "rope_parameters", None))
+    if batch.positions[batch.real].max() != batch.positions.max() and ("dynamic" in rope or "longrope" in rope):
+        return "the model's RoPE depends on the padded length"
+    return None
+
+
+def refuse_masked_tokens(
+    backbone: PreTrainedModel, inputs: Inputs, padding: np.ndarray, is_decoder: bool
+) -> str | None:
+    """Return a refusal if a masked position has a token that the config does not name for padding.
+
+    Such a token is there to be read, like those with which ColBERT expands a query.
+    """
+    if inputs.get("input_ids") is None:
+        return None
+
+    config = backbone.config.get_text_config()
+    masked = np.unique(inputs["input_ids"].cpu().numpy()[padding]).tolist()
+    names = ("pad_token_id", "eos_token_id", "bos_token_id") if is_decoder else ("pad_token_id",)
+    fillers = [token for name in names for token in np.ravel(getattr(config, name, [])).tolist()]
+    others = [token for token in masked if token not in fillers]
+    if not others or (len(masked) == 1 and getattr(config, "pad_token_id", None) is None):
+        return None
+    return "masked positions hold tokens that the caller may read; if those are padding, set config.pad_token_id"
+
+
+class Batch:
+    """The sequences of a padded batch, on the host.
+
+    Attributes:
+        real: [rows, length], false for padding.
+        leading: True for the padding before a row's first token.
+        has_inner_padding: [rows], true if some padding comes before the row's last token.
+        has_gaps: Whether any padding is between two tokens.
+        is_joined: Whether any row has several sequences.
+    """
+
+    def __init__(self, inputs: Inputs, is_causal: bool):
+        self._inputs, self._is_causal = inputs, is_causal
+        mask, given = inputs.get("attention_mask"), inputs.get("position_ids")
+        shape = tokens_of(inputs).shape[:2]
+        self.real = np.ones(shape, bool) if mask is None else mask.bool().cpu().numpy()
+        has_positions = given is not None and given.shape in (shape, (1, shape[1]))
+        self.positions = np.broadcast_to(inputs["position_ids"].cpu() if has_positions else range(shape[1]), shape)
+
+        counts = self.real.cumsum(1)
+        inner = ~self.real & (counts < counts[:, -1:])
+        self.leading = counts == 0
+        self.has_inner_padding = np.asarray(inner.any(1))
+        self.has_gaps = bool((inner & ~self.leading).any())
+
+        # Without a mask, transformers starts a new causal sequence wherever the positions jump.
+        self._starts = self.real & (counts == 1)
+        if mask is None and is_causal:
+            self._starts[:, 1:] = np.diff(self.positions) != 1
+        self.is_joined = bool(self._starts.sum() > shape[0])
+
+    @functools.cached_property
+    def has_token_types(self) -> bool:
+        """Processors return zeros for a batch of text."""
+        types = (self._inputs[name] for name in TOKEN_TYPES if self._inputs.get(name) is not None)
+        return any(each.shape != self.real.shape or each.any() for each in types)
+
+    def row_layout(self, device: torch.device, shares_prefixes: bool, isolated: np.ndarray | None) -> Layout:
+        sharing = np.full(len(self.real), shares_prefixes)
+        return Layout(self.real, self._starts, self._keys(sharing), device, isolated, self._is_causal)
+
+    def block_layout(self, device: torch.device, shares_prefixes: bool, computed: np.ndarray) -> Layout:
+        """The model may count columns, so only rows that begin in the first one share their prefixes."""
+        sharing = shares_prefixes & ~self.has_inner_padding & (computed == self.real).all(1)
+        starts = computed & (computed.cumsum(1) == 1)
+        return Layout(computed, starts, self._keys(sharing), device, is_causal=self._is_causal)
+
+    def _keys(self, sharing: np.ndarray) -> np.ndarray:
+        """Return keys that are equal for equal tokens of these rows, and otherwise differ."""
+        distinct = np.arange(self.real.size).reshape(self.real.shape)
+        if not (self._is_causal and sharing.any() and self._inputs.get("inputs_embeds") is None):
+            return distinct
+        tokens = self._inputs["input_ids"].cpu().numpy().astype(np.int64) << 32 | self.positions
+        return np.where(sharing[:, None], tokens, ~distinct)

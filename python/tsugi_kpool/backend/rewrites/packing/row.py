@@ -1,0 +1,51 @@
+"""Packs a batch into one row: before the model, or at the stack of layers between its embeddings and its pooler."""
+
+import functools
+from collections.abc import Callable
+
+import torch
+from torch import nn
+from transformers.utils import ModelOutput
+
+from ...plan import original_class
+from .. import attention
+from ..arguments import Inputs, by_name
+from ..copies import Path, Replacements, replacing
+from ..layout import LAYOUT, Layout
+from .batch import TOKEN_TYPES, on_device, tokens_of
+
+
+def run(stack: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements) -> ModelOutput:
+    """``stack`` is empty for a model that has none, and ``parts`` are replaced for this pass."""
+    if stack:
+        return _at_the_stack(stack, backbone, on_device(inputs, layout.device), layout, parts)
+
+    shape = tokens_of(inputs).shape[:2]
+    positions = inputs.get("position_ids")
+    if positions is None:
+        positions = torch.arange(shape[1], device="cpu")
+
+    per_token = {name: inputs.get(name) for name in ("input_ids", "inputs_embeds", *TOKEN_TYPES)}
+    per_token["position_ids"] = positions.expand(shape)
+    packed = {name: layout.pack(value) for name, value in per_token.items() if value is not None}
+    with replacing(backbone, parts) as copy:
+        return _on_row(functools.partial(original_class(backbone).forward, copy), inputs | packed, layout)
+
+
+def _at_the_stack(path: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements) -> ModelOutput:
+    """Positions, token types and pooling stay the model's own."""
+
+    def forward(stack: nn.Module, *args: object, **kwargs: object) -> ModelOutput:
+        named = by_name(type(stack).forward, args, kwargs) or {}
+        named["hidden_states"] = layout.pack(named["hidden_states"])
+        with replacing(stack, {inner[len(path) :]: replace for inner, replace in parts.items()}) as copy:
+            return _on_row(copy, named, layout)
+
+    with replacing(backbone, {path: lambda stack: functools.partial(forward, stack)}) as copy:
+        return original_class(backbone).forward(copy, **inputs)
+
+
+def _on_row(forward: Callable[..., ModelOutput], inputs: Inputs, layout: Layout) -> ModelOutput:
+    output = forward(**inputs | {"attention_mask": attention.packed_mask(layout.device), LAYOUT: layout})
+    output["last_hidden_state"] = layout.unpack(output.last_hidden_state)
+    return output

@@ -1,0 +1,133 @@
+"""The forward pass of a decoder or an encoder of transformers: packed, as a fused step of generation, or as it is."""
+
+import contextlib
+import functools
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from transformers import PreTrainedModel
+from transformers.utils import ModelOutput
+
+from ...ops.autograd import must_be_composed
+from ..calls import CALLS, DecoderCalls
+from ..plan import original_class
+from . import attention, small_passes
+from .arguments import Inputs, parameters_of
+from .backbones import is_decoder
+from .callers import Caller, caller_of
+from .decisions import decide_backbone, latest_decisions
+from .generation import step
+from .layout import Layout, upload
+from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
+from .planning import NO_PADDING, TOO_LITTLE, Planner
+from .recompute import dropping_results
+from .rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
+from .table import GENERATION, LAYER_NAMES, PACKING
+
+#: With these, ``packing=True`` has nothing to gain.
+_HARMLESS = (GENERATES, NO_PADDING, TOO_LITTLE, TOO_SMALL)
+
+
+def run_backbone(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> ModelOutput:
+    caller = caller_of(backbone)
+    run = functools.partial(_run, backbone, calls, inputs, caller)
+    return run() if caller is None or caller.intercept is None else caller.intercept(run)
+
+
+def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller: Caller | None) -> ModelOutput:
+    forward = functools.partial(original_class(backbone).forward, backbone)
+    tokens, decodes = tokens_of(inputs), is_decoder(backbone)
+    is_replica = vars(backbone).get("_is_replica")  # which is built anew for each pass, and has no parameters
+    if type(tokens) is not Tensor or tokens.ndim < 2:  # such as in a model of images or sound
+        if not is_replica:
+            decide_backbone(backbone, backbone.device)
+        return forward(**inputs)
+    if tokens.shape[1] < 2:
+        return (_generate(backbone, inputs) if decodes else None) or forward(**inputs)
+
+    positions = tokens.shape[:2].numel()
+    if is_replica or (small_passes.current.is_small and not decodes):
+        count_pass(backbone, REPLICA if is_replica else TOO_SMALL, positions)
+        return forward(**inputs)
+
+    # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
+    device = backbone.device if calls.packing and backbone.device.type != "meta" else tokens.device
+    decisions = decide_backbone(backbone, device)
+    planner = Planner(backbone, decisions, inputs, caller, device)
+    plan = planner.plan()
+    count_pass(backbone, plan if isinstance(plan, str) else plan.layout, positions)
+
+    # On a GPU, hooks on every saved tensor would cost too much host time. There, only the MLPs drop their products.
+    drops_results = decodes and decisions.recomputes and device.type == "cpu"
+    with dropping_results() if drops_results else contextlib.nullcontext():
+        if isinstance(plan, str):
+            _warn_of_new_arguments(PACKING, backbone, inputs)
+            return forward(**on_device(inputs, device))
+        output = plan.packing.run(backbone, for_packing(inputs, decodes), plan.layout, planner.narrowing(plan))
+
+    if not (caller and caller.hides_the_rest):
+        _watch_padding(output.last_hidden_state, plan.layout, calls)
+    return output if option(backbone, inputs, "return_dict") else output.to_tuple()
+
+
+def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
+    """Return the output of a step of generation, or None to leave it to the model."""
+    if torch.is_grad_enabled() or step.cache_of(inputs) is None or not attention.has_kernel(tokens_of(inputs).device):
+        return None
+
+    output = _fused_step(decoder, inputs)
+    GENERATION.count(decoder, output if isinstance(output, str) else None)
+    return None if isinstance(output, str) else output
+
+
+def _fused_step(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | str:
+    if not GENERATION.matches(decoder):
+        return f"no fused step for {type(decoder).__name__}"
+
+    reason, decisions = GENERATION.decline(decoder, inputs), latest_decisions(decoder)
+    if reason is NOT_NEEDED or not (decisions and decisions.on_cpu):  # such as for a prompt of one token
+        decisions = decide_backbone(decoder, decoder.device)
+    if reason:
+        _warn_of_new_arguments(GENERATION, decoder, inputs)
+    return reason or decisions.refuse_generation(decoder) or step.run(LAYER_NAMES, decoder, inputs)
+
+
+def _warn_of_new_arguments(rewrite: Rewrite, decoder: PreTrainedModel, inputs: Inputs) -> None:
+    for name in parameters_of(original_class(decoder).forward):
+        if name not in (*INPUTS, *step.INPUTS) and not isinstance(inputs.get(name), int | None):
+            rewrite.warn_if_expected(decoder, f"the decoder is called with {name}")
+
+
+def count_pass(backbone: nn.Module, outcome: Layout | str, positions: int) -> None:
+    """Count a pass that is packed into a layout, or that stays padded for a reason."""
+    calls: DecoderCalls = vars(backbone)[CALLS]
+    calls.positions += positions
+    if isinstance(outcome, Layout):
+        calls.computed += len(outcome.kept)
+        PACKING.count(backbone)
+        return
+
+    calls.computed += positions
+    PACKING.count(backbone, outcome)
+    if calls.packing and outcome not in _HARMLESS:
+        calls.warn(f"use_backend: packing=True has no effect: {outcome}")
+
+
+def _watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:
+    """Warn if a loss that the model does not know of sends a gradient to padding that was not computed."""
+    skipped = np.flatnonzero(layout.source == len(layout.kept))
+    if not (len(skipped) and hidden.requires_grad and hidden.shape[:2] == layout.source.shape):
+        return
+
+    def check(grad: Tensor | None) -> None:
+        if grad is None or must_be_composed(grad, None):
+            return
+        at_padding = grad.flatten(0, 1).index_select(0, upload(skipped, grad.device))
+        if at_padding.nan_to_num_(0, 0, 0).any():
+            calls.warn(
+                "use_backend: the loss reads padded positions, whose hidden states are zero with packing=True, so it "
+                "differs from PEFT's. Mask those positions, or leave out packing=True."
+            )
+
+    hidden.register_hook(check)

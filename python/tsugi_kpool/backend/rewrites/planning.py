@@ -1,0 +1,220 @@
+"""Chooses how one batch is packed (``packing/``), from what its caller reads and from what the probes have shown."""
+
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from transformers import PreTrainedModel
+
+from ..calls import CALLS, DecoderCalls
+from ..plan import has_hooks, original_class
+from . import attention, last_layer
+from .arguments import Inputs, parameters_of
+from .backbones import is_decoder
+from .callers import Caller
+from .copies import Replacements, can_replace
+from .decisions import BackboneDecisions, decide_backbone
+from .layout import Layout
+from .packing.batch import NOT_PADDING, TOKEN_TYPES, Batch, option, other_inputs, refuse_masked_tokens, tokens_of
+from .packing.forms import CallForm
+from .packing.verification import Packing
+from .table import LAST_LAYER, PACKED_ROW, PACKING, last_block_of
+
+NO_PADDING = "the batch has no padding"
+TOO_LITTLE = "packing would save too little"
+#: The share of the positions from which packing pays for its copies: around each block, or on a GPU.
+_MIN_SAVING = 0.1
+
+
+class Plan(NamedTuple):
+    packing: Packing
+    layout: Layout
+
+
+def can_pack(backbone: PreTrainedModel) -> bool:
+    """Return whether this backbone is accelerated, and packs token ids with a mask into one row."""
+    if CALLS not in vars(backbone):
+        return False
+    decisions = decide_backbone(backbone, backbone.device)
+    ids = torch.ones(1, 1, device="cpu")
+    inputs = {"input_ids": ids, "attention_mask": ids, "use_cache": False}
+    return not isinstance(decisions.packed_row(backbone, _form_of(backbone, decisions, inputs)), str)
+
+
+class Planner:
+    """Plans one call of a backbone."""
+
+    def __init__(
+        self,
+        backbone: PreTrainedModel,
+        decisions: BackboneDecisions,
+        inputs: Inputs,
+        caller: Caller | None,
+        device: torch.device,
+    ):
+        self._backbone, self._decisions, self._inputs = backbone, decisions, inputs
+        self._caller, self._device = caller, device
+        self._calls: DecoderCalls = vars(backbone)[CALLS]
+        self._form = _form_of(backbone, decisions, inputs)
+
+    def plan(self) -> Plan | str:
+        """Return how to pack the batch, or the reason to leave it padded."""
+        # These come before the batch is read, which waits for a GPU.
+        if reason := PACKING.decline(self._backbone, self._calls, self._inputs, self._form.is_decoder):
+            return reason
+        is_usual = self._form.is_causal and not self._decisions.no_packed_row
+        if reason := self._decisions.no_packing or (None if is_usual else self._refuse_device()):
+            return reason
+
+        batch = Batch(self._inputs, self._form.is_causal)
+        if reason := self._refuse_batch(batch):
+            return reason
+        isolated = self._padding_read(batch)
+        if isinstance(isolated, str):
+            return isolated
+
+        in_row = self._in_row(batch, isolated)
+        if in_row is TOO_LITTLE:
+            return in_row
+        plan = self._in_blocks(batch, isolated) if isinstance(in_row, str) else in_row
+        if not isinstance(plan, str):
+            PACKED_ROW.count(self._backbone, in_row if isinstance(in_row, str) else None)
+        return plan
+
+    def narrowing(self, plan: Plan) -> Replacements:
+        """Return what lets the last layer compute only the tokens that are read. On a GPU, it would cost host time."""
+        read = self._only_read()
+        if read is None or not LAST_LAYER.matches(self._backbone) or has_hooks(self._backbone):
+            return {}
+        if not can_replace(self._backbone, block := last_block_of(self._backbone)):
+            return {}
+
+        reason = LAST_LAYER.decline(plan.layout, read) or LAST_LAYER.verify(plan.packing)
+        LAST_LAYER.count(self._backbone, reason)
+        return {} if reason else last_layer.narrowing(block, plan.layout, read)
+
+    def _only_read(self) -> np.ndarray | None:
+        """Return the positions outside of which no output reaches anybody, if those are known."""
+        caller = self._caller
+        if self._decisions.on_cpu and caller and caller.hides_the_rest and caller.read is not None:
+            return caller.read.cpu().numpy()
+        return None
+
+    def _refuse_device(self) -> str | None:
+        """Encoders and blocks may be bound by a GPU's launches, to which packing adds."""
+        if self._decisions.on_cpu or self._calls.packing:
+            return None
+        return "a GPU packs this pass only on request; pass packing=True to use_backend"
+
+    def _refuse_batch(self, batch: Batch) -> str | None:
+        if not self._form.is_decoder:
+            if batch.real.all() and self._only_read() is None:
+                return NO_PADDING
+            return None if batch.real[:, 0].all() else "a row begins with padding, which a pooler reads"
+
+        # transformers separates such sequences only in a pass without a cache.
+        if batch.is_joined and option(self._backbone, self._inputs, "use_cache"):
+            return "position_ids jump in a pass with a cache; pass use_cache=False"
+        return None if batch.real.any() else NOT_PADDING
+
+    def _padding_read(self, batch: Batch) -> np.ndarray | str:
+        """Return the left padding that must be computed, or why all padding must."""
+        padding, caller = ~batch.real, self._caller
+        is_hidden = caller is not None and caller.hides_the_rest
+        nothing = np.zeros_like(padding)
+        if not padding.any() or (is_hidden and not self._form.is_decoder):
+            return nothing
+        if not (self._calls.packing or is_hidden):
+            return "the caller may read the outputs of padding; pass packing=True to use_backend"
+
+        if caller is None or not self._form.is_decoder:  # no labels tell which positions are read
+            if reason := refuse_masked_tokens(self._backbone, self._inputs, padding, self._form.is_decoder):
+                return reason
+        if caller is None:
+            return nothing
+
+        if caller.read is None or caller.read.shape != padding.shape:
+            return "the model's head may read the outputs of padding"
+        read = padding & caller.read.cpu().numpy()
+        return "a label or a pooler reads right padding" if (read & ~batch.leading).any() else read
+
+    def _in_row(self, batch: Batch, isolated: np.ndarray) -> Plan | str:
+        decisions, device = self._decisions, self._device
+        if reason := decisions.no_packed_row or PACKED_ROW.decline(self._backbone, self._inputs, batch, self._form):
+            return reason
+
+        layout = batch.row_layout(device, not decisions.has_dropout, isolated)
+        if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not decisions.on_cpu:
+            layout = batch.row_layout(device, False, isolated)
+        if self._form.is_decoder and not (self._calls.packing or _pays_off(layout, bool(self._form.windows))):
+            return TOO_LITTLE
+
+        packing = decisions.packed_row(self._backbone, self._form)
+        if isinstance(packing, str):
+            return packing
+        if isolated.any() and not packing.computes_left_padding:
+            return "a label or a pooler reads left padding"
+        if not (packing.shares_prefixes or decisions.has_dropout):
+            layout = batch.row_layout(device, False, isolated)
+        return Plan(packing, layout)
+
+    def _in_blocks(self, batch: Batch, isolated: np.ndarray) -> Plan | str:
+        decisions = self._decisions
+        if reason := self._refuse_device():
+            return reason
+
+        # Equal token ids may stand for different images.
+        is_text = not (other_inputs(self._inputs) or batch.has_token_types)
+        may_share = is_text and not (decisions.has_dropout or decisions.is_sparse)
+        if _saving_of(batch.block_layout(self._device, may_share, batch.real)) < _MIN_SAVING:
+            return TOO_LITTLE
+        packing = decisions.packed_blocks(self._backbone, self._form)
+        if isinstance(packing, str):
+            return packing
+
+        # Padding may attend to its whole row.
+        whole_rows = batch.has_inner_padding & (decisions.is_sparse or not packing.skips_inner_padding)
+        whole_rows |= isolated.any(1) & (not packing.computes_left_padding)
+        computed = batch.real | isolated | whole_rows[:, None]
+        layout = batch.block_layout(self._device, may_share and packing.shares_prefixes, computed)
+        if _saving_of(layout) >= _MIN_SAVING:
+            return Plan(packing, layout)
+        return "the model or a label reads left padding; pad on the right" if whole_rows.any() else TOO_LITTLE
+
+
+def _saving_of(layout: Layout) -> float:
+    return 1 - len(layout.kept) / layout.source.size
+
+
+def _pays_off(layout: Layout, has_window: bool) -> bool:
+    """A packed pass also gains where the padded one needs a mask: for joined sequences, padding or a window."""
+    if len(layout.sequences) > len(layout.source):
+        return True
+    if not attention.has_kernel(layout.device):
+        return _saving_of(layout) >= _MIN_SAVING
+    has_padding = sum(map(len, layout.sequences)) < layout.source.size
+    return _saving_of(layout) > 0 or has_padding or has_window
+
+
+def _form_of(backbone: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs) -> CallForm:
+    # Other scalars, such as a step counter, only pass through the backbone.
+    known = {"is_causal", *parameters_of(original_class(backbone).forward)}
+    known -= {"return_dict", "logits_to_keep", "use_cache"}
+    options = {name: value for name, value in inputs.items() if name in known and isinstance(value, int)}
+    if decodes := is_decoder(backbone):
+        options["use_cache"] = bool(option(backbone, inputs, "use_cache"))
+
+    # A bidirectional layer's window is one more than its config's.
+    reached = [window for window in decisions.windows if window < tokens_of(inputs).shape[1]]
+    embeddings = inputs.get("inputs_embeds")
+    return CallForm(
+        has_mask=inputs.get("attention_mask") is not None,
+        has_positions=inputs.get("position_ids") is not None,
+        token_types=tuple(name for name in TOKEN_TYPES if inputs.get(name) is not None),
+        width=None if embeddings is None else embeddings.shape[-1],
+        options=tuple(sorted(options.items())),
+        windows=tuple(window for window in decisions.windows if window in reached or window - 1 in reached),
+        is_decoder=decodes,
+        is_causal=decodes and not decisions.is_bidirectional and option(backbone, inputs, "is_causal") is not False,
+        is_recurrent=decisions.is_recurrent,
+    )

@@ -1,0 +1,116 @@
+"""The operators of a step of generation check their arguments. ``test_generation_step.py`` has whole models."""
+
+import random
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+from tsugi_kpool.backend.rewrites.generation.program import SIGMOID, SILU, Input, Linear, Program, X
+
+ROWS, WIDTH = 2, 24
+
+
+def every_step():
+    """Return the arguments of a program with every kind of step, and with work for several threads."""
+    torch.manual_seed(0)
+
+    def linear(outputs, inputs=WIDTH):
+        adapters = [torch.randn(3, inputs)], [torch.randn(outputs, 3)], [0.1], 0.2
+        return Linear(torch.randn(outputs, inputs) / inputs**0.5, torch.randn(outputs), adapters)
+
+    program = Program()
+    q, kv, a, b, wide = program.project(
+        program.norm(X, 8, torch.ones(8), True, 1e-3), [*map(linear, (16, 16, 2, 2, 9000))]
+    )
+    attended = program.attend(program.rotate(q, 8), program.split(kv, 8, 2), 0.3)
+    convolved = program.convolve(attended, torch.randn(16, 1, 3), torch.randn(16), SILU)
+    mixed = program.delta_rule(convolved, a, b, 1, torch.randn(2), torch.randn(2))
+    gated = program.multiply(mixed, program.load(Input.EMBEDDING, mixed), SIGMOID)
+    total = program.add(*program.project(gated, [linear(WIDTH, 10)]), *program.project(wide, [linear(WIDTH, 9000)]))
+    program.scale(total, torch.ones(1))
+
+    shapes = [(1, 4), (1, 4), (1, 5, 8), (1, 5, 8), (6,), (48,), (2, 3, 5), (1, 10)]
+    inputs = [torch.randn(ROWS, *shape) for shape in shapes]
+    return [torch.randn(ROWS, 1, WIDTH), program.code, program.numbers, program.weights, inputs, [1, 2] * program.draws]
+
+
+def llama_layer():
+    torch.manual_seed(0)
+    weights = [torch.randn(WIDTH, WIDTH) / 5 for _ in range(7)]
+    adapters = [torch.randn(3, WIDTH)], [torch.randn(WIDTH, 3)], [0.1], [2]
+    of_layer = (
+        [*torch.rand(2, WIDTH), *torch.rand(2, 8)],
+        [1e-3] * 4,
+        weights,
+        [torch.randn(WIDTH)],
+        [0],
+        *adapters,
+        0.3,
+    )
+    of_step = *torch.randn(2, ROWS, 1, 8), *torch.randn(2, ROWS, 3, 5, 8), torch.randn(ROWS, 6)
+    return [torch.randn(ROWS, 1, WIDTH), *of_layer, *of_step, [0.5, *[0.0] * 6], [1, 2]]
+
+
+def test_the_released_operator_computes_a_llama_layer():
+    arguments = llama_layer()[:-2]
+    x, norms, _, (q, k, v, o, gate, up, down), (bias,), _, (A,), (B,), *_, cos, sin, keys, values, mask = arguments
+
+    def norm(x, index):
+        return F.rms_norm(x, norms[index].shape, norms[index], 1e-3)
+
+    def rotate(x):
+        return x * cos[:, None] + torch.cat([-x[..., 4:], x[..., :4]], -1) * sin[:, None]
+
+    q, k, v = (F.linear(norm(x, 0), *each).view(ROWS, 3, 1, 8) for each in ([q, bias], [k], [v + 0.1 * B @ A]))
+    keys, values = torch.cat([keys, rotate(norm(k, 3))], 2), torch.cat([values, v], 2)
+    attended = F.scaled_dot_product_attention(rotate(norm(q, 2)), keys, values, mask[:, None, None], scale=0.3)
+    x = x + attended.reshape(x.shape) @ o.T
+    x = x + (F.silu(norm(x, 1) @ gate.T) * (norm(x, 1) @ up.T)) @ down.T
+    torch.testing.assert_close(torch.ops.tsugi._decode_layer(*arguments), (x, keys, values))
+
+
+def test_the_thread_count_changes_no_bit_and_no_argument_changes():
+    arguments, before = every_step(), torch.get_num_threads()
+    try:
+        results = [torch.set_num_threads(threads) or torch.ops.tsugi._decode(*arguments) for threads in (1, 3)]
+    finally:
+        torch.set_num_threads(before)
+    torch.testing.assert_close(*results, rtol=0, atol=0)
+    torch.testing.assert_close(arguments, every_step(), rtol=0, atol=0)
+
+
+def spoiled(argument):
+    if torch.is_tensor(argument):
+        yield from (argument[..., :-1], argument.double(), argument[None])
+    elif isinstance(argument, list):
+        yield argument[:-1]
+        for index, item in enumerate(argument):
+            yield from ([*argument[:index], wrong, *argument[index + 1 :]] for wrong in spoiled(item))
+
+
+@pytest.mark.parametrize(("op", "good", "rates"), [("_decode", every_step, 2), ("_decode_layer", llama_layer, -2)])
+def test_every_tensor_list_and_rate_is_checked(op, good, rates):
+    operator, arguments = getattr(torch.ops.tsugi, op), good()
+    operator(*arguments)
+    for wrong in [*spoiled(arguments)][1:]:
+        with pytest.raises(RuntimeError, match=f"{op}: .*must"):
+            operator(*wrong)
+
+    for rate in (1.0, -0.1, float("nan")):
+        arguments[rates][1] = rate
+        with pytest.raises(RuntimeError, match=r"dropout.* in \[0, 1\)"):
+            operator(*arguments)
+
+
+def test_any_code_runs_or_is_refused():
+    (x, code, *others), dice, refused = every_step(), random.Random(0), 0
+    for _ in range(1000):
+        changed = [*code]
+        changed[dice.randrange(len(code))] = dice.choice([-1, 2**62, *range(17)])
+        try:
+            assert torch.ops.tsugi._decode(x, changed, *others)[0].shape == x.shape
+        except RuntimeError as error:
+            assert "must" in str(error)
+            refused += 1
+    assert 500 < refused < 1000
