@@ -12,6 +12,7 @@ FOLDER = Path(__file__).parent
 PYTHON = {
     "step": "training.step",
     "encoders": "training.encoders",
+    "families": "training.families",
     "generate": "training.generate",
     "threads": "training.threads",
     "precision": "training.precision",

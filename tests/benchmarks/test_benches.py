@@ -25,6 +25,7 @@ SMALL = {
     "sparse": ["--numel", "100000", "--seconds", "0.01"],
     "layer": ["--tokens", "2", "--adapters", "1", "2", "--dtypes", "float32", "--features", "32", "--seconds", "0.01"],
     "models": ["--families", "Llama", "--variants", "DoRA", "--tokens", "8", "--seconds", "0.01"],
+    "families": ["--families", "Granite-4-H-350M", "--lengths", "12", "5", "--rounds", "1"],
     "launches": ["--adapters", "1", "--seconds", "0.01"],
 }
 
