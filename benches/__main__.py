@@ -18,6 +18,7 @@ PYTHON = {
     "precision": "training.precision",
     "sft": "training.sft",
     "tasks": "training.tasks",
+    "scores": "training.scores",
     "probe": "training.probe",
     "regroup": "training.regroup",
     "rounding": "training.rounding",

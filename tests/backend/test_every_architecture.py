@@ -83,6 +83,7 @@ def assert_report_agrees_with_the_profiler(model, batch, options):
     ran = Counter(event.name() for event in profile.kineto_results.events())
     counted = Counter({name: calls.fast_calls for name, calls in report.rewrite_calls.items()})
     ran.subtract(dict.fromkeys(("tsugi::_rms_norm", "tsugi::_gated"), counted["gated RMSNorm"]))
+    ran["tsugi::_attention"] -= counted["attention with sinks"]
     for name, (operator, per_call) in OPERATORS.items():
         assert ran[f"tsugi::{operator}"] == per_call * counted[name], f"{name}\n{report}"
         assert report.rewrites.get(name) != "" or counted[name], name

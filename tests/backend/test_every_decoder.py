@@ -43,13 +43,15 @@ def seeded_step(model, batch):
 @torch.no_grad()
 def effect_on_other_rows(model, batch):
     """Return how much other tokens in the first row change the outputs of the rest."""
+    if not model.config.is_encoder_decoder:  # which needs its labels
+        batch = {name: value for name, value in batch.items() if name != "labels"}
     changed = batch["input_ids"].clone()
     changed[0, 3:] = changed[0, 3:].flip(0)
 
     outputs = []
     for ids in (batch["input_ids"], changed):
         torch.manual_seed(0)
-        output = model(**{name: value for name, value in batch.items() if name != "labels"} | {"input_ids": ids})
+        output = model(**batch | {"input_ids": ids})
         output = output.get("logits", output[0])[1:]
         outputs.append(output[batch["attention_mask"][1:].bool()] if output.ndim == 3 else output)
     return error(*outputs)

@@ -12,7 +12,10 @@ from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites import grants
 
 #: CI always runs these families, which must pack.
-MUST_PACK = "albert bert deberta-v2 eurobert modernbert mpnet nomic_bert xlm-roberta".split()
+ENCODERS = "albert bert deberta-v2 eurobert modernbert mpnet nomic_bert xlm-roberta".split()
+MUST_PACK = {"encoder": ENCODERS, "classifier": ENCODERS, "encoder-decoder": ["bart", "qwen2_audio", "t5"]}
+#: How many of all families must pack.
+FEWEST = {"encoder": 36, "classifier": 33, "encoder-decoder": 28}
 
 
 def build(kind, model_type):
@@ -32,12 +35,12 @@ def build(kind, model_type):
 
 @pytest.mark.long("builds many architectures")
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("kind", ["encoder", "classifier"])
+@pytest.mark.parametrize("kind", MUST_PACK)
 def test_every_encoder(kind, monkeypatch):
     monkeypatch.setattr(grants, "MIN_ELEMENTS", 0)
     packed, padded, wrong = [], {}, {}
 
-    for model_type in sorted({*MUST_PACK, *sampling.sample(KINDS[kind][1], 4, f"packed {kind}")}):
+    for model_type in sorted({*MUST_PACK[kind], *sampling.sample(KINDS[kind][1], 4, f"packed {kind}")}):
         if (built := build(kind, model_type)) is None:
             continue
         model, batch, want, want_gradient = built
@@ -56,5 +59,5 @@ def test_every_encoder(kind, monkeypatch):
             padded[model_type] = [line.strip() for line in str(report).splitlines() if "not packed" in line]
 
     print(f"{kind}: {len(packed)} are packed: {' '.join(packed)}", *padded.items(), sep="\n")
-    assert not wrong and set(MUST_PACK) <= set(packed)
-    assert len(packed) >= 33 or not sampling.EXHAUSTIVE
+    assert not wrong and set(MUST_PACK[kind]) <= set(packed)
+    assert len(packed) >= FEWEST[kind] or not sampling.EXHAUSTIVE

@@ -138,6 +138,30 @@ def test_a_model_that_cuts_its_rows_for_logits_to_keep(family):
     assert error(model(**inputs).logits, want) < 1e-4 and report.packed_share < 1
 
 
+@pytest.mark.filterwarnings("ignore:use_backend")
+@pytest.mark.parametrize(
+    ("family", "fields"),
+    [
+        ("switch_transformers", dict(expert_capacity=30, num_experts=2, num_sparse_encoder_layers=2)),
+        ("big_bird", dict(block_size=4, num_random_blocks=1, max_position_embeddings=1024)),
+        ("longt5", dict(encoder_attention_type="transient-global", local_radius=9, global_block_size=16)),
+    ],
+)
+def test_encoders_that_change_their_ways_on_long_rows(family, fields):
+    torch.manual_seed(0)
+    sizes = FAMILIES["bert"] if family == "big_bird" else dict(d_model=32, d_ff=64, num_layers=2, num_heads=2)
+    base = transformers.AutoModel.from_config(
+        transformers.AutoConfig.for_model(family, vocab_size=200, **sizes, **fields)
+    )
+    model = on_all_layers(base if family == "big_bird" else base.encoder).eval()
+    mask = torch.arange(64) < torch.tensor([64, 21, 42])[:, None]
+    inputs = dict(input_ids=torch.randint(3, 200, mask.shape) * mask, attention_mask=mask.long())
+
+    want = model(**inputs)[0]
+    use_backend(model, packing=True)
+    assert error(model(**inputs)[0][mask], want[mask]) < 1e-5
+
+
 def deberta():
     torch.manual_seed(0)
     relative = dict(relative_attention=True, position_buckets=12, share_att_key=True, pos_att_type=["p2c", "c2p"])

@@ -16,8 +16,8 @@ from tsugi_kpool.backend.rewrites.layout import Layout
 pytestmark = [pytest.mark.usefixtures("device_kind"), pytest.mark.filterwarnings("ignore:use_backend")]
 #: The tokens of ``chats()``: 24 + 15 + 8 + 19 + 9 real ones, of which 6 + 6 + 11 + 9 repeat those of the first row.
 POSITIONS, REAL, DISTINCT = 120, 75, 43
-RECURRENT = "qwen3_next qwen3_5 qwen3_5_moe lfm2 granitemoehybrid falcon_h1 nemotron_h".split()
-WITHOUT_KERNELS = ["gpt_oss", "gemma2", "falcon_mamba"]
+ONLY_ON_THE_CPU = "gpt_oss qwen3_next qwen3_5 qwen3_5_moe lfm2 granitemoehybrid falcon_h1 nemotron_h".split()
+WITHOUT_KERNELS = ["gemma2", "falcon_mamba"]
 
 
 def compare(model, batch, tolerance=2e-5, **options):
@@ -32,7 +32,7 @@ def compare(model, batch, tolerance=2e-5, **options):
 @pytest.mark.parametrize("model_type", [*TEXT, *MULTIMODAL])
 def test_architecture_matches_the_padded_pass(model_type, device_kind):  # noqa: F811
     report = compare(adapted(model_type), chats(), packing=True)
-    needs_rows = model_type in WITHOUT_KERNELS or (model_type in RECURRENT and device_kind == "torch")
+    needs_rows = model_type in WITHOUT_KERNELS or (model_type in ONLY_ON_THE_CPU and device_kind == "torch")
     assert report.packed_share == DISTINCT / POSITIONS, report
     assert report.rewrite_calls["packing into one row"].fast_calls == (not needs_rows), report
 

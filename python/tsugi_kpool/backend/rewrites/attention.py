@@ -32,8 +32,8 @@ from .survey import registered_functions
 
 NAME = "attention"
 _HOME = "transformers.integrations.sdpa_attention"
-_OTHER_SCORES = "an option changes its scores, such as a cap, sinks or a bias"
-_NO_KERNEL = "no enabled kernel takes its heads, dtype or window on this device"
+OTHER_SCORES = "an option changes its scores, such as a cap, sinks or a bias"
+NO_KERNEL = "no enabled kernel takes its heads, dtype or window on this device"
 #: The floating-point options that the kernels implement, or that only pass through on their way to the loss.
 _USUAL_OPTIONS = ("scaling", "dropout", "labels", "num_items_in_batch")
 #: The fewest queries of a row for the CPU's kernel.
@@ -93,7 +93,7 @@ def install(rewrite: Rewrite) -> None:
             return _padded(call, (query, key, value), attention_mask)
         if call.is_causal != layout.is_causal:  # which ends the probe, so that no real pass gets here
             raise RuntimeError("a packed batch needs one kind of attention in all layers")
-        return _packed(call, (query, key, value), layout), None
+        return without_isolated(functools.partial(_packed, call, layout), (query, key, value), layout), None
 
     attention.__dict__["_tsugi_original"] = original
     functions.register("sdpa", attention)
@@ -187,7 +187,7 @@ def _probe(original: AttentionFunction) -> None:
         raise Mismatch
 
 
-def _has_usual_scores(options: Options) -> bool:
+def has_usual_scores(options: Options) -> bool:
     # Soft-capping, sinks and biases all arrive as floating-point options.
     others = (value for name, value in options.items() if name not in _USUAL_OPTIONS)
     return not any(x.is_floating_point() if isinstance(x, Tensor) else type(x) is float and x for x in others)
@@ -211,10 +211,10 @@ def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: T
         return TOO_SMALL
 
     dropout_p = options.get("dropout") or 0.0
-    is_dense = not (is_causal or dropout_p) and mask is None and _has_usual_scores(options)
+    is_dense = not (is_causal or dropout_p) and mask is None and has_usual_scores(options)
     if is_dense and compute_dtype(query) is torch.float32:
         return "torch is as fast in float32 without a mask or dropout"
-    return None if cpu_attention.fits(query, key, value, dropout_p) else _NO_KERNEL
+    return None if cpu_attention.fits(query, key, value, dropout_p) else NO_KERNEL
 
 
 def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple[Tensor, Tensor | None]:
@@ -228,7 +228,7 @@ def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple
         key, value = _with_heads(*states) if is_plain and query.shape[2] >= _MIN_QUERIES else (key, value)
         return _by_torch(original, module, query, key, value, mask, **options)
 
-    if is_plain and _has_usual_scores(options):
+    if is_plain and has_usual_scores(options):
         rewrite.count(module)
         return _causal_on_cpu(states, options), None
     with cpu_attention.OnKernel() as mode:
@@ -237,36 +237,49 @@ def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple
     return output
 
 
-def _packed(call: _Call, states: Sequence[Tensor], layout: Layout) -> Tensor:
-    """Attend within each sequence of a packed batch."""
-    isolated = len(layout.kept) - layout.ends[-1]
-    if isolated:
-        states = [each[:, :, :-isolated] for each in states]
+def without_isolated(attend: Callable[[Sequence[Tensor]], Tensor], states: Sequence[Tensor], layout: Layout) -> Tensor:
+    """Left padding that is computed comes last in a packed batch, and gets zeros."""
+    if not (isolated := len(layout.kept) - layout.ends[-1]):
+        return attend(states)
+    return F.pad(attend([each[:, :, :-isolated] for each in states]), (0, 0, 0, 0, 0, isolated))
 
+
+def packed_problem(
+    query: Tensor, layout: Layout, options: Options, sinks: Tensor | None = None
+) -> cpu_attention.Problem:
+    window, dropout_p = options.get("sliding_window") or 0, options.get("dropout") or 0.0
+    scale, key_ends = _scale_of(query, options), () if layout.is_causal else layout.ends
+    return cpu_attention.Problem(layout.ends, layout.parents, scale, window, key_ends, dropout_p, sinks)
+
+
+def _packed(call: _Call, layout: Layout, states: Sequence[Tensor]) -> Tensor:
+    """Attend within each sequence of a packed batch."""
     output = _on_packed_row(states, layout, call.options) if call.is_verified else NOT_NEEDED
     call.rewrite.count(call.module, output if isinstance(output, str) else None)
-    if output is _OTHER_SCORES:
-        call.rewrite.warn_if_expected(call.module, _OTHER_SCORES)
-    if isinstance(output, str):
-        output = _in_rows(call.by_torch, states, layout, call.options.get("sliding_window"))
-    return F.pad(output, (0, 0, 0, 0, 0, isolated)) if isolated else output
+    if output is OTHER_SCORES:
+        call.rewrite.warn_if_expected(call.module, OTHER_SCORES)
+    if not isinstance(output, str):
+        return output
+
+    def by_torch(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
+        key, value = _with_heads(query, key, value) if mask is None else (key, value)
+        return call.by_torch(query, key, value, mask)
+
+    return in_rows(by_torch, states, layout, call.options)
 
 
 def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | str:
     """Attend with a kernel that reads the packed row, or return why none applies."""
-    if not _has_usual_scores(options):
-        return _OTHER_SCORES
+    if not has_usual_scores(options):
+        return OTHER_SCORES
 
     query, key, value = states
-    window, dropout_p = options.get("sliding_window"), options.get("dropout") or 0.0
+    dropout_p = options.get("dropout") or 0.0
     if cpu_attention.fits(query, key, value, dropout_p):
-        key_ends = () if layout.is_causal else layout.ends
-        scale = _scale_of(query, options)
-        problem = cpu_attention.Problem(layout.ends, layout.parents, scale, window or 0, key_ends, dropout_p)
-        return cpu_attention.attend(states, problem)
+        return cpu_attention.attend(states, packed_problem(query, layout, options))
 
     if not layout.is_causal:
-        return _NO_KERNEL
+        return NO_KERNEL
     if layout.is_rectangular:  # torch has the most kernels for equal rows
         return NOT_NEEDED
     if dropout_p:
@@ -282,18 +295,16 @@ def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options)
 
     kernel = varlen.find_kernel(query, key, value, settings)
     if kernel is None:
-        return _NO_KERNEL
+        return NO_KERNEL
     if fault := selftest.fault(query.device, "attention"):
         return fault
     return varlen.attend(kernel, (query, key, value), layout.segments(query.device), settings)
 
 
-def _in_rows(attend: Attend, states: Sequence[Tensor], layout: Layout, window: int | None) -> Tensor:
+def in_rows(attend: Attend, states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor:
     """Gather packed states [1, heads, tokens, width] into one row per sequence, attend, and pack the result again."""
     query, key, value = (layout.to_rows(each.squeeze(0).transpose(0, 1)).transpose(1, 2) for each in states)
-    mask = layout.mask_of_rows(window, query.device)
-    if mask is None:
-        key, value = _with_heads(query, key, value)
+    mask = layout.mask_of_rows(options.get("sliding_window"), query.device)
     return layout.from_rows(attend(query, key, value, mask))[None]
 
 

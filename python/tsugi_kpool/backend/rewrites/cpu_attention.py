@@ -32,6 +32,8 @@ class Problem:
     window: int = 0
     key_ends: Sequence[int] = ()
     dropout_p: float = 0.0
+    #: A frozen score for each head, whose value is zero.
+    sinks: Tensor | None = None
 
     def arguments(self, bias: Tensor | None, rng: Tensor | None) -> tuple[object, ...]:
         return self.ends, self.parents, self.scale, self.window, self.key_ends, bias, self.dropout_p, rng
@@ -66,8 +68,19 @@ def attend(states: Sequence[Tensor], problem: Problem, bias: Tensor | None = Non
     if wants_grad(tokens, bias):
         output = _attention(*tokens, bias, rng, problem)
     else:
-        output, _ = below_autograd(overload("_attention"), *tokens, *problem.arguments(bias, rng))
+        output, _ = _by_kernel(tokens, problem, bias, rng)
     return output.unflatten(0, (rows, length))
+
+
+def _by_kernel(
+    tokens: Sequence[Tensor], problem: Problem, bias: Tensor | None, rng: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return the output and the logsumexp. Once both include the sinks, the backward kernel needs no more of those."""
+    output, logsumexp = below_autograd(overload("_attention"), *tokens, *problem.arguments(bias, rng))
+    if problem.sinks is None:
+        return output, logsumexp
+    total = torch.logaddexp(logsumexp, problem.sinks.float())
+    return (output * (logsumexp - total).exp()[..., None]).to(output.dtype), total
 
 
 def in_rows(states: Sequence[Tensor], scale: float, is_causal: bool, dropout_p: float) -> Problem:
@@ -159,7 +172,7 @@ class _Attention(torch.autograd.Function):
     def forward(
         ctx: _Context, q: Tensor, k: Tensor, v: Tensor, bias: Tensor | None, rng: Tensor | None, problem: Problem
     ) -> Tensor:
-        output, logsumexp = below_autograd(overload("_attention"), q, k, v, *problem.arguments(bias, rng))
+        output, logsumexp = _by_kernel((q, k, v), problem, bias, rng)
         ctx.save_for_backward(q, k, v, output, logsumexp, bias, rng)  # type: ignore[arg-type]
         ctx.problem = problem
         return output
@@ -208,6 +221,8 @@ def composed(tokens: Sequence[Tensor], problem: Problem, bias: Tensor | None, rn
             scores = scores.masked_fill((ages < 0) | (ages >= (problem.window or len(keys))), -math.inf)
 
         probabilities = torch._safe_softmax(scores, -1)
+        if problem.sinks is not None:
+            probabilities = probabilities * (scores.logsumexp(-1) - problem.sinks).sigmoid()[..., None]
         if rng is not None:
             probabilities = probabilities * factors.view(count, heads, -1)[start:end, :, : len(keys)]
         outputs.append(torch.einsum("qhk,khd->qhd", probabilities, v[keys]))

@@ -21,7 +21,19 @@ from .packing.reach import Reach, find_reach
 from .packing.verification import Packing
 from .rewrite import NOT_NEEDED
 from .survey import SHARED_CODE, Survey, modules_of, registered_functions, take_survey
-from .table import CHUNKED_HEAD, DENSE_LAYERS, GENERATION, OF_LAYERS, PACKED_ROW, PACKING, RECURRENT_LAYERS, is_mixer
+from .table import (
+    ATTENTION,
+    CHUNKED_HEAD,
+    DENSE_LAYERS,
+    GENERATION,
+    OF_LAYERS,
+    PACKED_ROW,
+    PACKING,
+    RECURRENT_LAYERS,
+    SINKS,
+    has_capacity,
+    is_mixer,
+)
 from .twin import windows_of
 
 #: How many states of one model are remembered. Trainers alternate between a few, for example to evaluate.
@@ -63,8 +75,10 @@ class BackboneDecisions(Decisions):
         self._other_attention = attention.refuse_implementation(config)
         if self._other_attention and not getattr(modules[0], "_supports_sdpa", True):
             self._other_attention = "the model has attention or a recurrence of its own"
-        self.no_packing = self._refuse_packing(config)
-        self.no_packed_row = self.no_packing or self._other_attention or self._refuse_layers(declared, mixers)
+        self.no_packing = self._refuse_packing(config, layers)
+        has_only_sinks = on_cpu and any(map(SINKS.matches, layers)) and not any(map(ATTENTION.matches, layers))
+        needs_rows = None if has_only_sinks else self._other_attention
+        self.no_packed_row = self.no_packing or needs_rows or self._refuse_layers(declared, mixers)
 
         self.refusals: dict[str, str] = {}
         indexes = {module: index for index, module in enumerate(modules)}
@@ -89,7 +103,9 @@ class BackboneDecisions(Decisions):
         for index, grant in self._grants.items():
             granted[modules[index]] = grant
 
-    def _refuse_packing(self, config: object) -> str | None:
+    def _refuse_packing(self, config: object, layers: list[nn.Module]) -> str | None:
+        if any(map(has_capacity, layers)):
+            return "the model's experts take a limited number of tokens"
         is_eager = getattr(config, "_attn_implementation", None) == "eager"
         return (
             (None if is_eager else self._other_attention)

@@ -11,7 +11,7 @@ from transformers import PreTrainedModel
 
 from ..calls import CALLS
 from ..plan import is_ordinary_call, original_class
-from . import attention, loss, recurrence, rope, small_passes, table
+from . import attention, loss, recurrence, rope, sinks, small_passes, table
 from .arguments import by_name
 from .backbones import find_backbones
 from .model import find_heads, install_on_tuner, model_methods
@@ -38,6 +38,8 @@ def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
     layers = [layer for backbone in backbones for layer in _candidates(backbone)]
     for layer in filter(table.ROPE.matches, layers):
         rope.install(table.ROPE, table.ROPE_FUNCTION, original_class(layer))
+    for layer in filter(table.SINKS.matches, layers):
+        sinks.install(table.SINKS, table.EAGER_ATTENTION, original_class(layer))
     for rewrite, function in table.RECURRENCES.items():
         for layer in filter(rewrite.matches, layers):
             recurrence.install(rewrite, function, original_class(layer))

@@ -73,7 +73,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
 
 def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
     """Return the output of a step of generation, or None to leave it to the model."""
-    if torch.is_grad_enabled() or step.cache_of(inputs) is None or not attention.has_kernel(tokens_of(inputs).device):
+    if torch.is_grad_enabled() or step.cache_of(inputs) is None or not attention.has_kernel(decoder.device):
         return None
 
     output = _fused_step(decoder, inputs)

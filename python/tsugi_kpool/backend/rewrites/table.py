@@ -27,6 +27,7 @@ from . import (
     recurrence,
     recurrent_functions,
     rope,
+    sinks,
     trl_head,
 )
 from .arguments import parameters_of
@@ -57,6 +58,7 @@ _MLPS = (
 )
 #: The function that the attention layers of a family call with the cosines and sines.
 ROPE_FUNCTION = "apply_rotary_pos_emb"
+EAGER_ATTENTION = "eager_attention_forward"
 #: What the families with fused steps call the part of a layer that has each role.
 _NAMES_OF_ROLES = {
     "first norm": ("input_layernorm", "operator_norm"),
@@ -118,12 +120,17 @@ def _may_call(function: str) -> Callable[[nn.Module], bool]:
     """Recurrent layers all have a convolution, which PEFT may have wrapped."""
 
     def matches(module: nn.Module) -> bool:
-        if not (family_of(module) and function in vars(sys.modules[type(module).__module__])):
+        if not (family_of(module) and vars(sys.modules[type(module).__module__]).get(function)):
             return False
         wrapped = (each for child in module.children() if not family_of(child) for each in child.children())
         return any(isinstance(each, nn.Conv1d) for each in (*module.children(), *wrapped))
 
     return matches
+
+
+def has_capacity(module: nn.Module) -> bool:
+    """Such a router drops tokens once an expert is full, which no short probe would see."""
+    return "expert_capacity" in vars(module)
 
 
 def is_mixer(module: nn.Module) -> bool:
@@ -137,6 +144,11 @@ def _has_projections(module: nn.Module) -> bool:
 
 def _is_attention(module: nn.Module) -> bool:
     return "is_causal" in vars(module) and bool(family_of(module)) and not isinstance(module, PreTrainedModel)
+
+
+def _has_sinks(module: nn.Module) -> bool:
+    has_parameter = _is_attention(module) and module._parameters.get(sinks.PARAMETER) is not None
+    return has_parameter and EAGER_ATTENTION in vars(sys.modules[type(module).__module__])
 
 
 def _is_gelu(module: nn.Module) -> bool:
@@ -220,11 +232,19 @@ ROPE = Rewrite(
 )
 ATTENTION = Rewrite(
     attention.NAME,
-    matches=_is_attention,
+    matches=lambda module: _is_attention(module) and not _has_sinks(module),
     verify=attention.verify,
     decline=attention.decline,
     forward=attention.forward_of,
     expected_in=_LLAMAS,
+)
+SINKS = Rewrite(
+    "attention with sinks",
+    matches=_has_sinks,
+    verify=partial(sinks.verify, EAGER_ATTENTION),
+    decline=sinks.decline,
+    forward=sinks.forward_of,
+    expected_in=("gpt_oss",),
 )
 GROUPS = Rewrite(
     "grouped projections",
@@ -263,7 +283,7 @@ GATED_NORM = Rewrite(
 )
 EMULATED = Rewrite(
     "float32 matmul",
-    matches=partial(emulated.has_matmuls, "eager_attention_forward"),
+    matches=partial(emulated.has_matmuls, EAGER_ATTENTION),
     verify=emulated.verify,
     decline=emulated.decline,
     forward=emulated.forward_of,
@@ -286,7 +306,7 @@ RECURRENCES: dict[Rewrite, recurrence.Recurrence] = {
 }
 #: ``installation.py`` swaps the layers that these match, and ``decisions.py`` verifies them.
 OF_LAYERS: tuple[Rewrite, ...] = (
-    *(NORM, GATED_NORM, MLP, ROPE, ATTENTION, *RECURRENCES),
+    *(NORM, GATED_NORM, MLP, ROPE, ATTENTION, SINKS, *RECURRENCES),
     *(GROUPS, GELU, DROPOUT, CONVOLUTION, EMULATED),
 )
 

@@ -78,7 +78,10 @@ class _Comparison:
                 raise Mismatch(f"the model returns {name}")
             if got is None or got.shape != want.shape or not agree(got[chosen], want[chosen], tolerance):
                 return False
-        return True
+
+        # Some models return their mask.
+        others = (item for item in self._padded.items() if isinstance(item[1], Tensor))
+        return all(want.is_floating_point() or (name in packed and want.equal(packed[name])) for name, want in others)
 
     def narrows(self, run: Run, layout: Layout, block: Path, among: np.ndarray) -> bool:
         """Return whether the last layer's block can skip the tokens that are not read."""
