@@ -182,6 +182,23 @@ def test_fallback_gives_its_reason(reason):
     assert (report.packed_share == 1) == (reason in FALLBACKS) and reason in str(report)
 
 
+@pytest.mark.parametrize(
+    ("family", "fields"), [("gpt_oss", {}), ("qwen3_5_moe", {}), ("granitemoehybrid", dict(num_local_experts=0))]
+)
+def test_trl_balances_the_experts_of_a_packed_batch(family, fields):
+    utils = pytest.importorskip("trl.trainer.utils")
+    model = adapted(family, router_aux_loss_coef=10.0, **fields)
+    utils.add_fused_lm_head(model.get_base_model())
+    batch = chats() | dict(fused_lm_head=True, output_router_logits=True)
+
+    # transformers installs its hooks for these outputs in the first pass.
+    with use_backend(model, packing=True) as report:
+        got, got_gradient = step(model, batch)
+    want, want_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < 1e-5 and error(got_gradient, want_gradient) < 2e-4
+    assert report.packed_share == DISTINCT / POSITIONS and (fields or want.aux_loss > 0)
+
+
 def test_a_bidirectional_decoder_shares_no_prefix():
     assert compare(adapted(), chats() | {"is_causal": False}, packing=True).packed_share == REAL / POSITIONS
 

@@ -60,9 +60,12 @@ def replacing(root: M, replacements: Replacements) -> Iterator[M]:
         _set_part(copied_parent, path[-1], replace(getattr(parent, path[-1])))
 
     before = [dict(vars(each)) for _, each in pairs.values()]
-    yield copy if replacements else root
-    for (module, each), old in zip(pairs.values(), before):
-        vars(module).update({name: value for name, value in vars(each).items() if old.get(name, each) is not value})
+    try:
+        yield copy if replacements else root
+    finally:
+        for (module, each), old in zip(pairs.values(), before):
+            changed = {name: value for name, value in vars(each).items() if name not in old or old[name] is not value}
+            vars(module).update(changed)
 
 
 def _set_part(copy: nn.Module, name: str, part: object) -> None:

@@ -198,7 +198,7 @@ def _pays_off(layout: Layout, has_window: bool) -> bool:
 
 def _form_of(backbone: PreTrainedModel, decisions: BackboneDecisions, inputs: Inputs) -> CallForm:
     # Other scalars, such as a step counter, only pass through the backbone.
-    known = {"is_causal", *parameters_of(original_class(backbone).forward)}
+    known = {"is_causal", "output_router_logits", *parameters_of(original_class(backbone).forward)}
     known -= {"return_dict", "logits_to_keep", "use_cache"}
     options = {name: value for name, value in inputs.items() if name in known and isinstance(value, int)}
     if decodes := is_decoder(backbone):

@@ -34,7 +34,7 @@ _RANK = 8
 _OFFSETS = 2**12
 #: The most elements of a tensor that a twin may compute with. A larger one is left without data, so using it fails.
 _MAX_ELEMENTS = 2**24
-_LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl"}
+_LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl", "_output_capturing_hooks_installed"}
 
 
 class LowRankLinear(nn.Module):

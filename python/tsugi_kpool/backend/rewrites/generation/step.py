@@ -56,7 +56,7 @@ def decline(decoder: PreTrainedModel, inputs: Inputs) -> str | None:
     if reason := caches.refuse(cache_of(inputs)):
         return reason
 
-    given = (name for name, value in inputs.items() if not isinstance(value, int | None))
+    given = (name for name, value in inputs.items() if not isinstance(value, int | str | None))
     others = [name for name in given if name not in INPUTS and name not in _UNUSED]
     config = decoder.config.get_text_config()
     others += [name for name in (*OUTPUTS, "return_shared_kv_states") if inputs.get(name) or getattr(config, name, 0)]

@@ -8,10 +8,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
+from transformers.utils import ModelOutput
 
 from ...calls import DecoderCalls
 from ...plan import is_capturing
 from ..arguments import Inputs
+from ..callers import caller_of
 from ..copies import Path, part_at
 from ..layout import Layout, upload
 from ..provenance import has_own_hooks
@@ -27,7 +29,8 @@ _BOUNDARIES = ("cu_seq_lens_q", "cu_seq_lens_k", "seq_idx")
 #: Arguments that pass through a backbone.
 _UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *_BOUNDARIES)
 #: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
-OUTPUTS = ("output_attentions", "output_hidden_states", "output_router_logits")
+_OF_LAYERS = ("output_attentions", "output_hidden_states")
+OUTPUTS = (*_OF_LAYERS, "output_router_logits")
 GENERATES = "the pass generates with a cache"
 NOT_PADDING = "attention_mask does not just mark the padding"
 
@@ -61,6 +64,19 @@ def for_packing(inputs: Inputs, is_decoder: bool) -> Inputs:
     return kept | {"return_dict": True} | ({"use_cache": False} if is_decoder else {})
 
 
+def unpack_router_logits(output: ModelOutput, layout: Layout) -> None:
+    """A router has [tokens, experts] or [rows, length, experts], and may have seen the padded batch."""
+
+    def unpack(logits: Tensor) -> Tensor:
+        if logits.shape[:-1].numel() != len(layout.kept):
+            return logits
+        padded = layout.unpack(logits.reshape(1, -1, logits.shape[-1]))
+        return padded.flatten(0, 1) if logits.ndim == 2 else padded
+
+    if output.get("router_logits"):
+        output["router_logits"] = tuple(map(unpack, output.router_logits))
+
+
 def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_decoder: bool) -> str | None:
     """Return why a call cannot be packed in any way, without reading its tensors."""
     if calls.packing is False:
@@ -76,9 +92,13 @@ def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_d
     if is_decoder and option(backbone, inputs, "use_cache") and not drops_cache:
         return "the pass returns a cache; pass use_cache=False"
 
+    # TRL asks every mixture of experts for the logits of its routers, and masks their padding.
+    caller = caller_of(backbone)
+    outputs = OUTPUTS if caller is None or caller.fused_head is None else _OF_LAYERS
+    refused = [name for name in outputs if option(backbone, inputs, name) not in (None, False)]
+
     # A multimodal model puts its other inputs in the place of tokens.
     is_multimodal = is_decoder and backbone.config.get_text_config() is not backbone.config
-    refused = [name for name in OUTPUTS if option(backbone, inputs, name) not in (None, False)]
     refused += caches if is_multimodal else other_inputs(inputs)
     if refused:
         return f"the pass has {refused[0]}"

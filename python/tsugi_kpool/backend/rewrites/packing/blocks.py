@@ -20,7 +20,7 @@ from ...plan import original_class
 from ..arguments import Inputs
 from ..copies import Path, Replacements, replacing
 from ..layout import Layout, upload
-from .batch import on_device
+from .batch import on_device, unpack_router_logits
 
 Block = Callable[..., object]
 #: The fewest rows of a batch for each block. That is 2 if the block also gets one row of something else, like the
@@ -46,6 +46,7 @@ def run(blocks: Blocks, backbone: nn.Module, inputs: Inputs, layout: Layout, par
     if hidden.shape[:2] == layout.source.shape:
         is_skipped = upload(layout.source == len(layout.kept), hidden.device)
         output["last_hidden_state"] = hidden.masked_fill(is_skipped[..., None], 0)
+    unpack_router_logits(output, layout)
     return output
 
 
@@ -93,7 +94,7 @@ class _Tokens:
         return packed
 
     def unpack(self, parent: Path, packed: object) -> object:
-        """Other results, such as a router's scores, stay as they are. The probe shows that nothing reads them."""
+        """Other results, such as a router's scores, stay as they are. The probe shows that no layer reads them."""
         if not (isinstance(packed, Tensor) and packed.ndim > 2 and packed.shape[:2] == (1, len(self._kept))):
             return packed
         padded = _gather(packed, self._source, self._inverse, self.shape)

@@ -12,7 +12,7 @@ from .. import attention
 from ..arguments import Inputs, by_name
 from ..copies import Path, Replacements, replacing
 from ..layout import LAYOUT, Layout
-from .batch import TOKEN_TYPES, on_device, tokens_of
+from .batch import TOKEN_TYPES, on_device, tokens_of, unpack_router_logits
 
 
 def run(stack: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements) -> ModelOutput:
@@ -48,4 +48,5 @@ def _at_the_stack(path: Path, backbone: nn.Module, inputs: Inputs, layout: Layou
 def _on_row(forward: Callable[..., ModelOutput], inputs: Inputs, layout: Layout) -> ModelOutput:
     output = forward(**inputs | {"attention_mask": attention.packed_mask(layout.device), LAYOUT: layout})
     output["last_hidden_state"] = layout.unpack(output.last_hidden_state)
+    unpack_router_logits(output, layout)
     return output

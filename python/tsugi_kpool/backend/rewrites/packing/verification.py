@@ -24,6 +24,7 @@ from .discovery import find_blocks, recording_calls
 from .forms import TOLERANCE, CallForm, FarIntoTheRow, WithoutDropout, first_tokens_of, float_outputs, probe_batch
 
 _DIFFERS = "the probe gave a different result: the model has its own positions, masks or layers, or reads the padding"
+_PER_TOKEN = ("last_hidden_state", "router_logits")
 _CPU = torch.device("cpu")
 #: A twin's recurrence forgets quickly, so what it reads of the padding may be small.
 _TOLERANCE_AFTER_PADDING = 1e-4
@@ -73,7 +74,9 @@ class _Comparison:
         """Compare the hidden states at these positions, and what a pooler makes of their rows."""
         for name in float_outputs(self._padded):
             got, want = packed.get(name), self._padded[name]
-            chosen = torch.from_numpy(positions if name == "last_hidden_state" else positions.any(1))
+            if name == "router_logits":
+                got, want = (torch.cat(each, -1).view(*positions.shape, -1) for each in (got, want))
+            chosen = torch.from_numpy(positions if name in _PER_TOKEN else positions.any(1))
             if not isinstance(want, Tensor) or want.shape[:-1] != chosen.shape:
                 raise Mismatch(f"the model returns {name}")
             if got is None or got.shape != want.shape or not agree(got[chosen], want[chosen], tolerance):
