@@ -15,7 +15,7 @@ from support.causal_models import tiny_model
 from test_derivatives import batched_grad, hessian_vector_product
 from test_every_architecture import replay_errors
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import grants, recurrence
+from tsugi_kpool.backend.rewrites import attention, grants, recurrence
 from tsugi_kpool.backend.rewrites.family_functions import original_of
 from tsugi_kpool.backend.rewrites.provenance import has_hub_kernel
 from tsugi_kpool.backend.rewrites.table import is_mixer
@@ -123,6 +123,13 @@ def test_left_padding_that_a_bias_lets_through_is_computed(family, field):
     _, _, report = compare_step(hybrid(family, **{field: True}), chats("left"), **LEAN)
     assert report.packed_share == 1 and "to gain more: pad on the right" in str(report)
     assert compare_step(hybrid(family, **{field: True}), chats(), **LEAN)[2].packed_share < 0.5
+
+
+@hybrids
+def test_other_devices_skip_left_padding_around_their_own_kernels(family, monkeypatch):
+    monkeypatch.setattr(attention, "has_kernel", lambda _: False)
+    _, _, report = compare_step(hybrid(family), chats("left"), **LEAN)
+    assert report.packed_share == 75 / 120 and not in_one_row(report) and HYBRIDS[family][0] not in report.rewrites
 
 
 @hybrids

@@ -152,7 +152,8 @@ def test_dropout_gives_each_row_its_own_prefix(settings):
 LONGROPE = dict(
     rope_type="longrope", short_factor=[1.0] * 4, long_factor=[9.0] * 4, original_max_position_embeddings=22
 )
-HOLE = chats()["attention_mask"].index_fill(1, torch.tensor([2]), 0)
+HOLE = chats()["attention_mask"]
+HOLE[1, 2] = 0
 FALLBACKS = {
     "returns a cache": ("llama", {}, dict(use_cache=True)),
     "not just mark the padding": ("llama", {}, dict(attention_mask=torch.ones(5, 1, 24, 24, dtype=torch.bool))),

@@ -173,12 +173,15 @@ class Planner:
             return packing
 
         # Padding may attend to its whole row.
-        whole_rows = batch.has_inner_padding & (decisions.is_sparse or not packing.skips_inner_padding)
+        whole_rows = batch.has_inner_padding & (decisions.is_sparse or not packing.skips_left_padding)
         whole_rows |= isolated.any(1) & (not packing.computes_left_padding)
+        whole_rows |= batch.has_gap
         computed = batch.real | isolated | whole_rows[:, None]
         layout = batch.block_layout(self._device, may_share and packing.shares_prefixes, computed)
         if _saving_of(layout) >= _MIN_SAVING:
             return Plan(packing, layout)
+        if batch.has_gap.any():
+            return NOT_PADDING
         return "the model or a label reads left padding; pad on the right" if whole_rows.any() else TOO_LITTLE
 
 

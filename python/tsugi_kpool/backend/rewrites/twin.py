@@ -123,6 +123,9 @@ class TwinBuilder:
             else:
                 own[name] = self._copy(name, value)
 
+        # Gemma 4 has this scale in its norms' weights. Without it, a deep twin would amplify every rounding.
+        if type(own.get("scaling")) is float and type(own.get("head_dim")) is int:
+            own["scaling"] = min(own["scaling"], own["head_dim"] ** -0.5)
         if forward := liger.forward_in_torch(type(twin)):
             own["forward"] = MethodType(forward, twin)
         if isinstance(module, nn.Embedding):  # which reads only the rows that it needs

@@ -9,7 +9,7 @@ from transformers import Cache, PreTrainedModel, cache_utils
 from ....ops.selftest import LORA
 from ...plan import has_cpu_kernels
 from ..packing.batch import CACHES
-from ..packing.forms import CallForm, probe_batch
+from ..packing.forms import TOLERANCE, CallForm, probe_batch
 from ..probe import agree, run_probe
 from ..rewrite import NOT_NEEDED, no_kernel
 from ..twin import TwinBuilder
@@ -79,9 +79,9 @@ def continues_its_cache(decoder: PreTrainedModel) -> bool:
         twin = TwinBuilder().twin_of(decoder).eval()
         ids = probe_batch(decoder, CallForm())["input_ids"]
         whole, start = (twin.forward(input_ids=each, use_cache=True) for each in (ids, ids[:, :5]))
-        caches = {name: start[name] for name in CACHES if name in start}
-        rest = twin.forward(input_ids=ids[:, 5:], use_cache=True, **caches)
-        return agree(rest.last_hidden_state, whole.last_hidden_state[:, 5:], 1e-4)
+        name = next(name for name in CACHES if name in start)
+        rest = twin.forward(input_ids=ids[:, 5:], use_cache=True, **{name: start[name]})
+        return agree(rest.last_hidden_state, whole.last_hidden_state[:, 5:], TOLERANCE)
 
     if decoder not in _continues:
         _continues[decoder] = run_probe(probe) is True

@@ -121,7 +121,7 @@ def decline_row(
 
     if batch.has_token_types:
         return f"the pass has {form.token_types[0]} other than zero"
-    if batch.has_gaps:
+    if batch.has_gap.any():
         return NOT_PADDING
     rope = str(getattr(backbone.config.get_text_config(), "rope_parameters", None))
     if batch.positions[batch.real].max() != batch.positions.max() and ("dynamic" in rope or "longrope" in rope):
@@ -156,7 +156,7 @@ class Batch:
         real: [rows, length], false for padding.
         leading: True for the padding before a row's first token.
         has_inner_padding: [rows], true if some padding comes before the row's last token.
-        has_gaps: Whether any padding is between two tokens.
+        has_gap: [rows], true if some padding is between two tokens.
         is_joined: Whether any row has several sequences.
     """
 
@@ -172,7 +172,7 @@ class Batch:
         inner = ~self.real & (counts < counts[:, -1:])
         self.leading = counts == 0
         self.has_inner_padding = np.asarray(inner.any(1))
-        self.has_gaps = bool((inner & ~self.leading).any())
+        self.has_gap = np.asarray((inner & ~self.leading).any(1))
 
         # Without a mask, transformers starts a new causal sequence wherever the positions jump.
         self._starts = self.real & (counts == 1)

@@ -1,7 +1,7 @@
 """Runs the blocks of a model that work token by token, such as MLPs and linear layers, on the packed tokens.
 
 The code between them sees padded rows. Skipped padding repeats a token of its own row there, because zeros could turn
-into NaN, which no mask removes.
+into NaN, which no mask removes. Only a recurrent model gets zeros for its left padding, as its convolutions expect.
 """
 
 import functools
@@ -28,9 +28,11 @@ Block = Callable[..., object]
 Blocks = Mapping[Path, int]
 
 
-def run(blocks: Blocks, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements) -> ModelOutput:
+def run(
+    blocks: Blocks, is_recurrent: bool, backbone: nn.Module, inputs: Inputs, layout: Layout, parts: Replacements
+) -> ModelOutput:
     """``parts`` are replaced for this pass, and get packed tokens."""
-    tokens = _Tokens(layout)
+    tokens = _Tokens(layout, is_recurrent)
 
     def wrap(path: Path, block: Block) -> Block:
         return _PackedBlock(parts[path](block) if path in parts else block, path[:-1], tokens)  # type: ignore[arg-type]
@@ -70,14 +72,16 @@ class _Tokens:
     that reads another's output gets it directly.
     """
 
-    def __init__(self, layout: Layout):
+    def __init__(self, layout: Layout, is_recurrent: bool):
         self.shape = layout.source.shape
         self.latest: deque[_Pair] = deque(maxlen=3)
 
         count = len(layout.kept)
         fillers = layout.source.min(1, keepdims=True) % count
         source = np.where(layout.source < count, layout.source, fillers)
+        is_zero = is_recurrent & ((layout.source < count).cumsum(1) == 0)
         with torch.inference_mode(False):
+            self._is_zero = upload(is_zero, layout.device) if is_zero.any() else None
             self._kept, self._source = upload(layout.kept, layout.device), upload(source.ravel(), layout.device)
         # No gradient reaches skipped padding.
         self._inverse = None if layout.shared else self._kept
@@ -98,6 +102,8 @@ class _Tokens:
         if not (isinstance(packed, Tensor) and packed.ndim > 2 and packed.shape[:2] == (1, len(self._kept))):
             return packed
         padded = _gather(packed, self._source, self._inverse, self.shape)
+        if self._is_zero is not None:
+            padded.masked_fill_(self._is_zero.to(padded.device).view(*self.shape, *[1] * (padded.ndim - 2)), 0)
         self.latest.append(_Pair(padded, packed, _state_of(parent, padded, packed)))
         return padded
 

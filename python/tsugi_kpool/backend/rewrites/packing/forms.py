@@ -70,7 +70,7 @@ def probe_batch(model: nn.Module, form: CallForm, has_gap: bool = False) -> Inpu
         mask[2, 4] = not has_gap
     if form.has_positions:
         last_row = [1, 1, 0, 1, 2, 3, 7, 8] if form.has_mask else [2, 3, 4, 0, 1, 2, 7, 8]
-        is_one_sequence = not form.has_mask and (inputs.get("use_cache") or not form.is_causal)
+        is_one_sequence = not form.has_mask and form.is_causal and inputs.get("use_cache")
         inputs["position_ids"] = torch.tensor([range(8), range(8), range(2, 10) if is_one_sequence else last_row])
     return inputs
 

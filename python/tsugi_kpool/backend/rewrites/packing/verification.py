@@ -39,8 +39,7 @@ class Packing:
     run: Run
     #: False with dropout, because each row must draw its own mask.
     shares_prefixes: bool
-    #: That is the padding before a row's last token.
-    skips_inner_padding: bool
+    skips_left_padding: bool
     #: Whether a position of left padding can be computed without the others.
     computes_left_padding: bool
     narrows_last_layer: bool
@@ -129,7 +128,7 @@ def verify_row(find_stack: FindPath, find_last_block: FindPath, backbone: PreTra
     return Packing(
         run,
         shares_prefixes=shares,
-        skips_inner_padding=True,
+        skips_left_padding=True,
         computes_left_padding=comparison.agrees(packed, comparison.isolated),
         narrows_last_layer=comparison.narrows(run, layout, find_last_block(backbone), real),
     )
@@ -137,7 +136,7 @@ def verify_row(find_stack: FindPath, find_last_block: FindPath, backbone: PreTra
 
 @torch.no_grad()
 def verify_blocks(find_last_block: FindPath, backbone: PreTrainedModel, form: CallForm) -> Packing:
-    comparison = _Comparison(backbone, form, has_gap=True)
+    comparison = _Comparison(backbone, form, has_gap=False)
     batch = comparison.batch
     with recording_calls(comparison.twin) as calls:
         comparison.run_padded()
@@ -148,7 +147,8 @@ def verify_blocks(find_last_block: FindPath, backbone: PreTrainedModel, form: Ca
     if not any(name.isdigit() for path in found for name in path):
         raise Mismatch("the model's layers are sharded, or do not take [rows, length, features]")
 
-    run, plain = functools.partial(blocks.run, found), batch.real & ~batch.has_inner_padding[:, None]
+    run = functools.partial(blocks.run, found, form.is_recurrent)
+    plain = batch.real & ~batch.has_inner_padding[:, None]
     for shares in dict.fromkeys((comparison.may_share, False)):
         layout = batch.block_layout(_CPU, shares, batch.real | comparison.isolated)
         packed = comparison.run_packed(run, layout)
@@ -162,7 +162,7 @@ def verify_blocks(find_last_block: FindPath, backbone: PreTrainedModel, form: Ca
     return Packing(
         run,
         shares_prefixes=shares,
-        skips_inner_padding=comparison.agrees(without_padding, batch.real, _TOLERANCE_AFTER_PADDING),
+        skips_left_padding=comparison.agrees(without_padding, batch.real, _TOLERANCE_AFTER_PADDING),
         computes_left_padding=comparison.agrees(packed, comparison.isolated, _TOLERANCE_AFTER_PADDING),
         narrows_last_layer=last_block in found and comparison.narrows(run, layout, last_block, plain),
     )
