@@ -43,7 +43,9 @@ OPERATORS = {
 
 def replay_errors(model, batch):
     """Return how much grad mode changes the loss, and each kind of checkpointing the gradient."""
-    model = copy.deepcopy(model)  # checkpointing leaves hooks behind
+    kept = (value for module in model.modules() for value in vars(module).values() if torch.is_tensor(value))
+    states = {id(each): each.detach() for each in kept if each.grad_fn}  # such as those of RecurrentGemma
+    model = copy.deepcopy(model, states)  # checkpointing leaves hooks behind
     with torch.no_grad():  # the first pass, which probes
         without_gradients = seeded_loss(model, batch)
     with_gradients = seeded_loss(model, batch)

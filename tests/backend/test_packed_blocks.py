@@ -9,7 +9,7 @@ import torch
 import transformers
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from architectures import on_all_layers
+from architectures import on_all_layers, seeded_loss
 from decoders import adapted, chats, compare_step, device_kind, error, step  # noqa: F401
 from support.causal_models import MULTIMODAL, SIZES, tiny_model
 from support.encoders import FAMILIES
@@ -37,7 +37,9 @@ class Operators(TorchDispatchMode):
 
 
 def eager(family="llama", **fields):
-    return adapted(family, attn_implementation="eager", **fields)
+    model = adapted(family, **fields)
+    model.set_attn_implementation("eager")
+    return model
 
 
 @pytest.mark.parametrize("is_dispatched", [False, True])
@@ -52,6 +54,17 @@ def test_every_lora_layer_gets_only_the_distinct_tokens(is_dispatched):
         hidden = model.get_base_model().model(**chats()).last_hidden_state
     assert [x.shape[:-1].numel() for x in seen.inputs] == [43] * 14 and report.packed_share == 43 / 120
     assert not hidden[chats()["attention_mask"] == 0].any()
+
+
+def test_four_grouped_projections_are_computed_once_and_draw_alike_in_inference_mode():
+    report = use_backend(model := eager("qwen3_5", lora=dict(target_modules=".*in_proj_.*", lora_dropout=0.2)), **LEAN)
+    step(model, chats())
+    with torch.profiler.profile() as profile:
+        want = seeded_loss(model, chats())
+    assert [event.name for event in profile.events()].count("tsugi::_lora_apply") == 4
+    with torch.inference_mode():
+        assert error(seeded_loss(model, chats()), want) < 1e-6
+    assert report.packed_share < 1 and not report.rewrite_calls["packing into one row"].fast_calls
 
 
 @pytest.mark.usefixtures("device_kind")

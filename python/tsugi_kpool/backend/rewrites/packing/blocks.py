@@ -89,11 +89,14 @@ class _Tokens:
     def pack(self, parent: Path, padded: object) -> object:
         if not isinstance(padded, Tensor):
             return padded
-        for pair in self.latest:
-            if pair.padded is padded and pair.state == _state_of(parent, padded, pair.packed):
-                return pair.packed
 
-        packed = _gather(padded, self._kept, None, (1, len(self._kept)))
+        gather = functools.partial(_gather, padded, self._kept, None, (1, len(self._kept)))
+        pairs = (pair for pair in self.latest if pair.padded is padded)
+        packed = next((pair.packed for pair in pairs if pair.state == _state_of(parent, padded, pair.packed)), None)
+        # An inference tensor has no version that would show an edit.
+        if packed is None or (packed.is_inference() and not packed.equal(gather())):
+            packed = gather()
+
         self.latest.append(_Pair(padded, packed, _state_of(parent, padded, packed)))
         return packed
 
@@ -109,8 +112,7 @@ class _Tokens:
 
 
 def _state_of(parent: Path, *tensors: Tensor) -> tuple[object, ...]:
-    """An inference tensor has no version, so it equals no earlier state."""
-    versions = (object() if each.is_inference() else (each._version, each.requires_grad) for each in tensors)
+    versions = (None if each.is_inference() else (each._version, each.requires_grad) for each in tensors)
     return parent, torch.is_grad_enabled(), *versions
 
 
