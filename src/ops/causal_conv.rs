@@ -30,7 +30,7 @@ pub struct Args<'a> {
     pub x: TensorRef<'a>,
     /// [channels, taps]
     pub weight: TensorRef<'a>,
-    /// [channels]
+    /// One value for each channel.
     pub bias: Option<TensorRef<'a>>,
     /// See [`check_segments`].
     pub ends: &'a [i64],

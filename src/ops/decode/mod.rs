@@ -1,7 +1,7 @@
 //! `_decode`: one step of generation through a layer, for one token in each row.
 //!
 //! A step reads each weight once, which also empties the caches. Separate operator calls would spend more time on reloading
-//! their own code than on the weights. So the caller composes a layer from the [`Step`]s here, and passes them as one program.
+//! their own code than on the weights. So the caller composes a layer from the steps here, and passes them as one program.
 //! Everything stays in float32, except what the model's cache stores. No argument is changed.
 
 mod attention;
