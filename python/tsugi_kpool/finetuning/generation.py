@@ -59,10 +59,11 @@ class PromptCache:
         return {best.argument: best.cache}
 
     def keep(self, output: Mapping[str, Any]) -> None:
-        """Keep the cache of a result of ``generate``, which has not seen the last token."""
+        """Keep the cache of a result of ``generate``. It has usually seen all tokens but the last."""
         for name, cache in output.items():
             if type(cache) is DynamicCache:
-                self._saved.append(_Saved(cache, output["sequences"][0, :-1].tolist(), name))
+                length = next((each.get_seq_length() for each in cache.layers if type(each) is DynamicLayer), -1)
+                self._saved.append(_Saved(cache, output["sequences"][0, :length].tolist(), name))
 
 
 def _can_cut(cache: DynamicCache) -> bool:
@@ -81,7 +82,7 @@ def generate(
     """Return up to ``most`` new tokens, within the model's context. The last is a stop token if the model has stopped."""
     cache = cache if cache is not None and _can_continue(model) else None
     settled = prompt[:-_UNSETTLED]
-    if cache and cache.reusable(prompt) < len(settled) and not _can_cut(DynamicCache(config=model.config)):
+    if cache and cache.reusable(prompt) < len(settled) and not _has_plain_cache(model):
         generate_batch(model, [settled], stop_ids, 1, cache)
 
     sampling = {"do_sample": True, "temperature": temperature} if temperature else {}
@@ -133,7 +134,14 @@ def _can_continue(model: Any) -> bool:
     rope = str(getattr(model.config.get_text_config(), "rope_parameters", None))
     if "dynamic" in rope or "longrope" in rope:
         return False
-    return _can_cut(DynamicCache(config=model.config)) or all(map(continues_its_cache, find_backbones(model)))
+    return _has_plain_cache(model) or any(map(continues_its_cache, find_backbones(model)))
+
+
+def _has_plain_cache(model: Any) -> bool:
+    try:
+        return _can_cut(DynamicCache(config=model.config))
+    except (AttributeError, KeyError, ValueError):  # a model with code of its own may have any kind of layers
+        return False
 
 
 def batches_of(prompts: Sequence[Sequence[int]], most: int) -> Iterator[list[int]]:

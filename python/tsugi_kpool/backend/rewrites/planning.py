@@ -104,7 +104,7 @@ class Planner:
         """Encoders and blocks may be bound by a GPU's launches, to which packing adds."""
         if self._decisions.on_cpu or self._calls.packing:
             return None
-        return "a GPU packs this pass only on request; pass packing=True to use_backend"
+        return "without the CPU's kernels, this pass is packed only on request; pass packing=True to use_backend"
 
     def _refuse_batch(self, batch: Batch) -> str | None:
         if not self._form.is_decoder:
