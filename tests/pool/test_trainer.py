@@ -594,7 +594,7 @@ def test_trainer_is_imported_lazily():
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             parts = {part for name in names for part in name.split(".")}
             is_user = bool({"hf_trainer", "finetuning"} & set(path.parts[-3:]))  # whose entry points import no torch
-            if "backend" in path.parts[-3:] and isinstance(node, ast.ImportFrom):
+            if "backend" in path.parts[-4:] and isinstance(node, ast.ImportFrom):
                 is_user = {alias.name for alias in node.names} <= loaded_by_peft
             assert is_user or not {"hf_trainer", "transformers", "accelerate"} & parts, path
     assert tsugi_kpool.KPoolCallback is KPoolCallback
