@@ -23,7 +23,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-python release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
@@ -39,11 +39,13 @@ help:
 	@echo "make doctor        check the installation and each device"
 	@echo "make run           run a tsugi-kpool command: make run ARGS=\"bench --help\""
 	@echo "make wheel         build this platform's native wheel into dist/"
+	@echo "make wheel-windows cross-build the Windows wheel into dist/ (needs MinGW-w64)"
 	@echo "make wheel-python  build the pure Python wheel into dist/ (needs no compiler)"
 	@echo "make docs          build the documentation site into build/site"
 	@echo "make release-check audit both wheels and the source distribution (builds twice)"
 	@echo "make test-kernels  test the CUDA kernels on a CPU"
 	@echo "make test-matrix   test one wheel on several versions of torch, Python and PEFT (downloads about 5 GB)"
+	@echo "make test-windows  build the Windows wheel, and test it under Wine"
 	@echo "make test-aarch64  cross-compile the Rust tests, including NEON, and run them under QEMU"
 	@echo "make check-macos   type-check the Rust crates for macOS"
 	@echo "make clean         remove build outputs, but keep the environment"
@@ -72,8 +74,8 @@ KERNEL_TESTS := $(CARGO_TEST) $(FEATURES) --workspace --lib -- kernel_tests:: --
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
-test test-long test-latest test-python test-peft: export OMP_NUM_THREADS ?= 1
-test test-long test-latest test-python test-peft: export OMP_WAIT_POLICY ?= passive
+test test-long test-latest test-python test-peft test-windows: export OMP_NUM_THREADS ?= 1
+test test-long test-latest test-python test-peft test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
@@ -156,16 +158,20 @@ gpu:
 		else PYTHONPATH="$(CALLERS_PATH)" python3 -m benches gpu $(ARGS); fi
 
 # Reproducible builds: use the commit's timestamp, remap paths, and build in a separate directory.
-wheel wheel-python release-check: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),315532800)
+wheel wheel-windows wheel-python release-check: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),315532800)
 # The encoded form separates flags with character 31, so paths may contain spaces.
-wheel: export CARGO_ENCODED_RUSTFLAGS = --remap-path-prefix=$(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo$(shell printf '\037')--remap-path-prefix=$(CURDIR)=.
+wheel wheel-windows: export CARGO_ENCODED_RUSTFLAGS = --remap-path-prefix=$(or $(CARGO_HOME),$(HOME)/.cargo)=/cargo$(shell printf '\037')--remap-path-prefix=$(CURDIR)=.
 # Precompile for Blackwell, whose driver would otherwise JIT-compile all kernels on first use.
-wheel: export TSUGI_CUDA_DEVICES ?= 100 120
-wheel: export PYO3_PYTHON := $(CURDIR)/build/wheel-environment/bin/python
+wheel wheel-windows: export TSUGI_CUDA_DEVICES ?= 100 120
+wheel wheel-windows: export PYO3_PYTHON := $(CURDIR)/build/wheel-environment/bin/python
 wheel:
 	@sh tools/python tools/setup.py --venv build/wheel-environment --for-wheel
 	@echo "wheel: compiling Rust, C++ and the CUDA kernels, which take most of the time: five minutes or more"
 	"$$PYO3_PYTHON" -m maturin build --release --out dist --target-dir target/wheel
+
+wheel-windows:
+	@sh tools/python tools/setup.py --venv build/wheel-environment --for-wheel
+	"$$PYO3_PYTHON" -m tools.windows.wheel
 
 wheel-python:
 	sh tools/python -m venv --clear build/python-wheel-environment
@@ -203,6 +209,10 @@ test-aarch64:
 	@command -v qemu-aarch64 >/dev/null && command -v aarch64-linux-gnu-gcc >/dev/null || \
 		{ echo "QEMU or the cross compiler is missing: apt-get install qemu-user g++-aarch64-linux-gnu" >&2; exit 1; }
 	cargo test --quiet --locked --target aarch64-unknown-linux-gnu --workspace --lib
+
+test-windows: ready wheel-windows
+	$(STAGE) "tests under Wine" $(PY) -m tools.windows.wine -m pytest -q -n 2 --dist loadfile @tests/windows/arguments.txt
+	$(STAGE) "Windows beside Linux" $(PY) -m pytest -q tests/windows/test_beside_linux.py
 
 check-macos:
 	$(call need-target,aarch64-apple-darwin)

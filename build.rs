@@ -376,7 +376,7 @@ fn bridge() {
     }
     build
         .files(["cpp/torch.cpp", "cpp/ops.cpp", "cpp/old_versions.S"])
-        .file("cpp/decoder.cpp")
+        .files(["cpp/decoder.cpp", "cpp/system.cpp"])
         .std("c++20")
         .include(torch.join("include"))
         .include(torch.join("include/torch/csrc/api/include"))

@@ -13,6 +13,7 @@ PYTHON = {
     "step": "training.step",
     "encoders": "training.encoders",
     "families": "training.families",
+    "builds": "training.builds",
     "generate": "training.generate",
     "threads": "training.threads",
     "precision": "training.precision",

@@ -16,7 +16,7 @@ import peft
 import torch
 from torch import Tensor, nn
 
-from tsugi_kpool import _native
+from tsugi_kpool.backend.quantized import BUILD_INFO
 from tsugi_kpool.cli.machine import processor
 
 
@@ -110,7 +110,7 @@ def machine() -> dict[str, Any]:
         "threads": torch.get_num_threads(),
         "torch": torch.__version__,
         "peft": peft.__version__,
-        **{key: str(value) for key, value in _native.build_info().items()},
+        **{key: str(value) for key, value in BUILD_INFO.items()},
     }
 
 

@@ -4,8 +4,7 @@
 #include <tuple>
 #include <vector>
 
-#include <torch/csrc/stable/library.h>
-
+#include "tsugi-kpool/cpp/register.h"
 #include "tsugi-kpool/cpp/torch.h"
 #include "tsugi-kpool/src/bridge/decoder.rs.h"
 #include "tsugi-kpool/src/bridge/recurrence.rs.h"
@@ -199,28 +198,28 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
 // The same wrappers serve CPU and CUDA: Rust dispatches on the tensors' device.
 template <class Library>
 static void implement_on_every_device(Library& m) {
-  m.impl("_rope", TORCH_BOX(&tsugi::_rope));
-  m.impl("_gated", TORCH_BOX(&tsugi::_gated));
-  m.impl("_gated_backward", TORCH_BOX(&tsugi::_gated_backward));
-  m.impl("_softmax_gradient", TORCH_BOX(&tsugi::_softmax_gradient));
+  TSUGI_OP(m, _rope);
+  TSUGI_OP(m, _gated);
+  TSUGI_OP(m, _gated_backward);
+  TSUGI_OP(m, _softmax_gradient);
 }
 
 STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
-  m.impl("_attention", TORCH_BOX(&tsugi::_attention));
-  m.impl("_attention_backward", TORCH_BOX(&tsugi::_attention_backward));
-  m.impl("_rms_norm", TORCH_BOX(&tsugi::_rms_norm));
-  m.impl("_rms_norm_backward", TORCH_BOX(&tsugi::_rms_norm_backward));
-  m.impl("_activation", TORCH_BOX(&tsugi::_activation));
-  m.impl("_activation_backward", TORCH_BOX(&tsugi::_activation_backward));
-  m.impl("_causal_conv", TORCH_BOX(&tsugi::_causal_conv));
-  m.impl("_causal_conv_backward", TORCH_BOX(&tsugi::_causal_conv_backward));
-  m.impl("_delta_rule", TORCH_BOX(&tsugi::_delta_rule));
-  m.impl("_delta_rule_backward", TORCH_BOX(&tsugi::_delta_rule_backward));
-  m.impl("_mamba2_scan", TORCH_BOX(&tsugi::_mamba2_scan));
-  m.impl("_mamba2_scan_backward", TORCH_BOX(&tsugi::_mamba2_scan_backward));
-  m.impl("_decode", TORCH_BOX(&tsugi::_decode));
-  m.impl("_decode_layer", TORCH_BOX(&tsugi::_decode_layer));
-  m.impl("_dropout", TORCH_BOX(&tsugi::_dropout));
+  TSUGI_OP(m, _attention);
+  TSUGI_OP(m, _attention_backward);
+  TSUGI_OP(m, _rms_norm);
+  TSUGI_OP(m, _rms_norm_backward);
+  TSUGI_OP(m, _activation);
+  TSUGI_OP(m, _activation_backward);
+  TSUGI_OP(m, _causal_conv);
+  TSUGI_OP(m, _causal_conv_backward);
+  TSUGI_OP(m, _delta_rule);
+  TSUGI_OP(m, _delta_rule_backward);
+  TSUGI_OP(m, _mamba2_scan);
+  TSUGI_OP(m, _mamba2_scan_backward);
+  TSUGI_OP(m, _decode);
+  TSUGI_OP(m, _decode_layer);
+  TSUGI_OP(m, _dropout);
   implement_on_every_device(m);
 }
 

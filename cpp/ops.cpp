@@ -4,8 +4,7 @@
 #include <string>
 #include <tuple>
 
-#include <torch/csrc/stable/library.h>
-
+#include "tsugi-kpool/cpp/register.h"
 #include "tsugi-kpool/cpp/torch.h"
 #include "tsugi-kpool/src/bridge.rs.h"
 
@@ -359,9 +358,6 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("sparse_pack(Tensor values, int nbytes) -> (Tensor, Tensor)");
   m.def("sparse_add_(Tensor(a!) sum, Tensor message, float factor=1.0) -> ()");
 }
-
-// Each wrapper has its operator's name.
-#define TSUGI_OP(m, name) m.impl(#name, TORCH_BOX(&tsugi::name))
 
 // The same wrappers serve CPU and CUDA: Rust dispatches on the tensors' device.
 #define TSUGI_IMPLEMENT(m)             \

@@ -10,9 +10,6 @@
 #include <stdexcept>
 #include <string>
 
-#include <dlfcn.h>
-#include <pthread.h>
-
 #include <torch/csrc/inductor/aoti_torch/generated/c_shim_cpu.h>
 #include <torch/csrc/inductor/aoti_torch/generated/c_shim_cuda.h>
 #include <torch/csrc/stable/ops.h>
@@ -123,12 +120,11 @@ class Borrowed {
   AtenTensorHandle handle_ = nullptr;
 };
 
-// Looks up a function in torch's CUDA library, which is loaded whenever a CUDA tensor exists. Not linking to it lets
-// one binary serve CPU and CUDA builds of torch. The type comes from torch's declaration.
+// Looks up a function in torch's CUDA library. Not linking to it lets one binary serve CPU and CUDA builds of torch.
+// The type comes from torch's declaration.
 template <class Function>
 Function cuda_function(const char* name) {
-  static void* const library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
-  void* const function = library ? dlsym(library, name) : nullptr;
+  void* const function = find_in_torch_cuda(name);
   if (!function) {
     throw std::runtime_error(std::string("this torch has no ") + name);
   }
@@ -171,18 +167,6 @@ void parallel_for(int64_t n, int64_t grain, size_t context, rust::Fn<void(int64_
 
 uint32_t num_threads() {
   return torch::stable::get_num_threads();
-}
-
-namespace {
-
-bool is_forked = false;
-// Set in the child by a fork handler, so that checking it is free.
-[[maybe_unused]] const int fork_handler = pthread_atfork(nullptr, nullptr, [] { is_forked = true; });
-
-} // namespace
-
-bool forked() noexcept {
-  return is_forked;
 }
 
 } // namespace tsugi

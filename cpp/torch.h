@@ -10,6 +10,7 @@
 #include <torch/csrc/stable/tensor.h>
 
 #include "rust/cxx.h"
+#include "tsugi-kpool/cpp/system.h"
 
 namespace tsugi {
 
@@ -91,9 +92,6 @@ void product_on_cuda(
 // body(begin, end, context) over chunks of [0, n) of at least `grain`, on torch's threads.
 void parallel_for(int64_t n, int64_t grain, size_t context, rust::Fn<void(int64_t, int64_t, size_t)> body);
 uint32_t num_threads();
-
-// Whether this process is a forked child, in which torch's threads do not exist.
-bool forked() noexcept;
 
 // Torch's current stream on a CUDA device, as a cudaStream_t.
 size_t cuda_stream(int32_t device);

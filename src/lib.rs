@@ -29,6 +29,7 @@
 //! | [`fingerprint`] | a 64-bit hash for comparing parameters across ranks |
 //! | [`error`] | the error type |
 //! | `torch` | feature `extension`: calls into torch, used by `host` and `cpu::dense` |
+//! | `system` | feature `extension`: what differs between Linux and Windows |
 //! | `bridge` | feature `extension`: cxx entry points for the tensor operators |
 //! | `python` | feature `extension`: pyo3 entry points for everything else |
 //!
@@ -59,6 +60,8 @@ pub use tsugi_kpool_sideband as sideband;
 mod bridge;
 #[cfg(feature = "extension")]
 mod python;
+#[cfg(feature = "extension")]
+mod system;
 #[cfg(feature = "extension")]
 mod torch;
 

@@ -67,6 +67,8 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     let mode = int8_mode()?;
     info.set_item("int8", if int8_kernels.is_empty() { "off" } else { mode })?;
     info.set_item("int8_kernels", int8_kernels)?;
+    let failed = crate::cpu::integer::Kernel::failed().map(|kernel| kernel.to_string());
+    info.set_item("failed_kernels", Vec::from_iter(failed))?;
     info.set_item("int16_min_width", MIN_INT16_WIDTH)?;
     info.set_item("int8_min_width", MIN_INT8_WIDTH)?;
     info.set_item("cuda_kernels", cfg!(feature = "cuda"))?;

@@ -12,6 +12,7 @@
 
 use crate::error::{Error, Result};
 use crate::memory::{self, Facts};
+use crate::system;
 use crate::tensor::{DType, DenseProduct, Device, Mat, Precision, TensorMut, TensorRef};
 use cxx::{CxxVector, UniquePtr};
 use std::ops::Range;
@@ -215,31 +216,10 @@ pub fn empty(
 ) -> Result<UniquePtr<Tensor>> {
     let tensor = ffi::empty(sizes, code_of(dtype), like)
         .map_err(|_| no_memory(op, sizes, dtype.size(), like))?;
-    #[cfg(target_os = "linux")]
     if like.device() == Device::Cpu {
-        advise_huge_pages(tensor.data(), tensor.storage_bytes() as usize);
+        system::advise_huge_pages(tensor.data(), tensor.storage_bytes() as usize);
     }
     Ok(tensor)
-}
-
-/// Asks for huge pages behind a large new tensor, as NumPy does for its arrays.
-///
-/// From 32 MiB on, glibc maps every allocation anew, so that the logits of each step would fault in one small page at a time.
-#[cfg(target_os = "linux")]
-fn advise_huge_pages(data: *const u8, bytes: usize) {
-    const HUGE_PAGE: usize = 2 << 20;
-    if bytes >= 16 * HUGE_PAGE {
-        let skipped = data.align_offset(HUGE_PAGE);
-        let length = (bytes - skipped) / HUGE_PAGE * HUGE_PAGE;
-        // SAFETY: the range is inside the allocation, and the advice changes no data. It fails harmlessly without huge pages.
-        unsafe {
-            libc::madvise(
-                data.add(skipped).cast_mut().cast(),
-                length,
-                libc::MADV_HUGEPAGE,
-            )
-        };
-    }
 }
 
 /// The error for a failed allocation. The sizes and the device are valid, so the cause is lack of memory. The stable

@@ -14,7 +14,8 @@ import torch
 from support import forked, sampling
 from support.plain_peft import PlainPeft
 
-multiprocessing.set_forkserver_preload(forked.PRELOADED)
+if forked.CONTEXT.get_start_method() == "forkserver":
+    multiprocessing.set_forkserver_preload(forked.PRELOADED)
 # Inductor would try each instruction set in a new process, which takes longer than the compilations of all tests.
 os.environ.setdefault("TORCHINDUCTOR_VEC_ISA_OK", "1")
 gc.disable()  # until all test modules are imported

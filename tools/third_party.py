@@ -19,7 +19,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TEXTS, BILL = ROOT / "licenses" / "THIRD-PARTY.txt", ROOT / "licenses" / "sbom.cdx.json"
-TARGET = "x86_64-unknown-linux-gnu"
+TARGETS = ("x86_64-unknown-linux-gnu", "x86_64-pc-windows-gnu")
 LICENCE_FILES = re.compile(r"(licen[cs]e|copying|copyright|notice|unlicense)", re.IGNORECASE)
 
 HEAD = """\
@@ -42,7 +42,14 @@ Under other licences, with their texts
 
 def crates() -> tuple[dict, dict[str, dict], dict[str, list[str]]]:
     """Return the root crate, its linked dependencies by ID, and the dependency graph."""
-    command = ["cargo", "metadata", "--format-version", "1", "--locked", "--filter-platform", TARGET]
+    command = [
+        "cargo",
+        "metadata",
+        "--format-version",
+        "1",
+        "--locked",
+        *(f"--filter-platform={each}" for each in TARGETS),
+    ]
     done = subprocess.run([*command, "--features", "extension,cuda"], cwd=ROOT, capture_output=True, text=True)
     if done.returncode:
         sys.exit(f"cargo metadata failed: {done.stderr.strip()}")

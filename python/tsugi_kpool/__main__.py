@@ -8,8 +8,9 @@ import signal
 import sys
 from collections.abc import Iterator
 
-from .cli.common import CommandError, handling
+from .cli.common import CommandError, first_line, handling
 from .cli.options import read_options
+from .util.system import write_output_as_utf8
 
 INTERRUPTED = 128 + signal.SIGINT
 OUTPUT_CLOSED = 128 + 13  # SIGPIPE, which Windows lacks
@@ -17,17 +18,18 @@ OUTPUT_CLOSED = 128 + 13  # SIGPIPE, which Windows lacks
 
 def main(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit status. torch and PEFT are imported only after the options are parsed."""
+    write_output_as_utf8()
     try:
         options = read_options(arguments)
         name = "coordinator" if options.command == "meet" else options.command
-        with handling(exit_interrupted, signal.SIGINT), status_line("importing torch and PEFT ..."):
-            command = importlib.import_module(f".cli.{name}", __package__)
         try:
+            with handling(exit_interrupted, signal.SIGINT), status_line("importing torch and PEFT ..."):
+                command = importlib.import_module(f".cli.{name}", __package__)
             return command.main(options)
-        except CommandError as error:
-            message = str(error)
+        except BrokenPipeError:
+            raise
         except Exception as error:
-            message = describe_disk_error(error)
+            message = describe_error(error)
             if not message:
                 raise
         print(f"{options.command}: {message}", file=sys.stderr)
@@ -51,6 +53,17 @@ def status_line(text: str) -> Iterator[None]:
         yield
     finally:
         print(f"\r{' ' * len(text)}\r", end="", file=sys.stderr, flush=True)
+
+
+def describe_error(error: Exception) -> str:
+    """Return the message of a foreseen failure, followed by the packages that may have caused it."""
+    from .cli.companions import conflicts
+
+    message = str(error) if isinstance(error, CommandError) else describe_disk_error(error)
+    advice = [f"{name} {text}" for name, text in conflicts(error).items()]
+    if not advice:
+        return message
+    return "\n".join([message or f"{type(error).__name__}: {first_line(error)}", *advice])
 
 
 def describe_disk_error(error: Exception) -> str:

@@ -2,13 +2,13 @@
 
 use super::array::column;
 use crate::sideband::error::Error;
-use crate::sideband::fork::Process;
 use crate::sideband::frame;
 use crate::sideband::keyfile;
 use crate::sideband::link::{Ending, Refusal};
 use crate::sideband::node::{Agent, Bound, Config};
 use crate::sideband::peer::PHI_SUSPECT;
 use crate::sideband::session::{self, Key};
+use crate::sideband::system::Process;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;

@@ -1,4 +1,4 @@
-//! Reads the key file: 64 hexadecimal digits in a regular file that only its owner can read.
+//! Reads the key file: 64 hexadecimal digits in a regular file that, on Unix, only its owner can read.
 //!
 //! Anything else is an error. The file is opened in non-blocking mode, so a FIFO or device cannot hang the caller. Checks
 //! apply to the open descriptor rather than the path, which avoids a TOCTOU race. Symbolic links are followed, since secrets
@@ -6,9 +6,8 @@
 
 use super::session::Key;
 use crate::error::{Error, Result};
-use std::fs::{File, FileType, OpenOptions};
+use crate::system::{HOW_TO_MAKE_A_KEY as HOW, open_private};
 use std::io::Read;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use zeroize::Zeroizing;
 
@@ -17,67 +16,17 @@ const MOST: usize = 256;
 /// One extra byte, to detect a longer file.
 const ROOM: usize = MOST + 1;
 const DIGITS: usize = 64;
-const HOW: &str = "generate one with: (umask 077; openssl rand -hex 32 > FILE)";
 
 /// Reads the key.
 pub fn read(path: &Path) -> Result<Key> {
     let fail = |what: String| Error(format!("key file {}: {what}", path.display()));
-    let file = open(path).map_err(fail)?;
+    let file = open_private(path).map_err(fail)?;
     // Preallocated: a reallocation would leave a copy of the key that is never zeroized.
     let mut bytes = Zeroizing::new(Vec::with_capacity(ROOM));
     file.take(ROOM as u64)
         .read_to_end(&mut bytes)
         .map_err(|e| fail(e.to_string()))?;
     parse(&bytes).map_err(fail)
-}
-
-/// Opens the file and validates its type, owner and mode.
-fn open(path: &Path) -> std::result::Result<File, String> {
-    let file = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY)
-        .open(path)
-        .map_err(|e| match e.raw_os_error() {
-            Some(libc::ENXIO) => "it is a socket or a device, not a regular file".to_owned(),
-            _ => e.to_string(),
-        })?;
-    let meta = file.metadata().map_err(|e| e.to_string())?;
-    if !meta.is_file() {
-        let kind = kind(meta.file_type());
-        return Err(format!("it is a {kind}, not a regular file"));
-    }
-    // SAFETY: geteuid has no arguments and cannot fail.
-    let me = unsafe { libc::geteuid() };
-    if !trusted(meta.uid(), me) {
-        return Err(format!(
-            "it belongs to user {}, who could change it; it must belong to this process's user, {me}, or to root",
-            meta.uid()
-        ));
-    }
-    let mode = meta.mode() & 0o7777;
-    if mode & 0o077 != 0 {
-        return Err(format!(
-            "its mode is {mode:04o}, but only its owner may have access; run chmod 600 on it"
-        ));
-    }
-    Ok(file)
-}
-
-/// Returns whether the owner is the current user or root.
-fn trusted(owner: u32, me: u32) -> bool {
-    owner == me || owner == 0
-}
-
-fn kind(file: FileType) -> &'static str {
-    if file.is_dir() {
-        "directory"
-    } else if file.is_fifo() {
-        "FIFO"
-    } else if file.is_char_device() || file.is_block_device() {
-        "device"
-    } else {
-        "special file"
-    }
 }
 
 fn parse(bytes: &[u8]) -> std::result::Result<Key, String> {
@@ -124,6 +73,7 @@ fn parse(bytes: &[u8]) -> std::result::Result<Key, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::system::trusted;
     use std::os::unix::ffi::OsStringExt;
     use std::os::unix::fs::PermissionsExt;
 

@@ -17,6 +17,7 @@
 //! | [`keyfile`] | key file loading and validation |
 //! | [`error`] | the error type |
 //! | [`fork`] | fork safety |
+//! | [`system`] | what differs between Unix and Windows |
 //!
 //! `PROTOCOL.md` specifies the wire format and threat model; `tests/document.rs` checks it against the code.
 
@@ -27,6 +28,7 @@
 
 pub mod clock;
 pub mod error;
+#[cfg(unix)]
 pub mod fork;
 pub mod frame;
 pub mod keyfile;
@@ -36,6 +38,7 @@ pub mod peer;
 pub mod phase;
 mod probe;
 pub mod session;
+pub mod system;
 pub mod table;
 
 /// Nanoseconds per millisecond. Times in this crate are in ns.

@@ -5,12 +5,12 @@
 //! overflows is closed.
 
 use super::clock::{Clock, Monotonic};
-use super::fork::{Owned, Process, guard};
 use super::frame::{LATEST, MAX_RECORD, Opening, record};
 use super::link::{Action, Ending, Link, Refusal};
 use super::peer::{HANDSHAKE_LIMIT, Settings};
 use super::phase::View;
 use super::session::{ANSWER, Dialling, FIRST, Key, Session, accept};
+use super::system::{Owned, Process, SHORT_READ_REARMS, guard};
 use super::table::{FULL_MESH, MAX_NODES, Mark, Table};
 use crate::error::{Error, Result};
 use mio::net::{TcpListener, TcpStream};
@@ -622,7 +622,7 @@ impl Runner {
                 .extend_from_slice(chunk.get(..count).unwrap_or_default());
             while self.one_record(link, connection)? {}
             // A short read drained the socket and more data raises a new event, unless EOF was already signalled.
-            if count < chunk.len() && !ended {
+            if SHORT_READ_REARMS && count < chunk.len() && !ended {
                 return Ok(());
             }
         }

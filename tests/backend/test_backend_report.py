@@ -30,6 +30,7 @@ from torch.utils.checkpoint import checkpoint
 from support.peft_models import TwoLinears, assert_same, lora_model, run, tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend import calls, injection, swap
+from tsugi_kpool.backend.quantized import BUILD_INFO
 from tsugi_kpool.util.warn import warn_user
 
 X = torch.randn(4, 12, generator=torch.Generator().manual_seed(3))
@@ -381,3 +382,12 @@ def test_count_calls_skips_idle_layers():
     model(X)
     fast, by_peft = calls.count_calls([*layers, model])
     assert (len(layers), fast, dict(by_peft)) == (2, 3, {"hooks on a submodule of an adapter": 1})
+
+
+def test_kernel_that_failed_its_self_test_is_named_once(monkeypatch):
+    monkeypatch.setitem(BUILD_INFO, "failed_kernels", ["int8 GEMM (AVX2)"])
+    with told() as warned:
+        for _ in range(2):
+            use_backend(get_peft_model(torch.nn.Sequential(torch.nn.Linear(4, 4)), LoraConfig(target_modules=["0"])))
+    (warning,) = warned
+    assert str(warning.message).endswith("failed their self-test: int8 GEMM (AVX2)")

@@ -392,6 +392,6 @@ def test_out_of_memory_error_matches_torch():
 
     rows = 2**44  # 64 TiB of y; the factors are one row each, repeated
     x, A, one_row = torch.ones(1, 8), torch.ones(1, 8), torch.ones(1, 1)
-    with pytest.raises(RuntimeError, match="can't allocate memory") as raised:
+    with pytest.raises(RuntimeError, match="DefaultCPUAllocator") as raised:
         ops.lora_linear(x, torch.ones(1, 8).expand(rows, 8), None, [A], [one_row.expand(rows, 1)], [1.0])
     assert should_reduce_batch_size(raised.value)

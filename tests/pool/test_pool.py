@@ -387,7 +387,7 @@ def test_incomplete_checkpoint_raises(tmp_path):
     model = pool_model()
     model.save_pretrained(tmp_path)
     file = tmp_path / "adapter_model.safetensors"
-    save_file({k: v for k, v in load_file(file).items() if ".adapter_5." not in k}, file)
+    save_file({k: v.clone() for k, v in load_file(file).items() if ".adapter_5." not in k}, file)
     with pytest.raises(ValueError, match="4 tensors are missing, the first is first.lora_A.adapter_5.weight"):
         PeftModel.from_pretrained(TwoLinears(), tmp_path)
 

@@ -46,11 +46,13 @@ def base():
 def check_layers(is_native: bool) -> None:
     assert main(["doctor"]) == 0
     model = get_peft_model(base(), LoraConfig(target_modules=["q_proj"]))
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*tsugi")
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
         report = tsugi_kpool.use_backend(model)
         with tsugi_kpool.use_backend():
             get_peft_model(base(), LoraConfig(target_modules=["q_proj"]))
+    messages = [str(each.message) for each in warned if "tsugi" in str(each.message)]
+    assert ["has no kernels" in message for message in messages] == ([] if is_native else [True]), messages
     assert [layer.accelerated for layer in report.layers] == [is_native] * 2
     assert is_native or all("pure Python build" in layer.reason for layer in report.layers)
 

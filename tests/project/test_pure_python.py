@@ -15,6 +15,7 @@ import torch
 
 import tsugi_kpool
 from installed import coordinator
+from tsugi_kpool.backend import frozen, widened
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
@@ -61,6 +62,16 @@ def test_commands_work(pure, tmp_path):
     assert "not included: this is the pure Python build" in done.stdout
     assert "computed by PEFT: this is the pure Python build" in done.stdout
     assert "could not be loaded" not in done.stdout + done.stderr
+
+
+@pytest.mark.long("a process imports torch and PEFT")
+def test_emulated_dtypes_are_multiplied_in_float32(pure):
+    command = [sys.executable, "-m", "pytest", "-q", "--override-ini=pythonpath=tests", HERE / "pure_steps.py"]
+    subprocess.run(command, env=pure | {"TSUGI_CPU_PRODUCT": "own"}, check=True, timeout=TIMEOUT_S)
+
+
+def test_both_builds_agree_on_the_emulated_dtypes():
+    assert widened.emulated_dtypes() == frozen.SLOW_DTYPES
 
 
 @pytest.mark.long("three processes import torch and PEFT")

@@ -83,6 +83,11 @@ def test_no_private_member_is_used_across_packages():
     ] == []
 
 
+def test_one_module_knows_the_system():
+    files = (ROOT / "python").rglob("*.py")
+    assert [file.name for file in files if re.search(r"sys\.platform|os\.name\b", file.read_text())] == ["system.py"]
+
+
 def test_only_their_own_tests_import_the_benchmarks():
     tests = ROOT / "tests"
     importers = [

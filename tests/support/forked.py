@@ -32,7 +32,7 @@ PRELOADED = [
     "tsugi_kpool.pool.attach",
     "tsugi_kpool.sideband",
 ]
-CONTEXT = multiprocessing.get_context("forkserver")
+CONTEXT = multiprocessing.get_context("spawn" if sys.platform == "win32" else "forkserver")
 
 
 class Python:

@@ -8,6 +8,8 @@ LoRA layers for when no adapter is active. That covers
 - bitsandbytes layers (``quantized.py``).
 
 MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
+
+Without the native library, only the emulated dtypes are covered, and torch multiplies them in float32.
 """
 
 from collections.abc import Callable, Iterator
@@ -31,12 +33,12 @@ from .plan import (
     refuse_call,
     refuse_context,
     refuse_hooks,
-    refuse_input,
+    refuse_operands,
     weight_of,
 )
 from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
 
-SLOW_DTYPES = frozenset(each for each in HALF if KERNELS.get(each, "torch") != "torch")
+SLOW_DTYPES = frozenset(each for each in HALF if KERNELS[each] != "torch") if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
 
@@ -59,13 +61,20 @@ _float32_precision._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 def can_gain(weight: Tensor) -> bool:
     """Return whether the operators can be faster than torch for a frozen matmul with this weight."""
-    is_large = weight.is_cpu and weight.numel() >= _MIN_ELEMENTS
+    is_large = ops.available() and weight.is_cpu and weight.numel() >= _MIN_ELEMENTS
     return is_slow_in_torch(weight) or (is_large and (weight.dtype is torch.float32 or weight.dtype in INT8_KERNELS))
 
 
 def gains_now(weight: Tensor) -> bool:
     """Return whether the matmul kernel itself is faster than torch's with the current settings."""
     return is_slow_in_torch(weight) or (can_gain(weight) and uses_int16(weight.dtype))
+
+
+def refuse_product(x: Tensor) -> str | None:
+    """Return why this input must be multiplied as torch does it, or None."""
+    if ops.available():
+        return refuse_context(x)
+    return refuse_call(x) or (None if x.is_cpu and ops.is_eager() else BY_TORCH)
 
 
 def frozen_weights(layer: nn.Module) -> list[Tensor]:
@@ -76,7 +85,7 @@ def frozen_weights(layer: nn.Module) -> list[Tensor]:
 
 def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield the layers that this module covers, by name. Inside PEFT's layers only the base layer counts."""
-    if frozen_weights(model) or (is_quantized(model) and any(p.is_cpu for p in model.parameters())):
+    if frozen_weights(model) or (ops.available() and is_quantized(model) and any(p.is_cpu for p in model.parameters())):
         yield name, model
         return
     if hasattr(model, "parameter_name"):  # lora.ParamWrapper intercepts how its base layer uses a parameter
@@ -88,7 +97,8 @@ def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Mo
 
 def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
     """Name the kernels that multiply many tokens by a frozen CPU weight whose smaller size is ``width``."""
-    name = "float32 GEMM" if dtype in SLOW_DTYPES else "torch"
+    in_float32 = "float32 GEMM" if ops.available() else "torch in float32"
+    name = in_float32 if dtype in SLOW_DTYPES else "torch"
     if KERNELS.get(dtype, "").startswith("int16") and width >= BUILD_INFO["int16_min_width"]:
         hint = 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
         name = KERNELS[dtype] if uses_int16(dtype) else hint
@@ -127,7 +137,7 @@ class FrozenPlan(Plan):
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
         weight = weight_of(layer)
-        if refuse_input(layer, x, weight) is not None or x.shape[-1:] != weight.shape[1:]:
+        if refuse_hooks() or refuse_product(x) or refuse_operands(layer, x, weight) or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
         if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
@@ -198,8 +208,17 @@ def lora_linear(x: Tensor, *others: Any, int8: str) -> Tensor:
 
 def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: str = "off") -> Tensor:
     """Compute x W^T + b as a ``lora_linear`` of rank 0."""
+    if not ops.available():
+        return _product_by_torch(x, weight, bias)
     outputs, inputs = weight.shape
     return lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0], int8=int8)
+
+
+def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else x.dtype
+    if dtype not in SLOW_DTYPES or x.shape[:-1].numel() < widened.MIN_ROWS:
+        return F.linear(x, weight, bias)
+    return widened.linear(x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
 
 
 def is_experts(cls: type) -> bool:
@@ -239,7 +258,7 @@ def fast(function: Callable) -> Callable:
 
     def matmul(x: Any, weight: Any, *args: Any, **kwargs: Any) -> Any:
         frozen = isinstance(weight, Tensor) and not weight.requires_grad and gains_now(weight)
-        if frozen and refuse_context(x) is None and x.dtype is weight.dtype and not torch.is_autocast_enabled("cpu"):
+        if frozen and refuse_product(x) is None and x.dtype is weight.dtype and not torch.is_autocast_enabled("cpu"):
             result = handler(x, weight, *args, **kwargs)
             if result is not None:
                 return result

@@ -20,6 +20,7 @@ from .calls import CALLS, Calls, DecoderCalls, warned
 from .frozen import frozen_layers
 from .inspection import inspect_model, unsupported_reason
 from .prepacking import set_prepacked
+from .quantized import BUILD_INFO
 from .report import BackendReport
 from .rewrites import installation
 from .rewrites.backbones import find_backbones
@@ -115,6 +116,20 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {reason} (first: {name!r})")
 
 
+def _warn_of_missing_kernels() -> None:
+    if ops.is_pure_python():
+        message = "This pure Python build of tsugi-kpool has no kernels, so it gives only a part of the speedup. "
+        message += ops.how_to_get_kernels()
+    elif failed := BUILD_INFO.get("failed_kernels"):
+        message = f"tsugi_kpool uses slower kernels, because these have failed their self-test: {', '.join(failed)}"
+    else:
+        return
+
+    if message not in warned:
+        warned.add(message)
+        warn_user(message)
+
+
 #: Models, including the inner ones that PEFT's tuners hold, whose frozen layers are accelerated.
 _with_frozen_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
@@ -126,10 +141,11 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
             swap_layer(layer, calls)
 
+    _warn_of_missing_kernels()
     replay.install()
     _with_frozen_layers.update(_marked_modules(model))
     heads = _heads(model)
-    for _, layer in frozen_layers(model) if ops.available() else ():
+    for _, layer in frozen_layers(model):
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
 
     try:

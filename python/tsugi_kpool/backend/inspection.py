@@ -101,6 +101,7 @@ def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:
     r = getattr(module, "r", {}) if layer.is_lora else {}
     active = [a for a in module.active_adapters if a in r]
     op, reason = _expected_op(layer)
+    has_kernel = op is not None or (not ops.available() and CALLS in vars(module.get_base_layer()))
     return LayerReport(
         name=layer.name,
         kind=short_name(module),
@@ -112,7 +113,7 @@ def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:
         ranks=tuple(r[a] for a in active or r),
         op=op,
         reason=reason,
-        kernel="" if op is None else kernel_of(module.get_base_layer(), dtype),
+        kernel=kernel_of(module.get_base_layer(), dtype) if has_kernel else "",
     )
 
 

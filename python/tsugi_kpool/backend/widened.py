@@ -1,13 +1,33 @@
 """Matmuls of 16-bit tensors in float32, for CPUs that emulate their dtype. They save the 16-bit operands."""
 
+import os
+
 import torch
 from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
-from ..ops.autograd import eager_apply
+from ..ops.autograd import eager_apply, in_dispatch_mode, must_be_composed
+from ..util import system
 
 #: With fewer rows, converting the second operand takes longer than emulating its matmul.
 MIN_ROWS = 4
+#: The elements of a weight that are converted at once. The allocator reuses such a block, and the cache holds it.
+_BLOCK = 2**20
+
+
+def emulated_dtypes() -> frozenset[torch.dtype]:
+    """Return the dtypes whose matmul torch emulates here. With the native library, ``src/cpu/choice.rs`` decides."""
+    both = frozenset({torch.bfloat16, torch.float16})
+    forced, has = os.environ.get("TSUGI_CPU_PRODUCT"), torch.cpu.get_capabilities().get
+    if forced == "torch":
+        return frozenset()
+    if forced == "own" or (has("avx2") and os.environ.get("ONEDNN_MAX_CPU_ISA", "").upper() == "AVX2"):
+        return both
+    if has("amx_bf16"):
+        return frozenset()
+    # Apple's bfloat16 instructions have about half the float32 rate.
+    has_bfloat16 = has("avx512_bf16") or (has("bf16") and not system.is_apple())
+    return both - {torch.bfloat16} if has_bfloat16 else both
 
 
 def matmul(a: Tensor, b: Tensor) -> Tensor:
@@ -17,6 +37,25 @@ def matmul(a: Tensor, b: Tensor) -> Tensor:
 
 def linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     return _matmul(x, weight.mT, bias)
+
+
+def _product(a: Tensor, b: Tensor) -> Tensor:
+    """Multiply a float32 tensor by a 16-bit one, without a float32 copy of all of a large matrix."""
+    if b.ndim != 2 or b.numel() <= 2 * _BLOCK or must_be_composed(a, None) or in_dispatch_mode():
+        return a @ b.float()
+
+    rows = a.flatten(0, -2)
+    if b.stride(0) == 1:
+        size = max(_BLOCK // b.shape[0], 256)
+        out = rows.new_empty(len(rows), b.shape[1])
+        for block, part in zip(b.split(size, 1), out.split(size, 1)):
+            torch.mm(rows, block.float(), out=part)
+    else:
+        size = max(_BLOCK // b.shape[1], 256)
+        out = rows.new_zeros(len(rows), b.shape[1])
+        for block, part in zip(b.split(size), rows.split(size, 1)):
+            out.addmm_(part, block.float())
+    return out.unflatten(0, a.shape[:-1])
 
 
 class _Context(FunctionCtx):
@@ -32,8 +71,8 @@ class _Matmul(torch.autograd.Function):
         ctx.save_for_backward(a if needs_b else None, b if needs_a else None)  # type: ignore[arg-type]
         ctx.is_matrix = b.ndim == 2
         with torch.autocast("cpu", enabled=False):
-            product = a.float() @ b.float()
-        return (product if bias is None else product.add_(bias)).to(a.dtype)
+            product = _product(a.float(), b)
+        return (product if bias is None else product + bias).to(a.dtype)
 
     @staticmethod
     def backward(ctx: _Context, grad: Tensor) -> tuple[Tensor | None, ...]:
@@ -43,7 +82,7 @@ class _Matmul(torch.autograd.Function):
         da = db = None
         with torch.autocast("cpu", enabled=False):
             if needs_a:
-                da = grad @ b.float().mT
+                da = _product(grad, b.mT)
             if needs_b and ctx.is_matrix:
                 db = (grad.reshape(-1, grad.shape[-1]).mT @ a.float().flatten(0, -2)).mT
             elif needs_b:

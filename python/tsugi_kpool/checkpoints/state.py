@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from ..ops.statistics import LENGTH
+from ..util import system
 
 #: Current state version. Version 1 had no checksum, and stored the version only in the aggregator's state.
 VERSION = 2
@@ -305,7 +306,7 @@ def write(state: dict[str, Any], path: Path, *, keep: bool = True) -> None:
                 os.link(path, before)
             except OSError:  # the file system has no hard links
                 os.replace(path, before)
-        os.replace(partial, path)
+        system.replace(partial, path)
     except BaseException as error:
         with contextlib.suppress(OSError):  # it may not exist
             partial.unlink()
@@ -320,11 +321,7 @@ def write(state: dict[str, Any], path: Path, *, keep: bool = True) -> None:
             raise OSError(error.errno or errno.EIO, text) from error
         raise
     with contextlib.suppress(OSError):  # persist the rename, if the file system can fsync a directory
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        system.sync_folder(path.parent)
 
 
 def read(path: Path_) -> dict[str, Any]:

@@ -6,8 +6,8 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from pathlib import PureWindowsPath
 
+from ..util import system
 from ..util.texts import first_line, is_run_address, without_key
 
 __all__ = ["CommandError", "colored", "first_line", "handling", "is_run_address", "shell_assignment", "without_key"]
@@ -40,9 +40,7 @@ def colored(text: str, color: str) -> str:
 
 def shell_assignment(name: str, value: str) -> str:
     """Return the command that sets an environment variable in the user's shell."""
-    shell = PureWindowsPath(os.environ.get("SHELL", "")).stem  # accepts both path separators
-    if not shell and sys.platform == "win32":
-        shell = "cmd" if "PROMPT" in os.environ else "pwsh"  # only cmd exports its prompt
+    shell = system.shell_name()
     if shell == "cmd":
         return f'set "{name}={value}"'
     if shell in ("pwsh", "powershell"):

@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import ipaddress
 import json
-import os
 import socket
 import tempfile
 import time
@@ -20,6 +19,7 @@ from ..runlog.server import Server
 from ..runlog.service import AggregationService
 from ..runlog.status import metrics_of
 from ..runlog.store import check_conditional_writes
+from ..util import system
 from .common import CommandError, shell_assignment
 
 #: Interval between lines of --log.
@@ -84,7 +84,7 @@ def _serve_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> S
     _say(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
     variable = "TSUGI_KPOOL_MEET" if options.command == "meet" else "TSUGI_KPOOL_COORDINATOR"
     address = f"{f'[{host}]' if ':' in host else host}:{server.port}#{key}"
-    is_parsed = options.command == "meet" and os.name == "posix"  # scripts that start `meet` may look for `export`
+    is_parsed = options.command == "meet" and not system.is_windows()  # scripts that start it may look for `export`
     line = f"export {variable}='{address}'" if is_parsed else shell_assignment(variable, address)
     _say(f"    {line}\n")
     _say("The part after # is the key; anyone who has it can join and read the adapter.")

@@ -22,8 +22,10 @@ from ..backend.swap import use_backend
 from ..ops import selftest
 from ..ops.selftest import dtype_name
 from ..ops.selftest_cases import NO_CODE
+from ..util import system
 from .bench import checkout
 from .common import CommandError, colored
+from .companions import conflicts
 from .machine import cpu_flags, gpus, processor, threads, version
 from .outline import outline
 
@@ -75,16 +77,17 @@ def facts() -> Iterator[tuple[str, str]]:
         missing = f"not in this build, so GPU layers fall back to PEFT{fix}"
         yield "CUDA kernels", "in this build" if info["cuda_kernels"] else missing
     elif ops.is_pure_python():
-        fix = "; run `make setup` to build it" if checkout() else ""
+        fix = "; run `make setup` to build it" if checkout() else f". {ops.how_to_get_kernels()}"
         yield "native", f"not included: {ops.unavailable_reason}{fix}"
-        yield "available", "local SGD, the coordinator, train, merge and export, on PEFT's layers"
-        yield "unavailable", "accelerated layers, K-of-N pools and the sideband"
+        yield "available", "packing, float32 for emulated matmuls, local SGD, the coordinator, train, merge and export"
+        yield "unavailable", "the kernels, K-of-N pools and the sideband"
     else:
         yield "native", f"NOT LOADED, so all layers fall back to PEFT: {ops.unavailable_reason}"
     yield "python", f"{platform.python_version()} on {platform.platform()}"
     yield "torch", torch.__version__
     for package, minimum in PACKAGES:
         yield package, version(package) + (f" ({minimum} or later required)" if minimum else "")
+    yield from conflicts().items()
     yield "processor", processor()
     if flags := cpu_flags():  # known on Linux only
         yield "features", " ".join(flag for flag in FLAGS if flag in flags) or "no relevant extensions"
@@ -197,7 +200,7 @@ def check_in_subprocess(device: str) -> Iterator[CheckResult]:
     print(f"checking {device} in a subprocess ...", file=sys.stderr, flush=True)
     command = [sys.executable, "-m", __name__, device]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIME_LIMIT_S)
+        done = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=TIME_LIMIT_S)
         status, out, stderr = done.returncode, done.stdout, done.stderr
     except subprocess.TimeoutExpired as error:
         status, out, stderr = None, (error.stdout or b"").decode(), ""
@@ -205,10 +208,11 @@ def check_in_subprocess(device: str) -> Iterator[CheckResult]:
     yield from (each for each in results if each.says)
     if status == 0:
         return
-    if not results or results[-1].says or (status is not None and status > 0):
+    crash = status and system.crash_of(status)
+    if not results or results[-1].says or (status is not None and status > 0 and not crash):
         last_line = (stderr.strip().splitlines() or ["no error message"])[-1].strip()
         raise CommandError(f"--device {device} cannot be used: {last_line.removeprefix('RuntimeError: ')}")
-    end = f"hung for {TIME_LIMIT_S} s" if status is None else f"was killed by {signal.Signals(-status).name}"
+    end = f"hung for {TIME_LIMIT_S} s" if status is None else f"was killed by {crash or signal.Signals(-status).name}"
     yield replace(results[-1], says=f"WRONG: the process {end}; use PEFT's backend on this device")
 
 

@@ -24,7 +24,7 @@ def cpu_info(field: str) -> str:
 
 
 def processor() -> str:
-    return cpu_info("model name") or platform.processor() or "unknown processor"
+    return cpu_info("model name") or torch.cpu.get_capabilities().get("cpu_name") or "unknown processor"
 
 
 def cpu_flags() -> list[str]:

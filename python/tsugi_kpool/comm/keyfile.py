@@ -4,7 +4,8 @@ import codecs
 import os
 import stat
 import string
-import sys
+
+from ..util import system
 
 _DIGITS = 64
 #: Maximum file size, including whitespace around the digits.
@@ -48,11 +49,7 @@ def _check_file(status: os.stat_result) -> None:
 
 
 def _parse(data: bytes) -> str:
-    how = "generate one with: " + (
-        "python -c \"import secrets; open('FILE', 'w').write(secrets.token_hex(32))\""
-        if sys.platform == "win32"
-        else "(umask 077; openssl rand -hex 32 > FILE)"
-    )
+    how = f"generate one with: {system.key_command()}"
     if len(data) > _MAX_BYTES:
         raise ValueError(f"it has more than {_MAX_BYTES} bytes, but {_FORMAT}")
     if data.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):

@@ -4,8 +4,6 @@ import contextlib
 import json
 import os
 import socket
-import struct
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -13,10 +11,9 @@ from concurrent.futures import Future, wait
 from dataclasses import astuple, dataclass
 from typing import Any
 
+from ..util import system
 from .liveness import Failure, reason_of
 
-_SIOCGIFADDR = 0x8915  # linux/sockios.h: the IPv4 address of an interface
-_LINK_LOCAL = 0x20  # IPv6 link-local scope; such an address needs an interface suffix
 _PROBE_INTERVAL_S = 0.5
 _LEAVE_S = 0.5  # time allowed for the final write to the store
 ENDED = "was killed or crashed before calling attach"
@@ -164,7 +161,7 @@ def restarts() -> int:
 def own_address(store: Any) -> str:
     """Return this host's address on GLOO_SOCKET_IFNAME (Linux only), or else on the interface that routes to the store."""
     name = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
-    if name and sys.platform == "linux" and (address := _address_of(name)):
+    if name and (address := system.address_of(name)):
         return address
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
@@ -176,22 +173,3 @@ def own_address(store: Any) -> str:
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect(target)  # sends nothing
         return probe.getsockname()[0]
-
-
-def _address_of(interface: str) -> str | None:
-    """Return the interface's IPv4 address, else its IPv6 address, else None."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe, contextlib.suppress(OSError, ImportError):
-        import fcntl
-
-        request = struct.pack("256s", interface.encode()[:15])
-        return socket.inet_ntoa(fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, request)[20:24])
-    addresses = []
-    with contextlib.suppress(OSError), open("/proc/net/if_inet6") as table:
-        for line in table:  # address, index, prefix length, scope, flags, interface
-            address, _, _, scope, _, name = line.split()
-            if name == interface:
-                addresses.append((int(scope, 16), socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address))))
-    if not addresses:
-        return None
-    reach, found = min(addresses)  # prefer global scope
-    return f"{found}%{interface}" if reach == _LINK_LOCAL else found

@@ -112,8 +112,8 @@ class Journal:
                 self._halvings += 1
                 lines = [line for line in lines if _is_sampled(_step_of(line), self._halvings)]
             new.writelines(lines)
+        self._close_file()  # Windows cannot replace an open file
         os.replace(shorter, path)
-        self._close_file()
 
     def _close_file(self) -> None:
         file, self._file = self._file, None

@@ -14,6 +14,7 @@ import torch
 from huggingface_hub import list_repo_files
 
 from ..data import Report
+from ..util import system
 from .checkpoint import Checkpoint
 from .config import FinetuneConfig
 from .console import Console
@@ -94,10 +95,16 @@ def _replacing(folder: Path) -> Iterator[Path]:
     try:
         yield staging
         folder.mkdir(exist_ok=True)
-        for stale in [file for pattern in _REPLACED for file in folder.glob(pattern)]:
-            stale.unlink()
-        for file in list(staging.iterdir()):
-            file.replace(folder / file.name)
+        new = list(staging.iterdir())
+        stale = [file for pattern in _REPLACED for file in folder.glob(pattern)]
+        for file in (*stale, *(folder / each.name for each in new)):
+            if system.is_open_elsewhere(file):
+                raise FinetuneError(f"{file} is open in another program. Close it, and run the same command again")
+
+        for file in stale:
+            file.unlink()
+        for file in new:
+            system.replace(file, folder / file.name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

@@ -158,6 +158,8 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
     layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
+    if ops.is_pure_python():
+        layers += f"\n{ops.how_to_get_kernels()}"
     dtype = dtype_name(model.get_input_embeddings().weight.dtype)
     devices = " and ".join(map(str, devices_of(model)))
     description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {devices}"

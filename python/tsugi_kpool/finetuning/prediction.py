@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import itertools
 import json
 import os
 import sys
@@ -14,6 +15,7 @@ from ..data.examples import Source, is_named, name_of, read_prompts, unused_name
 from ..data.json_files import Number
 from ..data.report import counted
 from ..data.spreadsheets import PREDICTION, write_csv, write_workbook
+from ..util import system
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
@@ -93,9 +95,21 @@ def predict(
             raise
         table = _table(rows, answers, source)
     if file is not None:
-        _write(table, file)
+        _save(table, file)
         console.say("saved", f"{counted(len(table), 'row')} in {file}")
     return table
+
+
+def _save(table: Table, file: Path) -> None:
+    """Keep the answers even if the user has opened the file while they were computed."""
+    if not system.is_open_elsewhere(file):
+        _write(table, file)
+        return
+
+    others = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(2))
+    other = next(each for each in others if not each.exists())
+    _write(table, other)
+    raise FinetuneError(f"--out {file} is open in another program, so the answers are in {other}")
 
 
 def _checked(file: Path, data: Source) -> Path:
@@ -106,6 +120,8 @@ def _checked(file: Path, data: Source) -> Path:
         raise FinetuneError(f"--out {file} is the data itself. Choose another file")
     if file.is_dir() or not os.access(file.parent, os.W_OK):
         raise FinetuneError(f"--out {file} cannot be written. Choose a file in a folder that exists")
+    if system.is_open_elsewhere(file):
+        raise FinetuneError(f"--out {file} is open in another program. Close it, or choose another file")
     return file
 
 
@@ -195,7 +211,7 @@ def _write(table: Table, file: Path) -> None:
             write_workbook(partial, cells)
         else:
             write_csv(partial, cells, "\t" if suffix == ".tsv" else ",")
-        partial.replace(file)
+        system.replace(partial, file)
     finally:
         partial.unlink(missing_ok=True)
 

@@ -30,6 +30,7 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
+from ..util import system
 from . import autocast, autograd, experts, fakes, linears, reference, selftest
 
 __all__ = [
@@ -64,7 +65,7 @@ try:
 except ImportError as error:
     native = None
     unavailable_reason = f"the native library of tsugi-kpool could not be loaded: {error}"
-    if not any(Path(__file__).parents[1].glob("_native*.so")):
+    if not system.has_native_library(Path(__file__).parents[1]):
         unavailable_reason = _PURE_PYTHON
 _native = native  # its earlier name
 
@@ -79,13 +80,14 @@ def is_pure_python() -> bool:
     return unavailable_reason == _PURE_PYTHON
 
 
+def how_to_get_kernels() -> str:
+    return system.how_to_get_kernels(with_cuda=torch.version.cuda is not None and torch.cuda.device_count() > 0)
+
+
 def require_native(what: str) -> None:
     """Raise a ``RuntimeError`` that names ``what`` unless the native library is loaded."""
     if is_pure_python():
-        raise RuntimeError(
-            f"{what} needs the native library, but {_PURE_PYTHON}. Use a wheel for Linux on x86-64 or aarch64, or "
-            "build from source there"
-        )
+        raise RuntimeError(f"{what} needs the native library, but {_PURE_PYTHON}. {how_to_get_kernels()}")
     if not available():
         raise RuntimeError(f"{what}: {unavailable_reason}")
 

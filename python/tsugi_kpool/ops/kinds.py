@@ -11,7 +11,6 @@ import io
 import json
 import os
 import re
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -20,16 +19,13 @@ from typing import IO, Any
 
 import torch
 
+from ..util import system
 from . import varlen
 from .selftest_cases import LORA, Verdict, native_library
 from .selftest_families import FAMILIES
 
 PACKAGE = Path(__file__).resolve().parents[1]
-DRIVER = Path("/proc/driver/nvidia/version")
 TIME_LIMIT_S = 300.0  # the first call on a device can take a minute
-
-#: Signals that mean a crash. Others, such as SIGKILL and SIGTERM, come from outside and say nothing about the device.
-CRASHES = [each for each in signal.Signals if each.name in ("SIGSEGV", "SIGABRT", "SIGBUS", "SIGILL", "SIGFPE")]
 
 #: In-process cache by file and family, which also covers files that cannot be written.
 _known: dict[tuple[Path, str], Verdict] = {}
@@ -75,7 +71,7 @@ def _families() -> Sequence[str]:
 
 def _kind(device: torch.device) -> dict[str, str]:
     """Return everything that a verdict depends on."""
-    driver = DRIVER.read_text().splitlines()[0] if DRIVER.exists() else ""
+    driver = system.nvidia_driver()
     files = [Path(str(module.__file__)) for module in (varlen, native_library()) if module]
     build = hashlib.blake2b(b"".join(map(Path.read_bytes, files)), digest_size=16).hexdigest()
     return {"device": torch.cuda.get_device_name(device), "driver": driver, "torch": torch.__version__, "build": build}
@@ -94,10 +90,7 @@ def _locked(path: Path) -> Iterator[IO[str]]:
         with contextlib.suppress(OSError):
             path.parent.mkdir(parents=True, exist_ok=True)
             file = stack.enter_context(path.open("a+"))
-            if sys.platform != "win32":  # there, each rank runs the test
-                import fcntl
-
-                fcntl.flock(file, fcntl.LOCK_EX)
+            system.lock(file)
         yield file
 
 
@@ -138,9 +131,9 @@ def _run_subprocess(device: torch.device, name: str, families: Sequence[str]) ->
         return {}
 
     found = _verdicts_in(done.stdout, name)
-    has_crashed = -done.returncode in CRASHES and b"bad_alloc" not in done.stderr  # C++ aborts without memory
+    how = system.crash_of(done.returncode)
+    has_crashed = how and b"bad_alloc" not in done.stderr  # C++ aborts without memory
     if has_crashed and not found:  # a later family may have crashed because of an earlier one, and gets its own run
-        how = signal.Signals(-done.returncode).name
         return {families[0]: Verdict(f"the self-test of the {families[0]} kernels crashed on {name} with {how}", True)}
     return found
 

@@ -246,7 +246,7 @@ def _is_broken(device: torch.device) -> bool:
 def _is_out_of_memory(failure: RuntimeError) -> bool:
     # torch's CPU allocator raises a plain RuntimeError.
     text = str(failure).lower()
-    return isinstance(failure, torch.OutOfMemoryError) or "out of memory" in text or "can't allocate memory" in text
+    return isinstance(failure, torch.OutOfMemoryError) or "out of memory" in text or "defaultcpuallocator" in text
 
 
 def describe(error: Exception) -> str:

@@ -4,13 +4,13 @@ import configparser
 import json
 import os
 import re
-import shlex
 import ssl
 import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ..comm.errors import SyncError
+from ..util import system
 
 #: Set this variable to 1 to let a worker without an access key use the role of its instance or container.
 INSTANCE_CREDENTIALS = "TSUGI_KPOOL_INSTANCE_CREDENTIALS"
@@ -94,7 +94,7 @@ def _credentials(profile: dict[str, str]) -> Credentials | None:
 def _run_process(command: str) -> dict[str, str]:
     """Return the keys that a ``credential_process`` prints. Errors omit its arguments and output, which may be secret."""
     try:
-        arguments = command if os.name == "nt" else shlex.split(command)
+        arguments = system.command_arguments(command)
         output = json.loads(subprocess.run(arguments, capture_output=True, check=True, timeout=120).stdout)
         return {key: str(output.get(key) or "") for key in ("AccessKeyId", "SecretAccessKey", "SessionToken")}
     except (OSError, subprocess.SubprocessError, ValueError, AttributeError) as error:

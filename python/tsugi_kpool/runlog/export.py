@@ -12,6 +12,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..comm.errors import SyncError
+from ..util import system
 from .experiment import Experiment
 from .ledger import Ledger
 from .log import RunLog
@@ -115,4 +116,4 @@ def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) ->
 def _save(tensors: dict[str, Tensor], file: Path) -> None:
     partial = file.with_name(f".{file.name}.partial")
     save_file(tensors, partial, metadata={"format": "pt"})
-    partial.replace(file)
+    system.replace(partial, file)

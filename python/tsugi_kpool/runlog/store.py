@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ..comm.errors import SyncError
+from ..util import system
 
 Buffer = bytes | bytearray | memoryview
 #: Bytes per second that an upload's timeout allows for at first (1 Mbit/s), and after any number of timeouts (8 kbit/s).
@@ -153,15 +154,11 @@ class FolderStore(Store):
             with _RENAME_LOCK:  # a hard link would need no lock, but exFAT has none
                 if exclusive and file.exists():
                     return False
-                partial.replace(file)
+                system.replace(partial, file)
         finally:
             partial.unlink(missing_ok=True)
-        if exclusive and os.name != "nt":  # Windows cannot open a folder
-            descriptor = os.open(file.parent, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        if exclusive:
+            system.sync_folder(file.parent)
         return True
 
     def get(self, name: str, max_bytes: int) -> Buffer | None:
@@ -171,7 +168,7 @@ class FolderStore(Store):
     def open(self, name: str, max_bytes: int) -> BinaryIO | None:
         try:
             check_size((self.path / name).stat().st_size, max_bytes)
-            return (self.path / name).open("rb")
+            return system.retrying(lambda: (self.path / name).open("rb"))
         except FileNotFoundError:
             return None
 
@@ -182,4 +179,8 @@ class FolderStore(Store):
             return []
 
     def delete(self, name: str) -> None:
-        (self.path / name).unlink(missing_ok=True)
+        try:
+            system.retrying(lambda: (self.path / name).unlink(missing_ok=True))
+        except PermissionError:
+            if not system.is_open_elsewhere(self.path / name):  # a slow download must not fail another request
+                raise

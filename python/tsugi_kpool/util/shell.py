@@ -2,14 +2,15 @@
 
 import re
 import shlex
-import sys
 from collections.abc import Iterable
+
+from .system import is_windows
 
 
 def quote(word: object) -> str:
     """Quote a word for this system's shell. Windows' cmd.exe knows only double quotes."""
     text = str(word)
-    if sys.platform != "win32":
+    if not is_windows():
         return shlex.quote(text)
     if re.fullmatch(r"[\w./\\:+-]+", text):
         return text

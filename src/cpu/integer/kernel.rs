@@ -47,6 +47,11 @@ impl Kernel {
         })
     }
 
+    /// The kernels whose instructions this CPU has, and which fail their self-test.
+    pub fn failed() -> impl Iterator<Item = Kernel> {
+        Kernel::candidates().filter(|kernel| !Kernel::all().contains(kernel))
+    }
+
     /// The fastest kernel for this format.
     pub fn best(format: Format) -> Option<Kernel> {
         Kernel::all()

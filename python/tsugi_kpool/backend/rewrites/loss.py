@@ -72,7 +72,25 @@ def count_kernel(function: object) -> None:
 
 def softmax_gradient(logits: Tensor, targets: Tensor, scale: float) -> tuple[Tensor, Tensor]:
     """Return the gradient of the summed loss times ``scale``, and each row's statistics. The first is its loss."""
+    if not ops.available():
+        return _softmax_gradient_by_torch(logits.detach(), targets[:, None], scale)
     return autograd.below_autograd(autograd.overload("_softmax_gradient"), logits, targets, scale)
+
+
+def _softmax_gradient_by_torch(logits: Tensor, targets: Tensor, scale: float) -> tuple[Tensor, Tensor]:
+    wide = logits.float()
+    log_probs = wide.log_softmax(1)
+    probs = log_probs.exp()
+    of_target = log_probs.gather(1, targets)
+
+    entropy = -log_probs.clamp_(min=-100).mul_(probs).sum(1)  # the bound keeps -inf out of the product
+    squares = 2 * probs.norm(dim=1).log()
+    is_top1 = wide.argmax(1) == targets[:, 0]
+    statistics = torch.stack([-of_target[:, 0], entropy, squares, wide.mean(1), is_top1], 1)
+
+    probs.scatter_(1, targets, 0)
+    probs.scatter_(1, targets, -probs.sum(1, keepdim=True))
+    return probs.mul_(scale).to(logits.dtype), statistics
 
 
 def install(rewrite: Rewrite, model_class: Any, original: Callable) -> None:

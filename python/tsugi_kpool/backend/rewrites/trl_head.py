@@ -139,7 +139,8 @@ def _fused_caller() -> callers.Caller | None:
 def _log_probs(rewrite: Rewrite, theirs: Function, *args: object, **kwargs: object) -> Results:
     caller = _fused_caller()
     first = next(each for each in (*args, *kwargs.values()) if isinstance(each, Tensor))
-    if caller is None or not has_cpu_kernels(first):  # on a GPU, TRL has kernels of its own
+    is_ours = has_cpu_kernels(first) or (frozen.is_slow_in_torch(first) and not frozen.refuse_product(first))
+    if caller is None or not is_ours:  # on a GPU, TRL has kernels of its own
         return theirs.apply(*args, **kwargs)
 
     count = rewrite.verify(theirs)

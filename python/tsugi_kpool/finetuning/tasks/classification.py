@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load, save_file
 from torch import Tensor, nn
 from transformers import AutoModelForSequenceClassification, PreTrainedModel, PreTrainedTokenizerBase
 
@@ -165,7 +165,7 @@ class Classification(Task):
             if isinstance(module, nn.Dropout):
                 module.p = 0.0
         if source.adapter and (file := find_file(source.adapter, _START)):
-            self._start = load_file(file)
+            self._start = load(Path(file).read_bytes())  # Windows could not replace a mapped file
             model.load_state_dict(self._start, strict=False)
         return model
 

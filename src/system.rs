@@ -1,0 +1,44 @@
+//! What differs between Linux and Windows.
+
+/// Asks for huge pages behind a large new tensor, as NumPy does for its arrays.
+///
+/// From 32 MiB on, glibc maps every allocation anew, so that the logits of each step would fault in one small page at a time.
+#[cfg(target_os = "linux")]
+pub fn advise_huge_pages(data: *const u8, bytes: usize) {
+    const HUGE_PAGE: usize = 2 << 20;
+    if bytes >= 16 * HUGE_PAGE {
+        let skipped = data.align_offset(HUGE_PAGE);
+        let length = (bytes - skipped) / HUGE_PAGE * HUGE_PAGE;
+        // SAFETY: the range is inside the allocation, and the advice changes no data. It fails harmlessly without huge pages.
+        unsafe {
+            libc::madvise(
+                data.add(skipped).cast_mut().cast(),
+                length,
+                libc::MADV_HUGEPAGE,
+            )
+        };
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub fn advise_huge_pages(_data: *const u8, _bytes: usize) {}
+
+/// Replaces the functions of MinGW's math library that the methods of `f32` and `f64` call.
+///
+/// Its `fma` and `fmaf` round more than once, so they differ from the instruction that the kernels are checked against.
+/// The others use slow x87 instructions.
+#[cfg(all(windows, target_env = "gnu"))]
+mod math {
+    macro_rules! replace {
+        ($float:ty: $($name:ident($($argument:ident),+)),+) => {$(
+            // SAFETY: the function has the signature and the meaning of C's function of this name.
+            #[unsafe(no_mangle)]
+            extern "C" fn $name($($argument: $float),+) -> $float {
+                libm::$name($($argument),+)
+            }
+        )+};
+    }
+
+    replace!(f32: fmaf(x, y, z), expf(x), logf(x), log1pf(x));
+    replace!(f64: fma(x, y, z), exp(x), expm1(x), log(x), log1p(x));
+}

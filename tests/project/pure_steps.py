@@ -1,0 +1,82 @@
+"""test_pure_python.py runs these tests with the pure Python wheel, as on a CPU that emulates both 16-bit dtypes."""
+
+import copy
+
+import pytest
+import torch
+from datasets import Dataset
+from peft import LoraConfig, get_peft_model
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from support.chat_models import byte_tokenizer
+from support.peft_models import tiny_llama
+from tsugi_kpool import ops, use_backend
+from tsugi_kpool.backend import widened
+
+
+class MatmulDtypes(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.seen = set()
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        if any(word in function.__name__ for word in ("mm.", "mm_.", "attention")) and args[0].numel():
+            self.seen.add(args[0].dtype)
+        return function(*args, **kwargs or {})
+
+
+@pytest.fixture(autouse=True)
+def small_blocks(monkeypatch):
+    assert ops.is_pure_python()
+    monkeypatch.setattr(widened, "_BLOCK", 2**8)
+
+
+def adapted(dtype, **options):
+    config = LoraConfig(target_modules="all-linear", init_lora_weights=False, task_type="CAUSAL_LM", **options)
+    return get_peft_model(tiny_llama(vocab_size=600, attention_bias=True).to(dtype), config).train()
+
+
+def gradient(model, loss):
+    torch.manual_seed(0)
+    model.zero_grad()
+    loss(model).backward()
+    return torch.cat([each.grad.flatten() for each in model.parameters() if each.requires_grad])
+
+
+def assert_same_gradient_without_emulation(model, want, loss):
+    assert (gradient(model, loss) - want).norm() < 0.02 * want.norm()
+    with MatmulDtypes() as dtypes:
+        gradient(model, loss)
+    assert dtypes.seen == {torch.float32}
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+@pytest.mark.parametrize("is_checkpointed", [False, True])
+@pytest.mark.parametrize(("dropout", "options"), [(0.1, {}), (0.0, {"packing": True, "logits": False})])
+def test_step(dtype, is_checkpointed, dropout, options):
+    ids, mask = torch.randint(600, (3, 32)), torch.arange(32) < torch.tensor([[32], [20], [9]])
+
+    def loss(model):
+        return 64 * model(input_ids=ids, attention_mask=mask.long(), labels=ids.masked_fill(~mask, -100)).loss
+
+    model = adapted(dtype, lora_dropout=dropout)
+    want = gradient(copy.deepcopy(model).float(), loss)
+    if is_checkpointed:
+        model.gradient_checkpointing_enable()
+    assert "15 x torch in float32" in str(use_backend(model, **options))
+    assert_same_gradient_without_emulation(model, want, loss)
+
+
+def test_trl(tmp_path):
+    trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+    rows = Dataset.from_dict({"prompt": ["Why?", "And what then?"], "completion": [" Because it is so.", " No."]})
+    arguments = trl.SFTConfig(tmp_path, use_cpu=True, bf16=False)
+    trainer = trl.SFTTrainer(adapted(torch.bfloat16), arguments, train_dataset=rows, processing_class=byte_tokenizer())
+
+    def loss(model):
+        return trainer.compute_loss(model, trainer.data_collator([*trainer.train_dataset]))
+
+    want = gradient(trainer.model, loss)
+    report = use_backend(trainer.model)
+    assert_same_gradient_without_emulation(trainer.model, want, loss)
+    assert report.rewrite_calls["TRL's head"].fast_calls == 2

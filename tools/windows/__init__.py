@@ -1,0 +1,1 @@
+"""Builds and tests the Windows wheel on Linux."""
