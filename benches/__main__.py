@@ -14,6 +14,7 @@ PYTHON = {
     "encoders": "training.encoders",
     "families": "training.families",
     "builds": "training.builds",
+    "head": "training.head",
     "generate": "training.generate",
     "threads": "training.threads",
     "precision": "training.precision",

@@ -170,6 +170,14 @@ std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double s
   return pair(*bridge::softmax_gradient(BORROW(logits), BORROW(targets), scale));
 }
 
+Torch _head_backward(Torch grad, Torch weight) {
+  return bridge::head_backward(BORROW(grad), BORROW(weight))->torch();
+}
+
+std::tuple<Torch, Torch> _head_loss(Torch hidden, Torch weight, Maybe bias, Torch targets, double scale) {
+  return pair(*bridge::head_loss(BORROW(hidden), BORROW(weight), BORROW_ALL(bias), BORROW(targets), scale));
+}
+
 } // namespace
 } // namespace tsugi
 
@@ -192,6 +200,8 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_mamba2_scan_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
   m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
   m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask, float[] dropout_p=[], int[] rng=[]) -> (Tensor, Tensor, Tensor)");
+  m.def("_head_backward(Tensor grad, Tensor weight) -> Tensor");
+  m.def("_head_loss(Tensor hidden, Tensor weight, Tensor? bias, Tensor targets, float scale) -> (Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -220,6 +230,8 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   TSUGI_OP(m, _decode);
   TSUGI_OP(m, _decode_layer);
   TSUGI_OP(m, _dropout);
+  TSUGI_OP(m, _head_backward);
+  TSUGI_OP(m, _head_loss);
   implement_on_every_device(m);
 }
 

@@ -16,8 +16,8 @@ using Kernel = void (*)(StableIValue* stack, uint64_t arguments, uint64_t output
 using Message = std::array<char, 4096>;
 
 // Returns whether the kernel succeeded. Otherwise `error` has the reason.
-[[gnu::noinline]] inline bool try_kernel(
-    Kernel kernel, StableIValue* stack, uint64_t arguments, uint64_t outputs, Message& error) noexcept {
+[[gnu::noinline]] inline bool try_kernel(Kernel kernel, StableIValue* stack, uint64_t arguments, uint64_t outputs,
+                                         Message& error) noexcept {
   try {
     kernel(stack, arguments, outputs);
     return true;
@@ -37,7 +37,7 @@ void guarded(StableIValue* stack, uint64_t arguments, uint64_t outputs) {
   }
 }
 
-} // namespace tsugi
+}  // namespace tsugi
 
 // The function has its operator's name.
 #define TSUGI_OP(m, name) m.impl(#name, &tsugi::guarded<TORCH_BOX(&tsugi::name)>)

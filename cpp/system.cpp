@@ -17,15 +17,11 @@ void* find_in(const wchar_t* library, const char* name) noexcept {
 // The C runtime of Python and torch. MinGW's is msvcrt.dll, which has another heap.
 constexpr const wchar_t* TORCH_RUNTIME = L"ucrtbase.dll";
 
-} // namespace
+}  // namespace
 
-void* tsugi::find_in_torch_cuda(const char* name) noexcept {
-  return find_in(L"torch_cuda.dll", name);
-}
+void* tsugi::find_in_torch_cuda(const char* name) noexcept { return find_in(L"torch_cuda.dll", name); }
 
-bool tsugi::forked() noexcept {
-  return false;
-}
+bool tsugi::forked() noexcept { return false; }
 
 // torch allocates each optional argument with its `new`, and its headers free it with this library's `delete`. So both
 // must use one heap. These definitions apply only to this library, and the array forms call them.
@@ -43,9 +39,7 @@ void operator delete(void* memory) noexcept {
   release(memory);
 }
 
-void operator delete(void* memory, std::size_t) noexcept {
-  operator delete(memory);
-}
+void operator delete(void* memory, std::size_t) noexcept { operator delete(memory); }
 
 #else
 
@@ -58,15 +52,13 @@ bool is_forked = false;
 // Set in the child by a fork handler, so that checking it is free.
 [[maybe_unused]] const int fork_handler = pthread_atfork(nullptr, nullptr, [] { is_forked = true; });
 
-} // namespace
+}  // namespace
 
 void* tsugi::find_in_torch_cuda(const char* name) noexcept {
   static void* const library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
   return library ? dlsym(library, name) : nullptr;
 }
 
-bool tsugi::forked() noexcept {
-  return is_forked;
-}
+bool tsugi::forked() noexcept { return is_forked; }
 
 #endif

@@ -9,4 +9,4 @@ void* find_in_torch_cuda(const char* name) noexcept;
 // Whether this process is a forked child, in which torch's threads do not exist.
 bool forked() noexcept;
 
-} // namespace tsugi
+}  // namespace tsugi

@@ -15,6 +15,7 @@
 )]
 
 mod decoder;
+mod head;
 mod recurrence;
 
 use crate::cuda::{self, lora::Mask};

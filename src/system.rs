@@ -1,5 +1,7 @@
 //! What differs between Linux and Windows.
 
+use std::ffi::{CStr, c_void};
+
 /// Asks for huge pages behind a large new tensor, as NumPy does for its arrays.
 ///
 /// From 32 MiB on, glibc maps every allocation anew, so that the logits of each step would fault in one small page at a time.
@@ -22,6 +24,29 @@ pub fn advise_huge_pages(data: *const u8, bytes: usize) {
 
 #[cfg(not(target_os = "linux"))]
 pub fn advise_huge_pages(_data: *const u8, _bytes: usize) {}
+
+/// Returns the address of a function that torch's CPU library exports, or null.
+#[cfg(target_os = "linux")]
+pub fn find_in_torch(name: &CStr) -> *mut c_void {
+    // SAFETY: both strings end in NUL, and no library is loaded.
+    unsafe {
+        let library = libc::dlopen(
+            c"libtorch_cpu.so".as_ptr(),
+            libc::RTLD_LAZY | libc::RTLD_NOLOAD,
+        );
+        if library.is_null() {
+            library
+        } else {
+            libc::dlsym(library, name.as_ptr())
+        }
+    }
+}
+
+/// On Windows, torch exports only its own functions.
+#[cfg(not(target_os = "linux"))]
+pub fn find_in_torch(_name: &CStr) -> *mut c_void {
+    std::ptr::null_mut()
+}
 
 /// Replaces the functions of MinGW's math library that the methods of `f32` and `f64` call.
 ///

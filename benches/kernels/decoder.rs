@@ -15,6 +15,7 @@ use tsugi_kpool::cpu::num::Stored;
 use tsugi_kpool::cpu::rows::RowsMut;
 use tsugi_kpool::cpu::scan::{self, Gradients, Rule};
 use tsugi_kpool::cpu::simd::Isa;
+use tsugi_kpool::cpu::weight::{Matmul, Weight};
 use tsugi_kpool::error::Result;
 use tsugi_kpool::host::{parallel_for, threads};
 use tsugi_kpool::ops::attention::{self, Options};
@@ -22,6 +23,8 @@ use tsugi_kpool::ops::{
     self,
     causal_conv::{self, CausalConv},
     gated::Gated,
+    head_backward::HeadBackward,
+    head_loss::{self, HeadLoss},
     rms_norm::RmsNorm,
     rope::Rope,
     softmax_gradient::{STATISTICS, SoftmaxGradient},
@@ -361,9 +364,98 @@ fn measure_all<E: Stored>(criterion: &mut Criterion) {
     }
 }
 
+/// The output layer of a model whose wrong classes follow Zipf's law, with a slope as in a trained model.
+fn measure_head(criterion: &mut Criterion) {
+    const ROWS: usize = 256;
+    const FEATURES: usize = HEADS * HEAD_DIM;
+    let rng = &mut StdRng::seed_from_u64(0);
+    let hidden = Tensor::new(&[ROWS, FEATURES], |_| {
+        bf16::from_f32(rng.random_range(-0.2..0.2))
+    });
+    let weight = random::<bf16>(rng, &[VOCABULARY, FEATURES]);
+    let bias = Tensor::new(&[VOCABULARY], |class| {
+        bf16::from_f32(-1.3 * (class as f32).ln_1p())
+    });
+    let targets = Tensor::new(&[ROWS], |row| 100 + row as i64);
+
+    let mut grad = Tensor::new(&[ROWS, VOCABULARY], |_| bf16::ZERO);
+    let (mut logits, mut dense, mut sparse) = (grad.clone(), hidden.clone(), hidden.clone());
+    let mut statistics = random::<f32>(rng, &[ROWS, STATISTICS]);
+    let matrix = |tensor: &Tensor<bf16>| tensor.view().rows().unwrap();
+    let mut by_gemm = |grad: &mut Tensor<bf16>, dx: &mut Tensor<bf16>| {
+        let forward = Matmul::new(
+            OP,
+            matrix(&hidden),
+            Weight::Dense(matrix(&weight).t()),
+            logits.rows_mut().mat(),
+        );
+        Matmul {
+            bias: Some(matrix(&bias)),
+            ..forward
+        }
+        .run()?;
+        let softmax = SoftmaxGradient::check(&logits.view(), &targets.view())?;
+        softmax.run(Isa::fastest(), 1.0, grad.rows_mut(), statistics.rows_mut())?;
+        Matmul::new(
+            OP,
+            matrix(grad),
+            Weight::Dense(matrix(&weight)),
+            dx.rows_mut().mat(),
+        )
+        .run()
+    };
+    by_gemm(&mut grad, &mut dense).unwrap();
+
+    let loss = HeadLoss::check(
+        &[hidden.view(), weight.view()],
+        Some(&bias.view()),
+        &targets.view(),
+    )
+    .unwrap();
+    let mut screened = Tensor::new(&[ROWS, VOCABULARY], |_| half::f16::ZERO);
+    let [mut of_classes, mut gradient, mut of_rows] = [
+        [2, VOCABULARY],
+        [ROWS, FEATURES],
+        [ROWS, head_loss::STATISTICS],
+    ]
+    .map(|sizes| random::<f32>(rng, &sizes));
+    let mut by_screen = |gradient: &mut Tensor<f32>| {
+        let buffers = head_loss::Buffers {
+            screened: screened.rows_mut(),
+            of_classes: of_classes.rows_mut(),
+            gradient: gradient.rows_mut(),
+            statistics: of_rows.rows_mut(),
+        };
+        loss.run(Isa::fastest(), 1.0, buffers).unwrap()
+    };
+    by_screen(&mut gradient);
+    let backward = HeadBackward::check(&grad.view(), &weight.view()).unwrap();
+    backward.run(Isa::fastest(), sparse.rows_mut()).unwrap();
+    for ((dense, sparse), screened) in dense.data.iter().zip(&sparse.data).zip(&gradient.data) {
+        assert!((dense - sparse).to_f32().abs() < 0.03 && (dense.to_f32() - screened).abs() < 0.03);
+    }
+
+    let mut group = criterion.benchmark_group("head");
+    group.sample_size(10);
+    group.bench_function("sparse backward", |bencher| {
+        bencher.iter(|| backward.run(Isa::fastest(), sparse.rows_mut()).unwrap())
+    });
+    group.bench_function("screened loss", |bencher| {
+        bencher.iter(|| by_screen(&mut gradient))
+    });
+    group.finish();
+    let ratio =
+        fastest(|| by_gemm(&mut grad, &mut dense).unwrap()) / fastest(|| by_screen(&mut gradient));
+    println!(
+        "{:24}screened loss: {ratio:.2}x of the dense layer and its loss",
+        ""
+    );
+}
+
 fn main() {
     let criterion = &mut Criterion::default().configure_from_args();
     println!("kernel: {}, threads: {}", Isa::fastest().name(), threads());
     measure_all::<f32>(criterion);
     measure_all::<bf16>(criterion);
+    measure_head(criterion);
 }

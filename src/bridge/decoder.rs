@@ -1,6 +1,7 @@
 //! Entry points of the operators of a decoder layer: RoPE, the gated activation and the loss, and on the CPU also attention,
 //! RMSNorm, activations, dropout and a step of generation.
 
+use super::head::{head_backward, head_loss};
 use super::{
     Rows, addressable, device, frozen, guard, has_whole_rows, optional, optional_view, out_rows,
     row_views,
@@ -117,6 +118,14 @@ mod ffi {
         fn decode(args: &Decode<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn decode_layer(args: &DecodeLayer<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>>;
+        fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>>;
+        fn head_loss(
+            hidden: &Tensor,
+            weight: &Tensor,
+            bias: &CxxVector<Tensor>,
+            targets: &Tensor,
+            scale: f64,
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn softmax_gradient(
             logits: &Tensor,
             targets: &Tensor,

@@ -8,6 +8,9 @@ use crate::tensor::{DType, DenseProduct};
 pub fn dense_product(op: &'static str, product: &DenseProduct) -> Result<()> {
     #[cfg(feature = "extension")]
     if !crate::torch::forked() {
+        if super::blas::try_product(product) {
+            return Ok(());
+        }
         return crate::torch::dense_product(op, product);
     }
     own(op, product)

@@ -2,6 +2,8 @@
 
 mod aligned;
 pub mod attention;
+#[cfg(feature = "extension")]
+mod blas;
 pub mod choice;
 pub(crate) mod convert;
 pub mod dense;
@@ -14,6 +16,7 @@ pub(crate) mod matrix;
 pub mod num;
 pub mod quantized;
 pub mod rows;
+pub(crate) mod sampled;
 pub mod scan;
 pub mod segments;
 pub mod simd;

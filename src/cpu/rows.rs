@@ -1,7 +1,7 @@
 //! Tensors as slices along their last dimension, which must be contiguous. All other strides are arbitrary.
 
 use super::prefetch;
-use crate::tensor::{DType, Device, Element, TensorMut, TensorRef};
+use crate::tensor::{DType, Device, Element, Mat, MatMut, TensorMut, TensorRef};
 use std::marker::PhantomData;
 use std::ops::Range;
 
@@ -107,6 +107,14 @@ impl<'a, const N: usize> Rows<'a, N> {
     }
 }
 
+impl Rows<'_, 1> {
+    pub fn mat(&self) -> Mat {
+        let ([rows], [stride]) = (self.sizes, self.strides);
+        // SAFETY: these are the tensor's own dtype, sizes and strides.
+        crate::with_float!(self.dtype, E => unsafe { Mat::from_raw(self.data.cast::<E>(), rows, self.width, stride, 1) })
+    }
+}
+
 impl Rows<'_, 2> {
     /// Asks the CPU to fetch these rows into the cache. `outer` may extend beyond the tensor.
     #[inline(always)]
@@ -136,6 +144,15 @@ impl<'a, const N: usize> RowsMut<'a, N> {
 
     pub fn dtype(&self) -> DType {
         self.0.dtype
+    }
+
+    pub fn as_rows(&mut self) -> Rows<'_, N> {
+        self.0
+    }
+
+    pub fn row<E: Element>(&mut self, index: [usize; N]) -> &mut [E] {
+        // SAFETY: the borrow is exclusive.
+        unsafe { self.get(index) }
     }
 
     /// # Safety
@@ -170,6 +187,14 @@ impl<'a, const N: usize> RowsMut<'a, N> {
         assert!(column < self.0.width);
         // SAFETY: as in `get`, for one element of the row.
         unsafe { &mut *self.0.start::<E>(index).add(column) }
+    }
+}
+
+impl RowsMut<'_, 1> {
+    pub fn mat(&mut self) -> MatMut {
+        let (data, [rows], [stride]) = (self.0.data.cast_mut(), self.0.sizes, self.0.strides);
+        // SAFETY: as in `Rows::mat`, and the tensor is borrowed exclusively.
+        crate::with_float!(self.0.dtype, E => unsafe { MatMut::from_raw(data.cast::<E>(), rows, self.0.width, stride, 1) })
     }
 }
 

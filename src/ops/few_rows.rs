@@ -47,6 +47,9 @@ pub(crate) fn serves_backward(grad: &Mat, adapters: &Adapters, others: &[Option<
     !(grad.dtype == DType::F32 && is_large) && serves(grad, adapters, others)
 }
 
+/// A float32 weight is split into tasks that are this much smaller than [`grain`]. torch splits it too, and would be faster on an idle machine.
+const FLOAT32_COST: usize = 8;
+
 /// Fewest work items per task, given the multiply-adds of one item.
 ///
 /// The operators between layers run on one thread, so a second thread must be woken for every call. On a busy machine that
@@ -209,6 +212,14 @@ pub(crate) fn forward(
             .iter()
             .map(|(rows, factors)| rows.len() * depth(factors))
             .sum::<usize>();
+    let is_float32 = weight
+        .or(transposed)
+        .is_some_and(|weight| weight.dtype == DType::F32);
+    let each = if is_float32 {
+        FLOAT32_COST * each
+    } else {
+        each
+    };
     let out_features = y.mat().cols;
     let strip = transposed.map_or(BLOCK, |_| strip(m));
     parallel_for(

@@ -33,7 +33,7 @@ const PANEL_ELEMENTS: usize = 1 << 19;
 
 impl Matmul<'_> {
     /// Runs on the fastest kernel that the caller, the dtype and torch's precision setting allow.
-    pub(crate) fn run(&self) -> Result<()> {
+    pub fn run(&self) -> Result<()> {
         self.run_on(self.integer_kernel())
     }
 

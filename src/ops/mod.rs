@@ -23,6 +23,8 @@ pub mod dropout;
 mod few_rows;
 pub(crate) mod frozen;
 pub mod gated;
+pub mod head_backward;
+pub mod head_loss;
 pub mod kernel_check;
 pub mod lora_backward;
 pub mod lora_expand;

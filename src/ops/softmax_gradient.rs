@@ -25,22 +25,48 @@ pub struct SoftmaxGradient<'a> {
 
 /// Checks the arguments on any device, except for the targets' values. Returns the targets as one row.
 pub(crate) fn check_arguments(logits: &TensorRef<'_>, targets: &TensorRef<'_>) -> Result<Mat> {
-    let &[count, _] = logits.sizes() else {
+    if logits.sizes().len() != 2 {
         let found = shape(logits.sizes());
         refuse!(OP, "logits is {found}; it must be {LAYOUT}");
-    };
+    }
     check_first(OP, "logits", logits, 1, LAYOUT)?;
+    check_targets(OP, logits, targets)
+}
 
+/// Checks that there is a target for each row of a matrix. Returns the targets as one row.
+pub(super) fn check_targets(
+    op: &'static str,
+    matrix: &TensorRef<'_>,
+    targets: &TensorRef<'_>,
+) -> Result<Mat> {
+    let count = matrix.sizes()[0];
     let (dtype, sizes, device) = (targets.dtype(), targets.sizes(), targets.device());
-    let is_valid = dtype == DType::I64 && sizes == [count] && device == logits.device();
+    let is_valid = dtype == DType::I64 && sizes == [count] && device == matrix.device();
     let Some(targets) = targets.rows().filter(|_| is_valid) else {
-        let (found, wanted) = (shape(sizes), logits.device());
+        let (found, wanted) = (shape(sizes), matrix.device());
         refuse!(
-            OP,
+            op,
             "targets is {dtype} {found} on {device}; it must be int64 [{count}] on {wanted}"
         );
     };
     Ok(targets)
+}
+
+/// Reads what [`check_targets`] has returned for the CPU.
+pub(super) fn read_targets(op: &'static str, targets: Mat, classes: i64) -> Result<Vec<usize>> {
+    let mut checked = room(op, targets.cols)?;
+    for row in 0..targets.cols {
+        // SAFETY: the element is inside the tensor, which is int64.
+        let target = unsafe { targets.at::<i64>(0, row).read_unaligned() };
+        if !(0..classes).contains(&target) {
+            refuse!(
+                op,
+                "targets[{row}] is {target}; it must be at least 0 and less than the number of classes, {classes}"
+            );
+        }
+        checked.push(target as usize);
+    }
+    Ok(checked)
 }
 
 impl<'a> SoftmaxGradient<'a> {
@@ -48,21 +74,9 @@ impl<'a> SoftmaxGradient<'a> {
         let targets = check_arguments(logits, targets)?;
         let classes = logits.last() as i64;
         let logits = rows::<1>(OP, "logits", logits, LAYOUT)?;
-        let mut checked = room(OP, targets.cols)?;
-        for row in 0..targets.cols {
-            // SAFETY: the element is inside the tensor, which is int64.
-            let target = unsafe { targets.at::<i64>(0, row).read_unaligned() };
-            if !(0..classes).contains(&target) {
-                refuse!(
-                    OP,
-                    "targets[{row}] is {target}; it must be at least 0 and less than the number of classes, {classes}"
-                );
-            }
-            checked.push(target as usize);
-        }
         Ok(SoftmaxGradient {
             logits,
-            targets: checked,
+            targets: read_targets(OP, targets, classes)?,
         })
     }
 

@@ -243,3 +243,17 @@ def test_use_backend_accelerates_a_merged_model(tmp_path):
     with pytest.warns(UserWarning, match="no LoRA layer, so only its other layers are accelerated"):
         assert fused_steps(compare(loaded := AutoModelForCausalLM.from_pretrained(tmp_path))) == 3
     assert not is_plain(loaded)
+
+
+@pytest.mark.parametrize("caller", ["nobody", "logits processor", "hook"])
+def test_generate_reads_the_layers_once_unless_other_code_could_change_them(caller, monkeypatch):
+    model = adapted("llama")
+    use_backend(model)
+    logits(model)
+    readings, read = [], step._read
+    monkeypatch.setattr(step, "_read", lambda *arguments: readings.append(arguments) or read(*arguments))
+
+    if caller == "hook":
+        model.get_output_embeddings().register_forward_hook(lambda *_: None)
+    logits(model, logits_processor=[lambda _, scores: scores] if caller == "logits processor" else None)
+    assert len(readings) == (1 if caller == "nobody" else 3)

@@ -98,3 +98,20 @@ def test_unusual_values(kind, where, dtype):
         changed.mul_({"tiny": 1e-28, "huge": 1e25}[kind])
     for got, want in zip(ours(**tensors)[:2], exact(**tensors)):
         assert (got - want).norm() < TOLERANCE * want.norm() and not got[want == 0].any()
+
+
+@pytest.mark.parametrize("is_transposed", [False, True])
+@pytest.mark.parametrize("ranks", [[1], [16], [4, 8]])
+def test_medium_precision_keeps_narrow_float32_layers_right(is_transposed, ranks, precision):
+    """On Intel's AVX-512 without AMX, they then bypass torch's choice of a library."""
+    weight = torch.randn(40, 50).mT if is_transposed else torch.randn(50, 40)
+    A, B = [torch.randn(r, 40) for r in ranks], [torch.randn(50, r) for r in ranks]
+    x, bias, grad = torch.randn(70, 44)[:, :40], torch.randn(50), torch.randn(70, 50)
+    inputs = [each.requires_grad_() for each in (x, *A, *B)]
+
+    results = []
+    for setting in ("highest", "medium"):
+        precision(setting)
+        y = torch.ops.tsugi.lora_linear(x, weight, bias, A, B, [0.5] * len(ranks))
+        results.append([y, *torch.autograd.grad(y, inputs, grad)])
+    assert all((got - want).norm() < 0.02 * want.norm() for want, got in zip(*results))

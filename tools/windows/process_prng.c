@@ -4,6 +4,4 @@
 
 #include <ntsecapi.h>
 
-__declspec(dllexport) BOOL WINAPI ProcessPrng(BYTE* data, SIZE_T size) {
-  return RtlGenRandom(data, (ULONG)size);
-}
+__declspec(dllexport) BOOL WINAPI ProcessPrng(BYTE* data, SIZE_T size) { return RtlGenRandom(data, (ULONG)size); }

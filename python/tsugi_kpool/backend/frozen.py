@@ -22,7 +22,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from .. import ops
-from . import widened
+from ..ops.autograd import wants_grad
+from . import quantized, sparse_head, widened
 from .calls import CALLS
 from .plan import (
     BY_TORCH,
@@ -107,7 +108,7 @@ def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
     return INT8_KERNELS[dtype] if int8 == "all" else f"{name}; backward: {INT8_KERNELS[dtype]}"
 
 
-def kernel_of(layer: Any, dtype: torch.dtype) -> str:
+def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     """Name the kernel for a base layer's matmul in a model of this dtype. Empty if this module does not cover the layer."""
     if is_quantized(layer):
         plan = read_layout(layer)
@@ -121,7 +122,9 @@ def kernel_of(layer: Any, dtype: torch.dtype) -> str:
     if weight is None or not weight.is_cpu or weight.requires_grad or type(weight) not in (Tensor, nn.Parameter):
         return ""
     has_int8 = weight.ndim == 2 and (weight.dtype in HALF or _float32_precision() == "bf16")
-    return kernel_name(weight.dtype, min(weight.shape[-2:]), int8_passes(layer, weight) if has_int8 else "off")
+    name = kernel_name(weight.dtype, min(weight.shape[-2:]), int8_passes(layer, weight) if has_int8 else "off")
+    is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype)
+    return f"{name}; backward: sparse, with small gradients sampled" if is_sparse else name
 
 
 class FrozenPlan(Plan):
@@ -139,6 +142,8 @@ class FrozenPlan(Plan):
         weight = weight_of(layer)
         if refuse_hooks() or refuse_product(x) or refuse_operands(layer, x, weight) or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
+        if x.dtype is weight.dtype and x.requires_grad and _is_head(layer) and has_sparse_backward(weight, x.dtype):
+            return None
         if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
         gains = weight.dtype in HALF or gains_now(weight) or x.requires_grad or int8_passes(layer, x) == "all"
@@ -147,11 +152,13 @@ class FrozenPlan(Plan):
         return None if x.dtype is weight.dtype or torch.is_autocast_enabled("cpu") else BY_TORCH
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
+        if _is_head(layer):
+            return head_product(x, weight_of(layer), layer._parameters["bias"])
         return _product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
 
 def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[nn.Linear, Tensor], Tensor]:
-    """Return the forward of a frozen ``nn.Linear``. It does not even plan a call with a few float32 rows."""
+    """Return the forward of a frozen ``nn.Linear``. It does not even plan a call with a few float32 rows in inference."""
 
     def forward(self: nn.Linear, input: Tensor) -> Tensor:  # nn.Linear also takes its argument by this name
         is_traced = torch.compiler.is_compiling() or torch._C._get_tracing_state() or type(input) is not Tensor
@@ -160,7 +167,7 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
         if input.dtype is not torch.float32 or torch.is_autocast_enabled("cpu"):
             output = _trained_in_float32(self, input)
             return planned(self, input) if output is None else output
-        if input.numel() >= _MIN_ROWS * self.in_features:
+        if input.numel() >= _MIN_ROWS * self.in_features or input.requires_grad:
             return planned(self, input)
 
         if (calls := self.__dict__.get(CALLS)) is not None:
@@ -212,6 +219,25 @@ def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: str = 
         return _product_by_torch(x, weight, bias)
     outputs, inputs = weight.shape
     return lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0], int8=int8)
+
+
+def _is_head(layer: nn.Module) -> bool:
+    return CALLS in layer.__dict__ and layer.__dict__[CALLS].is_head
+
+
+def has_sparse_backward(weight: Tensor, dtype: torch.dtype) -> bool:
+    """Return whether an output layer may sample its gradient in this dtype, which it may where others use int8."""
+    is_allowed = quantized.INT8 != "off" and dtype in INT8_KERNELS and (dtype in HALF or _float32_precision() == "bf16")
+    is_large = is_allowed and len(weight) >= sparse_head.MIN_CLASSES and weight.shape[1] >= BUILD_INFO["int8_min_width"]
+    return is_large and weight.stride(1) == 1 and ops.is_eager()
+
+
+def head_product(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Compute the logits of an output layer whose weight is frozen."""
+    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else x.dtype
+    if not (has_sparse_backward(weight, dtype) and wants_grad(x)) or wants_grad(bias):
+        return _product(x, weight, bias)
+    return sparse_head.linear(_product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
 
 
 def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:

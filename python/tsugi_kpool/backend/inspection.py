@@ -122,7 +122,7 @@ def _describe_frozen(name: str, layer: Any, dtype: torch.dtype) -> LayerReport:
     if not is_experts(type(layer)):
         op = op and getattr(read_plan(layer)[1], "op", None)
         outputs, inputs = (layer.out_features, layer.in_features) if is_quantized(layer) else weight_of(layer).shape
-    kernel = kernel_of(layer, dtype) if CALLS in layer.__dict__ else ""
+    kernel = kernel_of(layer, dtype, is_called=True) if CALLS in layer.__dict__ else ""
     return LayerReport(name, type(layer).__name__, inputs, outputs, op=op, reason="" if op else BY_TORCH, kernel=kernel)
 
 

@@ -13,8 +13,6 @@ from .. import ops
 from .frozen import frozen_layers
 from .plan import is_dense, weight_of
 
-#: Of the int16 copy for the forward pass and the int8 copy for the backward pass, with their scales.
-_BYTES_PER_WEIGHT = 3.25
 #: For each layer whose weight is kept, the function that ends it.
 _releases: weakref.WeakKeyDictionary[nn.Module, weakref.finalize] = weakref.WeakKeyDictionary()
 
@@ -39,8 +37,3 @@ def set_prepacked(model: nn.Module, is_prepacked: bool) -> None:
 
 def is_prepacked(model: nn.Module) -> bool:
     return any(module in _releases and _releases[module].alive for module in model.modules())
-
-
-def prepacked_bytes(model: nn.Module) -> int:
-    """Return the most memory that the copies of this model's weights can take."""
-    return int(_BYTES_PER_WEIGHT * sum(weight.numel() for _, weight in _weights(model)))

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from ..backend.rewrites import head
 from ..backend.rewrites.backbones import find_backbones, is_decoder
+from ..backend.rewrites.chunks import chunk_rows
 from ..backend.rewrites.decisions import refuse_head
 from ..backend.rewrites.layout import upload
 from ..backend.rewrites.planning import can_pack
@@ -45,7 +46,7 @@ class Collator:
         for group in self._groups(examples):
             split = head.Split(self._base, self._pad(group))
             hidden, targets = split.trained()
-            size, found = head.chunk_rows(split.output.logits.shape[-1], hidden.device), []
+            size, found = chunk_rows(split.output.logits.shape[-1], hidden.device), []
             for logits, wanted in zip(map(split.logits_of, hidden.split(size)), targets.split(size)):
                 total += nn.functional.cross_entropy(logits.float(), wanted.to(logits.device), reduction="sum").item()
                 found.append(logits.argmax(-1))

@@ -11,8 +11,7 @@ import psutil
 import torch
 from torch import Tensor
 
-from ..backend.prepacking import is_prepacked, prepacked_bytes
-from ..backend.rewrites import head
+from ..backend.rewrites.chunks import chunk_rows
 from .batches import Collator
 from .config import FinetuneConfig
 from .limits import memory_limit
@@ -102,8 +101,7 @@ class _Capacity(NamedTuple):
 def _capacity(model: Any, longest: int) -> _Capacity:
     text, free = model.config.get_text_config(), free_memory(model)
     fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
-    fixed += 14 * text.vocab_size * min(head.chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
-    fixed += prepacked_bytes(model) if is_prepacked(model) else 0
+    fixed += 14 * text.vocab_size * min(chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
     room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model, longest)
 
     # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.

@@ -15,7 +15,6 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig
 from .. import ops
 from ..backend import quantized, use_backend
 from ..backend.calls import CALLS
-from ..backend.prepacking import prepacked_bytes
 from ..backend.rewrites.backbones import find_backbones
 from ..data.report import counted
 from ..ops.selftest import dtype_name
@@ -24,15 +23,12 @@ from .config import FinetuneConfig
 from .errors import FinetuneError, loading
 from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit
-from .memory import free_memory
 from .placement import devices_of, placement
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
 #: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
 _UNLEARNED_DISTANCE = 0.05
-#: The share of the free memory that packed copies of the frozen weights may take. Long rows need it more.
-_PREPACKED_SHARE = 1 / 8
 
 
 def find_device(config: FinetuneConfig) -> torch.device:
@@ -147,10 +143,9 @@ def fast_matmuls() -> Iterator[None]:
 
 def accelerate(model: Any, options: FinetuneConfig) -> str:
     """Switch to the fused kernels, and describe the result."""
-    prepack = 0 < prepacked_bytes(model) < _PREPACKED_SHARE * free_memory(model)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
-        report = use_backend(model, packing=True, logits=False, prepack=prepack)
+        report = use_backend(model, packing=True, logits=False)
     for backbone in find_backbones(model):
         if calls := vars(backbone).get(CALLS):
             calls.is_quiet = True

@@ -186,6 +186,15 @@ pub(crate) trait Simd: Copy {
     /// Transposes the square matrix whose rows are the first `WIDTH` registers.
     fn transpose(self, rows: &mut [Self::Register; MAX_WIDTH]);
 
+    /// A bit for each lane that is not zero.
+    #[inline(always)]
+    fn nonzero(self, a: Self::Register) -> u32 {
+        let mut lanes = [0.0f32; MAX_WIDTH];
+        // SAFETY: the array has at least `WIDTH` elements.
+        unsafe { self.write(lanes.as_mut_ptr(), a) };
+        (0..Self::WIDTH).fold(0, |bits, i| bits | u32::from(lanes[i] != 0.0) << i)
+    }
+
     /// Rounds each lane to the nearest value of `E`.
     #[inline(always)]
     fn round<E: Stored>(self, a: Self::Register) -> Self::Register {

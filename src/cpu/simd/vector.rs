@@ -134,6 +134,19 @@ impl<S: Simd> Vector<S> {
         self.reduce(|a, b| a + b)
     }
 
+    /// [`Vector::sum_of_lanes`] of four vectors at once.
+    #[inline(always)]
+    pub fn sums_of_lanes([a, b, c, d]: [Self; 4]) -> [f32; 4] {
+        a.simd
+            .sums([a.register, b.register, c.register, d.register])
+    }
+
+    /// A bit for each lane that is not zero.
+    #[inline(always)]
+    pub fn nonzero_lanes(self) -> u32 {
+        self.simd.nonzero(self.register)
+    }
+
     /// The largest lane. A NaN may be ignored.
     #[inline(always)]
     pub fn max_of_lanes(self) -> f32 {

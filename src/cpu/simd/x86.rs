@@ -123,6 +123,11 @@ impl Simd for Avx2 {
     }
 
     #[inline(always)]
+    fn nonzero(self, a: __m256) -> u32 {
+        unsafe { _mm256_movemask_ps(_mm256_cmp_ps::<_CMP_NEQ_UQ>(a, _mm256_setzero_ps())) as u32 }
+    }
+
+    #[inline(always)]
     fn if_negative(self, a: __m256, then: __m256, otherwise: __m256) -> __m256 {
         unsafe {
             let is_negative = _mm256_cmp_ps::<_CMP_LT_OQ>(a, _mm256_setzero_ps());
@@ -343,6 +348,13 @@ impl Simd for Avx512 {
     #[inline(always)]
     fn fma(self, a: __m512, b: __m512, c: __m512) -> __m512 {
         self.0.avx512f._mm512_fmadd_ps(a, b, c)
+    }
+
+    #[inline(always)]
+    fn nonzero(self, a: __m512) -> u32 {
+        let f = self.0.avx512f;
+        f._mm512_cmp_ps_mask::<_CMP_NEQ_UQ>(a, f._mm512_setzero_ps())
+            .into()
     }
 
     #[inline(always)]

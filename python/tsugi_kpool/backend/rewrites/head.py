@@ -5,51 +5,26 @@ that only returns that chunk of its hidden states.
 """
 
 import functools
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.autograd.function import FunctionCtx
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ..plan import original_class
-from . import loss
+from . import loss, screening
 from .arguments import Inputs
 from .callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
+from .chunks import SCALE, ByChunks, Chunk, PerRow, chunk_rows
 from .layout import upload
 from .packing.forms import CallForm, float_outputs, probe_batch
 from .probe import Mismatch, agree, noise
+from .rewrite import Rewrite
 from .twin import TwinBuilder
-
-#: The gradient is computed for the loss times this, so that small probabilities do not underflow in float16.
-SCALE = 2**10
-
-
-class Chunk(NamedTuple):
-    """What a function has computed from some rows of hidden states."""
-
-    #: A differentiable result, and its gradient for :data:`SCALE` times the sum of the first value.
-    output: Tensor
-    grad: Tensor
-    #: Values for each row.
-    values: Sequence[Tensor]
-
-
-#: Computes a chunk from rows of hidden states and their targets.
-PerRow = Callable[[Tensor, Tensor], Chunk]
-#: Maps all hidden states to the values of a :data:`PerRow` function.
-Whole = Callable[[Tensor], Sequence[Tensor | None]]
-
-
-def chunk_rows(vocabulary: int, device: torch.device) -> int:
-    """Return the tokens whose logits exist at once. Fewer than 256 would slow the matmul down."""
-    return max(2 ** (24 if device.type == "cpu" else 26) // vocabulary, 256)
 
 
 class Split:
@@ -118,7 +93,7 @@ class Split:
         with self._intercepting(lambda run: self.decoded or run()):
             return self._forward(**inputs)
 
-    def finish_without_logits(self, count: Tensor | int | None) -> ModelOutput:
+    def finish_without_logits(self, count: Tensor | int | None, screen: Rewrite | None = None) -> ModelOutput:
         """Return the model's output with ``logits=None``, and with its summed loss divided by ``count``."""
         hidden, targets = self.trained()
         count = len(targets) if count is None else count
@@ -129,11 +104,12 @@ class Split:
         is_fused = are_valid and targets.dtype is torch.int64 and loss.has_kernel(logits)
 
         size = chunk_rows(logits.shape[-1], hidden.device)
-        if is_fused and not hidden.is_cpu:  # without float32 copies, fewer chunks fit the same memory
+        screened = self._screened(screen, hidden) if screen and is_fused and not logits.requires_grad else None
+        if screened or (is_fused and not hidden.is_cpu):  # without copies, fewer chunks fit the same memory
             size *= 2
 
         # The loss kernel runs only once if it knows the divisor, for which the host would wait on a GPU.
-        if len(targets) <= size and (hidden.is_cpu or not is_fused):
+        if len(targets) <= size and not screened and (hidden.is_cpu or not is_fused):
             total = self._loss(hidden, targets, count)
         else:
             recomputing = functools.partial(self._recomputing, targets, size)
@@ -141,10 +117,21 @@ class Split:
             if logits.requires_grad:
                 (each,) = recomputing(hidden)
             else:
-                per_row = self._by_kernel if is_fused else self._by_torch
-                (each,) = ByChunks.apply(hidden, targets, size, per_row, recomputing)
+                per_row = screened or (self._by_kernel if is_fused else self._by_torch)
+                each, *_ = ByChunks.apply(hidden, targets, size, per_row, recomputing)
             total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)
         return type(self.output)(**{**self.output, "loss": total, "logits": None})
+
+    def _screened(self, rewrite: Rewrite, hidden: Tensor) -> PerRow | None:
+        if not (hidden.is_cpu and hidden.requires_grad):
+            return None
+
+        count = functools.partial(rewrite.count, self._model.base_model)
+        head = rewrite.decline(len(hidden), self.output.logits.shape[-1]) or rewrite.verify(self.logits_of, hidden)
+        if isinstance(head, str):
+            count(head)
+            return None
+        return functools.partial(screening.screened, head, count)
 
     def _loss(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> Tensor:
         logits, targets = self.logits_of(hidden), targets.contiguous()
@@ -245,63 +232,3 @@ def verify(model: PreTrainedModel, form: LossForm) -> None:
         got = split.finish_without_logits(inputs.get("num_items_in_batch")).loss
     if not agree(got[None], want[None], 2e-6):
         raise Mismatch("the probe gave a different result: the model computes its loss in its own way")
-
-
-# ---- gradients of chunks ---------------------------------------------------------------------------------------------
-
-
-class _Context(FunctionCtx):
-    saved_tensors: tuple[Tensor, Tensor]
-    needs_input_grad: tuple[bool, ...]
-    whole: Whole
-    autocast: tuple[str, torch.dtype, bool]
-
-
-class ByChunks(torch.autograd.Function):
-    """Applies a :data:`PerRow` function with frozen weights, and at once computes each row's gradient.
-
-    That takes one matmul less than recomputing the logits would. ``whole`` computes the same values from all hidden
-    states, and serves for the gradients of the other values and for higher derivatives.
-    """
-
-    @staticmethod
-    def forward(
-        ctx: _Context, hidden: Tensor, targets: Tensor, size: int, function: PerRow, whole: Whole
-    ) -> tuple[Tensor, ...]:
-        needs_gradient = ctx.needs_input_grad[0]
-        count = math.ceil(len(hidden) / size)  # of equal chunks, so that none is too small for the kernels
-        values = []
-        gradients: list[Tensor] = []
-
-        # The hooks of checkpointing and offloading must not see what is saved here.
-        with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
-            for rows, labels in zip(hidden.detach().tensor_split(count), targets.tensor_split(count)):
-                chunk = function(rows.requires_grad_(needs_gradient), labels)
-                gradients += torch.autograd.grad(chunk.output, rows, chunk.grad) if needs_gradient else [rows]
-                values.append([value.detach() for value in chunk.values])
-                del chunk  # before the next logits are allocated
-
-        device = hidden.device.type
-        ctx.save_for_backward(hidden, torch.cat(gradients))
-        ctx.set_materialize_grads(False)
-        ctx.whole = whole
-        ctx.autocast = device, torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
-        return tuple(map(torch.cat, zip(*values)))
-
-    @staticmethod
-    def backward(ctx: _Context, *grads: Tensor | None) -> tuple[Tensor | None, ...]:
-        hidden, gradient = ctx.saved_tensors
-        whole = ctx.whole
-        if not torch._C._autograd._get_current_graph_task_keep_graph():
-            del ctx.whole  # it holds the hidden states, and a sum of losses keeps this node
-
-        is_twice = torch.is_grad_enabled()
-        if grads[0] is not None and not is_twice and all(grad is None for grad in grads[1:]):
-            weights = (grads[0] / SCALE).to(hidden.device)
-            return (gradient * weights[:, None]).to(hidden.dtype), None, None, None, None
-
-        with torch.enable_grad(), torch.autocast(*ctx.autocast):
-            hidden = hidden.view_as(hidden)
-            values = whole(hidden)
-        outputs, given = zip(*((value, grad) for value, grad in zip(values, grads) if grad is not None))
-        return *torch.autograd.grad(outputs, hidden, given, create_graph=is_twice), None, None, None, None

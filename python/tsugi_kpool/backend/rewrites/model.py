@@ -4,6 +4,7 @@ Every way to add an adapter ends in a call of this model, so this is where label
 the decoder's output are read, and they let ``logits=False`` compute the loss in chunks.
 """
 
+import contextlib
 import functools
 from collections.abc import Callable
 
@@ -11,23 +12,25 @@ import torch
 import torch.nn.functional as F
 from peft.tuners.tuners_utils import BaseTuner
 from torch import Tensor, nn
-from transformers import PreTrainedModel
+from torch.utils._pytree import tree_leaves
+from transformers import GenerationConfig, GenerationMixin, PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ..calls import CALLS, DecoderCalls
-from ..plan import has_hooks, is_capturing, is_ordinary_call, original_class
+from ..plan import has_hooks, is_capturing, is_hooked, is_ordinary_call, original_class
 from . import trl_head
 from .arguments import Inputs, by_name
 from .backbones import is_decoder
 from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
 from .decisions import has_usual_head, reach_of, refuse_head
+from .generation.step import unchanged_models
 from .head import Split
 from .packing.batch import tokens_of
 from .packing.forms import first_tokens_of
 from .passes import count_pass
 from .provenance import hooks_of, wraps_class_forward
-from .rewrite import CAPTURED, REPLICA, warn_of_version
-from .table import CHUNKED_HEAD, TRL_HEAD, is_sequence_classifier, is_token_classifier
+from .rewrite import CAPTURED, REPLICA, family_of, warn_of_version
+from .table import CHUNKED_HEAD, SCREENING, TRL_HEAD, is_sequence_classifier, is_token_classifier
 
 
 def find_heads(model: nn.Module, backbones: list[nn.Module]) -> list[PreTrainedModel]:
@@ -57,7 +60,25 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return output
         return _with_logits(self, calls, inputs, functools.partial(plain.forward, self, *args, **kwargs))
 
-    return {"__call__": call, "forward": forward}
+    if getattr(plain, "generate", None) is not GenerationMixin.generate:
+        return {"__call__": call, "forward": forward}
+
+    @functools.wraps(plain.generate)
+    def generate(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
+        is_closed = _calls_of(self) is not None and _runs_only_library_code(self, args, kwargs)
+        with unchanged_models() if is_closed else contextlib.nullcontext():
+            return plain.generate(self, *args, **kwargs)
+
+    return {"__call__": call, "forward": forward, "generate": generate}
+
+
+def _runs_only_library_code(model: PreTrainedModel, args: tuple[object, ...], kwargs: Inputs) -> bool:
+    """A hook, a streamer or a logits processor could switch adapters between two tokens of ``generate``."""
+    values = tree_leaves((args, dict(kwargs)))
+    is_data = all(isinstance(each, Tensor | int | float | GenerationConfig | None) for each in values)
+    if not (is_data and family_of(model)):
+        return False
+    return not any(is_hooked(each) for outer in (model, model.base_model) for each in (outer, *outer.children()))
 
 
 def install_on_tuner() -> None:
@@ -111,7 +132,7 @@ def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[obje
 
 
 def _with_head_of_trl(model: PreTrainedModel, inputs: Inputs, call: Callable[[], object]) -> object:
-    if reason := trl_head.install(TRL_HEAD):
+    if reason := trl_head.install(TRL_HEAD, SCREENING):
         TRL_HEAD.count(model.base_model, reason)
 
     read = targets_of(inputs) != IGNORED
@@ -154,7 +175,7 @@ def _without_logits(
         _count_logits(model, calls, reason)
         return split.finish_with_logits(inputs)
     CHUNKED_HEAD.count(model.base_model)
-    return split.finish_without_logits(inputs.get("num_items_in_batch"))
+    return split.finish_without_logits(inputs.get("num_items_in_batch"), SCREENING)
 
 
 def _refuse_mode(model: PreTrainedModel) -> str | None:

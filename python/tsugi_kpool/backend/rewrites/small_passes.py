@@ -13,6 +13,8 @@ from torch import Tensor, nn
 
 #: Below this, attention stays with torch in any pass.
 _MIN_TOKENS = 16
+#: The same for a single row, which has no padding to skip.
+_MIN_ROW = 64
 
 
 class _Current(threading.local):
@@ -25,7 +27,8 @@ current = _Current()
 def is_small(backbone: nn.Module, tokens: object) -> bool:
     if torch.is_grad_enabled() or backbone.training or type(tokens) is not Tensor:
         return False
-    if not tokens.is_cpu or tokens.shape[:2].numel() >= _MIN_TOKENS or torch.is_autocast_enabled("cpu"):
+    least = _MIN_ROW if tokens.shape[:1] == (1,) else _MIN_TOKENS
+    if not tokens.is_cpu or tokens.shape[:2].numel() >= least or torch.is_autocast_enabled("cpu"):
         return False
     weight = next(backbone.parameters(), None)
     return weight is not None and weight.dtype is torch.float32

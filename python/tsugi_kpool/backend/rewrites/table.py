@@ -27,6 +27,7 @@ from . import (
     recurrence,
     recurrent_functions,
     rope,
+    screening,
     sinks,
     trl_head,
 )
@@ -345,6 +346,12 @@ CHUNKED_HEAD = Rewrite(
     matches=_can_generate,
     verify=head.verify,
     decline=head.decline,
+)
+SCREENING = Rewrite(
+    "screened logits",
+    matches=_can_generate,
+    verify=screening.verify,
+    decline=screening.decline,
 )
 LOSS = Rewrite(
     loss.NAME,

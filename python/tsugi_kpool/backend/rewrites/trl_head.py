@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from .. import frozen
 from ..calls import CALLS
 from ..plan import has_cpu_kernels, is_plain
-from . import callers, head, loss
+from . import callers, chunks, loss, screening
 from .arguments import Inputs, bind, parameters_of, signature_of
 from .probe import Mismatch, functions_agree, noise, run_probe
 from .provenance import foreign_function, functions_from
@@ -27,6 +27,8 @@ NAME = "TRL's head"
 FLAG = "fused_lm_head"
 _FUNCTION, _SWITCH = "_ChunkedLogProbFunction", "_use_triton"
 _OUTPUTS = ("entropy", "log_sum_sq_probs", "mean_logits", "is_top1")
+#: What only ``SFTTrainer`` asks for. Other trainers compare log-probabilities between passes, so theirs stay exact.
+_OF_SFT = {"log_probs", "entropy", "is_top1"}
 
 
 class _Arguments(NamedTuple):
@@ -60,7 +62,7 @@ def takes_its_flag(model: nn.Module) -> bool:
     return any(FLAG in each.__code__.co_varnames for each in functions_from("trl", model.forward))
 
 
-def install(rewrite: Rewrite) -> str | None:
+def install(rewrite: Rewrite, screen: Rewrite) -> str | None:
     """Make TRL's head faster in the passes of accelerated models, once. Return why that is not possible, or None."""
     utils = getattr(sys.modules.get("trl.trainer.utils"), "__dict__", {})
     theirs, uses_triton = utils.get(_FUNCTION), utils.get(_SWITCH)
@@ -75,7 +77,7 @@ def install(rewrite: Rewrite) -> str | None:
         is_ours = getattr(device, "type", None) in ("cpu", "mps") and _fused_caller() is not None
         return is_ours or uses_triton(device, *args, **kwargs)
 
-    members = {"apply": functools.partial(_log_probs, rewrite, theirs), "_tsugi_original": theirs}
+    members = {"apply": functools.partial(_log_probs, rewrite, screen, theirs), "_tsugi_original": theirs}
     utils[_SWITCH] = selects_positions
     utils[_FUNCTION] = type("_LogProbs", (), members)
     return None
@@ -136,7 +138,7 @@ def _fused_caller() -> callers.Caller | None:
     return None if caller is None or caller.fused_head is None else caller
 
 
-def _log_probs(rewrite: Rewrite, theirs: Function, *args: object, **kwargs: object) -> Results:
+def _log_probs(rewrite: Rewrite, screen: Rewrite, theirs: Function, *args: object, **kwargs: object) -> Results:
     caller = _fused_caller()
     first = next(each for each in (*args, *kwargs.values()) if isinstance(each, Tensor))
     is_ours = has_cpu_kernels(first) or (frozen.is_slow_in_torch(first) and not frozen.refuse_product(first))
@@ -152,7 +154,7 @@ def _log_probs(rewrite: Rewrite, theirs: Function, *args: object, **kwargs: obje
     rewrite.count(caller.decoder)
     if (calls := vars(caller.fused_head).get(CALLS)) is not None:
         calls.fast += 1
-    results = _by_chunks(theirs, arguments)
+    results = _screened(screen, caller.decoder, theirs, arguments) or _by_chunks(theirs, arguments)
     return *results, *[None] * (count - len(results))
 
 
@@ -164,25 +166,55 @@ def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwa
     return rewrite.decline(named) or _Arguments(**{name: named[name] for name in _Arguments._fields if name in named})
 
 
-def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
-    hidden, cap, scale = arguments.hidden, arguments.final_logit_softcapping, arguments.logit_scale
-    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else hidden.dtype
+def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
+    cap, scale = arguments.final_logit_softcapping, arguments.logit_scale
+    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else arguments.hidden.dtype
     weight = arguments.weight[: arguments.vocab_size].to(dtype)
     bias = None if arguments.bias is None else arguments.bias[: arguments.vocab_size].to(dtype)
 
-    def per_row(rows: Tensor, labels: Tensor) -> head.Chunk:
-        logits = frozen._product(rows.to(dtype), weight, bias)
-        if cap is not None or scale != 1 or arguments.temperature != 1:
-            logits = logits.float() * scale
-            logits = logits if cap is None else cap * torch.tanh(logits / cap)
-            logits = logits / arguments.temperature
-        gradient, statistics = loss.softmax_gradient(logits, labels, -head.SCALE)
-        return head.Chunk(logits, gradient, [-statistics[:, 0], *statistics[:, 1:].unbind(1)])
+    def logits_of(rows: Tensor) -> Tensor:
+        logits = frozen.head_product(rows.to(dtype), weight, bias)
+        if cap is None and scale == 1 and arguments.temperature == 1:
+            return logits
+        logits = logits.float() * scale
+        logits = logits if cap is None else cap * torch.tanh(logits / cap)
+        return logits / arguments.temperature
+
+    return logits_of
+
+
+def _screened(screen: Rewrite, decoder: nn.Module, theirs: Function, arguments: _Arguments) -> Results | None:
+    hidden, classes = arguments.hidden, len(arguments.weight)
+    if not (set(arguments.outputs) == _OF_SFT and decoder.training and hidden.requires_grad):
+        return None
+    head = screen.decline(len(hidden), classes) or screen.verify(_logits_function(arguments), hidden)
+    if isinstance(head, str):
+        screen.count(decoder, head)
+        return None
+
+    def whole(hidden: Tensor) -> Results:
+        log_probs, entropy, *_ = _by_trl(theirs, arguments._replace(hidden=hidden))
+        assert log_probs is not None
+        return -log_probs, entropy
+
+    per_row = functools.partial(screening.screened, head, functools.partial(screen.count, decoder))
+    size = 2 * chunks.chunk_rows(classes, hidden.device)
+    losses, entropy, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
+    return -losses, entropy, None, None, is_top1 > 0
+
+
+def _by_chunks(theirs: Function, arguments: _Arguments) -> Results:
+    hidden, logits_of = arguments.hidden, _logits_function(arguments)
+
+    def per_row(rows: Tensor, labels: Tensor) -> chunks.Chunk:
+        logits = logits_of(rows)
+        gradient, statistics = loss.softmax_gradient(logits, labels, -chunks.SCALE)
+        return chunks.Chunk(logits, gradient, [-statistics[:, 0], *statistics[:, 1:].unbind(1)])
 
     def whole(hidden: Tensor) -> Results:
         return _by_trl(theirs, arguments._replace(hidden=hidden))
 
-    size = head.chunk_rows(len(weight), hidden.device)
-    log_probs, entropy, squares, mean, is_top1 = head.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
+    size = chunks.chunk_rows(len(arguments.weight), hidden.device)
+    log_probs, entropy, squares, mean, is_top1 = chunks.ByChunks.apply(hidden, arguments.targets, size, per_row, whole)
     others = zip(_OUTPUTS, (entropy, squares.detach(), mean.detach(), is_top1 > 0))
     return log_probs, *(value if name in arguments.outputs else None for name, value in others)
