@@ -15,6 +15,7 @@
 //! | [`cpu::choice`] | the table of which kernel runs on which CPU |
 //! | [`cpu::integer`] | block-scaled int16 and int8 GEMMs for frozen weights |
 //! | `cpu::quantized` | decoding of NF4, FP4 and int8 weights inside the matmul |
+//! | `cpu::sampled` | sampling the classes of an output layer |
 //! | [`cpu::attention`] | causal attention over packed rows with shared prefixes |
 //! | [`philox`] | counter-based dropout masks |
 //! | [`router`] | deterministic K-of-N adapter selection |

@@ -67,12 +67,28 @@ def test_step(dtype, is_checkpointed, dropout, options):
     assert_same_gradient_without_emulation(model, want, loss)
 
 
-def test_trl(tmp_path):
+@pytest.mark.parametrize("attention", ["sdpa", "eager"])
+def test_adapters_in_bfloat16(attention):
+    ids = torch.randint(600, (2, 32))
+
+    def loss(model):
+        return model(input_ids=ids, labels=ids).loss
+
+    model = adapted(torch.bfloat16).bfloat16()
+    model.set_attn_implementation(attention)
+    want = gradient(copy.deepcopy(model).float(), loss)
+    use_backend(model)
+    assert_same_gradient_without_emulation(model, want, loss)
+
+
+@pytest.mark.parametrize("autocast", [False, True])
+def test_trl(tmp_path, autocast):
     trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
     rows = Dataset.from_dict({"prompt": ["Why?", "And what then?"], "completion": [" Because it is so.", " No."]})
     arguments = trl.SFTConfig(tmp_path, use_cpu=True, bf16=False)
     trainer = trl.SFTTrainer(adapted(torch.bfloat16), arguments, train_dataset=rows, processing_class=byte_tokenizer())
 
+    @torch.autocast("cpu", enabled=autocast)
     def loss(model):
         return trainer.compute_loss(model, trainer.data_collator([*trainer.train_dataset]))
 

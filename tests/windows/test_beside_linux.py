@@ -1,11 +1,11 @@
 """A Linux worker and a Windows worker under Wine train in one run, whose coordinator runs on Windows too."""
 
 import contextlib
-import os
 import re
 import secrets
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -20,30 +20,29 @@ from tools.windows import wine
 WORKER = Path(__file__).with_name("either_worker.py")
 
 
-def test_workers_end_with_the_same_bits(tmp_path):
+def test_workers_end_with_the_same_bits(tmp_path, monkeypatch):
     tiny_llama(vocab_size=VOCABULARY).save_pretrained(tmp_path / "model")
     byte_tokenizer().save_pretrained(tmp_path / "model")
     (tmp_path / "qa.csv").write_text("question,answer\n" + "".join(f"Is {n**3} big?,It is {n}.\n" for n in range(400)))
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(secrets.token_hex(32))
-    windows = wine.environment() | {"XDG_STATE_HOME": wine.windows_path(tmp_path)}
+    monkeypatch.setenv("XDG_STATE_HOME", "state")
+    monkeypatch.chdir(tmp_path)
 
     with contextlib.ExitStack() as stack:
-
-        def start(command, environment, **streams):
-            process = stack.enter_context(subprocess.Popen(command, env=environment, cwd=tmp_path, **streams))
-            stack.callback(process.kill)
-            return process
-
-        serve = "-m", "tsugi_kpool", "coordinator", "--port", "0"
-        lines = start([*wine.PYTHON, *serve], windows, stdout=subprocess.PIPE, text=True).stdout
+        coordinator = wine.start_python("-m", "tsugi_kpool", "coordinator", "--port", "0")
+        stack.callback(coordinator.kill)
+        lines = map(bytes.decode, coordinator.stdout)
         address = next(found[0] for line in lines if (found := re.search(r"127\.0\.0\.1:\d+#\w+", line)))
 
         shared = address, *(f"127.0.0.1:{port}" for port in free_ports(2))
-        workers = [
-            start([sys.executable, WORKER, "0", *shared], os.environ),
-            start([*wine.PYTHON, wine.windows_path(WORKER), "1", *shared], windows),
-        ]
+        on_windows = wine.start_python(wine.windows_path(WORKER), "1", *shared)
+        workers = subprocess.Popen([sys.executable, WORKER, "0", *shared]), on_windows
+        for worker in workers:
+            stack.callback(worker.kill)
+        for process in coordinator, on_windows:
+            threading.Thread(target=wine.print_output, args=[process], daemon=True).start()
+
         while None in (statuses := [worker.poll() for worker in workers]) and not any(statuses):
             time.sleep(0.1)
         assert statuses == [0, 0]

@@ -7,6 +7,7 @@ On first use, Python is installed in build/windows, and Wine's Windows in ~/.cac
 
 import os
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -24,7 +25,6 @@ from .programs import (
 from .wheel import newest_wheel
 
 _HOME = BUILD / "python"
-PYTHON = ("wine", str(_HOME / "python.exe"))
 #: Wine links a drive to the root folder, and cargo follows every link in the checkout.
 _PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tsugi-kpool-wine"
 #: These files are in tools/.
@@ -76,6 +76,27 @@ def set_up() -> None:
     install_from_pypi(_HOME / "Lib" / "site-packages", f"{newest_wheel()}[train]", *_REQUIREMENTS)
 
 
+def start_python(*arguments: str) -> subprocess.Popen[bytes]:
+    """The caller must read its output. Under Wine, Python does not start if a standard stream is a file of Linux."""
+    command = "wine", _HOME / "python.exe", *arguments
+    return subprocess.Popen(
+        command,
+        env=environment(),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        bufsize=0,
+    )
+
+
+def print_output(process: subprocess.Popen[bytes]) -> None:
+    while process.stdout and (data := process.stdout.read(4096)):
+        sys.stdout.buffer.write(data)
+        sys.stdout.flush()
+
+
 if __name__ == "__main__":
     set_up()
-    os.execvpe(PYTHON[0], [*PYTHON, *sys.argv[1:]], environment())
+    with start_python(*sys.argv[1:]) as python:
+        print_output(python)
+    sys.exit(python.returncode)

@@ -10,8 +10,8 @@ from ..ops.autograd import eager_apply, must_be_composed, native, overload
 
 #: Computes ``F.linear(x, weight, bias)``.
 Dense = Callable[[Tensor, Tensor, Tensor | None], Tensor]
-#: A row has hundreds of entries or more, so a smaller layer gains nothing.
-MIN_CLASSES = 4096
+#: A row has up to 8,192 entries, so a smaller layer would often stay dense.
+MIN_CLASSES = 2**14
 
 
 def linear(dense: Dense, x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -46,7 +46,7 @@ class _Linear(torch.autograd.Function):
         dx = native(overload("_head_backward"), rows, weight)
         left = dx[:, 0].isnan().nonzero()[:, 0]
         with torch.autocast("cpu", enabled=False):
-            if len(left) == len(rows):
+            if 8 * len(left) > 7 * len(rows):
                 dx = ctx.dense(rows, weight.mT, None)
             elif len(left):
                 dx[left] = torch.cat([ctx.dense(rows[part], weight.mT, None) for part in left.split(256)])

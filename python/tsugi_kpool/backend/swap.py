@@ -44,7 +44,8 @@ def use_backend(
     (``lm_head``, MoE experts, bitsandbytes layers).
     Code of transformers is replaced only where it is unpatched, and where a numerical probe finds the two equal.
     Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4) and their input gradients, except
-    the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Float32 needs
+    the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Where int8 is allowed, a frozen head samples its small
+    gradients, and without logits also its unlikely classes (about 3e-3). Float32 needs
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
     Args:

@@ -14,6 +14,7 @@ from ...ops.selftest import LORA
 from ..frozen import SLOW_DTYPES, fast
 from ..plan import has_cpu_kernels, is_autocast, original_class
 from .cpu_attention import compute_dtype
+from .emulated import may_be_emulated
 from .evidence import Candidate
 from .grants import only_input, refuse_size
 from .probe import Mismatch, functions_agree, noise
@@ -119,7 +120,7 @@ class _Dropout(torch.autograd.Function):
 
 def verify_convolution(layer: Candidate) -> str | None:
     """The rewrite calls the layer's own code, so it needs no probe."""
-    return layer.refuse_code() if layer.evidence.on_cpu and SLOW_DTYPES else NOT_NEEDED
+    return layer.refuse_code() if may_be_emulated(layer) else NOT_NEEDED
 
 
 def decline_convolution(verdict: None, module: nn.Module, x: Tensor) -> str | None:

@@ -15,6 +15,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 from transformers import PreTrainedModel
 
+from ... import ops
 from .. import frozen, widened
 from ..plan import is_plain, original_class
 from .cpu_attention import compute_dtype
@@ -52,10 +53,15 @@ def has_matmuls(eager_attention: str, module: nn.Module) -> bool:
     return not (is_outer or isinstance(module, PreTrainedModel | nn.Linear | nn.Embedding))
 
 
+def may_be_emulated(layer: Candidate) -> bool:
+    """Without the native library, no pass is known to be on the CPU, so each call decides."""
+    return bool(frozen.SLOW_DTYPES) and (layer.evidence.on_cpu or not ops.available())
+
+
 def verify(layer: Candidate) -> str | None:
     is_eager = getattr(vars(layer.module).get("config"), "_attn_implementation", None) == "eager"
     has_own = not _names_in(original_class(layer.module)).isdisjoint(_NAMES)
-    return None if layer.evidence.on_cpu and frozen.SLOW_DTYPES and (is_eager or has_own) else NOT_NEEDED
+    return None if may_be_emulated(layer) and (is_eager or has_own) else NOT_NEEDED
 
 
 def decline(*arguments: object) -> str | None:
