@@ -2,7 +2,7 @@
 
 All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs once for
 each setting of TSUGI_KPOOL_INT8, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
-float32. "kept" is the run's fall in held-out loss divided by that of float32.
+float32. "kept" is the run's fall in held-out loss divided by that of float32. "screened" is "backward" with ``logits=False``.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from benches import measure
 from benches.training import step
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import quantized
+from tsugi_kpool.backend.rewrites import screening
 from tsugi_kpool.cli.workload import silence_transformers
 
 ROWS, TOKENS = 1, 128
@@ -92,9 +93,11 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         for setting in options.int8:
             model = load(options, getattr(torch, options.dtype), seed)
             model.load_state_dict(initial, strict=False)
-            use_backend(model, "tsugi")
+            is_screened = setting == "screened"
+            use_backend(model, "tsugi", logits=not is_screened)
             torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
-            with mock.patch.object(quantized, "INT8", setting):
+            int8 = mock.patch.object(quantized, "INT8", "backward" if is_screened else setting)
+            with int8, mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
                 seconds = train(model, rows, options, seed)
             torch.set_float32_matmul_precision("highest")
             exact.load_state_dict(adapters_of(model), strict=False)
@@ -112,7 +115,9 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
     parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
     settings = ["off", "backward", "all"]
-    parser.add_argument("--int8", nargs="+", choices=settings, default=settings[1:], help="default: backward all")
+    parser.add_argument(
+        "--int8", nargs="+", choices=[*settings, "screened"], default=settings[1:], help="default: backward all"
+    )
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
     if not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
