@@ -15,7 +15,6 @@
 )]
 
 mod decoder;
-mod head;
 mod recurrence;
 
 use crate::cuda::{self, lora::Mask};

@@ -59,7 +59,7 @@ jobs:
       - name: Run the tests of `make test-windows`, with its versions
         if: inputs.target == 'wheel-windows'
         run: |
-          pip install -c tools/requirements.txt -c tools/requirements-torch.txt -r tools/requirements-windows.txt
+          pip install -c tools/requirements.txt -c tools/requirements-torch.txt -r tools/windows/packages.txt
           python -m pytest -q @tests/windows/arguments.txt
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with: { name: "dist-${{ inputs.name }}", path: dist }

@@ -40,8 +40,9 @@ def padded_loss(model: PeftModel, is_ours: bool) -> Loss:
 
 
 def trl_loss(model: PeftModel, is_ours: bool) -> Loss:
-    import trl
     from datasets import Dataset
+    from trl.trainer.sft_config import SFTConfig
+    from trl.trainer.sft_trainer import SFTTrainer
 
     lines = (resources.files("tsugi_kpool.data") / "faq.csv").read_text(encoding="utf-8").splitlines()
     chats = [
@@ -49,9 +50,9 @@ def trl_loss(model: PeftModel, is_ours: bool) -> Loss:
         for row in csv.DictReader(lines[:9])
     ]
     with tempfile.TemporaryDirectory() as folder:
-        trainer = trl.SFTTrainer(
+        trainer = SFTTrainer(
             model,
-            trl.SFTConfig(folder, use_cpu=True, bf16=False, gradient_checkpointing=False),
+            SFTConfig(folder, use_cpu=True, bf16=False, gradient_checkpointing=False),
             train_dataset=Dataset.from_dict({"messages": chats}),
             processing_class=AutoTokenizer.from_pretrained(model.name_or_path),
         )

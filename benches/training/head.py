@@ -55,6 +55,7 @@ def gradient(method: str, hidden: Tensor, weight: Tensor, targets: Tensor) -> Te
         of_logits, statistics = loss.softmax_gradient(logits, labels, chunks.SCALE)
         return chunks.Chunk(logits, of_logits, [statistics[:, 0]])
 
+    total: Tensor | None
     if method == "float32":
         total = F.cross_entropy(F.linear(hidden.float(), weight.float()), targets, reduction="sum")
     elif method.endswith("with logits"):
@@ -62,6 +63,7 @@ def gradient(method: str, hidden: Tensor, weight: Tensor, targets: Tensor) -> Te
     else:
         size = chunks.chunk_rows(len(weight), hidden.device) * (2 if method == "screened" else 1)
         total = chunks.ByChunks.apply(hidden, targets, size, per_row, None)[0].sum()
+    assert total is not None
     return torch.autograd.grad(total, hidden)[0].float()
 
 

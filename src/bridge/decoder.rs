@@ -1,7 +1,6 @@
 //! Entry points of the operators of a decoder layer: RoPE, the gated activation and the loss, and on the CPU also attention,
-//! RMSNorm, activations, dropout and a step of generation.
+//! RMSNorm, activations, dropout, the output layer and a step of generation.
 
-use super::head::{head_backward, head_loss};
 use super::{
     Rows, addressable, device, frozen, guard, has_whole_rows, optional, optional_view, out_rows,
     row_views,
@@ -17,12 +16,14 @@ use crate::ops::attention::{self, Options};
 use crate::ops::decode::{self, llama_layer};
 use crate::ops::dropout::{self, Dropout};
 use crate::ops::gated::{self, Gated};
+use crate::ops::head_backward::{self, HeadBackward};
+use crate::ops::head_loss::{self, Buffers, HeadLoss};
 use crate::ops::rms_norm::{self, RmsNorm};
 use crate::ops::rope::{self, Rope};
 use crate::ops::softmax_gradient::{self, SoftmaxGradient};
 use crate::tensor::{DType, Device, TensorRef};
 use crate::torch::{self, Tensor, Tensors};
-use cxx::UniquePtr;
+use cxx::{CxxVector, UniquePtr};
 
 // These lints do not apply to the code that the macro generates.
 #[allow(clippy::panic, clippy::unwrap_used, clippy::expect_used)]
@@ -450,6 +451,51 @@ fn softmax_gradient(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Ten
                 cuda::softmax_gradient::run(&device, &view, &targets, scale, &outputs)?;
             }
         }
+        Ok(torch::list([gradient, statistics]))
+    })
+}
+
+fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>> {
+    let op = head_backward::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [grad, weight], has_whole_rows)?;
+        let [grad_view, weight_view] = inputs.views(op)?;
+        let backward = HeadBackward::check(&grad_view, &weight_view)?;
+        let out = torch::empty(op, &backward.output_sizes(), grad.dtype(), grad)?;
+        backward.run(Isa::fastest(), output(op, &out)?)?;
+        Ok(out)
+    })
+}
+
+fn head_loss(
+    hidden: &Tensor,
+    weight: &Tensor,
+    bias: &CxxVector<Tensor>,
+    targets: &Tensor,
+    scale: f64,
+) -> Result<Tensors> {
+    let op = head_loss::OP;
+    guard(op, || {
+        let inputs = Inputs::new(op, [hidden, weight], has_whole_rows)?;
+        let bias = optional(bias, |bias| addressable(op, bias, has_whole_rows))?;
+        let bias = optional_view(op, &bias)?;
+        let loss = HeadLoss::check(&inputs.views(op)?, bias.as_ref(), &targets.view(op)?)?;
+
+        let [rows, classes, features] = loss.sizes();
+        let new =
+            |sizes: [usize; 2], dtype| torch::empty(op, &sizes.map(|n| n as i64), dtype, hidden);
+        let screened = new([rows, classes], DType::F16)?;
+        let of_classes = new([2, classes], DType::F32)?;
+        let gradient = new([rows, features], DType::F32)?;
+        let statistics = new([rows, head_loss::STATISTICS], DType::F32)?;
+
+        let buffers = Buffers {
+            screened: output(op, &screened)?,
+            of_classes: output(op, &of_classes)?,
+            gradient: output(op, &gradient)?,
+            statistics: output(op, &statistics)?,
+        };
+        loss.run(Isa::fastest(), scale, buffers)?;
         Ok(torch::list([gradient, statistics]))
     })
 }

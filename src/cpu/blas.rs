@@ -35,7 +35,9 @@ pub(super) fn try_product(product: &DenseProduct) -> bool {
     let [Some(of_a), Some(of_b), Some((b'N', stride))] = [a, b, *out.mat()].map(layout) else {
         return false;
     };
-    if float32_precision() != Some(Precision::Low) {
+    // MKL would divide a long sum among its threads, so that their number would change the result.
+    let is_deep = a.cols > 8 * a.rows.min(b.cols);
+    if is_deep || float32_precision() != Some(Precision::Low) {
         return false;
     }
 

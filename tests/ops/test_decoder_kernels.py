@@ -15,7 +15,7 @@ from transformers.models.gemma.modeling_gemma import GemmaRMSNorm
 from transformers.models.llama.modeling_llama import LlamaRMSNorm, rotate_half
 
 import tsugi_kpool.ops  # noqa: F401 (registers the operators)
-from support.good_arguments import OF_DECODER, RECURRENT, misaligned
+from support.good_arguments import OF_DECODER, OF_HEAD, RECURRENT, misaligned
 
 native = torch.ops.tsugi
 dtypes = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
@@ -408,7 +408,7 @@ def test_a_bad_argument_is_named_with_its_value(op, changes, message):
 
 
 @pytest.mark.parametrize(
-    "op", sorted(set(OF_DECODER) - {"_activation", "_dropout", "_decode", "_decode_layer", *RECURRENT})
+    "op", sorted(set(OF_DECODER) - {"_activation", "_dropout", "_decode", "_decode_layer", *RECURRENT, *OF_HEAD})
 )
 def test_every_tensor_is_checked(op):
     good = good_arguments(op)

@@ -18,7 +18,8 @@ FLOATS = (torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.flo
 CPU_ONLY = ("_attention", "_attention_backward", "_rms_norm", "_rms_norm_backward")
 CPU_ONLY += ("_activation", "_activation_backward", "_dropout", "_decode", "_decode_layer")
 RECURRENT = tuple(op + end for op in ("_causal_conv", "_delta_rule", "_mamba2_scan") for end in ("", "_backward"))
-CPU_ONLY += (*RECURRENT, "_head_backward", "_head_loss")
+OF_HEAD = ("_head_backward", "_head_loss")
+CPU_ONLY += RECURRENT + OF_HEAD
 OF_DECODER = (*CPU_ONLY, "_gated", "_gated_backward", "_rope", "_softmax_gradient")
 
 

@@ -28,7 +28,7 @@ _HOME = BUILD / "python"
 #: Wine links a drive to the root folder, and cargo follows every link in the checkout.
 _PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tsugi-kpool-wine"
 #: These files are in tools/.
-_REQUIREMENTS = ("-r", "requirements-windows.txt", "-c", "requirements.txt", "-c", "requirements-torch.txt")
+_REQUIREMENTS = ("-r", "windows/packages.txt", "-c", "requirements.txt", "-c", "requirements-torch.txt")
 
 
 def windows_path(path: Path) -> str:
@@ -78,7 +78,7 @@ def set_up() -> None:
 
 def start_python(*arguments: str) -> subprocess.Popen[bytes]:
     """The caller must read its output. Under Wine, Python does not start if a standard stream is a file of Linux."""
-    command = "wine", _HOME / "python.exe", *arguments
+    command = ["wine", str(_HOME / "python.exe"), *arguments]
     return subprocess.Popen(
         command,
         env=environment(),
