@@ -1,28 +1,17 @@
 """test_pure_python.py runs these tests with the pure Python wheel, as on a CPU that emulates both 16-bit dtypes."""
 
 import copy
+import re
 
 import pytest
 import torch
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from support.chat_models import byte_tokenizer
 from support.peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.backend import widened
-
-
-class MatmulDtypes(TorchDispatchMode):
-    def __init__(self):
-        super().__init__()
-        self.seen = set()
-
-    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        if any(word in function.__name__ for word in ("mm.", "mm_.", "attention")) and args[0].numel():
-            self.seen.add(args[0].dtype)
-        return function(*args, **kwargs or {})
 
 
 @pytest.fixture(autouse=True)
@@ -45,9 +34,10 @@ def gradient(model, loss):
 
 def assert_same_gradient_without_emulation(model, want, loss):
     assert (gradient(model, loss) - want).norm() < 0.02 * want.norm()
-    with MatmulDtypes() as dtypes:
+    with torch.profiler.profile(record_shapes=True) as profile:
         gradient(model, loss)
-    assert dtypes.seen == {torch.float32}
+    matmuls = (each for each in profile.events() if re.match(r"aten::.*(mm_?$|attention)", each.name))
+    assert {each.input_dtypes[0] for each in matmuls if all(each.input_shapes[0])} == {"float"}
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -96,3 +86,15 @@ def test_trl(tmp_path, autocast):
     report = use_backend(trainer.model)
     assert_same_gradient_without_emulation(trainer.model, want, loss)
     assert report.rewrite_calls["TRL's head"].fast_calls == 2
+
+
+def test_inference_and_other_variants():
+    ids = torch.randint(600, (2, 32))
+    for options in {}, {"use_dora": True}, {"lora_bias": True}:
+        model = adapted(torch.bfloat16, **options).eval()
+        want = model(ids).logits.float()
+        use_backend(model)
+        for mode in torch.inference_mode, torch.enable_grad:
+            with mode():
+                assert (model(ids).logits - want).norm() < 0.02 * want.norm()
+        assert model.generate(input_ids=ids, max_new_tokens=2, min_new_tokens=2).shape == (2, 34)

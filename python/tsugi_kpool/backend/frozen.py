@@ -48,6 +48,11 @@ def is_slow_in_torch(weight: Tensor) -> bool:
     return weight.is_cpu and weight.dtype in SLOW_DTYPES
 
 
+def is_widened(base: nn.Module) -> bool:
+    """Return whether torch multiplies by this layer's weight in float32, for lack of the native library."""
+    return not ops.available() and is_linear(base) and bool(frozen_weights(base))
+
+
 def uses_int16(dtype: torch.dtype) -> bool:
     """Return whether large frozen CPU matmuls of this dtype run on the int16 GEMM now."""
     return KERNELS.get(dtype, "").startswith("int16") and (dtype in HALF or _float32_precision() in ("tf32", "bf16"))

@@ -15,6 +15,7 @@ from torch.autograd.function import FunctionCtx
 from .. import ops
 from ..ops import reference
 from ..ops.autograd import LazyWeight, eager_apply, matrix_of, must_be_composed, native, overload
+from .widened import product_of
 
 
 class Member(NamedTuple):
@@ -100,11 +101,37 @@ class Matmuls:
             else:
                 own = Matmuls.dropped(dh.mm(a), member.dropout_p, mask)
                 dx = own if dx is None else dx.add_(own)
+            if weight.dtype is not grad.dtype:
+                return dx.add_(product_of(grad, weight)), da, db
             return dx.addmm_(grad, weight), da, db
 
     @staticmethod
     def dropped(rows: Tensor, p: float, noise: Tensor | None) -> Tensor:
         return rows if noise is None else torch.ops.aten.native_dropout_backward.default(rows, noise, 1 / (1 - p))
+
+
+class Widened(Matmuls):
+    """Computes a member with torch's matmuls in float32, where the CPU emulates the dtype of x."""
+
+    @staticmethod
+    def forward(x: Tensor, member: Member) -> tuple[Tensor, Saved]:
+        weight, bias, a, b, scaling, p, _ = member
+        with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
+            a, b, rows = a.float(), b.float(), x.flatten(0, -2).float()
+            y = product_of(rows, matrix_of(weight).t())
+            if bias is not None:
+                y += bias
+            rows, mask = torch.native_dropout(rows, p, True) if p else (rows, None)
+            h = F.linear(rows, a)
+            y.addmm_(h, b.t(), alpha=scaling)
+        return y.view(*x.shape[:-1], -1).to(x.dtype), (a, b, h, mask)
+
+    @staticmethod
+    def backward(
+        grad: Tensor, x: Tensor, weight: Tensor | None, member: Member, saved: Saved, dx: Tensor | None
+    ) -> Gradients:
+        """Autograd rounds the results."""
+        return Matmuls.backward(grad.float(), x.float(), weight, member, saved, dx)
 
 
 Engine = type[Kernels] | type[Matmuls]

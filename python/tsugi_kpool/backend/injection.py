@@ -17,7 +17,7 @@ from .. import ops
 from ..util.warn import warn_user
 from . import merged, replay
 from .calls import CALLS, Calls, DecoderCalls, warned
-from .frozen import SLOW_DTYPES, frozen_layers
+from .frozen import frozen_layers
 from .inspection import inspect_model, unsupported_reason
 from .prepacking import set_prepacked
 from .quantized import BUILD_INFO
@@ -107,7 +107,6 @@ def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
     reason = unsupported_reason(layer, inside_attention=False)
     if tuner.model not in _with_frozen_layers:  # scan the model once, not once per layer
         swap_other_layers(tuner.model, default)
-    _widen_adapters(layer, default)
     if reason is None:
         swap_layer(layer, Calls(strict=backend == "tsugi") if default is None else default.calls)
     elif backend == "tsugi":
@@ -148,7 +147,6 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
     heads = _heads(model)
     for _, layer in frozen_layers(model):
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
-    _widen_adapters(model, default)
 
     try:
         _patch_resizing(PreTrainedModel)
@@ -162,15 +160,6 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         swap(backbone, default.decoder_calls if default else DecoderCalls())
     for module in others:
         swap(module, default.frozen_calls[0] if default else Calls())
-
-
-def _widen_adapters(model: nn.Module, default: _Default | None) -> None:
-    """Without the native library, PEFT calls the adapters' own layers. Autocast may give them an emulated dtype."""
-    if ops.available() or not SLOW_DTYPES:
-        return
-    for name, layer in model.named_modules():
-        if type(layer) is nn.Linear and "lora_" in name and layer.weight.is_cpu:
-            swap_layer(layer, default.frozen_calls[False] if default else Calls())
 
 
 def _heads(model: Any) -> set[nn.Module]:

@@ -12,7 +12,7 @@ from .. import ops
 from ..ops import selftest
 from . import linear
 from .calls import CALLS
-from .frozen import frozen_layers, is_experts, kernel_of
+from .frozen import frozen_layers, is_experts, is_widened, kernel_of
 from .kinds import KINDS, SUBCLASSES, Kind
 from .plan import BY_TORCH, DEVICE_TYPES, IDLE, Plan, class_name, original_class, weight_of
 from .quantized import is_quantized
@@ -61,8 +61,10 @@ def kernel_fault(layer: nn.Module) -> str | None:
 
 
 def _has_matmuls(layer: nn.Module) -> bool:
-    """Return whether torch's matmuls can stand in for the kernels, which holds for a linear layer on a GPU."""
+    """Return whether torch's matmuls can stand in for the kernels, as for a linear layer on a GPU."""
     is_linear = isinstance(KINDS.get(class_name(original_class(layer))), linear.LinearKind)
+    if is_linear and any(map(is_widened, layer.children())):
+        return True
     return is_linear and any(p.device.type in linear.LAUNCHED for p in layer.parameters())
 
 
@@ -101,7 +103,6 @@ def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:
     r = getattr(module, "r", {}) if layer.is_lora else {}
     active = [a for a in module.active_adapters if a in r]
     op, reason = _expected_op(layer)
-    has_kernel = op is not None or (not ops.available() and CALLS in vars(module.get_base_layer()))
     return LayerReport(
         name=layer.name,
         kind=short_name(module),
@@ -113,7 +114,7 @@ def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:
         ranks=tuple(r[a] for a in active or r),
         op=op,
         reason=reason,
-        kernel=kernel_of(module.get_base_layer(), dtype) if has_kernel else "",
+        kernel="" if op is None else kernel_of(module.get_base_layer(), dtype),
     )
 
 

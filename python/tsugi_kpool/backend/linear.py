@@ -12,6 +12,7 @@ from ..ops.autograd import native, overload
 from . import dequantized, group, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
+from .frozen import is_widened
 from .plan import (
     UNCOMMON,
     Adapters,
@@ -106,14 +107,15 @@ class LinearPlan(Plan):
             return reason
         if reason := refuse_device(x):
             self.has_kernels = False
-            if self.gate is not None or device_type(x) not in LAUNCHED or not ops.is_eager():
+            has_matmuls = device_type(x) in LAUNCHED or is_widened(self.base)
+            if self.gate is not None or not has_matmuls or not ops.is_eager():
                 return reason
         return refuse_operands(layer, x, self.groups[0][0][0])
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
         if not self.has_kernels or self._is_launch_bound(layer, x):
             member = self.as_member(x)
-            outputs = member and _compute(group.Matmuls, x, {layer: (self, member)})
+            outputs = member and _compute(self.engine_of_torch(), x, {layer: (self, member)})
             return outputs[layer] if outputs else self._by_torch(x)
         if self.dense and self._is_inference(x):
             return self._without_grad(x)
@@ -131,6 +133,9 @@ class LinearPlan(Plan):
         for adapters in others:
             y = _onto(y, x, False, adapters)
         return self._in_base_dtype(y, x)
+
+    def engine_of_torch(self) -> group.Engine:
+        return group.Widened if is_widened(self.base) else group.Matmuls
 
     def _is_inference(self, x: Tensor) -> bool:
         if torch.is_grad_enabled() or is_autocast(x):
@@ -184,7 +189,7 @@ class LinearPlan(Plan):
         return A[0].dtype is dtype and 0 < x.numel() * layer.out_features <= _SHORT and ops.is_eager()
 
     def _by_torch(self, x: Tensor) -> Tensor:
-        if (frozen := self._frozen(x)) is not None:
+        if not is_widened(self.base) and (frozen := self._frozen(x)) is not None:
             weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
             return self._in_base_dtype(matmuls.lora_linear(x, weight, bias, self.groups), x)
         y = matmuls.lora_delta(self.base, x, self.groups)
@@ -218,7 +223,7 @@ def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[n
         members[layer] = plan, member
     if len(members) < 2 or (first.has_kernels and shared_input.reads_once(x, first.groups[0][0])):
         return {}
-    return _compute(group.Kernels if first.has_kernels else group.Matmuls, x, members)
+    return _compute(group.Kernels if first.has_kernels else first.engine_of_torch(), x, members)
 
 
 def _compute(
@@ -235,7 +240,7 @@ def _compute(
     if engine is group.Matmuls:
         if not (x.is_contiguous() and (is_cast or all(member.a.dtype is dtype for member in members))):
             return {}
-    elif is_cast:
+    elif is_cast and engine is group.Kernels:
         members = [each if shared_input.keeps_float32(x, [each.a]) else _cast(each, dtype) for each in members]
     outputs = group.compute(engine, x if x.dtype is dtype else x.to(dtype), members)
     return {layer: plan._in_base_dtype(y, x) for (layer, (plan, _)), y in zip(layers.items(), outputs)}

@@ -1,6 +1,7 @@
 """Matmuls of 16-bit tensors in float32, for CPUs that emulate their dtype. They save the 16-bit operands."""
 
 import os
+import threading
 
 import torch
 from torch import Tensor
@@ -11,7 +12,7 @@ from ..util import system
 
 #: With fewer rows, converting the second operand takes longer than emulating its matmul.
 MIN_ROWS = 4
-#: The elements of a weight that are converted at once. The allocator reuses such a block, and the cache holds it.
+#: The elements of a weight that are converted at once.
 _BLOCK = 2**20
 
 
@@ -39,22 +40,40 @@ def linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     return _matmul(x, weight.mT, bias)
 
 
-def _product(a: Tensor, b: Tensor) -> Tensor:
+class _Scratch(threading.local):
+    """Reused memory stays in the cache, whereas each new block may have to be paged in."""
+
+    _memory: Tensor | None = None
+
+    def copy_of(self, block: Tensor) -> Tensor:
+        """Return a float32 copy, which is valid until the next call."""
+        if self._memory is None or len(self._memory) < block.numel():
+            with torch.inference_mode(False):
+                self._memory = torch.empty(block.numel(), dtype=torch.float32, device="cpu")
+        return self._memory[: block.numel()].view(block.shape).copy_(block)
+
+
+_scratch = _Scratch()
+
+
+def product_of(a: Tensor, b: Tensor) -> Tensor:
     """Multiply a float32 tensor by a 16-bit one, without a float32 copy of all of a large matrix."""
-    if b.ndim != 2 or b.numel() <= 2 * _BLOCK or must_be_composed(a, None) or in_dispatch_mode():
+    if b.ndim != 2 or b.numel() <= _BLOCK // 16 or must_be_composed(a, None) or in_dispatch_mode():
         return a @ b.float()
+    if b.numel() <= _BLOCK:
+        return a @ (_scratch.copy_of(b.mT).mT if b.stride(0) == 1 else _scratch.copy_of(b))
 
     rows = a.flatten(0, -2)
     if b.stride(0) == 1:
         size = max(_BLOCK // b.shape[0], 256)
         out = rows.new_empty(len(rows), b.shape[1])
         for block, part in zip(b.split(size, 1), out.split(size, 1)):
-            torch.mm(rows, block.float(), out=part)
+            torch.mm(rows, _scratch.copy_of(block.mT).mT, out=part)
     else:
         size = max(_BLOCK // b.shape[1], 256)
-        out = rows.new_zeros(len(rows), b.shape[1])
-        for block, part in zip(b.split(size), rows.split(size, 1)):
-            out.addmm_(part, block.float())
+        out = rows.new_empty(len(rows), b.shape[1])
+        for index, (block, part) in enumerate(zip(b.split(size), rows.split(size, 1))):
+            out.addmm_(part, _scratch.copy_of(block), beta=min(index, 1))
     return out.unflatten(0, a.shape[:-1])
 
 
@@ -71,7 +90,7 @@ class _Matmul(torch.autograd.Function):
         ctx.save_for_backward(a if needs_b else None, b if needs_a else None)  # type: ignore[arg-type]
         ctx.is_matrix = b.ndim == 2
         with torch.autocast("cpu", enabled=False):
-            product = _product(a.float(), b)
+            product = product_of(a.float(), b)
         return (product if bias is None else product + bias).to(a.dtype)
 
     @staticmethod
@@ -82,7 +101,7 @@ class _Matmul(torch.autograd.Function):
         da = db = None
         with torch.autocast("cpu", enabled=False):
             if needs_a:
-                da = _product(grad, b.mT)
+                da = product_of(grad, b.mT)
             if needs_b and ctx.is_matrix:
                 db = (grad.reshape(-1, grad.shape[-1]).mT @ a.float().flatten(0, -2)).mT
             elif needs_b:

@@ -17,7 +17,7 @@ from torch.nn.attention import SDPBackend
 
 from ...ops import selftest, varlen
 from .. import frozen
-from ..calls import CALLS
+from ..calls import CALLS, has_swapped_child
 from ..plan import DEVICE_TYPES, has_cpu_kernels, is_ordinary_call
 from . import cpu_attention, small_passes
 from .arguments import parameters_of
@@ -321,8 +321,7 @@ def _by_torch(
     original: AttentionFunction, module: nn.Module, query: Tensor, *args: object, **options: object
 ) -> tuple[Tensor, Tensor | None]:
     is_emulated = query.is_cpu and query.shape[2] > 1 and (dtype := compute_dtype(query)) in frozen.SLOW_DTYPES
-    is_swapped = is_emulated and any(CALLS in vars(each) for each in module.modules())
-    if not (is_swapped and frozen.refuse_product(query) is None):
+    if not (is_emulated and has_swapped_child(module) and frozen.refuse_product(query) is None):
         return original(module, query, *args, **options)
 
     options = {name: _widen(value) for name, value in options.items()}
