@@ -129,7 +129,7 @@ def compare(name: str, steps: int, rounds: int) -> Iterator[Row]:
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches head", description=__doc__)
     parser.add_argument("--models", nargs="+", default=_MODELS)
-    parser.add_argument("--steps", type=int, default=15, help="training steps (default: 15)")
+    parser.add_argument("--steps", type=int, default=9, help="training steps (default: 9)")
     parser.add_argument("--rounds", type=int, default=7, help="timed calls of each method (default: 7)")
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)

@@ -36,8 +36,9 @@ def assert_same_gradient_without_emulation(model, want, loss):
     assert (gradient(model, loss) - want).norm() < 0.02 * want.norm()
     with torch.profiler.profile(record_shapes=True) as profile:
         gradient(model, loss)
-    matmuls = (each for each in profile.events() if re.match(r"aten::.*(mm_?$|attention)", each.name))
-    assert {each.input_dtypes[0] for each in matmuls if all(each.input_shapes[0])} == {"float"}
+    events = profile.profiler.kineto_results.events()
+    matmuls = (each for each in events if re.match(r"aten::.*(mm_?$|attention)", each.name()))
+    assert {each.dtypes()[0] for each in matmuls if all(each.shapes()[0])} == {"float"}
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
