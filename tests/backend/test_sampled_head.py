@@ -117,7 +117,7 @@ def test_a_hook_sees_exact_logits():
 
 def test_any_loss_of_the_logits():
     def loss_of(model):
-        first, second = model(input_ids=IDS).logits
+        first, second = model(input_ids=IDS).logits.div_(0.9)
         return F.cross_entropy(first, IDS[0]) + second.square().mean()
 
     model = build()

@@ -394,4 +394,6 @@ def test_out_of_memory_error_matches_torch():
     x, A, one_row = torch.ones(1, 8), torch.ones(1, 8), torch.ones(1, 1)
     with pytest.raises(RuntimeError, match="DefaultCPUAllocator") as raised:
         ops.lora_linear(x, torch.ones(1, 8).expand(rows, 8), None, [A], [one_row.expand(rows, 1)], [1.0])
-    assert should_reduce_batch_size(raised.value)
+    with pytest.raises(RuntimeError) as of_torch:  # whose wording on Windows accelerate does not know
+        torch.empty(2**46, dtype=torch.uint8)
+    assert should_reduce_batch_size(raised.value) == should_reduce_batch_size(of_torch.value)
