@@ -156,10 +156,9 @@ def test_wide_mlp_runs_in_slices(monkeypatch, device_kind):  # noqa: F811
     assert rows == ([43, 43, 42] if device_kind == "kernels" else [128]) * 2
 
 
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("model_type, is_fused", [("llama", True), ("qwen3", True), ("glm4", False)])
 def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, device_kind):  # noqa: F811
-    """GLM pairs neighboring features in its RoPE, and has one layer for the gate and the up projection."""
+    """GLM pairs neighboring features in its RoPE."""
 
     def kernels(model):
         with torch.profiler.profile() as profiler:
@@ -168,8 +167,8 @@ def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, devic
 
     use_backend(model := adapted(model_type))
     step(model, BATCH)
-    expected = {"attention", "rms_norm", "softmax_gradient", *(("rope", "gated") if is_fused else ())}
-    assert kernels(model) & {*expected, "rope", "gated"} == (expected if device_kind == "kernels" else set())
+    expected = {"attention", "rms_norm", "softmax_gradient", "gated", *(("rope",) if is_fused else ())}
+    assert kernels(model) & {*expected, "rope"} == (expected if device_kind == "kernels" else set())
     assert not kernels(adapted(model_type))
     use_backend(model, "peft")
     assert not kernels(model)
