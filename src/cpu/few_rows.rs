@@ -460,6 +460,16 @@ unsafe fn add_rows<L: Lanes, E: Stored, const COUNT: usize, const TOKENS: usize>
     let line = out.data[token * stride..].as_mut_ptr();
     let mut j = 0;
     while j < whole {
+        // A strip of a row is too short for the hardware prefetcher.
+        if token == 0 && (j * size_of::<E>()).is_multiple_of(64) {
+            for i in 0..COUNT {
+                prefetch(
+                    rows[i]
+                        .wrapping_offset(ROWS as isize * mat.rs + j as isize)
+                        .cast(),
+                );
+            }
+        }
         // SAFETY: eight elements from `j` on lie inside each row.
         unsafe {
             add_vectors(

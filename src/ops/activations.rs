@@ -8,7 +8,7 @@ use crate::tensor::{DType, TensorRef, shape};
 use std::ops::Range;
 
 /// Elements below which a second thread costs more than it saves.
-const GRAIN: usize = 1 << 15;
+const GRAIN: usize = 1 << 14;
 
 /// Checks an operator's first activation, on any device. It has `leading + 1` dimensions, or any positive number if
 /// `leading` is 1.

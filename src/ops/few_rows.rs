@@ -23,6 +23,8 @@ const STRIP: usize = 2048;
 const MAX_TOKENS: usize = 16;
 /// The same in float32, unless torch has MKL's AVX-512 kernels: its other ones spend as long packing the weight.
 const MAX_FLOAT32_TOKENS: usize = 28;
+/// The same against those kernels for a weight that is stored as W^T, as in GPT-2, which they need not pack.
+const MAX_TRANSPOSED_TOKENS: usize = 7;
 /// Most tokens, and most tokens times total r, for float32 gradients. Beyond that torch's matmuls are faster.
 const MAX_FLOAT32_BACKWARD: (usize, usize) = (12, 512);
 
@@ -33,6 +35,7 @@ pub(crate) fn serves(x: &Mat, adapters: &Adapters, others: &[Option<Mat>]) -> bo
     let limit = match x.dtype {
         DType::F64 => 0,
         DType::F32 if !torch_thin_product_is_faster() => MAX_FLOAT32_TOKENS,
+        DType::F32 if !others.clone().all(reads) => MAX_TRANSPOSED_TOKENS,
         _ => MAX_TOKENS,
     };
     (1..=limit).contains(&x.rows)
@@ -47,7 +50,8 @@ pub(crate) fn serves_backward(grad: &Mat, adapters: &Adapters, others: &[Option<
     !(grad.dtype == DType::F32 && is_large) && serves(grad, adapters, others)
 }
 
-/// A float32 weight is split into tasks that are this much smaller than [`grain`]. torch splits it too, and would be faster on an idle machine.
+/// A float32 weight is split into tasks that are this much smaller than [`grain`]. torch splits it too, and would otherwise be
+/// faster on an idle machine.
 const FLOAT32_COST: usize = 8;
 
 /// Fewest work items per task, given the multiply-adds of one item.

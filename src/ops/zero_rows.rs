@@ -18,6 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const MIN_ROWS: usize = 32;
 /// Elements below which a second thread costs more than it saves.
 const GRAIN: usize = 1 << 14;
+/// Rows that are sampled to see whether a search for zero rows is worth its cache misses, which are one per row.
+const SAMPLE: usize = 64;
 
 /// The operands of a backward pass that have one row per token.
 #[derive(Clone, Copy)]
@@ -48,6 +50,13 @@ impl Tokens {
         let min_skipped = m / if is_costly { 8 } else { 2 };
         // Almost every row that is not zero shows it in its first element.
         let first = self.grad.columns(0, self.grad.cols.min(1));
+        if m >= 2 * SAMPLE {
+            let zeros = sampled_rows(m).filter(|row| is_zero(&first, *row)).count();
+            if 2 * zeros * m < min_skipped * SAMPLE {
+                return backward(self);
+            }
+        }
+
         let mut zero = room(op, m)?;
         zero.extend((0..m).filter(|row| is_zero(&first, *row)));
         if zero.len() <= min_skipped {
@@ -130,6 +139,15 @@ impl Tokens {
     }
 }
 
+/// Picks one row from each of [`SAMPLE`] equal parts. A fixed offset could hit the same position of every sequence.
+fn sampled_rows(count: usize) -> impl Iterator<Item = usize> {
+    const GOLDEN_RATIO: f64 = 1.618_033_988_749_895;
+    (0..SAMPLE).map(move |part| {
+        let offset = ((part * part) as f64 * GOLDEN_RATIO).fract();
+        (part * count + (offset * count as f64) as usize) / SAMPLE
+    })
+}
+
 fn is_zero(mat: &Mat, row: usize) -> bool {
     all(mat, row, |value| value == 0.0)
 }
@@ -195,6 +213,16 @@ mod tests {
     fn zero_rows_are_not_computed() {
         assert_eq!(computed_rows(80, 30, 1.0), [31]);
         assert_eq!(computed_rows(80, 0, 1.0), [1]);
+        assert_eq!(computed_rows(4096, 2000, 1.0), [2001]);
+    }
+
+    #[test]
+    fn the_sample_finds_the_padding_of_any_batch() {
+        for (sequences, length) in (1..=128).flat_map(|count| [(count, 16), (count, 100)]) {
+            let rows = sampled_rows(sequences * length);
+            let padding = rows.filter(|row| row % length >= length / 2).count();
+            assert!(padding >= SAMPLE / 4, "{sequences} x {length}");
+        }
     }
 
     #[test]

@@ -112,6 +112,30 @@ impl Product<'_> {
         }
     }
 
+    /// Packs these columns of R, as one panel after another.
+    fn pack_panels<T: Real>(&self, columns: Range<usize>, packed: &mut [T]) -> Result<()> {
+        let (k, nr) = (self.k, panel_width::<T>());
+        let (panels, blocks) = (columns.len().div_ceil(nr), k.div_ceil(KC));
+        let shared = Shared(packed[..panels * k * nr].as_mut_ptr());
+
+        // From 8 threads on, one thread would pack an adapter for about as long as all take to multiply by it.
+        let elements = if threads() >= 8 { GRAIN / 64 } else { GRAIN };
+        let grain = elements.div_ceil(k.clamp(1, KC) * nr);
+        parallel_for(self.op, panels * blocks, grain, &|tasks| {
+            for (panel, block) in tasks.map(|task| (task / blocks, task % blocks)) {
+                let depth = block * KC..k.min((block + 1) * KC);
+                let first = columns.start + panel * nr;
+                // SAFETY: this block of this panel is inside `packed` (checked above), and belongs to one task.
+                let target = unsafe {
+                    let start = shared.get().add((panel * k + depth.start) * nr);
+                    std::slice::from_raw_parts_mut(start, depth.len() * nr)
+                };
+                self.right
+                    .pack(depth, first..columns.end.min(first + nr), nr, target);
+            }
+        })
+    }
+
     /// Split between threads by rows, against a packed R that they share.
     fn tall<T: Real>(&self) -> Result<()> {
         let Self { op, m, n, k, .. } = *self;
@@ -122,30 +146,7 @@ impl Product<'_> {
         let mut block_start = 0;
         while block_start < n {
             let block_cols = (per_pass * nr).min(n - block_start);
-            let shared = Shared(packed.as_mut_ptr());
-            parallel_for(
-                op,
-                block_cols.div_ceil(nr),
-                (GRAIN / panel.max(1)).max(1),
-                &|panels| {
-                    for p in panels {
-                        let first = block_start + p * nr;
-                        let cols = first..(first + nr).min(block_start + block_cols);
-                        // SAFETY: panel p of `packed` belongs to this iteration alone.
-                        let dst = unsafe {
-                            std::slice::from_raw_parts_mut(shared.get().add(p * panel), panel)
-                        };
-                        for ks in depth_blocks(k) {
-                            self.right.pack(
-                                ks.clone(),
-                                cols.clone(),
-                                nr,
-                                &mut dst[ks.start * nr..ks.end * nr],
-                            );
-                        }
-                    }
-                },
-            )?;
+            self.pack_panels(block_start..block_start + block_cols, &mut packed)?;
             let packed = &*packed;
             let inner = if k <= KC { NC_SHALLOW } else { block_cols };
             let grain = (GRAIN / 4 / (block_cols * k.max(1))).max(MR);
