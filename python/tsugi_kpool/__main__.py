@@ -6,9 +6,10 @@ import importlib
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Iterator
 
-from .cli.common import CommandError, first_line, handling
+from .cli.common import CommandError, handling
 from .cli.options import read_options
 from .util.system import write_output_as_utf8
 
@@ -56,14 +57,17 @@ def status_line(text: str) -> Iterator[None]:
 
 
 def describe_error(error: Exception) -> str:
-    """Return the message of a foreseen failure, followed by the packages that may have caused it."""
+    """Return the message of a foreseen failure or the traceback of another, and then the packages that may have caused it.
+
+    It is empty if there is nothing to add to Python's own traceback.
+    """
     from .cli.companions import conflicts
 
     message = str(error) if isinstance(error, CommandError) else describe_disk_error(error)
     advice = [f"{name} {text}" for name, text in conflicts(error).items()]
     if not advice:
         return message
-    return "\n".join([message or f"{type(error).__name__}: {first_line(error)}", *advice])
+    return "\n".join([message or "".join(traceback.format_exception(error)).rstrip(), *advice])
 
 
 def describe_disk_error(error: Exception) -> str:

@@ -35,7 +35,8 @@ def test_conflict_is_named_by_a_failed_command_and_by_doctor(install, pins, comm
     install(pins)
     monkeypatch.setattr(doctor, "facts", lambda: importlib.import_module("something_else"))
     assert main(["doctor"]) == 1
-    error, advice = capsys.readouterr().err.splitlines()
+    first, *_, error, advice = capsys.readouterr().err.splitlines()
+    assert "Traceback" in first
     assert "something_else" in error and advice.endswith(f"-m pip {command}")
 
 

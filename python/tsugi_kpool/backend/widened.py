@@ -9,6 +9,7 @@ from torch.autograd.function import FunctionCtx
 
 from ..ops.autograd import eager_apply, in_dispatch_mode, must_be_composed
 from ..util import system
+from ..util.tensors import cpu_capabilities
 
 #: With fewer rows, converting the second operand takes longer than emulating its matmul.
 MIN_ROWS = 4
@@ -19,7 +20,7 @@ _BLOCK = 2**20
 def emulated_dtypes() -> frozenset[torch.dtype]:
     """Return the dtypes whose matmul torch emulates here. With the native library, ``src/cpu/choice.rs`` decides."""
     both = frozenset({torch.bfloat16, torch.float16})
-    forced, has = os.environ.get("TSUGI_CPU_PRODUCT"), torch.cpu.get_capabilities().get
+    forced, has = os.environ.get("TSUGI_CPU_PRODUCT"), cpu_capabilities().get
     if forced == "torch":
         return frozenset()
     if forced == "own" or (has("avx2") and os.environ.get("ONEDNN_MAX_CPU_ISA", "").upper() == "AVX2"):

@@ -23,12 +23,12 @@ def conflicts(error: BaseException | None = None) -> dict[str, str]:
     """Return what is wrong with each such package, and its remedy. A command's ``error`` can reveal more of them."""
     found = {name: _torch_conflict(name) for name in _COMPILED} | {"torchao": _torchao_conflict()}
     for name in _failed_imports(error) & found.keys():
-        found[name] = found[name] or f"{_version(name)} cannot be imported. {_removal(name)}"
+        found[name] = found[name] or f"{installed_version(name)} cannot be imported. {_removal(name)}"
     return {name: text for name, text in found.items() if text}
 
 
 def _torch_conflict(name: str) -> str | None:
-    installed, torch = _version(name), _version("torch")
+    installed, torch = installed_version(name), installed_version("torch")
     if not (installed and torch):
         return None
 
@@ -41,7 +41,7 @@ def _torch_conflict(name: str) -> str | None:
 
 
 def _torchao_conflict() -> str | None:
-    torchao, peft = _version("torchao"), _version("peft")
+    torchao, peft = installed_version("torchao"), installed_version("peft")
     if torchao and peft and Version(torchao) < Version(_OLDEST_TORCHAO) and Version(peft) < Version(_TOLERANT_PEFT):
         return f"{torchao} is too old for PEFT {peft}. Run: {_pip('install', '--upgrade', 'torchao')}"
     return None
@@ -67,7 +67,7 @@ def _pip(*arguments: str) -> str:
     return shell.join([sys.executable, "-m", "pip", *arguments])
 
 
-def _version(name: str) -> str:
+def installed_version(name: str) -> str:
     try:
         return importlib.metadata.version(name)
     except importlib.metadata.PackageNotFoundError:

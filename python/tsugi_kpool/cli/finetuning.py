@@ -16,7 +16,6 @@ from ..finetuning.config import FinetuneConfig
 from ..finetuning.errors import FinetuneError, is_out_of_memory
 from ..util import system
 from .common import CommandError, first_line
-from .companions import conflicts
 
 Command = Callable[[argparse.Namespace], int]
 
@@ -65,8 +64,6 @@ def _describe(error: Exception) -> str:
         if system.is_open_elsewhere(target := Path(str(error.filename2 or error.filename))):
             return f"{target} is open in another program. Close it, and run the same command again"
         return f"{error.strerror}: {error.filename}. Check that path, or choose another folder"
-    if conflicts(error):  # which `main` describes
-        return f"{type(error).__name__}: {first_line(error)}"
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", prefix="tsugi-kpool-", suffix=".log", delete=False) as file:
         traceback.print_exception(error, file=file)
     return f"{type(error).__name__}: {first_line(error).rstrip('.')}. If the cause is not clear, open an issue with {file.name}"

@@ -1,18 +1,17 @@
 """Hardware and software descriptions for ``doctor`` and benchmark results."""
 
-import importlib.metadata
 import os
 import platform
 from pathlib import Path
 
 import torch
 
+from ..util.tensors import cpu_capabilities
+from .companions import installed_version
+
 
 def version(package: str) -> str:
-    try:
-        return importlib.metadata.version(package)
-    except importlib.metadata.PackageNotFoundError:
-        return "not installed"
+    return installed_version(package) or "not installed"
 
 
 def cpu_info(field: str) -> str:
@@ -24,7 +23,7 @@ def cpu_info(field: str) -> str:
 
 
 def processor() -> str:
-    return cpu_info("model name") or torch.cpu.get_capabilities().get("cpu_name") or "unknown processor"
+    return cpu_info("model name") or str(cpu_capabilities().get("cpu_name") or "unknown processor")
 
 
 def cpu_flags() -> list[str]:

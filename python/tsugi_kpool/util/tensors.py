@@ -1,6 +1,6 @@
 """Batched operations on an adapter's many small tensors; on a GPU, a loop would launch a kernel for each."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -26,3 +26,8 @@ def outside_autograd(function: Callable) -> Callable:
 def all_finite(values: Tensor) -> Tensor:
     """Return whether all values are finite. aminmax propagates NaN and is 15x faster than an elementwise check."""
     return torch.stack(torch.aminmax(values)).isfinite().all()
+
+
+def cpu_capabilities() -> Mapping[str, object]:
+    """A torch that is too old for the native library does not list them."""
+    return getattr(torch.cpu, "get_capabilities", dict)()
