@@ -1,7 +1,7 @@
 """A training step of pretrained encoders, encoder-decoders and GPT-2, against eager PEFT in float32.
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
-The others add ``packing=True, prepack=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
+The others add ``packing=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
 checked without dropout before anything is timed. They may be twice as far off as PEFT's gradient in bfloat16.
 """
 
@@ -89,7 +89,7 @@ class Contender:
                 )
 
         is_tuned = contender not in ("PEFT", "as loaded")
-        use_backend(model, "peft" if contender == "PEFT" else "auto", packing=is_tuned or None, prepack=is_tuned)
+        use_backend(model, "peft" if contender == "PEFT" else "auto", packing=is_tuned or None)
         return cls(model, precision, {k: v.to(dtype) if v.is_floating_point() else v for k, v in batch.items()})
 
     def step(self, scale: float = 1.0) -> Tensor:

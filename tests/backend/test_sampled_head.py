@@ -73,9 +73,10 @@ def compare(model, loss_of=own_loss, limit=0.01):
         ("granite", dict(logits_scaling=0.7), SPARSE),
     ],
 )
-def test_with_dropout_and_checkpointing(model_type, fields, without_logits):
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_with_dropout_and_checkpointing(model_type, fields, without_logits, is_reentrant):
     model = build(model_type, dict(lora_dropout=0.1), **fields)
-    model.gradient_checkpointing_enable()
+    model.gradient_checkpointing_enable({"use_reentrant": is_reentrant})
     assert "backward: sparse" in str(use_backend(model)) and compare(model) == SPARSE
 
     report = use_backend(model, logits=False, packing=True)
@@ -83,6 +84,18 @@ def test_with_dropout_and_checkpointing(model_type, fields, without_logits):
     fallbacks = report.rewrite_calls["screened logits"].fallback_calls
     assert fallbacks == ({} if without_logits is SCREENED else {screening.CHANGED: 1})
     assert compare(model.eval()) == SPARSE
+
+
+@pytest.mark.parametrize(("logits", "expected"), [(True, SPARSE), (False, SCREENED)])
+def test_against_peft(logits, expected, precision):
+    model = build()
+    precision("highest")
+    want_loss, want, _ = step(model)
+
+    precision("medium")
+    use_backend(model, logits=logits)
+    loss, got, names = step(model)
+    assert names == expected and error(got, want) < 0.02 and abs(loss - want_loss) < 0.01
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, "autocast"])

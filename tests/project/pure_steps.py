@@ -42,9 +42,9 @@ def assert_same_gradient_without_emulation(model, want, loss):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-@pytest.mark.parametrize("is_checkpointed", [False, True])
+@pytest.mark.parametrize("checkpointing", [None, {"use_reentrant": False}, {"use_reentrant": True}])
 @pytest.mark.parametrize(("dropout", "options"), [(0.1, {}), (0.0, {"packing": True, "logits": False})])
-def test_step(dtype, is_checkpointed, dropout, options):
+def test_step(dtype, checkpointing, dropout, options):
     ids, mask = torch.randint(600, (3, 32)), torch.arange(32) < torch.tensor([[32], [20], [9]])
 
     def loss(model):
@@ -52,8 +52,8 @@ def test_step(dtype, is_checkpointed, dropout, options):
 
     model = adapted(dtype, lora_dropout=dropout)
     want = gradient(copy.deepcopy(model).float(), loss)
-    if is_checkpointed:
-        model.gradient_checkpointing_enable()
+    if checkpointing:
+        model.gradient_checkpointing_enable(checkpointing)
     assert "15 x torch in float32" in str(use_backend(model, **options))
     assert_same_gradient_without_emulation(model, want, loss)
 

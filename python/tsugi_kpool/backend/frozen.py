@@ -29,6 +29,7 @@ from .plan import (
     BY_TORCH,
     FLOATS,
     Plan,
+    compute_dtype,
     is_dense,
     is_linear,
     refuse_call,
@@ -239,14 +240,14 @@ def has_sparse_backward(weight: Tensor, dtype: torch.dtype) -> bool:
 
 def head_product(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
-    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else x.dtype
+    dtype = compute_dtype(x)
     if not (has_sparse_backward(weight, dtype) and wants_grad(x)) or wants_grad(bias):
         return _product(x, weight, bias)
     return sparse_head.linear(_product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
 
 
 def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
-    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else x.dtype
+    dtype = compute_dtype(x)
     if dtype not in SLOW_DTYPES or x.shape[:-1].numel() < widened.MIN_ROWS:
         return F.linear(x, weight, bias)
     return widened.linear(x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))

@@ -255,6 +255,12 @@ def is_autocast(x: Tensor) -> bool:
     return (_is_compiling() or _is_any_autocast_enabled()) and torch.is_autocast_enabled(device_type(x))
 
 
+def compute_dtype(x: Tensor) -> torch.dtype:
+    """Return the dtype in which torch would multiply this tensor now."""
+    is_cast = is_autocast(x) and x.dtype is not torch.float64
+    return torch.get_autocast_dtype(device_type(x)) if is_cast else x.dtype
+
+
 def refuse_hooks() -> str | None:
     """Return a fallback reason if global module hooks (``FlopCounterMode``, ...) expect calls that we would skip."""
     forward = _nn_module._global_forward_hooks or _nn_module._global_forward_pre_hooks

@@ -18,10 +18,9 @@ from torch.nn.attention import SDPBackend
 from ...ops import selftest, varlen
 from .. import frozen
 from ..calls import CALLS, has_swapped_child
-from ..plan import DEVICE_TYPES, has_cpu_kernels, is_ordinary_call
+from ..plan import DEVICE_TYPES, compute_dtype, has_cpu_kernels, is_ordinary_call
 from . import cpu_attention, small_passes
 from .arguments import parameters_of
-from .cpu_attention import compute_dtype
 from .evidence import Candidate
 from .grants import granted
 from .layout import LAYOUT, Layout

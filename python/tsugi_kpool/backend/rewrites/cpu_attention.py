@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from ... import ops
 from ...ops.autograd import below_autograd, eager_apply, must_be_composed, overload, wants_grad
-from ..plan import has_cpu_kernels, is_autocast
+from ..plan import compute_dtype, has_cpu_kernels, is_autocast
 from ..replay import repeated
 
 _MAX_WIDTH = 256
@@ -37,11 +37,6 @@ class Problem:
 
     def arguments(self, bias: Tensor | None, rng: Tensor | None) -> tuple[object, ...]:
         return self.ends, self.parents, self.scale, self.window, self.key_ends, bias, self.dropout_p, rng
-
-
-def compute_dtype(query: Tensor) -> torch.dtype:
-    is_cast = is_autocast(query) and query.dtype is not torch.float64
-    return torch.get_autocast_dtype(query.device.type) if is_cast else query.dtype
 
 
 def fits(query: Tensor, key: Tensor, value: Tensor, dropout_p: float) -> bool:

@@ -12,8 +12,7 @@ from ...ops import reference
 from ...ops.autograd import below_autograd, must_be_composed, overload
 from ...ops.selftest import LORA
 from ..frozen import SLOW_DTYPES, fast
-from ..plan import has_cpu_kernels, is_autocast, original_class
-from .cpu_attention import compute_dtype
+from ..plan import compute_dtype, has_cpu_kernels, is_autocast, original_class
 from .emulated import may_be_emulated
 from .evidence import Candidate
 from .grants import only_input, refuse_size

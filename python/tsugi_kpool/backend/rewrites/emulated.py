@@ -17,8 +17,7 @@ from transformers import PreTrainedModel
 
 from ... import ops
 from .. import frozen, widened
-from ..plan import is_plain, original_class
-from .cpu_attention import compute_dtype
+from ..plan import compute_dtype, is_plain, original_class
 from .evidence import Candidate
 from .grants import verdict_of
 from .provenance import model_classes

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from .. import frozen
 from ..calls import CALLS
-from ..plan import has_cpu_kernels, is_plain
+from ..plan import compute_dtype, has_cpu_kernels, is_plain
 from . import callers, chunks, loss, screening
 from .arguments import Inputs, bind, parameters_of, signature_of
 from .probe import Mismatch, functions_agree, noise, run_probe
@@ -168,7 +168,7 @@ def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwa
 
 def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
     cap, scale = arguments.final_logit_softcapping, arguments.logit_scale
-    dtype = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else arguments.hidden.dtype
+    dtype = compute_dtype(arguments.hidden)
     weight = arguments.weight[: arguments.vocab_size].to(dtype)
     bias = None if arguments.bias is None else arguments.bias[: arguments.vocab_size].to(dtype)
 
