@@ -77,10 +77,12 @@ def brief_report(request, monkeypatch) -> None:
     It generates one wrong answer instead of eight, and short replies to unrelated questions. Its plot is empty unless
     the test is marked ``plots``.
     """
-    monkeypatch.setattr("tsugi_kpool.finetuning.unrelated._REPLY_TOKENS", 4)
-    monkeypatch.setattr("tsugi_kpool.finetuning.report._GENERATED", 1)
+    monkeypatch.setattr("tsugi_kpool.finetuning.scoring.unrelated._REPLY_TOKENS", 4)
+    monkeypatch.setattr("tsugi_kpool.finetuning.training.report._GENERATED", 1)
     if not request.node.get_closest_marker("plots"):
-        monkeypatch.setattr("tsugi_kpool.finetuning.report.plot_loss", lambda _history, _title, path: path.touch())
+        monkeypatch.setattr(
+            "tsugi_kpool.finetuning.training.report.plot_loss", lambda _history, _title, path: path.touch()
+        )
 
 
 @pytest.fixture

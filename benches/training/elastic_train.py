@@ -28,9 +28,9 @@ from safetensors.torch import load_file
 from benches import measure
 from benches.training.sft import write_rows
 from tsugi_kpool.__main__ import main as command
-from tsugi_kpool.finetuning import training
-from tsugi_kpool.finetuning.arguments import batch_size
 from tsugi_kpool.finetuning.config import FinetuneConfig
+from tsugi_kpool.finetuning.training import loop
+from tsugi_kpool.finetuning.training.arguments import batch_size
 from tsugi_kpool.runlog.server import Server
 
 
@@ -38,9 +38,9 @@ def work() -> None:
     """Run the command in ``sys.argv``, and print when its first step began, and when it had saved and evaluated."""
     times: dict[str, float] = {}
     channel = sys.stdout
-    step = training.AdapterTrainer.training_step
-    save = training.save_adapter
-    evaluate = training.AdapterTrainer.mean_loss
+    step = loop.AdapterTrainer.training_step
+    save = loop.save_adapter
+    evaluate = loop.AdapterTrainer.mean_loss
 
     def timed_step(*args: Any) -> Any:
         times.setdefault("first step", time.time())
@@ -55,8 +55,8 @@ def work() -> None:
         times["evaluated"] = time.time()
         return loss
 
-    training.AdapterTrainer.mean_loss = timed_evaluation  # type: ignore[assignment]
-    training.AdapterTrainer.training_step, training.save_adapter, sys.stdout = timed_step, timed_save, sys.stderr
+    loop.AdapterTrainer.mean_loss = timed_evaluation  # type: ignore[assignment]
+    loop.AdapterTrainer.training_step, loop.save_adapter, sys.stdout = timed_step, timed_save, sys.stderr
     status = command(sys.argv[1:])
     print(json.dumps(times), file=channel)
     sys.exit(status)

@@ -24,7 +24,7 @@ from support.engines import Ollama
 from tsugi_kpool import use_backend
 from tsugi_kpool.__main__ import main as command
 from tsugi_kpool.cli.workload import silence_transformers
-from tsugi_kpool.finetuning.generation import generate_batch
+from tsugi_kpool.finetuning.models.generation import generate_batch
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPT = "The days of the week: " + "Monday, Tuesday, Wednesday, Thursday, Friday, Saturday, Sunday, " * 2 + "Monday,"

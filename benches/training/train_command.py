@@ -14,7 +14,7 @@ import torch
 from benches.measure import peak_mb
 from tsugi_kpool import _native, use_backend
 from tsugi_kpool.__main__ import main as command
-from tsugi_kpool.finetuning import model
+from tsugi_kpool.finetuning.models import model
 
 
 @contextlib.contextmanager

@@ -25,7 +25,7 @@ _HOMES = {
     ".handle.base": "AggregationDecision Pool",
     ".data.report": "DataError",
     ".finetuning.api": "finetune",
-    ".finetuning.metrics": "Metrics",
+    ".finetuning.scoring.metrics": "Metrics",
     ".finetuning.prediction": "predict",
     ".finetuning.result": "FinetuneResult",
     ".finetuning.config": "FinetuneConfig",

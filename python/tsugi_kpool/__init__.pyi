@@ -17,9 +17,9 @@ from .data.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
 from .finetuning.errors import FinetuneError as FinetuneError
-from .finetuning.metrics import Metrics as Metrics
 from .finetuning.prediction import predict as predict
 from .finetuning.result import FinetuneResult as FinetuneResult
+from .finetuning.scoring.metrics import Metrics as Metrics
 from .handle.base import AggregationDecision as AggregationDecision
 from .handle.base import Pool as Pool
 from .hf_trainer.callback import KPoolCallback as KPoolCallback

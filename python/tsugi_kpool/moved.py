@@ -24,7 +24,8 @@ AGGREGATOR_NAMES = {("sync", "Aggregator"), ("distributed.released", "ReleasedAg
 def find_spec(name: str) -> ModuleSpec | None:
     """Return the spec of a forwarding module, if ``name`` used to exist."""
     old = name.removeprefix(PACKAGE)
-    return ModuleSpec(name, _Loader(), is_package=not HOMES[old]) if old in HOMES else None
+    is_package = any(each.startswith(f"{old}.") for each in HOMES)
+    return ModuleSpec(name, _Loader(), is_package=is_package) if old in HOMES else None
 
 
 def look_up(module: str, name: str) -> Any:

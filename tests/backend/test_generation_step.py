@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, DynamicCache
 from decoders import adapted, chats, error
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites.generation import step
-from tsugi_kpool.finetuning.generation import PromptCache, generate
+from tsugi_kpool.finetuning.models.generation import PromptCache, generate
 
 PROMPTS = {name: chats("left")[name] for name in ("input_ids", "attention_mask")}
 

@@ -19,7 +19,7 @@ from tsugi_kpool.backend.rewrites import attention, grants, recurrence
 from tsugi_kpool.backend.rewrites.family_functions import original_of
 from tsugi_kpool.backend.rewrites.provenance import has_hub_kernel
 from tsugi_kpool.backend.rewrites.table import is_mixer
-from tsugi_kpool.finetuning.hub_kernels import load_recurrent_kernels
+from tsugi_kpool.finetuning.models.hub_kernels import load_recurrent_kernels
 
 pytestmark = pytest.mark.filterwarnings("error:tsugi_kpool cannot use")
 #: The rewrites that each family must get.

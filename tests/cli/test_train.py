@@ -24,7 +24,8 @@ from support.chat_models import byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data.columns import NAMES
-from tsugi_kpool.finetuning import callbacks, folder
+from tsugi_kpool.finetuning import folder
+from tsugi_kpool.finetuning.training import callbacks
 from tsugi_kpool.runlog.client import Client
 from tsugi_kpool.runlog.server import Server
 from tsugi_kpool.util.readers import FIELDS
@@ -280,7 +281,7 @@ def test_ranks_stop_together_and_resume(model, start):
     Path("worker.py").write_text(
         "import os, signal, sys\n"
         "from tsugi_kpool.__main__ import main\n"
-        "from tsugi_kpool.finetuning.callbacks import Progress\n"
+        "from tsugi_kpool.finetuning.training.callbacks import Progress\n"
         "def interrupt(self, args, state, *_, **kwargs):\n"
         "    if state.global_step == 3 and os.environ['RANK'] == '1':\n"
         "        signal.raise_signal(signal.SIGINT)\n"
@@ -344,14 +345,14 @@ def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_pa
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef", state=tmp_path / "state")
     arguments = command(model, "--max-steps", "8", "--coordinator", address := f"127.0.0.1:{server.port}#{key.hex()}")
     monkeypatch.setattr("tsugi_kpool.runlog.objects.UNREACHABLE_S", 0.1)
-    monkeypatch.setattr("tsugi_kpool.finetuning.trainer._DELIVERY_S", 0.5)
+    monkeypatch.setattr("tsugi_kpool.finetuning.training.trainer._DELIVERY_S", 0.5)
     with monkeypatch.context() as patch:
         stop = lambda self, args, state, *_, **__: server.close() if state.global_step == 3 else None  # noqa: E731
         patch.setattr(callbacks.Progress, "on_optimizer_step", stop)
         assert main(arguments) == 0 and "Repeat the command to send it" in capsys.readouterr().err
     result = load_file("adapter/adapter_model.safetensors")
     assert main(arguments) == 0 and "the result was not sent" in capsys.readouterr().err
-    monkeypatch.setattr("tsugi_kpool.finetuning.trainer._DELIVERY_S", 60)
+    monkeypatch.setattr("tsugi_kpool.finetuning.training.trainer._DELIVERY_S", 60)
     with contextlib.closing(Server("127.0.0.1", server.port, key, state=tmp_path / "state")):
         assert main(arguments) == 0
         with tsugi_kpool.open_run(address) as run:

@@ -11,7 +11,7 @@ from support.causal_models import tiny_model
 from support.chat_models import VOCABULARY
 from tsugi_kpool import use_backend
 from tsugi_kpool.data.tokens import Tokens
-from tsugi_kpool.finetuning import batches
+from tsugi_kpool.finetuning.models import batches
 
 LONGROPE = dict(
     rope_type="longrope", short_factor=[1.0] * 4, long_factor=[9.0] * 4, original_max_position_embeddings=10

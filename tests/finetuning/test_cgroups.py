@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from support.causal_models import tiny_model
-from tsugi_kpool.finetuning import limits
-from tsugi_kpool.finetuning.memory import free_memory
-from tsugi_kpool.finetuning.model import fast_matmuls
+from tsugi_kpool.finetuning.models import limits
+from tsugi_kpool.finetuning.models.memory import free_memory
+from tsugi_kpool.finetuning.models.model import fast_matmuls
 
 GIB = 2**30
 LAYOUTS = {

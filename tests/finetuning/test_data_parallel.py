@@ -112,7 +112,7 @@ def test_ranks_on_several_hosts_measure_their_link(llama, patch, method):
 @pytest.mark.exhaustive
 def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
     slower = (
-        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.losses\n"
+        "from tsugi_kpool.finetuning.models.batches import Collator; known = Collator.losses\n"
         "Collator.losses = lambda *arguments: time.sleep(0.1) or known(*arguments)"
     )
     options = "--sync-method local-sgd --global-batch-size 8 --goal generalize --max-steps 100".split()
@@ -123,7 +123,7 @@ def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
 def test_ranks_that_cannot_help_stand_by(llama):
     """Rank 0 is the slowest, so it reports on a run in which it takes no part."""
     slower = (
-        "from tsugi_kpool.finetuning.batches import Collator; known = Collator.predict\n"
+        "from tsugi_kpool.finetuning.models.batches import Collator; known = Collator.predict\n"
         "Collator.predict = lambda *arguments: time.sleep(0.5 * (os.environ['RANK'] == '0')) or known(*arguments)\n"
         "unrelated.is_pretrained = lambda _: False"
     )

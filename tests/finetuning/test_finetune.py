@@ -19,7 +19,10 @@ from safetensors.torch import load_file, save_file
 from support.causal_models import facts, save_model
 from support.chat_models import TEMPLATE
 from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune
-from tsugi_kpool.finetuning import batches, defaults, folder, trainer
+from tsugi_kpool.finetuning import folder
+from tsugi_kpool.finetuning.models import batches
+from tsugi_kpool.finetuning.tasks import defaults
+from tsugi_kpool.finetuning.training import trainer
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs of finetune")

@@ -18,7 +18,7 @@ from support.families import export, save_adapter
 from tsugi_kpool import FinetuneError
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import disk
-from tsugi_kpool.finetuning.gguf import writer
+from tsugi_kpool.finetuning.export.gguf import writer
 
 pytestmark = [pytest.mark.long("trains and merges models"), pytest.mark.filterwarnings("ignore")]
 

@@ -11,11 +11,11 @@ from support.encoders import labeled_rows
 from tsugi_kpool import FinetuneConfig
 from tsugi_kpool.data.store import TokenStore
 from tsugi_kpool.data.tokens import Tokens
-from tsugi_kpool.finetuning import defaults
 from tsugi_kpool.finetuning.console import Console
 from tsugi_kpool.finetuning.dataset import read_data
 from tsugi_kpool.finetuning.goal import Content, read_content
-from tsugi_kpool.finetuning.metrics import measure, wilson_interval
+from tsugi_kpool.finetuning.scoring.metrics import measure, wilson_interval
+from tsugi_kpool.finetuning.tasks import defaults
 
 
 def word(seed, length=6):

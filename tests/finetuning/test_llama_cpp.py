@@ -15,9 +15,9 @@ from support.families import FAMILIES, conversation, export, log_probabilities, 
 from support.family_tokenizers import REAL, TEXTS
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.data.templates import ChatTemplate
-from tsugi_kpool.finetuning.gguf.vocabulary import Vocabulary
-from tsugi_kpool.finetuning.score import Pair
-from tsugi_kpool.finetuning.unseen import TrainedRows
+from tsugi_kpool.finetuning.export.gguf.vocabulary import Vocabulary
+from tsugi_kpool.finetuning.scoring.score import Pair
+from tsugi_kpool.finetuning.scoring.unseen import TrainedRows
 
 pytestmark = [pytest.mark.long("runs llama.cpp"), needs_llama_cpp]
 

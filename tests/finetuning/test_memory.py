@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 from tsugi_kpool import FinetuneError
-from tsugi_kpool.finetuning import batches, memory
+from tsugi_kpool.finetuning.models import batches, memory
 
 pytestmark = pytest.mark.long("runs of finetune")
 

@@ -16,9 +16,9 @@ from safetensors.torch import load_file
 from support.causal_models import load_own_class, save_model, tiny_model
 from support.chat_models import TEMPLATE, byte_tokenizer
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.finetuning import merged_weights, modelfile
-from tsugi_kpool.finetuning.model import load_base
-from tsugi_kpool.finetuning.source import open_model
+from tsugi_kpool.finetuning.export import merged_weights, modelfile
+from tsugi_kpool.finetuning.models.model import load_base
+from tsugi_kpool.finetuning.models.source import open_model
 
 pytestmark = pytest.mark.long("trains and merges models")
 

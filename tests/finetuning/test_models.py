@@ -167,7 +167,7 @@ def test_default_adapter_starts_as_plain_pefts(train, name):
 def test_multimodal_checkpoint_is_packed_and_has_no_logits(train, monkeypatch):
     reports = []
     monkeypatch.setattr(
-        "tsugi_kpool.finetuning.model.use_backend",
+        "tsugi_kpool.finetuning.models.model.use_backend",
         lambda *args, **options: reports.append(use_backend(*args, **options)) or reports[-1],
     )
     train_and_compare(train, "gemma3")

@@ -15,7 +15,8 @@ from support.causal_models import facts, save_model
 from support.encoders import WORDS, labeled_rows
 from tsugi_kpool import DataError, FinetuneConfig, FinetuneError, finetune, predict
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.finetuning import batches, memory, unrelated
+from tsugi_kpool.finetuning.models import batches, memory
+from tsugi_kpool.finetuning.scoring import unrelated
 
 pytestmark = pytest.mark.long("runs of finetune")
 NEW = labeled_rows(12, seed=1)
@@ -175,7 +176,9 @@ def test_chat_finds_its_model_from_another_directory_and_offers_the_tools(train,
     tool = {"type": "function", "function": {"name": "ring", "parameters": {"type": "object", "properties": {}}}}
     train(save_model("base"), [row | {"tools": [tool]} for row in facts(2)], max_steps=1)
     prompts = []
-    monkeypatch.setattr("tsugi_kpool.finetuning.generation.generate", lambda _, ids, *more: prompts.append(ids) or [2])
+    monkeypatch.setattr(
+        "tsugi_kpool.finetuning.models.generation.generate", lambda _, ids, *more: prompts.append(ids) or [2]
+    )
     monkeypatch.chdir("adapter")
     assert main(["chat", ".", "Hi"]) == 0
     assert "ring" in transformers.AutoTokenizer.from_pretrained(".").decode(prompts[0])

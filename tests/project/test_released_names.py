@@ -36,6 +36,15 @@ def test_module_lists_its_exports(name):
     assert [each for each in module.__all__ if not hasattr(module, each)] == []
 
 
+@pytest.mark.parametrize(
+    "path",
+    "plan:make_plan training:train training:AdapterTrainer gguf:GGUF_FILE gguf.writer:Checkpoint source:LABELS".split(),
+)
+def test_modules_of_finetuning_have_their_released_paths(path):
+    module, name = path.split(":")
+    assert getattr(importlib.import_module(f"tsugi_kpool.finetuning.{module}"), name)
+
+
 def test_static_tools_can_read_every_list_of_exports():
     lists = {}
     for path in PACKAGE.rglob("*.py"):

@@ -27,8 +27,9 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from support.elastic_schedules import FAULTS, inject
 from support.simulated import Process, World
 from tsugi_kpool import FinetuneConfig, FinetuneError, FinetuneResult, attachment, finetune
-from tsugi_kpool.finetuning import console, folder, run, training
-from tsugi_kpool.finetuning.trainer import AdapterTrainer
+from tsugi_kpool.finetuning import console, folder, run
+from tsugi_kpool.finetuning.training import loop
+from tsugi_kpool.finetuning.training.trainer import AdapterTrainer
 from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker
 
@@ -215,7 +216,7 @@ def simulated(seed: int, **options: Any) -> Iterator[Schedule]:
             (AdapterTrainer, "mean_loss", _held_out_loss),
             (AdapterTrainer, "time_rows", lambda _, count: count * schedule.current.row_s),
             (run, "Reporter", mock.Mock()),
-            (training, "rehearsal_for", lambda *_: None),
+            (loop, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.
             (run, "fast_matmuls", contextlib.nullcontext),
             (console.Console, "capturing", lambda _: contextlib.nullcontext()),

@@ -20,8 +20,8 @@ def main(options: argparse.Namespace) -> int:
     if not (is_interactive or message.strip()):
         raise CommandError("the message is empty. Pass one as an argument, or on standard input")
     with console.capturing():
-        from ..finetuning.model import fast_matmuls, find_device, load_base, load_for_inference
-        from ..finetuning.source import open_model
+        from ..finetuning.models.model import fast_matmuls, find_device, load_base, load_for_inference
+        from ..finetuning.models.source import open_model
 
         source = open_model(config)
         if source.is_encoder:
@@ -56,7 +56,7 @@ def _typed() -> Iterator[str]:
 
 class Conversation:
     def __init__(self, model: Any, source: Any, options: argparse.Namespace, console: Console):
-        from ..finetuning.generation import PromptCache
+        from ..finetuning.models.generation import PromptCache
 
         self._cache = PromptCache()
         self._model, self._source, self._options, self._console = model, source, options, console
@@ -71,7 +71,7 @@ class Conversation:
         """Print the answer as it is generated, and add both to the conversation."""
         from transformers import TextStreamer
 
-        from ..finetuning.generation import generate
+        from ..finetuning.models.generation import generate
 
         source, options, question = self._source, self._options, {"role": "user", "content": text}
         stops = list({*source.stop_ids, source.tokenizer.eos_token_id} - {None})

@@ -13,13 +13,13 @@ from ..data import Example
 from ..data.layouts import trained_turns
 from ..data.report import counted, shorten
 from ..data.values import as_json, parsed
-from ..finetuning import unseen
 from ..finetuning.config import FinetuneConfig
 from ..finetuning.console import Console
 from ..finetuning.dataset import Examples, read_data
 from ..finetuning.goal import read_content
-from ..finetuning.metrics import Kind, Metrics
-from ..finetuning.score import Failure, Score, pairs_of, sample_rows, text_of
+from ..finetuning.scoring import unseen
+from ..finetuning.scoring.metrics import Kind, Metrics
+from ..finetuning.scoring.score import Failure, Score, pairs_of, sample_rows, text_of
 from .client import Client
 from .common import CommandError
 from .finetuning import config_from, explained
@@ -101,8 +101,8 @@ def _score_model(
     config: FinetuneConfig, examples: Examples, rows: _Rows, known: unseen.TrainedRows | None, console: Console
 ) -> _Result:
     with console.capturing():
-        from ..finetuning.model import fast_matmuls, find_device, load_for_inference
-        from ..finetuning.source import open_model
+        from ..finetuning.models.model import fast_matmuls, find_device, load_for_inference
+        from ..finetuning.models.source import open_model
         from ..finetuning.tasks import task_for
 
         source = open_model(config)

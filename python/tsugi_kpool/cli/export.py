@@ -48,8 +48,8 @@ def base_of(base: str, config: PeftConfig, pool: Path, with_weights: bool) -> An
 
 @explained
 def write_model(options: argparse.Namespace) -> int:
-    from ..finetuning.gguf import GGUF_FILE
-    from ..finetuning.merged import write_merged
+    from ..finetuning.export.gguf import GGUF_FILE
+    from ..finetuning.export.merged import write_merged
 
     console, config = Console(file=sys.stderr if options.json else None), config_from(options, model=str(options.pool))
     with console.capturing():

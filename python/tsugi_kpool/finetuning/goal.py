@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ..data.report import counted
-from . import baselines
 from .dataset import Examples
-from .metrics import Kind, as_structure
-from .score import Pair, pairs_of, sample_rows
+from .scoring import baselines
+from .scoring.metrics import Kind, as_structure
+from .scoring.score import Pair, pairs_of, sample_rows
 
 Goal = Literal["memorize", "generalize"]
 

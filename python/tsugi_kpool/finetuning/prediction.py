@@ -21,7 +21,7 @@ from .console import Console
 from .errors import FinetuneError
 
 if TYPE_CHECKING:
-    from .source import ModelSource
+    from .models.source import ModelSource
     from .tasks.base import Prediction
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".jsonl")
@@ -76,7 +76,7 @@ def predict(
 
     console = Console(verbose)
     with console.capturing():
-        from .source import open_model
+        from .models.source import open_model
 
         source = open_model(config)
         with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # a Hub data set's progress bars
@@ -151,7 +151,7 @@ def _answer(
     config: FinetuneConfig, source: "ModelSource", rows: list[_Row], most: int, report: Report, console: Console
 ) -> Iterator[tuple[int, "Prediction"]]:
     """Yield the index of each row that gets an answer, and that answer."""
-    from .model import fast_matmuls, find_device, load_for_inference
+    from .models.model import fast_matmuls, find_device, load_for_inference
     from .tasks import task_for
 
     source.fit_conversations(config)

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from .config import FinetuneConfig
-from .metrics import Metrics
+from .scoring.metrics import Metrics
 
 
 @dataclass

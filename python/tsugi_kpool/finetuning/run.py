@@ -9,23 +9,23 @@ from transformers import TrainerCallback
 
 from ..sync.config import SyncConfig
 from ..util import shell
-from . import hub
-from .arguments import trackers
 from .config import FinetuneConfig
 from .console import Console
-from .data_parallel import broadcast_adapter
 from .dataset import Examples
 from .disk import explaining_full_disk
-from .elastic import sync_config
+from .export import hub
+from .export.merged import check_merge, write_merged
 from .folder import claim
-from .loading import load
-from .merged import check_merge, write_merged
-from .model import fast_matmuls
-from .plan import Plan, make_plan
-from .report import Reporter
+from .models.model import fast_matmuls
+from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
-from .sync_method import requested_method
-from .training import arguments_for, build_trainer, train
+from .training.arguments import trackers
+from .training.data_parallel import broadcast_adapter
+from .training.elastic import sync_config
+from .training.loading import load
+from .training.loop import arguments_for, build_trainer, train
+from .training.report import Reporter
+from .training.sync_method import requested_method
 
 
 def run(

@@ -40,7 +40,7 @@ def main(options: argparse.Namespace) -> int:
 def _show_first_row(config: FinetuneConfig, console: Console) -> None:
     examples, held_out = read_data(config, console)
     with console.capturing():
-        from ...finetuning.plan import make_plan
+        from ...finetuning.planning.plan import make_plan
 
         plan = make_plan(config, examples, held_out, console)
     console.say("plan", str(plan))

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from ...data import Report
-from ..source import ModelSource
+from ..models.source import ModelSource
 from .base import Prediction, Task
 from .classification import Classification
 from .language_modeling import LanguageModeling

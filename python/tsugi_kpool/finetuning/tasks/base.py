@@ -12,11 +12,11 @@ from transformers import PreTrainedModel
 from ...data import Example, Report
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
-from ..batches import Collator
 from ..config import FinetuneConfig
 from ..console import Console
-from ..score import Score, sample_rows
-from ..source import ModelSource
+from ..models.batches import Collator
+from ..models.source import ModelSource
+from ..scoring.score import Score, sample_rows
 
 #: The rows on which an untrained language model is scored, if its answers are generated and if they are only checked.
 _GENERATED_ROWS, _CHECKED_ROWS = 64, 256

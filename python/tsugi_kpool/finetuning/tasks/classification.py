@@ -18,14 +18,14 @@ from ...data.report import counted, shorten
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ...util.texts import first_line
-from ..batches import Collator
 from ..config import FinetuneConfig
 from ..console import Console
 from ..errors import FinetuneError, loading
-from ..model import check_weights
-from ..score import Failure, Pair, Score, pairs_of, prompt_of
-from ..source import LABELS, ModelSource, find_file
-from ..targets import encoder_targets
+from ..models.batches import Collator
+from ..models.model import check_weights
+from ..models.source import LABELS, ModelSource, find_file
+from ..models.targets import encoder_targets
+from ..scoring.score import Failure, Pair, Score, pairs_of, prompt_of
 from . import head
 from .base import Model, Prediction, Row, Task
 

@@ -19,7 +19,7 @@ from transformers import PreTrainedModel
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ..errors import FinetuneError
-from ..score import sample_rows
+from ..scoring.score import sample_rows
 
 _MAX_ROWS = 20_000
 #: The inverse regularization of the logistic regression, for features with a mean squared norm of 1. It leaves some

@@ -9,14 +9,14 @@ from transformers import PreTrainedModel
 from ...data import Report
 from ...data.store import TokenStore
 from ...data.tokens import Encoder
-from ..answers import Examiner
-from ..batches import Collator
 from ..config import FinetuneConfig
 from ..console import Console
-from ..model import load_base, unlearned_tokens
-from ..score import Score
-from ..source import ModelSource
-from ..targets import add_adapter
+from ..models.batches import Collator
+from ..models.model import load_base, unlearned_tokens
+from ..models.source import ModelSource
+from ..models.targets import add_adapter
+from ..scoring.answers import Examiner
+from ..scoring.score import Score
 from .base import Model, Prediction, Row, Task
 
 #: Tokens that end the documents of pretraining, and that a base model has therefore learned.

@@ -1,0 +1,28 @@
+"""Convert a merged model to GGUF, the file format of llama.cpp and Ollama.
+
+The conversion accepts only what it knows to give the same model as transformers, and raises ``UnsupportedError`` for
+everything else. llama.cpp's ``gguf`` package is imported only by ``convert``, so that merging works without it.
+"""
+
+import importlib.util
+from typing import TYPE_CHECKING
+
+from ...models.checkpoint import Checkpoint
+from ...models.source import ModelSource
+from .families import UnsupportedError
+
+if TYPE_CHECKING:
+    from .writer import GgufModel
+
+__all__ = ["GGUF_FILE", "UnsupportedError", "convert"]
+
+GGUF_FILE = "model.gguf"
+
+
+def convert(source: ModelSource, checkpoint: Checkpoint, is_quantized: bool) -> "GgufModel":
+    """Check that a model can be converted, without reading its weights, and return what writes it."""
+    if importlib.util.find_spec("gguf") is None:
+        raise UnsupportedError("the gguf package is not installed (pip install gguf)")
+    from .writer import GgufModel
+
+    return GgufModel(source, checkpoint, is_quantized)

@@ -1,0 +1,1 @@
+"""Open a checkpoint, load it on the devices, and run it on batches."""

@@ -1,0 +1,102 @@
+"""Read a model's weight files one tensor at a time."""
+
+import json
+import math
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from safetensors import safe_open
+from torch import Tensor
+
+from ..errors import FinetuneError
+from .source import find_file
+
+#: The tensors that bitsandbytes stores beside a quantized weight.
+_QUANTIZATION = (".weight.absmax", ".weight.quant_", ".weight.nested_", ".SCB", ".weight_format")
+
+
+class Stored(NamedTuple):
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+
+
+class Checkpoint:
+    """The tensors of a model's files. Those of bitsandbytes are dequantized to ``dtype``."""
+
+    def __init__(self, model: str, dtype: torch.dtype):
+        self._dtype = dtype
+        self._files, self._stored = dict[str, Path](), dict[str, Stored]()
+        for file in _weight_files(model):
+            listed = _list(file)
+            self._files |= dict.fromkeys(listed, file)
+            self._stored |= listed
+
+        #: For each tensor, the key from which it is read.
+        self.keys = {key: key for key in self._files if not any(part in key for part in _QUANTIZATION)}
+        self.is_dequantized = len(self.keys) < len(self._files)
+
+    def __getitem__(self, key: str) -> Tensor:
+        key = self.keys[key]
+        tensor, scales = _read(self._files[key], key), _scales_of(key)
+        if f"{key}.absmax" in self._files:
+            from bitsandbytes.functional import QuantState, dequantize_4bit
+
+            parts = {name: _read(file, name) for name, file in self._files.items() if name.startswith(f"{key}.")}
+            state = QuantState.from_dict(parts, torch.device("cpu"))
+            return dequantize_4bit(tensor, state).view(state.shape).to(self._dtype)
+        if scales in self._files:
+            return (tensor * _read(self._files[scales], scales)[:, None] / 127).to(self._dtype)
+        return tensor
+
+    def stored(self, key: str) -> Stored:
+        """Describe a tensor without reading it. One of 4 bits has the right size, but is a single row."""
+        key = self.keys[key]
+        shape, dtype = self._stored[key]
+        if f"{key}.absmax" in self._files:
+            return Stored((1, 2 * math.prod(shape) * dtype.itemsize), self._dtype)
+        return Stored(shape, self._dtype if _scales_of(key) in self._files else dtype)
+
+    @property
+    def file_bytes(self) -> int:
+        return sum(file.stat().st_size for file in set(self._files.values()))
+
+    def nbytes(self, dtype: torch.dtype | None) -> int:
+        """Return the size of all tensors in ``dtype``, or else each in its own."""
+        return sum(math.prod(shape) * (dtype or own).itemsize for shape, own in map(self.stored, self.keys))
+
+
+def _scales_of(key: str) -> str:
+    return key.removesuffix("weight") + "SCB"
+
+
+def _weight_files(model: str) -> list[Path]:
+    for name in ("model.safetensors", "pytorch_model.bin"):
+        index = find_file(model, f"{name}.index.json")
+        shards = set(json.loads(index.read_bytes())["weight_map"].values()) if index else {name}
+        files = [find_file(model, shard) for shard in sorted(shards)]
+        if all(files):
+            return list(filter(None, files))
+    raise FinetuneError(f"the weights of {model} were not found. Check its folder, or the network")
+
+
+def _list(file: Path) -> dict[str, Stored]:
+    if file.name.endswith(".bin"):
+        tensors = torch.load(file, "cpu", weights_only=True, mmap=True)
+        return {key: Stored(tuple(tensor.shape), tensor.dtype) for key, tensor in tensors.items()}
+
+    listed = {}
+    with safe_open(file, "pt") as opened:
+        for key in opened.keys():
+            part = opened.get_slice(key)
+            shape = tuple(part.get_shape())
+            listed[key] = Stored(shape, (part[:0] if shape else opened.get_tensor(key)).dtype)
+    return listed
+
+
+def _read(file: Path, key: str) -> Tensor:
+    """The file is mapped anew each time, so that its pages do not stay in memory."""
+    if file.name.endswith(".bin"):
+        return torch.load(file, "cpu", weights_only=True, mmap=True)[key].clone()
+    with safe_open(file, "pt") as opened:
+        return opened.get_tensor(key).clone()

@@ -1,0 +1,172 @@
+"""Choose the tokens per forward pass and gradient checkpointing from the device's free memory."""
+
+import ctypes
+import inspect
+import os
+import platform
+import weakref
+from typing import Any, NamedTuple
+
+import psutil
+import torch
+from torch import Tensor
+
+from ...backend.rewrites.chunks import chunk_rows
+from ..config import FinetuneConfig
+from .batches import Collator
+from .limits import memory_limit
+from .placement import devices_of, free_bytes_on
+
+#: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
+_MAX_TOKENS = {"cpu": 1024, "other": 8192}
+#: Bytes per trained parameter for its gradient, Adam's moments, the last good weights and the buffers of a sync.
+_PER_PARAMETER = 24
+#: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
+_PLANNED = 0.85
+
+
+class MemoryPlan:
+    """Sets the size of a collator's passes and the model's checkpointing, and reduces them if they do not fit after all."""
+
+    def __init__(self, collator: Collator, config: FinetuneConfig, longest: int):
+        model, self._collator, self._config, self._longest = collator.model, collator, config, longest
+        device = model.device
+        capacity = _capacity(model, longest)
+        self.free, saved, fitting = capacity.free, capacity.saved_per_token, capacity.plain
+        self._most = max(capacity.checkpointed, capacity.offloaded)
+        self.is_checkpointed = self.is_offloaded = False
+
+        needed = max(longest, config.micro_batch_tokens or 0)
+        if (config.gradient_checkpointing or fitting < needed) and self._checkpoint():
+            fitting = capacity.checkpointed
+        if fitting < needed and self._offload():
+            fitting = capacity.offloaded
+        # A power of two does not follow every change of the free memory, which would change the rounding.
+        tokens = min(2 ** (max(fitting, 1).bit_length() - 1), _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"]))
+        collator.max_tokens = config.micro_batch_tokens or tokens
+        if device.type == "cpu" and platform.libc_ver()[0] == "glibc" and saved * longest > 2**30:
+            # glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
+            ctypes.CDLL(None).mallopt(-3, 2**22)  # M_MMAP_THRESHOLD: map large tensors instead
+
+    def __str__(self) -> str:
+        checkpointing = ", with --gradient-checkpointing" * self.is_checkpointed
+        offloading = ", offloaded to the CPU" * self.is_offloaded
+        return f"{self._collator.max_tokens:,} tokens per pass{checkpointing}{offloading}"
+
+    def _checkpoint(self) -> bool:
+        """Turn checkpointing on, and return whether that has changed anything."""
+        model, before = self._collator.model, self.is_checkpointed
+        if model.supports_gradient_checkpointing and not before:
+            model.gradient_checkpointing_enable({"use_reentrant": False})
+            self.is_checkpointed = True
+        return self.is_checkpointed != before
+
+    def _offload(self) -> bool:
+        """Keep the checkpointed inputs of the layers in the host's memory, and return whether that has changed anything."""
+        model = self._collator.model
+        if self.is_offloaded or not self.is_checkpointed or _offloadable_tokens(model) < self._longest:
+            return False
+        model.gradient_checkpointing_enable({"use_reentrant": False}, offload=True)
+        self.is_offloaded = True
+        return True
+
+    def reduce(self, lengths: list[int]) -> bool:
+        """After examples of these lengths have run out of memory, plan smaller passes. Return False if there are none."""
+        tokens = min(self._collator.max_tokens, sum(lengths))
+        if tokens > max(lengths):
+            self._collator.max_tokens = max(tokens // 2, max(lengths))
+            return True
+        self._longest = max(lengths)
+        return self._checkpoint() or self._offload()
+
+    def remedy(self) -> str:
+        """Say what would fit."""
+        length = min(self._most, self._longest * 3 // 4) // 64 * 64
+        fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not self._config.load_in_4bit)
+        even = ", even with --gradient-checkpointing" * self.is_checkpointed
+        return (
+            f"An example of {self._longest:,} tokens does not fit{even}. Try {' or '.join([*fixes, 'a smaller model'])}"
+        )
+
+
+class _Capacity(NamedTuple):
+    free: int
+    saved_per_token: float
+    #: The tokens that fit in a pass without gradient checkpointing, with it, and with its checkpoints on the host.
+    plain: int
+    checkpointed: int
+    offloaded: int
+
+
+def _capacity(model: Any, longest: int) -> _Capacity:
+    text, free = model.config.get_text_config(), free_memory(model)
+    fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
+    fixed += 14 * text.vocab_size * min(chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
+    room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model, longest)
+
+    # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
+    inputs, layer = _input_bytes(model), 2 * saved / text.num_hidden_layers
+    offloaded = min(int(room / (inputs / text.num_hidden_layers + layer)), _offloadable_tokens(model))
+    return _Capacity(free, saved, int(room / (saved + layer)), int(room / (inputs + layer)), offloaded)
+
+
+def _input_bytes(model: Any) -> int:
+    """Return the bytes per token of all layers' inputs."""
+    text = model.config.get_text_config()
+    return text.num_hidden_layers * text.hidden_size * model.get_input_embeddings().weight.element_size()
+
+
+def _offloadable_tokens(model: Any) -> int:
+    """Return the tokens whose checkpoints fit in the host's memory, or 0 if they cannot be moved there."""
+    enable = getattr(model, "activation_checkpointing_enable", model.gradient_checkpointing_enable)
+    if model.device.type != "cuda" or "offload" not in inspect.signature(enable).parameters:
+        return 0
+    # torch rounds each pinned allocation up to a power of two.
+    fitting = int(_PLANNED * _free_host_memory(0) / _input_bytes(model))
+    return 2 ** (fitting.bit_length() - 1) if fitting > 0 else 0
+
+
+def longest_example(model: Any) -> int:
+    """Return the tokens of the longest example that can be trained in the free memory."""
+    capacity = _capacity(model, _MAX_TOKENS["other"])
+    return max(capacity.checkpointed, capacity.offloaded) if model.supports_gradient_checkpointing else capacity.plain
+
+
+def free_memory(model: Any) -> int:
+    """Return the bytes that this process can still allocate on the model's device."""
+    device = model.device
+    if device.type == "mps":
+        unused = torch.mps.driver_allocated_memory() - torch.mps.current_allocated_memory()
+        available = psutil.virtual_memory().available + unused  # the GPU shares it with other programs
+        return min(torch.mps.recommended_max_memory() - torch.mps.current_allocated_memory(), available)
+    if device.type != "cpu":
+        devices = devices_of(model)  # which have similar parts of a model that is split
+        return len(devices) * min(map(free_bytes_on, devices))
+    return _free_host_memory(sum(p.nbytes for p in model.parameters()))
+
+
+def _free_host_memory(weight_bytes: int) -> int:
+    memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
+    total = min(memory.total, memory_limit() or memory.total)
+    # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.
+    return min(memory.available // processes, total // processes - weight_bytes - 2**30)
+
+
+def saved_per_token(model: Any, longest: int) -> float:
+    """Measure the bytes per token that the decoder saves for the backward pass. The probe keeps none of them."""
+    # On a GPU, only long passes drop the products of their MLPs.
+    tokens, sizes = 64 if model.device.type == "cpu" else min(max(longest, 1024), _MAX_TOKENS["other"]), []
+    text = model.config.get_text_config()
+    positions = getattr(text, "max_position_embeddings", None) or 0
+    tokens = min(tokens, positions - 2) if positions > 2 else tokens  # RoBERTa's positions start at 2
+    seen = weakref.WeakSet(each.untyped_storage() for each in (*model.parameters(), *model.buffers()))
+
+    def count(tensor: Tensor) -> None:
+        if (storage := tensor.untyped_storage()) not in seen:
+            seen.add(storage)
+            sizes.append(storage.nbytes())
+
+    with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(count, lambda _: torch.empty(0)):
+        ids = torch.arange(tokens, device=model.device)[None] % min(text.vocab_size, 64)
+        model.eval().get_base_model().base_model(input_ids=ids, use_cache=False)
+    return max(sum(sizes), 1) / tokens

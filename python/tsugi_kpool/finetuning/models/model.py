@@ -1,0 +1,181 @@
+"""Load a model's weights in the checkpoint's own class, in the fastest configuration for this machine."""
+
+import contextlib
+import os
+import warnings
+from collections import Counter
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import torch
+import transformers
+from peft import PeftModel, load_peft_weights
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+
+from ... import ops
+from ...backend import quantized, use_backend
+from ...backend.calls import CALLS
+from ...backend.rewrites.backbones import find_backbones
+from ...data.report import counted
+from ...ops.selftest import dtype_name
+from ...util.warn import warn_user
+from ..config import FinetuneConfig
+from ..errors import FinetuneError, loading
+from .hub_kernels import load_recurrent_kernels
+from .limits import cpu_limit
+from .placement import devices_of, placement
+from .source import ModelSource
+
+#: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
+#: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
+_UNLEARNED_DISTANCE = 0.05
+
+
+def find_device(config: FinetuneConfig) -> torch.device:
+    device = None if config.use_cpu else torch.accelerator.current_accelerator(check_available=True)
+    return device or torch.device("cpu")
+
+
+def choose_dtype(name: str | None, device: torch.device, model_type: str) -> torch.dtype:
+    """Return the named dtype, or else 16 bits wherever they are fast and safe."""
+    if name is not None:
+        return getattr(torch, name)
+    if device.type == "cuda":
+        if torch.cuda.is_bf16_supported(including_emulation=False):
+            return torch.bfloat16
+        return torch.float32 if model_type.startswith("gemma3") else torch.float16  # its activations overflow
+    if device.type == "mps":
+        return torch.bfloat16 if torch.backends.mps.is_macos_or_newer(14, 0) else torch.float32
+    if device.type == "cpu" and ops.available():
+        return torch.float32 if quantized.KERNELS[torch.bfloat16] == "float32 GEMM" else torch.bfloat16
+    return torch.float32
+
+
+def model_class(source: ModelSource, text_only: bool = False) -> Any:
+    """Return the class in ``config.architectures``. ``AutoModelForCausalLM`` would rename a multimodal model's layers."""
+    config, names = source.config, source.config.architectures or ()
+    if source.adapter is not None:  # it may have been trained on the text-only class
+        with loading(source.adapter):
+            keys = load_peft_weights(source.adapter, device="cpu")
+        text_only = not any("language_model" in key or "text_model" in key for key in keys)
+    if config.get_text_config() is config or (text_only and type(config) in AutoModelForCausalLM._model_mapping):
+        return AutoModelForCausalLM
+    if source.trust_remote_code and "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ()):
+        return AutoModelForCausalLM
+    own = getattr(transformers, names[0], None) if names else None
+    return own if own is not None and own.can_generate() else transformers.AutoModelForImageTextToText
+
+
+def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
+    """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
+    dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
+    # Kernels from the Hub need the network, and would replace layers that the backend computes.
+    arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
+    if cls.__name__.startswith("Auto"):
+        arguments["trust_remote_code"] = source.trust_remote_code
+    with loading(source.base):
+        arguments |= placement(source, options, device, dtype)
+        if options.load_in_4bit:
+            arguments["quantization_config"] = BitsAndBytesConfig(
+                load_in_4bit=True,
+                bnb_4bit_quant_type="nf4",
+                bnb_4bit_use_double_quant=True,
+                bnb_4bit_compute_dtype=dtype,
+            )
+        model, found = cls.from_pretrained(
+            source.base, output_loading_info=True, ignore_mismatched_sizes=True, **arguments
+        )
+        if {"cpu", "disk"} & set(getattr(model, "hf_device_map", {}).values()) and device.type == "cuda":
+            raise MemoryError  # accelerate offloads what the GPUs cannot hold
+    check_weights(source.base, type(model).__name__, found)
+    load_recurrent_kernels(model, device)
+    return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
+
+
+def check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:
+    """Raise if transformers had to initialize a weight, and warn about tensors that it did not load."""
+
+    def describe(kind: str, keys: Collection[str]) -> str:
+        return f"{counted(len(keys), kind + ' weight')}, such as {min(keys)}"
+
+    missing = found["missing_keys"]
+    misshapen = [key for key, *_ in found["mismatched_keys"]]
+    unused = found["unexpected_keys"]
+
+    if missing or misshapen:
+        problems = {"missing": missing, "misshapen": misshapen, "unexpected": unused}
+        listed = ", and ".join(describe(kind, keys) for kind, keys in problems.items() if keys)
+        raise FinetuneError(
+            f"the checkpoint of {checkpoint} does not fit {class_name}: it has {listed}. Save the "
+            "whole model with save_pretrained, without wrappers such as torch.compile's or PEFT's"
+        )
+    if unused:  # for example attention masks that older versions of transformers saved, or a value head
+        warn_user(f"the checkpoint has {describe('unused', unused)}, which {class_name} does not load")
+
+
+def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
+    """Put a saved adapter on ``base``. PEFT would only warn about layers for which it finds no weights."""
+    with loading(adapter), warnings.catch_warnings():
+        warnings.filterwarnings("error", "Found missing adapter keys")
+        try:
+            return PeftModel.from_pretrained(base, adapter, torch_device="cpu", **arguments)
+        except UserWarning as error:
+            raise FinetuneError(
+                f"the adapter {adapter} has no weights for some of its layers in {type(base).__name__}. Check that "
+                "base_model_name_or_path in its adapter_config.json names the model that it was trained on"
+            ) from error
+
+
+@contextlib.contextmanager
+def fast_matmuls() -> Iterator[None]:
+    """Let float32 models use the int16 GEMM, or TF32 on a GPU, and use no more threads than a CPU quota allows."""
+    with contextlib.ExitStack() as stack:
+        if ops.available():
+            stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+            torch.set_float32_matmul_precision("high")
+
+        threads, quota = torch.get_num_threads(), cpu_limit()
+        if quota is not None and quota < threads and not os.environ.get("OMP_NUM_THREADS"):
+            stack.callback(torch.set_num_threads, threads)
+            torch.set_num_threads(quota)
+        yield
+
+
+def accelerate(model: Any, options: FinetuneConfig) -> str:
+    """Switch to the fused kernels, and describe the result."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # the description has the reason
+        report = use_backend(model, packing=True, logits=False)
+    for backbone in find_backbones(model):
+        if calls := vars(backbone).get(CALLS):
+            calls.is_quiet = True
+    kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
+    reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
+    layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
+    layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
+    if ops.is_pure_python():
+        layers += f"\n{ops.how_to_get_kernels()}"
+    dtype = dtype_name(model.get_input_embeddings().weight.dtype)
+    devices = " and ".join(map(str, devices_of(model)))
+    description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {devices}"
+    return f"{description}\n{layers}" if report.layers else description
+
+
+@torch.no_grad()
+def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
+    """Return the tokens that the frozen output layer cannot tell from others, so that no adapter can learn to write them."""
+    weight = getattr(model.get_output_embeddings(), "weight", None)
+    if weight is None or not weight.is_floating_point() or not tokens:
+        return set()
+    wanted = torch.stack([weight[min(i, len(weight) - 1)].cpu() for i in tokenizer.convert_tokens_to_ids(tokens)])
+    chunks = (rows.cpu().float() for rows in weight.split(8192))  # a copy of all rows would take gigabytes
+    measured = [(torch.cdist(wanted.float(), rows), rows.norm(dim=1)) for rows in chunks]
+    distances, norms = (torch.cat(parts, -1) for parts in zip(*measured))
+    nearest = distances.topk(2, largest=False).values[:, 1]  # the first is the token itself
+    return {token for token, distance in zip(tokens, nearest) if distance < _UNLEARNED_DISTANCE * norms.median()}
+
+
+def load_for_inference(base: Any, source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
+    """Return a base model with the source's adapter, on the fused kernels, and its description."""
+    model = load_adapter(base, source.adapter) if source.adapter else base
+    return model.eval(), accelerate(model, options)

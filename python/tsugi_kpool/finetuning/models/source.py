@@ -1,0 +1,191 @@
+"""Everything about a model that is known without its weights: its base, config, tokenizer and stop tokens."""
+
+import contextlib
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import huggingface_hub
+from transformers import (
+    MODEL_FOR_MASKED_LM_MAPPING,
+    MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
+    AutoConfig,
+    AutoTokenizer,
+    GenerationConfig,
+)
+from transformers.utils import cached_file
+
+from ...data.templates import PLAIN_TEMPLATE
+from ...util.texts import read_text
+from ..config import DefaultLength, FinetuneConfig
+from ..errors import FinetuneError, is_unreachable, loading
+from ..folder import base_model_folder
+
+#: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
+CHAT_SETTINGS = "chat_settings.json"
+CHAT_TEMPLATE = "chat_template.jinja"
+#: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
+#: adapter's folder for a whole model.
+LABELS = "labels.json"
+#: The length to which conversations may grow if the user has not chosen one.
+_LONGEST_DEFAULT = 8192
+
+
+@dataclass
+class ModelSource:
+    #: The model with the weights, and the adapter on top of it, if the user named one.
+    base: str
+    adapter: str | None
+    config: Any
+    tokenizer: Any
+    #: The chat template before any extension.
+    template: Any
+    generation: Any
+    #: ``--max-length``, limited to the model's context.
+    max_length: int
+    trust_remote_code: bool
+
+    @property
+    def context(self) -> int:
+        """The most tokens that the model takes, or 0 if it has no limit."""
+        positions = max(getattr(self.config.get_text_config(), "max_position_embeddings", None) or 0, 0)
+        if not (self.is_encoder and positions):
+            return positions
+        limit = self.tokenizer.model_max_length
+        return limit if limit <= positions else positions - 2  # RoBERTa's positions start at 2
+
+    @property
+    def is_encoder(self) -> bool:
+        """Whether the model reads a whole text at once, like BERT, and is therefore trained as a classifier."""
+        config, kind = self.config, type(self.config)
+        is_causal = any(name.endswith(("CausalLM", "LMHeadModel")) for name in config.architectures or ())
+        has_heads = kind in MODEL_FOR_MASKED_LM_MAPPING and kind in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
+        return has_heads and not (is_causal or getattr(config, "is_decoder", False))
+
+    def fit_conversations(self, options: FinetuneConfig) -> None:
+        """Raise a default ``max_length``, because a truncated answer teaches the model not to stop."""
+        if isinstance(options.max_length, DefaultLength) and not self.is_encoder:
+            self.max_length = min(self.context or _LONGEST_DEFAULT, _LONGEST_DEFAULT)
+
+    def labels(self) -> list[str]:
+        file = find_file(self.adapter or self.base, LABELS)
+        stored = json.loads(file.read_bytes()) if file else None
+        return [*stored.get("id2label", {}).values()] if isinstance(stored, dict) else []
+
+    @property
+    def width(self) -> int:
+        return getattr(self.config.get_text_config(), "hidden_size", 4096)
+
+    @property
+    def stop_ids(self) -> list[int]:
+        ids = self.generation.eos_token_id
+        return [] if ids is None else [ids] if isinstance(ids, int) else list(ids)
+
+    @property
+    def stops(self) -> list[str]:
+        """The tokens that end ``generate``, with the tokenizer's own end token first."""
+        added, eos = self.tokenizer.added_tokens_decoder, self.tokenizer.eos_token
+        stops = [str(added[token]) for token in self.stop_ids if token in added]
+        return sorted(stops, key=lambda token: token != eos) or [eos] * bool(eos)
+
+    def add_stops(self, tokens: list[str]) -> None:
+        if new := [token for token in self.tokenizer.convert_tokens_to_ids(tokens) if token not in self.stop_ids]:
+            self.generation.eos_token_id = self.stop_ids + new
+
+    def chat_settings(self) -> dict[str, Any]:
+        file = find_file(self.adapter or self.base, CHAT_SETTINGS)
+        return json.loads(file.read_bytes()) if file else {}
+
+
+def find_file(model: str, name: str) -> Path | None:
+    """Return a file of a local or a Hub model, if it has one."""
+    with contextlib.suppress(OSError, ValueError):
+        return Path(cached_file(model, name))
+    return None
+
+
+def _go_offline_if_unreachable(model: str) -> None:
+    """Use only the cache if the Hub does not answer. Otherwise every absent file would be retried for 20 s."""
+    try:
+        if not Path(model).exists():
+            huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(model, "config.json"))
+    except Exception as error:  # Console.capturing restores the setting
+        huggingface_hub.constants.HF_HUB_OFFLINE |= is_unreachable(error)
+
+
+def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
+    """Open ``options.model``. An adapter's own tokenizer and stop tokens take precedence over those of its base."""
+    name, trust, adapter = os.path.expanduser(options.model), options.trust_remote_code, None
+    with loading(name):
+        _go_offline_if_unreachable(name)
+        if Path(name).is_file():
+            raise FinetuneError(f"the model {name} is a file. Pass MODEL, a folder or a Hub name, before DATA")
+        if file := find_file(name, "adapter_config.json"):
+            adapter, base = name, base or _base_of(name, file)
+    base = base or name
+    with loading(base):
+        if adapter:
+            _go_offline_if_unreachable(base)
+        config = AutoConfig.from_pretrained(base, trust_remote_code=trust)
+        if getattr(config, "is_encoder_decoder", False):
+            raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model or an encoder")
+        home = adapter if adapter and find_file(adapter, "tokenizer_config.json") else base
+        tokenizer = AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
+        if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
+            raise FinetuneError(f"{home} has no tokenizer files. Copy them from the model that it was made from")
+        if adapter and home != adapter:
+            _restore_tokenizer(tokenizer, adapter)
+        home = next((each for each in (adapter, base) if each and find_file(each, "generation_config.json")), "")
+        generation = GenerationConfig.from_pretrained(home) if home else GenerationConfig.from_model_config(config)
+        if tokenizer.chat_template is None and (file := find_file(base, "chat_template.json")):  # a processor's
+            tokenizer.chat_template = json.loads(file.read_bytes())["chat_template"]
+    if options.chat_template is not None:
+        tokenizer.chat_template = _read_template(options.chat_template, trust)
+    source = ModelSource(
+        base, adapter, config, tokenizer, tokenizer.chat_template, generation, options.max_length, trust
+    )
+    if source.context > 1:
+        source.max_length = min(options.max_length, source.context)
+    return source
+
+
+def _restore_tokenizer(tokenizer: Any, adapter: str) -> None:
+    """A folder from ``pull`` has no tokenizer, but has what training changed in the base model's."""
+    if file := find_file(adapter, CHAT_TEMPLATE):
+        tokenizer.chat_template = file.read_bytes().decode()
+    if file := find_file(adapter, CHAT_SETTINGS):
+        changed = json.loads(file.read_bytes()).get("tokenizer", {})
+        for name in changed.keys() & {"eos_token", "model_max_length"}:
+            setattr(tokenizer, name, changed[name])
+
+
+def _base_of(adapter: str, config_file: Path) -> str:
+    """Return an adapter's base model. A relative path in its config starts at the directory in which it was trained."""
+    if not (base := json.loads(config_file.read_bytes()).get("base_model_name_or_path")):
+        raise FinetuneError(f"{config_file} names no base model. Set its base_model_name_or_path")
+    folder = base_model_folder(adapter) or ""
+    has_moved = not Path(base).exists() and folder.endswith(Path(base).name) and Path(folder, "config.json").is_file()
+    return folder if has_moved else base
+
+
+def _read_template(value: str, trust_remote_code: bool) -> Any:
+    if value == "plain":
+        return PLAIN_TEMPLATE
+    if "{{" in value or "{%" in value:
+        return value
+    try:
+        if not Path(value).is_file():
+            template = AutoTokenizer.from_pretrained(value, trust_remote_code=trust_remote_code).chat_template
+        elif value.endswith(".json"):
+            template = json.loads(read_text(Path(value)))["chat_template"]
+        else:
+            template = read_text(Path(value))
+    except Exception:  # the HTTP clients have no common base class
+        template = None
+    if not template or "messages" not in str(template):
+        raise FinetuneError(
+            f"--chat-template {value} has no chat template. Pass a Jinja file, the name of a model that has one, or 'plain'"
+        )
+    return template

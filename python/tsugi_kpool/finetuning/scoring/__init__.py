@@ -1,0 +1,1 @@
+"""Compare the answers of a model and of baselines with the expected ones."""

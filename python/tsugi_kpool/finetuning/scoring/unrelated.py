@@ -1,0 +1,53 @@
+"""The base model's own replies to questions that have nothing to do with the data. A language model wrote those."""
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from ...data import DataError
+from ...data.tokens import Tokens
+from .answers import Examiner
+
+_QUESTIONS = (Path(__file__).parents[2] / "data" / "unrelated.txt").read_text(encoding="utf-8").splitlines()
+#: Questions for training, and others for measuring.
+REPLAYED, _MEASURED = _QUESTIONS[:48], _QUESTIONS[48:]
+_REPLY_TOKENS = 20
+#: A pretrained model's loss on the questions is far below this share of the loss of a uniform guess.
+_UNTRAINED_LOSS = 0.8
+
+
+def is_pretrained(examiner: Examiner) -> bool:
+    """Return whether the base model predicts ordinary text, which one with random weights does not."""
+    tokenizer = examiner.tokenizer
+    ids = np.array(tokenizer.encode(" ".join(_MEASURED), add_special_tokens=False)[: examiner.max_length])
+    if len(ids) < 2:
+        return False
+
+    with examiner.model.disable_adapter():
+        total, _ = examiner.collator.predict([Tokens(ids, np.arange(len(ids)) > 0)])
+    return total / (len(ids) - 1) < _UNTRAINED_LOSS * math.log(len(tokenizer))
+
+
+def base_replies(examiner: Examiner, questions: Sequence[str], system: str | None) -> list[Tokens]:
+    """Return each question with the start of the reply that the model gives without its adapter."""
+    start = [{"role": "system", "content": system}] if system else []
+    try:
+        prompts = [examiner.prompt_of("", {"messages": [*start, {"role": "user", "content": q}]}) for q in questions]
+    except DataError:  # a template for one kind of conversation
+        return []
+    prompts = [prompt for prompt in prompts if 0 < len(prompt) <= examiner.max_length - _REPLY_TOKENS]
+
+    with examiner.model.disable_adapter():
+        replies = dict(examiner.continuations(prompts, _REPLY_TOKENS))
+    joined = [(prompt, [*prompt, *replies[index]]) for index, prompt in enumerate(prompts)]
+    return [Tokens(np.array(ids), np.arange(len(ids)) >= len(prompt)) for prompt, ids in joined]
+
+
+def drift(examiner: Examiner, system: str | None) -> float | None:
+    """Return the share of the tokens of the base model's replies at which the trained model prefers another."""
+    if not (replies := base_replies(examiner, _MEASURED, system)):
+        return None
+    likeliest = np.concatenate(examiner.collator.predict(replies)[1])
+    return float(np.mean(likeliest != np.concatenate([ids[trained] for ids, trained in replies])))

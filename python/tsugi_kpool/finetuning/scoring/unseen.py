@@ -1,0 +1,116 @@
+"""Score a model on rows that it was not trained on, beside the untrained model and a baseline."""
+
+import json
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ...data import Example
+from ...data.store import hash_of
+from ..console import Console
+from . import baselines
+from .metrics import Kind, Metrics, as_table, measure
+from .score import Pair, Score, identity_of, pairs_of, sample_rows
+
+if TYPE_CHECKING:
+    from ..tasks.base import Model, Row, Task
+
+#: Beside an adapter: what ``evaluate`` needs to know about its training rows. It is never uploaded.
+TRAINED_ROWS = "train_rows.json"
+#: The most rows and characters from which a baseline learns.
+_MAX_ROWS, _MAX_CHARACTERS = 20_000, 4_000_000
+
+
+@dataclass(frozen=True)
+class TrainedRows:
+    kind: Kind
+    #: The hashes of all rows, as ``score.identity_of`` identifies them.
+    hashes: frozenset[int]
+    #: A sample for the baselines.
+    pairs: Sequence[Pair]
+
+    @classmethod
+    def of(cls, kind: Kind, examples: Iterable[Example], count: int) -> "TrainedRows":
+        hashes, pairs = set(), list[Pair]()
+        chosen = sample_rows(range(count), _MAX_ROWS)
+        for index, example in enumerate(examples):
+            hashes.add(hash_of(identity_of(example, kind != "text")))
+            pairs += pairs_of(example) if index in chosen else ()
+
+        characters = sum(len(pair.prompt) + len(pair.answer) for pair in pairs)
+        return cls(kind, frozenset(hashes), pairs[:: characters // _MAX_CHARACTERS + 1])
+
+    @classmethod
+    def beside(cls, model: str) -> "TrainedRows | None":
+        """Return the rows that ``train`` has recorded for an adapter, or for the merged model in its folder."""
+        folder = Path(model).expanduser().resolve()
+        file = (folder.parent if folder.name == "merged" else folder) / TRAINED_ROWS
+        if not file.is_file():
+            return None
+        stored = json.loads(file.read_bytes())
+        return cls(
+            stored["kind"], frozenset(stored["hashes"]), [Pair(text, "", answer) for text, answer in stored["pairs"]]
+        )
+
+    def save(self, folder: Path) -> None:
+        pairs = [(pair.prompt, pair.answer) for pair in self.pairs]
+        text = json.dumps({"kind": self.kind, "hashes": sorted(self.hashes), "pairs": pairs})
+        (folder / TRAINED_ROWS).write_text(text + "\n", encoding="utf-8")
+
+    def __contains__(self, example: Example) -> bool:
+        return hash_of(identity_of(example, self.kind != "text")) in self.hashes
+
+
+def generated_for(kind: Kind, otherwise: float) -> float:
+    """Return how many wrong answers must be complete. Labels and JSON are scored in parts, so all of theirs must."""
+    return otherwise if kind == "text" else math.inf
+
+
+def metrics_of(name: str, kind: Kind, score: Score) -> Metrics:
+    return measure(name, kind, [pair.answer for pair in score.pairs], score.given, score.loss)
+
+
+def compare(
+    task: "Task",
+    model: "Model",
+    rows: Sequence["Row"],
+    score: Score,
+    kind: Kind,
+    trained: Sequence[Pair],
+    max_tokens: int | None,
+) -> dict[str, Metrics]:
+    """Return the metrics of a model's ``score`` on these rows, of the model without its adapter, and of a baseline."""
+    if not score.answers:
+        return {}
+    scores = {"model": metrics_of("this model", kind, score)}
+    if task.can_disable(model):
+        before = task.score_untrained(model, rows, max_tokens, generated_for(kind, 0))
+        scores |= {"untrained": metrics_of(task.UNTRAINED, kind, before)} if before.answers else {}
+    return scores | {"baseline": best_baseline(kind, trained, score.pairs)}
+
+
+def best_baseline(kind: Kind, trained: Sequence[Pair], asked: Sequence[Pair]) -> Metrics:
+    """Return the best of the baselines. Without training rows, that is the most frequent of the expected answers."""
+    expected, prompts = [pair.answer for pair in asked], [pair.prompt for pair in asked]
+    if trained:
+        answers = baselines.baseline_answers(trained, prompts, kind == "labels")
+    else:
+        answers = baselines.most_frequent(asked, len(asked))
+    return max((measure(name, kind, expected, each) for name, each in answers.items()), key=lambda each: each.accuracy)
+
+
+def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str = "unseen") -> None:
+    console.say(label, as_table(list(scores.values()), kind), wrap=False)
+    if confusions := scores["model"].confusions[:3]:
+        console.say("confused", "\n".join(f"{wanted} as {given} ({count})" for wanted, given, count in confusions))
+
+
+def winner(scores: dict[str, Metrics], kind: Kind) -> Metrics | None:
+    """Return the best of the others, if the model has lost to it. Open-ended answers match by chance, if at all."""
+    if not scores:
+        return None
+    model, best = scores["model"], max(scores.values(), key=lambda metrics: metrics.accuracy)
+    has_lost = best.interval[0] > model.interval[1] if kind == "text" else best.accuracy > model.accuracy
+    return best if has_lost else None

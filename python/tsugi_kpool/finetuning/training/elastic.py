@@ -1,0 +1,195 @@
+"""Train as one of several ranks or workers, or take the result of an elastic run that finished without this worker."""
+
+import dataclasses
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from transformers import TrainerControl, TrainerState, TrainingArguments
+
+from ...attachment import Coordinator, find_coordinator
+from ...data.report import counted
+from ...hf_trainer.callback import SyncCallback
+from ...runlog.address import parse_address
+from ...runlog.joining import Intent
+from ...sync.config import SyncConfig
+from ...sync.coordinator.leases import LeaseDivision
+from ...sync.coordinator.worker import CoordinatorSync
+from ...sync.division import Division, RankDivision
+from ...sync.growth import Limits
+from ...sync.handle import Sync
+from ..config import FinetuneConfig
+from ..console import Console
+from ..errors import FinetuneError
+from ..folder import note_run, noted_run
+
+#: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
+TO_GENERALIZE = Limits(steps=500, rows=2)
+#: While facts are only partly learned, even two workers lag behind one.
+TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=1)
+
+
+class Complete(Exception):
+    """The run has met its plan already, and the model has its result."""
+
+
+def is_elastic(config: FinetuneConfig) -> bool:
+    """Return whether the config or the environment names a coordinator. Raises FinetuneError for a bad address."""
+    if (found := find_coordinator(config.coordinator or None)) is not None:
+        try:
+            parse_address(found.text, "--coordinator" if config.coordinator else found.source)
+        except (ValueError, OSError) as error:
+            raise FinetuneError(str(error)) from None
+    return found is not None
+
+
+def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
+    if not isinstance(given, SyncConfig | None):
+        raise TypeError(f"sync is {given!r}, expected a SyncConfig or None")
+    flags = {name: getattr(config, name) for name in ("compression", "max_mbit_s", "diagnostics_dir")}
+    return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
+
+
+def _limits(config: FinetuneConfig) -> Limits:
+    if config.goal == "memorize":
+        return TO_MEMORIZE
+    is_fixed = config.global_batch_size or config.max_steps
+    return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
+
+
+class Synchronized(SyncCallback):
+    """Reports through the console, notes an elastic run in the output folder, and does not flush for an evaluation."""
+
+    def __init__(
+        self,
+        config: FinetuneConfig,
+        sync: SyncConfig,
+        experiment: dict[str, Any],
+        files: dict[str, str],
+        console: Console,
+    ):
+        super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, balance_batches=True)
+        self.global_batch = not config.per_device_train_batch_size
+        self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
+        self._console, self._out, self._files = console, Path(config.out), files
+        self._options = config
+        self._names: list[str] = []  # of the other workers
+        self._announced = 0  # the processes of this job that stood by at the last message
+        #: Returns whether the user has asked this process to stop.
+        self.must_stop: Callable[[], bool] = lambda: False
+        #: Returns the seconds of a step on this many rows, without taking it, or 0 if they are unknown.
+        self.time_rows: Callable[[int], float] = lambda rows: 0.0
+        #: The same for an evaluation, which is enough to compare ranks.
+        self.time_evaluation: Callable[[int], float] = lambda rows: 0.0
+
+    @property
+    def _division(self) -> Division | None:
+        return self.shared_run.division if self.shared_run else None
+
+    @property
+    def worker(self) -> CoordinatorSync | None:
+        return self.pool.worker if isinstance(self.pool, Sync) else None
+
+    @property
+    def workers(self) -> int:
+        """The number of processes that train now."""
+        if (worker := self.worker) is not None:
+            peers = [] if worker.client.is_unreachable else worker.peers
+            return sum(not peer.stands_by for peer in peers) + (not self.stands_by)
+        if isinstance(division := self._division, RankDivision):
+            return len(division.training_ranks)
+        return 1 if self.pool is None else self.pool.world_size
+
+    @property
+    def stands_by(self) -> bool:
+        return self._division is not None and self._division.stands_by
+
+    @property
+    def has_earlier_plan(self) -> bool:
+        """Whether this worker has joined a run of a release that trained on the rows as they are."""
+        experiment = self.worker.client.experiment if self.worker is not None else None
+        return experiment is not None and "--goal" not in experiment.settings
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether another worker is so much faster that this one should not spend its time on evaluations."""
+        division = self._division
+        return isinstance(division, LeaseDivision) and division.engine.world_size == 1 and division.is_slow
+
+    def _intent(
+        self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
+    ) -> Intent | None:
+        intent = super()._intent(args, state, loader, at)
+        return intent and intent._replace(files=self._files)
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
+        super().on_train_begin(args, state, **kwargs)
+        if (division := self._division) is not None and self.global_batch:
+            division.growth.restrict(_limits(self._options))
+            if isinstance(division, RankDivision):
+                division.choose_ranks(self.time_evaluation)
+        if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
+            self._names = sorted(peer.name for peer in worker.peers)
+            if args.should_save:
+                note_run(self._out, worker.ledger.id)
+            if self.shared_run.step >= state.max_steps:
+                self.pool.flush()
+                self.shared_run.settle()
+                self.shared_run.record(state)
+                raise Complete
+            self._review_standby()
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        super().on_step_begin(args, state, **kwargs)
+        if (worker := self.worker) is not None and not worker.client.has_result:
+            before, self._names = set(self._names), sorted(peer.name for peer in worker.peers)
+            news = [f"{name} joined" for name in self._names if name not in before]
+            if news := news + [f"{name} left" for name in sorted(before.difference(self._names))]:
+                self._console.say("workers", f"{', '.join(news)}; {self.workers} now train")
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        if self.shared_run is not None and self.global_batch:
+            self._announce_standby()
+            self.shared_run.stand_by(self._review_standby, self.must_stop)
+        super().on_step_end(args, state, control, **kwargs)
+
+    def _review_standby(self) -> None:
+        if self.pool is not None and isinstance(division := self._division, LeaseDivision):
+            division.review_standby(self.pool.flush, self.time_rows)
+            self._announce_standby()
+
+    def _announce_standby(self) -> None:
+        if (division := self._division) is None:
+            return
+        if isinstance(division, RankDivision):
+            count = division.engine.world_size - len(division.training_ranks)
+            subject = f"{counted(count, 'rank')} will stand by"
+        else:
+            count, subject = int(division.stands_by), "this worker stands by until another one leaves"
+        if count == self._announced:
+            return
+
+        self._announced, useful = count, division.growth.useful_workers
+        if not count:
+            self._console.say("workers", "this worker trains again")
+        elif self._options.goal == "memorize":
+            self._console.say("workers", f"{subject}, because one worker memorizes more of these rows than several")
+        else:
+            reason = f"more than {useful} would give a worse model at this batch size"
+            self._console.say("workers", f"{subject}, because {reason}. A larger --global-batch-size uses more")
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        worker = self.worker
+        self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
+        super().on_train_end(args, state, **kwargs)
+        if worker is not None and worker.client.has_result and args.should_save:
+            note_run(self._out, worker.ledger.id, state.max_steps)
+        elif worker is not None and not self.is_interrupted and args.should_save:
+            self._console.warn("the run does not have this result yet. Repeat the command to send it")
+
+    def show_summary(self, summary: str) -> None:
+        if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):
+            lines = summary.splitlines()[2:]  # without its own steps
+            self._console.say("sync", "\n".join(line.strip() for line in lines))

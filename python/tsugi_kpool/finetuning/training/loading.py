@@ -1,0 +1,42 @@
+"""Load the model that a plan trains, and fit the plan to it."""
+
+from pathlib import Path
+
+import torch
+from peft import PeftModel
+from transformers import TrainingArguments
+
+from ..config import DefaultLength
+from ..console import Console
+from ..folder import record
+from ..models.memory import longest_example
+from ..models.model import accelerate, load_adapter
+from ..planning.plan import Plan
+from .elastic import is_elastic
+
+
+def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Console) -> tuple[Plan, PeftModel]:
+    """Return the model with its adapter, and the plan, which its weights and the free memory may have changed."""
+    task, source, config, is_earlier = plan.task, plan.source, plan.config, plan.data.examples.is_earlier
+    encoder = task.encoder
+    base = task.load(config, device, is_earlier)
+    if task.encoder is not encoder:
+        plan = plan.again(console)
+
+    torch.manual_seed(config.seed)
+    if source.adapter is None:
+        model = task.adapt(base, config, plan.data.train, console, is_earlier)
+    else:
+        model = load_adapter(base, source.adapter, is_trainable=True)
+    console.say("model", accelerate(model, config))
+
+    # Workers must agree on the length, whatever their memory.
+    default = plan.given.max_length
+    is_free = isinstance(default, DefaultLength) and args.world_size == 1 and not is_elastic(config)
+    if is_free and plan.data.longest > default and not plan.is_resumed:
+        if (length := max(longest_example(model) // 256 * 256, default)) < plan.data.longest:
+            console.warn(f"only {length:,} tokens fit in the free memory, so that is the --max-length")
+            source.max_length = task.encoder.max_length = length
+            plan = plan.again(console)
+            record(Path(config.out), plan.settings)
+    return plan, model

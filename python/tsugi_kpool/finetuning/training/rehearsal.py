@@ -1,0 +1,148 @@
+"""Turn the rows of a step into varied examples, so that memorized facts hold in use. docs/benchmark.md has the effects.
+
+- Half of the questions lose and gain a few words, so that the model learns their subject and not their wording.
+- Some rows follow each other in one conversation, as they do in ``chat`` and in Ollama.
+- The base model's own replies to unrelated questions are added, so that it keeps giving them.
+
+All of this builds on the model's knowledge of language. A model with random weights would only learn more slowly.
+"""
+
+import copy
+import random
+from collections import defaultdict
+from collections.abc import Sequence
+
+from peft import PeftModel
+
+from ...data import DataError, Example, Report
+from ...data.messages import Message
+from ...data.tokens import Encoder, Tokens
+from ..config import FinetuneConfig
+from ..console import Console
+from ..planning.splits import Splits
+from ..scoring import unrelated
+from ..tasks import Task
+from ..tasks.language_modeling import LanguageModeling
+
+#: The shares of questions that are varied, of their words that are dropped, and of rows that continue a conversation.
+_VARIED, _DROPPED, _CONTINUED = 0.5, 0.35, 0.3
+_MAX_WORDS, _MAX_TOKENS = 30, 512
+_PUNCTUATION = '.,:;!?"¿¡？。'
+_FILLERS = (
+    "please tell me you know I would like to want have get any some about there possible could may my our a the of for "
+    "with it that what how"
+).split()
+
+
+class Rehearsal:
+    """The examples depend only on the seed, the step and the rows, so a resumed run gets the same ones."""
+
+    def __init__(self, data: Splits, encoder: Encoder | None, replies: Sequence[Tokens], config: FinetuneConfig):
+        self._data, self._encoder, self._replies = data, encoder, replies
+        self._seed, self._replay = config.seed, config.replay or 0.0
+
+        #: For each word, the answers of the questions that have it.
+        self._answers_with: defaultdict[str, set[int]] = defaultdict(set)
+        for _, example in data.examples.select(data.trained_rows if encoder else ()):
+            if _is_one_exchange(example):
+                *_, question, answer = example["messages"]
+                for word in _words(question):
+                    self._answers_with[word].add(hash((question["content"], answer["content"])))
+
+    def examples(self, indexes: Sequence[int], step: int) -> list[Tokens]:
+        draw = random.Random(f"{self._seed} {step} {list(indexes)}")
+        if self._encoder is None:
+            examples = [self._data.train[index] for index in indexes]
+        else:
+            groups = self._conversations(indexes, draw)
+            examples = [tokens for group in groups for tokens in self._encode(self._encoder, group, draw)]
+
+        count = int(self._replay * len(indexes) + draw.random()) if self._replies else 0
+        return examples + draw.sample(self._replies, min(count, len(self._replies)))
+
+    def _example(self, index: int) -> Example:
+        return self._data.examples.row(int(self._data.train.rows[index]))[1]
+
+    def _conversations(self, indexes: Sequence[int], draw: random.Random) -> list[list[int]]:
+        groups: list[list[int]] = []
+        for index in indexes:
+            if groups and draw.random() < _CONTINUED and self._can_continue(groups[-1], index):
+                groups[-1].append(index)
+            else:
+                groups.append([index])
+        return groups
+
+    def _can_continue(self, group: list[int], index: int) -> bool:
+        first, new = self._example(group[0]), self._example(index)
+        is_short = self._data.train.lengths[[*group, index]].sum() <= _MAX_TOKENS
+        return is_short and all(map(_is_one_exchange, (first, new))) and first["messages"][:-2] == new["messages"][:-2]
+
+    def _encode(self, encoder: Encoder, group: list[int], draw: random.Random) -> list[Tokens]:
+        """Return these rows as one conversation, or as they are if the template or the length does not allow that."""
+        rows = [self._example(index) for index in group]
+        plain = [self._data.train[index] for index in group]
+        if not _is_one_exchange(rows[0]):
+            return plain
+
+        turns = [message for row in rows for message in self._varied(row, draw)]
+        encoder.has_cut = False
+        try:
+            encoded = encoder.encode("", {"messages": [*rows[0]["messages"][:-2], *turns]})
+        except DataError:
+            return plain
+        return plain if encoder.has_cut else encoded
+
+    def _varied(self, row: Example, draw: random.Random) -> list[Message]:
+        *_, question, answer = row["messages"]
+        words = _words(question)
+        if draw.random() >= _VARIED or len(words) > _MAX_WORDS or not self._is_distinct(words):
+            return [question, answer]
+
+        attempts = ([word for word in words if draw.random() >= _DROPPED or not word.isalpha()] for _ in range(5))
+        kept = next(filter(self._is_distinct, attempts), words[:])
+        related = [word for word in _words(answer) if self._is_related(word, words)]
+        added = [draw.choice(related)] if related and draw.random() < 0.5 else []
+        for word in added + draw.choices(_FILLERS, k=draw.randint(0, 3)):
+            kept.insert(draw.randint(0, len(kept)), word)
+
+        start = draw.randrange(len(kept)) if draw.random() < 0.3 else 0
+        text = " ".join(kept[start:] + kept[:start]) + draw.choice(["?", "?", "?", ".", ""])
+        return [question | {"content": text[0].upper() + text[1:] if draw.random() < 0.7 else text}, answer]
+
+    def _is_distinct(self, words: list[str]) -> bool:
+        """Return whether only one row's question has all of these words."""
+        return bool(words) and len(set.intersection(*(self._answers_with[word] for word in words))) == 1
+
+    def _is_related(self, word: str, question: list[str]) -> bool:
+        return word.isalpha() and len(word) > 3 and word not in question
+
+
+def _words(message: Message) -> list[str]:
+    """Numbers, codes and formulas keep their spelling."""
+    words = (word.strip(_PUNCTUATION) for word in message["content"].split())
+    return [word.lower() if word.istitle() and word.isalpha() else word for word in words if word]
+
+
+def _is_one_exchange(example: Example) -> bool:
+    roles = [message["role"] for message in example.get("messages", ())]
+    is_plain = "tools" not in example and all(len(message) == 2 for message in example.get("messages", ()))
+    return is_plain and roles in (["user", "assistant"], ["system", "user", "assistant"])
+
+
+def rehearsal_for(
+    task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console
+) -> Rehearsal | None:
+    """Return the rehearsal of a run, or None if it trains on its rows as they are."""
+    varies = data.content.goal == "memorize" and not data.examples.is_legacy
+    if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
+        return None
+
+    examiner = task.examiner(model, config.micro_batch_tokens)
+    if not unrelated.is_pretrained(examiner):
+        console.say("rows", "are not varied, and nothing is replayed, because this model has not learned ordinary text")
+        return None
+
+    replies = unrelated.base_replies(examiner, unrelated.REPLAYED, data.examples.system) if config.replay else []
+    encoder = copy.copy(task.encoder)
+    encoder.report = Report()  # its remarks would be about rows that the user does not have
+    return Rehearsal(data, encoder if varies else None, replies, config)

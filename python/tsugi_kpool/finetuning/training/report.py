@@ -1,0 +1,218 @@
+"""Tell the user whether training worked: on the trained rows, on unseen rows, and on unrelated questions."""
+
+import dataclasses
+import functools
+import json
+import math
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from ...data import DataError, Example, Report
+from ...data.report import shorten
+from ...data.spreadsheets import FAILURE_COLUMNS, write_csv
+from ...util import shell
+from ..console import Console
+from ..folder import RESULTS
+from ..models.model import accelerate
+from ..models.source import open_model
+from ..planning.plan import Plan
+from ..result import FinetuneResult
+from ..scoring import unrelated, unseen
+from ..scoring.score import Score, sample_rows
+from ..tasks import task_for
+from ..tasks.base import Model, Row
+from ..tasks.language_modeling import LanguageModeling
+from . import advice
+from .data_parallel import map_parts
+from .plot import curve, plot_loss
+from .trainer import AdapterTrainer
+
+_FAILED, _ERRORS = "failed_answers.csv", "held_out_errors.csv"
+#: The trained rows that are checked unless the goal is to memorize them, and those for the merged model.
+_SAMPLE, _MERGED_SAMPLE = 32, 16
+_MAX_UNSEEN = 5000
+#: The failures whose whole answer is generated, and the share of facts below which the user gets advice.
+_GENERATED, _GOOD_SHARE = 8, 0.9
+#: A rise of the loss by merging, above which the user is warned. Other kernels alone change it by less.
+_MERGED_TOLERANCE = 0.02
+
+
+class Reporter:
+    """Asks the model about rows before and after training."""
+
+    def __init__(self, plan: Plan, console: Console):
+        self._plan, self._console, self._task, data = plan, console, plan.task, plan.data
+        self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.goal == "memorize"
+        rows = data.trained_rows
+        self._rows = list(data.examples.select(rows if self._memorizes else sample_rows(rows, _SAMPLE)))
+        self._is_sample = len(self._rows) < len(rows)
+        if data.examples.is_earlier:  # today's rule may refuse or skip some of its rows
+            self._task = LanguageModeling(plan.source, Report(), ())
+            self._rows = [row for row in self._rows if self._can_encode(*row)]
+        self._before, self._first_reply = Score(), ""
+        self._after, self._unseen, self._held_out_loss = Score(), Score(), math.nan
+
+    def _can_encode(self, where: str, example: Example) -> bool:
+        try:
+            return bool(self._task.encoder.encode(where, example))
+        except DataError:
+            return False
+
+    def _conversations(self) -> list[Row]:
+        return [row for row in self._rows if "messages" in row[1]]
+
+    def _score(self, model: Model, rows: list[Row], generated: float = 0) -> Score:
+        def score(part: range) -> Score:
+            return self._task.score(model, rows[part.start : part.stop], self._max_tokens, generated)
+
+        return sum(map_parts(score, len(rows)), Score())
+
+    def measure_start(self, model: Model) -> None:
+        """All ranks must call it, because they divide the rows."""
+        self._before = self._score(model, self._conversations())
+        self._first_reply = "".join(self._first_exchange(model)[2:])
+
+    def measure_end(self, trainer: AdapterTrainer) -> None:
+        """All ranks must call it, with the same weights."""
+        data, model = self._plan.data, trainer.model
+        if data.held_out:
+            logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
+            is_stale = trainer.is_elastic or self._plan.config.keep_best  # the weights may have changed since
+            self._held_out_loss = trainer.mean_loss(data.held_out) if logged is None or is_stale else logged
+        self._after = self._score(model, self._conversations(), _GENERATED * self._memorizes)
+        self._unseen = self._score(model, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
+
+    def _first_exchange(self, model: Model) -> tuple[str, ...]:
+        """Return the first row's question, its answer and the model's reply, if they are to be printed."""
+        if not (self._rows and self._console.is_printing and isinstance(self._task, LanguageModeling)):
+            return ()
+        examiner = self._task.examiner(model, self._max_tokens)
+        question, expected, prompt = examiner.first_prompt(*self._rows[0])
+        return question, expected, examiner.reply(prompt)
+
+    def finish(self, trainer: AdapterTrainer, result: FinetuneResult) -> None:
+        """Fill in ``result``, print it, and write the plot and its numbers."""
+        history = self._losses(trainer, result)
+        suggestion = self._check_answers(trainer.model, result)
+        self._measure_drift(trainer.model, result)
+        suggestion = self._score_unseen(trainer.model, result) or suggestion
+        if suggestion:
+            self._console.say("advice", suggestion, wrap="\n" not in suggestion)
+
+        numbers: dict[str, Any] = {"tokens": trainer.progress.tokens, "seconds": trainer.progress.seconds}
+        numbers["goal"] = result.config.goal
+        counts = "steps", "planned_steps", "answers", "reproduced_before", "reproduced"
+        for name in (*counts, "loss", "held_out_loss", "drift"):
+            numbers[name] = getattr(result, name)
+        numbers["scores"] = {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()}
+        (result.out / RESULTS).write_text(json.dumps(numbers) + "\n", encoding="utf-8")
+
+        title = f"{Path(result.config.model).name} on {Path(self._plan.data.examples.name).name}"
+        plot_loss(history, title, result.out / "loss.png")
+
+    def _losses(self, trainer: AdapterTrainer, result: FinetuneResult) -> list[dict[str, Any]]:
+        """Complete the curves, and return the log that has them."""
+        data, keeps_best, history = self._plan.data, result.config.keep_best, list(trainer.state.log_history)
+        if data.held_out:
+            before, after = curve(history, "eval_loss").get(0), self._held_out_loss
+            history += [] if keeps_best else [{"step": result.planned_steps, "eval_loss": after}]
+            change = f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after"
+            self._console.say("held-out" if data.is_unseen else "eval-data", change)
+        result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
+        return history
+
+    def _check_answers(self, model: Model, result: FinetuneResult) -> str | None:
+        say, rows, score = self._console.say, self._conversations(), self._after
+        result.answers, result.reproduced = score.answers, score.reproduced
+        result.reproduced_before = self._before.reproduced
+
+        if exchange := self._first_exchange(model):
+            texts = *exchange[:2], self._first_reply, exchange[2]
+            for label, text in zip(("prompt", "expected", "before", "after"), texts):
+                say(label, shorten(text.strip(), 300))
+        where = _write_failures(score, result.out / _FAILED)
+        if score.answers:
+            counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
+            say("answers", f"{counts} ({self._before.reproduced} before){where}")
+
+        content = self._plan.data.content
+        may_be_facts = content.is_guess and not self._memorizes and (content.memorizing or content.labels)
+        if may_be_facts and 2 * score.reproduced < score.answers and isinstance(self._task, LanguageModeling):
+            say("", "if these rows are facts to learn, start again with --goal memorize --overwrite")
+        is_short = self._memorizes and score.reproduced < _GOOD_SHARE * score.answers
+        return advice.for_facts(self._plan, result, [example for _, example in rows]) if is_short else None
+
+    def _measure_drift(self, model: Model, result: FinetuneResult) -> None:
+        """A model for labels or JSON is meant to answer nothing else."""
+        data = self._plan.data
+        if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
+            result.drift = unrelated.drift(self._task.examiner(model, self._max_tokens), data.examples.system)
+        if result.drift is not None:
+            self._console.say("drift", f"on unrelated questions, {result.drift:.0%} of the next tokens have changed")
+
+    @functools.cached_property
+    def _trained(self) -> unseen.TrainedRows:
+        data = self._plan.data
+        examples = (example for _, example in data.examples.select(data.trained_rows))
+        return unseen.TrainedRows.of(data.content.kind, examples, len(data.trained_rows))
+
+    @functools.cached_property
+    def _unseen_rows(self) -> list[Row]:
+        data = self._plan.data
+        if (given := data.eval_examples) is None:
+            rows = data.examples.select(np.unique(data.held_out.rows).tolist())
+        else:
+            rows = given.select(sample_rows(range(given.count), _MAX_UNSEEN))
+        new = (row for row in rows if "messages" in row[1] and row[1] not in self._trained)
+        return [row for row in new if self._can_encode_unseen(*row)]
+
+    def _score_unseen(self, model: Model, result: FinetuneResult) -> str | None:
+        data, task, kind = self._plan.data, self._task, self._plan.data.content.kind
+        trained, rows, score = self._trained, self._unseen_rows, self._unseen
+        trained.save(result.out)
+        where = _write_failures(score, result.out / _ERRORS)
+
+        if score.answers:
+            result.scores = unseen.compare(task, model, rows, score, kind, trained.pairs, self._max_tokens)
+            unseen.show(result.scores, kind, self._console)
+            if where and data.content.is_closed:
+                self._console.say("errors", str(result.out / _ERRORS))
+        if self._memorizes or not data.is_unseen:
+            return None
+        return advice.for_unseen(self._plan, result, unseen.winner(result.scores, kind))
+
+    def _can_encode_unseen(self, where: str, example: Example) -> bool:
+        return not self._plan.data.examples.is_earlier or self._can_encode(where, example)
+
+    def sample_loss(self, model: Model) -> float | None:
+        return self._task.score(model, self._rows[:_MERGED_SAMPLE], self._max_tokens).loss
+
+    def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
+        """Print the merged model's loss. A model that was quantized for training may not fit, and is not loaded."""
+        config = dataclasses.replace(self._plan.config, model=str(folder), chat_template=None)
+        line = f"{folder}\nrounding changed the adapter's update by {rounding:.0%}"
+        is_quantized = config.load_in_4bit or hasattr(self._plan.source.config, "quantization_config")
+        if adapter_loss is not None and not is_quantized:
+            model = task_for(open_model(config), self._plan.data.examples.report).load(config, device)
+            accelerate(model, config)
+            loss = self.sample_loss(model) or 0.0
+            line = f"{folder}\nloss {loss:.3f} on trained rows, and {adapter_loss:.3f} with the adapter"
+            if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
+                export = shell.join(["tsugi-kpool", "export", config.out, folder, "--mode", "merged"])
+                self._console.warn(
+                    f"rounding the merged weights to 16 bits raised the loss from {adapter_loss:.3f} to {loss:.3f}. To "
+                    f"avoid that, run `{export} --dtype float32`"
+                )
+        self._console.say("merged", line)
+
+
+def _write_failures(score: Score, file: Path) -> str:
+    """Write the wrong answers, and return a line that says where they are."""
+    file.unlink(missing_ok=True)
+    if not score.failures:
+        return ""
+    write_csv(file, [FAILURE_COLUMNS, *map(dataclasses.astuple, score.failures)])
+    return f"\nthe others are in {file}"

@@ -1,0 +1,324 @@
+"""Train with transformers' ``Trainer``, from the start or from the last checkpoint."""
+
+import contextlib
+import dataclasses
+import functools
+import math
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate.data_loader import prepare_data_loader
+from accelerate.utils import gather_object
+from peft import load_peft_weights, set_peft_model_state_dict
+from torch import Tensor
+from torch.utils.data import DataLoader
+from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
+
+from ...comm.errors import SyncError
+from ...data.report import counted
+from ...data.store import TokenStore
+from ...data.tokens import Tokens
+from ...hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
+from ..config import FinetuneConfig
+from ..console import Console
+from ..errors import FinetuneError, is_out_of_memory
+from ..folder import last_checkpoint, noted_run
+from ..models.batches import count_trained
+from ..models.memory import MemoryPlan
+from ..planning.splits import Splits
+from ..planning.steps import steps_per_epoch
+from ..scoring.score import sample_rows
+from ..tasks import Task
+from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
+from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
+from .elastic import Complete, Synchronized
+from .rehearsal import Rehearsal
+from .sync_method import Method, choose_method
+
+#: How long a finished worker waits for a store that is down, in order to send its result.
+_DELIVERY_S = 15.0
+
+
+class AdapterTrainer(Trainer):
+    """Trains on all micro-batches in one step. The DDP wrapper is bypassed: see ``data_parallel`` and ``SyncCallback``."""
+
+    def __init__(
+        self,
+        model: Any,
+        args: TrainingArguments,
+        task: Task,
+        data: Splits,
+        config: FinetuneConfig,
+        callbacks: list[Any],
+        sync: Synchronized,
+        method: Method | None,
+        console: Console,
+    ):
+        super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
+        self.out, self.console, self.identity = Path(config.out), console, data.identity
+        self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
+        self.epoch_steps = steps_per_epoch(config, len(data.train))
+        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
+        #: If set, it turns the rows of a step into its examples.
+        self.rehearsal: Rehearsal | None = None
+        #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
+        self._start_loss: float | None = None
+        #: For each step since the last logged loss, whether this rank had rows.
+        self._had_rows: list[bool] = []
+
+        self.collator, self._head_rate = task.collator(model, 0), task.HEAD_RATE
+        with self.accelerator.autocast():
+            self.memory = MemoryPlan(self.collator, config, data.longest)
+
+        self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
+        if (checkpoint := last_checkpoint(self.out)[0]) is not None:
+            self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
+
+        #: Whether this is one of several ranks that all-reduce their gradients.
+        self.is_exact = self._choose_method(method, checkpoint)
+        is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
+        is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
+        self.sync = sync if is_needed and not self.is_exact else None
+
+        self.progress = Progress(self.run_step, self._workers, console)
+        self.checkpoints = Checkpoints(console)
+        self.guard = StopOnNonFinite(is_shared)
+        sync.must_stop = lambda: bool(self.checkpoints.signal)
+        sync.time_rows, sync.time_evaluation = self.time_rows, self._time_evaluation
+
+        self.remove_callback(PrinterCallback)
+        if self.is_exact and not self._is_global:
+            self.add_callback(RecordRows(len(data.train), self._step_size))
+        schedule = self._held_out_schedule(config.keep_best, bool(callbacks)) if data.held_out else None
+        for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
+            self.add_callback(callback)
+
+    def _workers(self) -> int:
+        return self.sync.workers if self.sync else self.args.world_size
+
+    def _held_out_schedule(self, keeps_best: bool, is_watched: bool) -> HeldOutSchedule:
+        """An evaluation costs as much as training on a third of its examples, so these take under 4% of the time."""
+        least = 1 if keeps_best else math.ceil(10 * len(self.eval_dataset) / self.args.train_batch_size)
+        interval = max(self.total_steps // 8, least)
+        return HeldOutSchedule(
+            interval, keeps_best, is_watched, self.run_step, lambda: bool(self.sync and self.sync.is_slow)
+        )
+
+    def _choose_method(self, requested: Method | None, checkpoint: Path | None) -> bool:
+        if self.args.world_size == 1:
+            return False
+        method = choose_method(requested, checkpoint, self.model, self.args.device, self._time_share)
+        self.console.say("ranks", str(method))
+        return method.is_exact
+
+    def _time_share(self) -> float:
+        return self._time(own_examples(self._typical(self._step_size)))
+
+    def time_rows(self, count: int) -> float:
+        """Return the seconds that a step on ``count`` rows takes, without taking one."""
+        return self._time(self._typical(count))
+
+    def _time_evaluation(self, count: int) -> float:
+        evaluate = functools.partial(self.collator.predict, self._typical(count))
+        with self.accelerator.autocast():
+            evaluate()  # the first has one-time costs
+            return seconds_of(evaluate, self.args.device)
+
+    def _typical(self, count: int) -> list[Tokens]:
+        return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]
+
+    def _time(self, examples: list[Tokens]) -> float:
+        step, device = functools.partial(self._accumulate, examples), self.args.device
+        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+            step()  # the first has one-time costs
+            seconds = seconds_of(step, device)
+        self.model.zero_grad()
+        return seconds
+
+    @property
+    def _step_size(self) -> int:
+        return self.args.train_batch_size * (1 if self._is_global else self.args.world_size)
+
+    def run_step(self) -> int:
+        """Return the progress out of ``total_steps``, including the steps of other workers."""
+        shared = self.sync and self.sync.shared_run
+        return shared.step if shared else run_step_of(self.state)
+
+    def taken_steps(self) -> int:
+        """Return the optimizer steps behind the weights. A batch that has grown needs fewer than planned."""
+        return self.run_step() - skipped_steps_of(self.state)
+
+    def create_optimizer(self, *args: Any, **kwargs: Any) -> torch.optim.Optimizer:
+        """Give the modules that are trained in full their own learning rate, if the task has one."""
+        if self.optimizer is None and self._head_rate != 1:
+            trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
+            head = [trained.pop(name) for name in list(trained) if "modules_to_save" in name]
+            groups = [
+                {"params": [*trained.values()]},
+                {"params": head, "lr": self.args.learning_rate * self._head_rate},
+            ]
+            optimizer_class, options = self.get_optimizer_cls_and_kwargs(self.args, self.model)
+            self.optimizer: Any = optimizer_class(groups, weight_decay=0.0, **options)
+        return super().create_optimizer(*args, **kwargs)
+
+    def get_train_dataloader(self) -> DataLoader:
+        """Yield lists of example indexes, shuffled anew in each epoch and divided among the ranks."""
+        indexes: Any = range(len(self.train_dataset))
+        size = self._step_size if self.is_exact else self.args.train_batch_size
+        loader = DataLoader(indexes, size, shuffle=True, collate_fn=lambda ids: {"indexes": ids})
+        if self.is_exact:  # every rank gets the batches of one process
+            return prepare_data_loader(
+                loader, num_processes=1, process_index=0, use_seedable_sampler=True, data_seed=self.args.seed
+            )
+        # The ranks divide a global batch by their throughput, which accelerate cannot do.
+        return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
+
+    def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
+        if self.sync is not None:
+            self._had_rows.append(bool(inputs["indexes"]))
+        if not inputs["indexes"]:
+            return self._skip_step()
+
+        if self.rehearsal is None or (self.sync and self.sync.has_earlier_plan):
+            examples = [self.train_dataset[index] for index in inputs["indexes"]]
+        else:
+            examples = self.rehearsal.examples(inputs["indexes"], self.state.global_step)
+        own = own_examples(examples) if self.is_exact else examples
+        weight = count_trained(own) / count_trained(examples)
+
+        if not self.model.training:  # train() visits every module
+            self.model.train()
+        while (total := self._accumulate(own, weight)) is None:
+            self.model.zero_grad()
+            if self.sync and self.sync.shared_run:
+                self.sync.shared_run.forget_passes()
+            self.console.say("memory", f"out of memory; trying again with {self.memory}")
+        if self.is_exact:
+            total = sum_gradients(self.model, total)
+
+        self.progress.tokens += sum(len(example.ids) for example in examples)
+        self.guard.see(total, self.state.global_step)
+        if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
+            self.sync.pool.record_loss(total)
+        return total
+
+    def _skip_step(self) -> Tensor:
+        """Leave the gradients undefined, so that the optimizer does nothing. A GradScaler needs one to check."""
+        if self.accelerator.scaler is not None:
+            first = next(p for p in self.model.parameters() if p.requires_grad)
+            self.accelerator.backward(first.sum() * 0)
+        return torch.zeros((), device=self.args.device)
+
+    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        if "loss" in logs and self.sync is not None:
+            self._correct_loss(logs, self.sync)
+        super().log(logs, *args, **kwargs)
+
+    def _correct_loss(self, logs: dict[str, float], sync: Synchronized) -> None:
+        """Leave the steps without rows out of the mean loss. All ranks must call it."""
+        had_rows, self._had_rows = gather_object(self._had_rows), []
+        is_outdated = self.args.world_size == 1 and sync.stands_by  # it has waited since that step
+        if is_outdated or (had_rows and not any(had_rows)):
+            del logs["loss"]
+        elif had_rows:
+            logs["loss"] *= len(had_rows) / sum(had_rows)
+
+    def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:
+        """Compute the gradient of the weighted loss and return that loss, or None if a smaller plan should be tried."""
+        total = torch.zeros((), device=self.args.device)
+        if not examples:
+            self.accelerator.backward(torch.zeros_like(total, requires_grad=True))  # a GradScaler starts with this
+            return total
+
+        try:
+            for loss in self.collator.losses(examples):
+                self.accelerator.backward(loss * weight)
+                total += loss.detach().to(total.device) * weight
+        except (RuntimeError, MemoryError) as error:
+            if is_out_of_memory(error) and self.memory.reduce([len(example.ids) for example in examples]):
+                return None
+            raise
+        return total
+
+    def evaluate(self, *_: Any, **kwargs: Any) -> dict[str, float]:
+        start, self._start_loss = self._start_loss, None
+        metrics = {"eval_loss": self.mean_loss(self.eval_dataset) if start is None else start}
+        self.log(metrics | ({"run_step": self.run_step() * bool(self.state.global_step)} if self.sync else {}))
+        self.control: Any = self.callback_handler.on_evaluate(self.args, self.state, self.control, metrics)
+        return metrics
+
+    def mean_loss(self, examples: TokenStore) -> float:
+        """Return the loss per trained token. All ranks must call it, because they divide the examples."""
+
+        def sums(part: range) -> tuple[float, int]:
+            total, count = 0.0, 0
+            for start in range(0, len(part), 64):
+                batch = [examples[index] for index in part[start : start + 64]]
+                with self.accelerator.autocast():
+                    total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
+            return total, count
+
+        totals, counts = zip(*map_parts(sums, len(examples)))
+        return sum(totals) / sum(counts)
+
+    def load_weights(self, checkpoint: Path) -> None:
+        set_peft_model_state_dict(self.model, load_peft_weights(str(checkpoint), device="cpu"))
+
+    def train_or_resume(self) -> None:
+        """Train from the last checkpoint in the output folder. If that ended the run, only load it."""
+        args, out, say = self.args, self.out, self.console.say
+        checkpoint, step = last_checkpoint(out)
+        schedule = self.total_steps, self._step_size, args.learning_rate, args.lr_scheduler_type, args.seed
+        steps, identities, schedules = zip(*gather_object([(step, self.identity, schedule)]))
+        if any(identity != self.identity for identity in identities):
+            raise FinetuneError("the ranks read different data. Give every machine the same files")
+        if self.is_exact and len(set(schedules)) > 1:
+            raise FinetuneError("the ranks have different steps, rates or seeds. Give every machine the same options")
+        if len(set(steps)) > 1:
+            raise FinetuneError(
+                f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
+                "to every machine and pass --save-on-each-node"
+            )
+        if (step := self.run_step()) >= self.total_steps and checkpoint is not None:
+            say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
+            self.load_weights(checkpoint)
+            if self.sync and self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
+                self._deliver(self.sync, checkpoint)
+            return
+        plan = f"{counted(self.total_steps, 'step')} of {counted(self._step_size, 'example')}"
+        epochs = self.total_steps / self.epoch_steps
+        plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
+        say("plan", plan + f", resuming after step {step}" * (step > 0))
+        say("memory", f"{self.memory.free / 2**30:.1f} GiB free; {self.memory}")
+        args.eval_on_start = checkpoint is None and self.eval_dataset is not None
+        if args.eval_on_start:
+            self._start_loss = self.mean_loss(self.eval_dataset)
+        if not self._train(checkpoint):
+            say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")
+        self.guard.check_result(self.run_step())
+
+    def _deliver(self, sync: Synchronized, checkpoint: Path) -> None:
+        """Give the run a result that it lacks, or take the one that it has. Without a connection, keep this one."""
+        sync.config = dataclasses.replace(sync.config, sync_timeout_s=_DELIVERY_S)
+        try:
+            self._train(checkpoint)
+        except SyncError as error:
+            self.console.warn(f"the result was not sent: {str(error).removeprefix('attach: ')}")
+            self.load_weights(checkpoint)
+
+    def _train(self, checkpoint: Path | None) -> bool:
+        """Return False if the run was complete before the first step, and save its result as a checkpoint."""
+        with self.checkpoints.catching_signals(), contextlib.closing(self.progress):
+            try:
+                self.train(resume_from_checkpoint=checkpoint and str(checkpoint))
+            except Complete:
+                self.callback_handler.on_train_end(self.args, self.state, self.control)
+                self.state.global_step += 1
+                self._save_checkpoint(self.model, None)
+                return False
+            except BaseException as error:
+                if self.sync is not None:
+                    self.sync.abort(error)
+                raise
+        return True
