@@ -20,6 +20,7 @@ PYTHON = {
     "precision": "training.precision",
     "sft": "training.sft",
     "tasks": "training.tasks",
+    "classifiers": "training.classifiers",
     "scores": "training.scores",
     "probe": "training.probe",
     "regroup": "training.regroup",

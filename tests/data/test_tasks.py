@@ -71,6 +71,9 @@ def test_labeled_table_says_how_to_get_plain_text():
         ({"Question": "a", "A": "b", "B": "c", "Answer": "B"}, [], ["a\n\nA. b\nB. c", "B"]),
         ({"question": "a", "choices": ["b", "c"], "answer": 1}, [], ['a\n\n["b", "c"]', "1"]),
         ({"instruction": "", "input": "a", "output": "b"}, [], ["a", "b"]),
+        ({"text": "a", "text_pair": "b", "label": "c"}, [], ["a\n\nb", "c"]),
+        ({"x": "a", "y": "b", "z": "c"}, ["text=y,text_pair=x,label=z"], ["b\n\na", "c"]),
+        ({"x": "a", "body": "b", "z": "c"}, ["text=x,answer=z"], ["a", "c"]),
         ({"text": "a", "Art": "b"}, ["answer=Art"], ["a", "b"]),
         ({"x": "a", "y": "b", "answer": "c"}, ["context=x", "question=y"], ["b\n\na", "c"]),
         ({"q": "a", "x": "b", "y": "c", "answer": "d"}, ["context=x,context=y"], ["a\n\nb\nc", "d"]),
@@ -87,8 +90,8 @@ def test_inputs_and_target(row, flags, expected):
 @pytest.mark.parametrize(
     ("row", "flags", "message"),
     [
-        ({"text": "a", "summary": "b"}, [], "--columns question=text,answer=summary. .* --columns text=text"),
-        ({"text": "a", "topic": "b", "sentiment": "c"}, [], "--columns answer=NAME, or .* --columns text=text"),
+        ({"review": "a", "topic": "b", "sentiment": "c"}, [], "could each be the answer. .* --columns answer=NAME"),
+        ({"x": "a", "y": "b"}, ["text=x,question=x,label=y"], "has both text and question"),
         ({"chat": "A: Tea?"}, [], "expected a list. If it is a text, pass --columns text=NAME"),
         ({"a": "x", "b": "y"}, ["question={a} {c},answer=b"], "--columns names 'c', but the columns are 'a', 'b'"),
         ({"t": {"en": "a"}}, ["question=t.en,answer=t.de"], "row 1: --columns names the key 'de'"),

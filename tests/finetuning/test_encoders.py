@@ -64,7 +64,7 @@ def test_adapter_and_merged_model_give_the_reported_score(train, family):
 def test_evaluate_repeats_the_scores_of_training(train, bert, capsys):
     result = train(bert, ROWS, eval_data=NEW, merge=True)
     assert [each.name for each in result.scores.values()] == ["this model", "frozen encoder", "TF-IDF"]
-    assert result.scores["untrained"].loss == pytest.approx(result.held_out_loss[0], abs=1e-4)
+    assert result.scores["model"].loss == pytest.approx(result.held_out_loss[3], abs=1e-4)
 
     def evaluate(model, rows):
         assert main(["evaluate", model, write("new.jsonl", rows), "--json"]) == 0
@@ -130,7 +130,7 @@ def test_dry_run_shows_the_goal_the_plan_and_the_label(bert, capsys):
     assert main(["train", bert, write("rows.jsonl", ROWS), "--dry-run"]) == 0
     out = capsys.readouterr().out
     assert "generalize, because the answers are 3 labels" in out and "--columns text=text" in out
-    assert "36 steps (12 epochs), learning rate 0.001" in out and re.search(r"\[SEP\] \[\[(fruit|tool|=pet)\]\]", out)
+    assert "80 steps (26.7 epochs), learning rate 0.001" in out and re.search(r"\[SEP\] \[\[(fruit|tool|=pet)\]\]", out)
 
 
 def test_what_an_encoder_cannot_do_is_explained(train, bert, capsys):

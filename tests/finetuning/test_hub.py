@@ -10,8 +10,10 @@ from pathlib import Path
 
 import huggingface_hub
 import pytest
+import transformers
 
-from tsugi_kpool import FinetuneError
+from support.encoders import labeled_rows, save_encoder
+from tsugi_kpool import FinetuneError, predict
 
 pytestmark = pytest.mark.long("trains and uploads to a mock of the Hub")
 
@@ -26,12 +28,15 @@ class Hub(BaseHTTPRequestHandler):
         self.wfile.write(data * (self.command != "HEAD"))
 
     def do_GET(self):
+        if "/tree/merged" in self.path:
+            self.reply(200, [dict(type="file", path=name, size=1, oid="0") for name in self.server.merged])
+            return
         self.reply(401, X_Error_Code="GatedRepo" if "gated" in self.path else "RepoNotFound")
 
     do_HEAD = do_GET
 
     def do_POST(self):
-        body, url = self.rfile.read(int(self.headers["Content-Length"])), f"{self.server.url}/me/shop"
+        body, url = self.rfile.read(int(self.headers["Content-Length"] or 0)), f"{self.server.url}/me/shop"
         if self.path.endswith("/repos/create"):
             self.server.created.append(json.loads(body))
             self.reply(200 if b"shop" in body else 401, {"url": url})
@@ -46,9 +51,16 @@ class Hub(BaseHTTPRequestHandler):
                     ]
                 },
             )
+        elif "/branch/merged" in self.path:
+            self.server.merged = dict(self.server.files)
+            self.reply(200)
         elif "/commit/" in self.path:
-            files = [line["value"] for line in map(json.loads, body.splitlines()) if line["key"] == "file"]
-            self.server.files.update({file["path"]: base64.b64decode(file["content"]) for file in files})
+            files = self.server.merged if "/commit/merged" in self.path else self.server.files
+            for line in map(json.loads, body.splitlines()):
+                if line["key"] == "file":
+                    files[line["value"]["path"]] = base64.b64decode(line["value"]["content"])
+                elif line["key"] == "deletedFile":
+                    del files[line["value"]["path"]]
             self.reply(200, {"commitUrl": f"{url}/commit/{'0' * 40}", "commitOid": "0" * 40})
         else:
             self.reply(200)
@@ -89,6 +101,18 @@ def test_push_uploads_the_adapter_and_a_complete_card(train, hub):
     Path("adapter/README.md").write_text("---\nlicense: mit\n---\nMy own words.")
     train(push_to_hub="me/shop")
     assert b"My own words." in hub.files["README.md"]
+
+
+def test_uploaded_classifier_works_in_a_pipeline(train, hub):
+    train(save_encoder("base"), labeled_rows(30), push_to_hub="me/shop")
+    assert "adapter_config.json" in hub.files and b'"me/shop", revision="merged")' in hub.files["README.md"]
+
+    Path("download").mkdir()
+    for name, content in hub.merged.items():
+        Path("download", name).write_bytes(content)
+    [theirs], [ours] = transformers.pipeline("text-classification", "download")("cat"), predict("adapter", ["cat"])
+    assert theirs == {"label": ours["prediction"], "score": pytest.approx(ours["confidence"], abs=1e-3)}
+    assert not any(name.startswith(("adapter", "train")) for name in hub.merged)
 
 
 def test_push_leaves_out_the_users_files_and_names_the_owner(train, hub):

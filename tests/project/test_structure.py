@@ -36,6 +36,11 @@ BELOW = {
     "ops": set(),
     "data": set(),
 }
+#: The parts of ``finetuning``. Each imports only earlier ones.
+FINETUNING = (
+    "errors console config disk dataset folder models scoring goal result tasks planning training export prediction "
+    "run api"
+).split()
 UTILITIES = {"util", "_version", "moved"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
@@ -58,6 +63,12 @@ def test_modules_import_only_lower_layers():
     graph = imports.python_graph(ROOT)
     assert {name.partition(".")[0] for name in graph} == {*BELOW, *UTILITIES, *ENTRY_POINTS}
     assert violations(graph) == []
+
+
+def test_finetuning_imports_in_one_direction():
+    graph = imports.python_graph(ROOT)
+    layers = {name: FINETUNING.index(name.split(".")[1]) for name in graph if name.startswith("finetuning.")}
+    assert [(name, other) for name in layers for other in graph[name] if layers.get(other, 0) > layers[name]] == []
 
 
 @pytest.mark.parametrize("graph", [imports.python_graph, imports.rust_graph])

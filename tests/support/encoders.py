@@ -34,8 +34,11 @@ def save_encoder(folder, family="bert", auto_class=transformers.AutoModelForMask
     words = ["[UNK]", "[PAD]", "[CLS]", "[SEP]", *_FILLERS, *" ".join(WORDS.values()).split()]
     core = Tokenizer(models.WordLevel({word: index for index, word in enumerate(words)}, "[UNK]"))
     core.pre_tokenizer = pre_tokenizers.Whitespace()
-    core.post_processor = processors.TemplateProcessing("[CLS] $A [SEP]", special_tokens=[("[CLS]", 2), ("[SEP]", 3)])
+    core.post_processor = processors.TemplateProcessing(
+        "[CLS] $A [SEP]", "[CLS] $A [SEP] $B:1 [SEP]:1", special_tokens=[("[CLS]", 2), ("[SEP]", 3)]
+    )
     names = {"pad_token": "[PAD]", "unk_token": "[UNK]", "model_input_names": ["input_ids", "attention_mask"]}
+    names["model_input_names"] += ["token_type_ids"] if family in ("bert", "electra") else []
     transformers.PreTrainedTokenizerFast(tokenizer_object=core, **names).save_pretrained(folder)
 
     torch.manual_seed(0)

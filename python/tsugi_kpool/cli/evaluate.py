@@ -12,10 +12,13 @@ from typing import Any, NamedTuple
 from ..data import Example
 from ..data.layouts import trained_turns
 from ..data.report import counted, shorten
+from ..data.sources import is_hub_name
+from ..data.trained import Trained
 from ..data.values import as_json, parsed
 from ..finetuning.config import FinetuneConfig
 from ..finetuning.console import Console
-from ..finetuning.dataset import Examples, read_data
+from ..finetuning.dataset import Examples
+from ..finetuning.folder import trained_in
 from ..finetuning.goal import read_content
 from ..finetuning.scoring import unseen
 from ..finetuning.scoring.metrics import Kind, Metrics
@@ -47,13 +50,14 @@ def main(options: argparse.Namespace) -> int:
     config, console = config_from(options), Console(file=sys.stderr if options.json else None)
     if "dataset_train_split" not in options and Path(options.data).expanduser().is_dir():
         config = dataclasses.replace(config, dataset_train_split="test")
-    examples, _ = read_data(config, console)
+    is_served = bool(options.against or re.match("https?://", options.model))
+    examples = Examples(config.data, config.dataset_train_split, config, console, _trained(config, is_served, console))
 
     known, rows = unseen.TrainedRows.beside(options.model), _Rows([], [])
     for row in sorted(sample_rows(range(examples.count), options.max_rows or examples.count)):
         (rows.trained if known and examples.row(row)[1] in known else rows.unseen).append(row)
 
-    if options.against or re.match("https?://", options.model):
+    if is_served:
         result = _score_server(options, examples, rows, known, console)
     else:
         result = _score_model(config, examples, rows, known, console)
@@ -62,6 +66,16 @@ def main(options: argparse.Namespace) -> int:
     else:
         _show(result, rows, console)
     return 0
+
+
+def _trained(config: FinetuneConfig, is_served: bool, console: Console) -> Trained | None:
+    folder = Path(config.model).expanduser()
+    if is_served or folder.exists() or not is_hub_name(config.model):
+        return trained_in(folder)
+    with console.capturing():
+        from ..finetuning.models.source import open_model
+
+        return open_model(config).trained()
 
 
 def _as_json(result: _Result, rows: _Rows) -> dict[str, object]:
@@ -77,14 +91,14 @@ def _as_json(result: _Result, rows: _Rows) -> dict[str, object]:
 
 
 def _show(result: _Result, rows: _Rows, console: Console) -> None:
-    score = result.score
-    for failure in score.failures[:_SHOWN]:
+    score, can_be_exact = result.score, result.kind != "numbers"
+    for failure in score.failures[:_SHOWN] if can_be_exact else ():
         console.say("wrong", f"{failure.where}: {shorten(failure.question.strip(), 200)}")
         console.say("expected", shorten(failure.expected.strip(), 200))
         console.say("answer", shorten(failure.answer, 200))
     if score.loss is not None:
         console.say("loss", f"{score.loss:.3f} per trained token")
-    if score.answers:
+    if score.answers and can_be_exact:
         more = "; --json lists all others" * (len(score.failures) > _SHOWN)
         console.say("answers", f"{score.reproduced} of {score.answers} reproduced{more}")
 
@@ -111,8 +125,9 @@ def _score_model(
         task = task_for(source, examples.report)
         model, description = load_for_inference(task.load(config, find_device(config)), source, config)
         console.say("model", description)
+        task.check_scoring(model)
 
-        kind = "labels" if task.labels else known.kind if known else read_content(examples).kind
+        kind = task.kind or (known or read_content(examples)).kind
         max_tokens, generated = config.micro_batch_tokens, unseen.generated_for(kind, _SHOWN)
         with fast_matmuls():
             new, old = (
@@ -126,7 +141,7 @@ def _score_model(
                 )
 
             conversations = [row for row in examples.select(rows.unseen) if "messages" in row[1]]
-            scores = unseen.compare(task, model, conversations, new, kind, known.pairs if known else (), max_tokens)
+            scores = task.compare(model, conversations, new, kind, known.pairs if known else (), max_tokens)
     return _Result(new + old, kind, scores)
 
 

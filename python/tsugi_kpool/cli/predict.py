@@ -3,9 +3,10 @@
 import argparse
 from pathlib import Path
 
-from ..finetuning.prediction import OPTIONS, predict
+from ..finetuning.console import Console
+from ..finetuning.prediction import predict_to_file
 from .common import CommandError
-from .finetuning import explained
+from .finetuning import config_from, explained
 
 _DEFAULT_FILE = Path("predictions.csv")
 
@@ -15,7 +16,5 @@ def main(options: argparse.Namespace) -> int:
     if options.file is None and _DEFAULT_FILE.exists():
         raise CommandError(f"{_DEFAULT_FILE} exists. To replace it, pass --out {_DEFAULT_FILE}, or choose another file")
 
-    given = {name: value for name, value in vars(options).items() if name in OPTIONS}
-    file = options.file or _DEFAULT_FILE
-    predict(options.model, options.data, file, max_new_tokens=options.max_new_tokens, verbose=True, **given)
+    predict_to_file(config_from(options), options.file or _DEFAULT_FILE, options.max_new_tokens, Console())
     return 0

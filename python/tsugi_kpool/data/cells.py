@@ -7,6 +7,7 @@ from typing import IO, NamedTuple, Protocol
 
 from .number_formats import UnknownFormat, format_duration, format_number, general
 from .report import Report
+from .values import Cell, WorkbookCell
 
 _ESCAPED = re.compile(r"_x([0-9A-Fa-f]{4})_")
 _MERGED = re.compile(rb"""<(?:\w+:)?mergeCell\s+ref=["']([A-Z]+)(\d+):[A-Z]+(\d+)["']""")
@@ -40,6 +41,14 @@ def displayed(cell: SheetCell, report: Report, where: str) -> str:
     except (UnknownFormat, ArithmeticError):
         report.add("read", "cell", f"the number format {cell.number_format!r} is not understood", where)
         return plain_text(value)
+
+
+def with_value(text: str, cell: SheetCell) -> Cell:
+    if isinstance(cell.value, str | None):
+        return Cell(text)
+    result = WorkbookCell(text)
+    result.value, result.number_format = cell.value, cell.number_format
+    return result
 
 
 def plain_text(value: object) -> str:

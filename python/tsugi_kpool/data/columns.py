@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ..util import shell
-from .fields import Field, Reference, UnknownLayout, chosen_fields, listed, normalize
+from .fields import Field, Reference, UnknownLayout, as_option, chosen_fields, listed, normalize
+from .formats import CURRENT, FORMATS, RunFormat
 from .report import DataError
 from .spreadsheets import FAILURE_COLUMNS
 
@@ -49,6 +50,8 @@ _REWRITES = ("summary highlights translation",)
 _EXPECTED = "messages, conversations, instruction/output, prompt/completion, question/answer, text/label or text"
 _CONVERSATION = ("messages", "system", "tools")
 _PROMPT = ("question", "context", "system", "history", "tools")
+#: The fields of a classifier in ``--columns``, and those that they stand for.
+_ALIASES = {"text": "question", "text_pair": "context", "label": "answer"}
 
 #: The columns that could be each field.
 Candidates = dict[str, list[Field]]
@@ -62,6 +65,13 @@ class Layout(NamedTuple):
     has_labels: bool = False
     #: How to read the same columns in another way.
     note: str = ""
+    warning: str = ""
+    #: The value of ``--columns`` that reads other files in this way.
+    choices: tuple[tuple[str, str], ...] = ()
+    #: The names of the columns that make the prompt.
+    inputs: tuple[str, ...] = ()
+    #: A column that is named like a label, and is not read.
+    unused_label: str = ""
 
     @property
     def columns(self) -> set[int]:
@@ -73,21 +83,59 @@ class Columns:
 
     Args:
         chosen: The user's choices, which take precedence.
-        is_legacy: Recognize only what the release did that wrote folders of format 2.
+        run_format: Recognize only what the release did that wrote this format.
+        is_classifier: The rows are known to be for labels, so a chosen ``text`` is their input.
     """
 
     #: The fields that define a layout.
     REQUIRED = ("messages", "question", "answer", "text")
 
-    def __init__(self, chosen: Mapping[str, str], is_legacy: bool = False):
-        self._chosen, self.is_legacy = dict(chosen), is_legacy
+    #: Whether rows are to be answered. Each of them then counts, even if it is empty.
+    is_for_prompts = False
+
+    def __init__(self, chosen: Mapping[str, str], run_format: RunFormat = CURRENT, is_classifier: bool = False):
+        self.format, self._given = run_format, dict(chosen)
+        self._is_classifier = is_classifier or "label" in chosen
+        is_answered = "answer" in chosen or self.is_for_prompts
+        has_answer = self._is_classifier or (is_answered and run_format.reads_text_pairs)
+        #: Whether the chosen texts are the whole input, so that no column joins them because of its name.
+        self._is_exact = "text" in chosen and (has_answer or "text_pair" in chosen)
+        aliases = _ALIASES if self._is_exact else _ALIASES | {"text": "text"}
+        self._chosen = {aliases.get(field, field): name for field, name in chosen.items()}
+        if len(self._chosen) < len(chosen):
+            alias = next(field for field in chosen if aliases.get(field) in chosen.keys() - {field})
+            raise DataError(f"--columns has both {alias} and {aliases[alias]}, which are the same field. Remove one")
+
         #: Whether columns are chosen by number, as in a table without a header.
         self.is_numbered = bool(chosen) and all(normalize(name).isdecimal() for name in chosen.values())
         self.is_chosen = bool(chosen)
+        self.has_chosen_input = bool(chosen.keys() & {"question", "text", "messages"})
         self.match = functools.lru_cache(256)(self._match)
 
     def _match(self, names: tuple[str, ...]) -> Layout:
         """Return the layout of these columns. Raise ``DataError`` if there is none, or more than one."""
+        try:
+            layout = self._recognize(names)
+        except DataError as error:
+            if (earlier := self._without_tasks(names)) is None:
+                raise
+            return earlier._replace(note="", warning=f"only {earlier.name} is read: {error}")
+
+        earlier = None if layout.note or names == FAILURE_COLUMNS else self._without_tasks(names)
+        if earlier and earlier.inputs != layout.inputs:
+            return layout._replace(note=_other_reading(earlier, names))
+        return layout
+
+    def _without_tasks(self, names: tuple[str, ...]) -> Layout | None:
+        """Return the layout that runs of format 2 give these columns. What they have accepted stays accepted."""
+        if self.is_for_prompts or self._is_exact or self._is_classifier or not self.format.reads_tasks:
+            return None
+        try:
+            return Columns(self._given, FORMATS[2])._recognize(names)
+        except DataError:
+            return None
+
+    def _recognize(self, names: tuple[str, ...]) -> Layout:
         try:
             return self._match_with(names, {})
         except UnknownLayout:
@@ -96,7 +144,9 @@ class Columns:
     def _match_with(self, names: tuple[str, ...], more: Mapping[str, str]) -> Layout:
         found = self._candidates(names, more)
         has_own_layout = self._is_conversation(found, names) or "text" in self._chosen
-        if not (self.is_legacy or has_own_layout):
+        if self._is_exact:
+            self._keep_chosen_inputs(found, names)
+        elif self.format.reads_tasks and not has_own_layout:
             self._add_task(found, names)
             _add_choices(found, names)
 
@@ -113,12 +163,14 @@ class Columns:
 
     def _candidates(self, names: tuple[str, ...], more: Mapping[str, str]) -> Candidates:
         chosen = self._chosen
-        if names == FAILURE_COLUMNS and not self.is_legacy:  # whose column "answer" holds the model's mistakes
+        if names == FAILURE_COLUMNS and self.format.reads_tasks:  # whose column "answer" holds the model's mistakes
             chosen = {"answer": "expected"} | chosen
 
         found = {field: chosen_fields(choice, names) for field, choice in chosen.items()}
         for field, usual in NAMES.items():
-            later = "" if self.is_legacy else _LATER.get(field, "")
+            later = _LATER.get(field, "") if self.format.reads_tasks else ""
+            if field == "context" and self.format.reads_text_pairs:
+                later += " text_pair"
             if field not in found and (fields := _named((*usual, later, more.get(field, "")), names, found)):
                 found[field] = fields
         return found
@@ -128,6 +180,12 @@ class Columns:
         if "messages" not in found or "answer" in self._chosen:
             return False
         return "messages" in self._chosen or _key(found["messages"], names) in NAMES["messages"][0].split()
+
+    def _keep_chosen_inputs(self, found: Candidates, names: Sequence[str]) -> None:
+        for field in {"messages", "context", "text"} - self._chosen.keys():
+            found.pop(field, None)
+        if "answer" not in self._chosen and (labels := _named(_LABELS, names, found)):
+            found["answer"] = labels
 
     def _add_task(self, found: Candidates, names: Sequence[str]) -> None:
         """Take a text for the question, and its label or its summary for the answer."""
@@ -180,6 +238,7 @@ class Columns:
         name = "/".join("+".join(normalize(names[column]) for column in field.columns) for field in defining)
         answer = names[fields["answer"].columns[0]] if "answer" in fields else ""
         has_labels = normalize(answer) in " ".join(_LABELS).split() and normalize(answer) != "target"
+        has_labels |= bool(answer) and self._is_classifier
 
         note = ""
         if answer and "text" in found and found["text"] == found["question"] and not self.is_chosen:
@@ -188,14 +247,31 @@ class Columns:
         elif "text" in fields and sum(map(bool, names)) > 1 and not self.is_chosen:
             text = names[fields["text"].columns[0]]
             note = f"to predict another column from the text, pass --columns question={text},answer=NAME"
-        return Layout(fields, name, has_labels, note)
+
+        prompt = [fields[field] for field in ("messages", "question", "context") if field in fields]
+        inputs = tuple(names[column] for field in prompt for column in field.columns)
+        labels = [] if has_labels else _named(_LABELS, names, {field: [each] for field, each in fields.items()})
+        unused_label = labels[0].choice(names) if len(labels) == 1 else ""
+        return Layout(
+            fields, name, has_labels, note, "", self._choices(fields, names, has_labels), inputs, unused_label
+        )
+
+    def _choices(self, fields: dict[str, Field], names: Sequence[str], has_labels: bool) -> tuple[tuple[str, str], ...]:
+        """Optional fields such as ``system`` are left out if their names have identified them."""
+        spellings = {"question": "text", "context": "text_pair"} if self._is_exact or has_labels else {}
+        spellings |= {"answer": "label"} if has_labels else {}
+        kept = (field for field in fields if field in (*self.REQUIRED, "context", *self._chosen))
+        return tuple((spellings.get(field, field), fields[field].choice(names)) for field in kept)
 
 
 class InputColumns(Columns):
     """The same for rows whose answers a model is to give."""
 
+    is_for_prompts = True
+
     def _add_task(self, found: Candidates, names: Sequence[str]) -> None:
-        if not _is_content("question", found, names) and (inputs := _inputs(found, names, _DOCUMENTS)):
+        is_open = self._is_classifier or not _is_content("question", found, names)
+        if is_open and "question" not in self._chosen and (inputs := _inputs(found, names, _DOCUMENTS)):
             found.pop("context", None)
             found |= inputs
 
@@ -210,6 +286,13 @@ class InputColumns(Columns):
                 "name, pass --columns question=NAME, and without a header, --columns question=1"
             )
         return _PROMPT
+
+
+def _other_reading(layout: Layout, names: Sequence[str]) -> str:
+    choices = dict(layout.choices)
+    if "question" in choices:  # only this spelling keeps other columns out of the input
+        choices = {"text": choices.pop("question"), **choices}
+    return f"to read only {listed([names[column] for column in sorted(layout.columns)])}, pass {as_option(choices)}"
 
 
 def _key(fields: list[Field], names: Sequence[str]) -> str:

@@ -1,6 +1,8 @@
 """``read_examples``: from a path, a Hub name or rows in memory to checked examples."""
 
+import contextlib
 import functools
+import itertools
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -10,10 +12,14 @@ from typing import Any
 from .arrow import Row
 from .columns import Columns, InputColumns, Layout, normalize
 from .dialects import translate
-from .layouts import Example, to_example, to_prompt, trained_turns
+from .fields import UnknownLayout, listed
+from .formats import CURRENT, FORMATS
+from .layouts import Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
 from .messages import MEDIA
 from .report import DataError, Report, SkipRow, shorten
 from .sources import Sources, is_hub_name, read_hub, read_rows
+from .suggestions import SAMPLE_ROWS, Sample, classifier_option, suggesting
+from .trained import Trained, TrainedColumns
 from .values import as_flag, is_blank
 
 #: A path or a Hub name, or rows such as a list of dicts or a ``datasets.Dataset``.
@@ -54,7 +60,21 @@ def read_examples(
     Raises:
         DataError: The data is invalid or ambiguous, or has no examples.
     """
-    matcher, ignored, is_empty = Columns(columns or {}, is_legacy), set[tuple[str, str]](), True
+    sources = Sources(Columns(columns or {}, FORMATS[2] if is_legacy else CURRENT), report, encoding, split)
+    for where, example in examples_of(source, sources, config, exclude, convert):
+        yield where, unmarked(example)
+
+
+def examples_of(
+    source: Source,
+    sources: Sources,
+    config: str | None,
+    exclude: Path | None,
+    convert: Callable[[dict[str, Any]], Example] | None,
+) -> Iterator[tuple[str, Example]]:
+    """Like :func:`read_examples`, but with ``layouts.PAIR`` in the examples that have two texts."""
+    matcher, report, sample = sources.columns, sources.report, Sample()
+    ignored, last = set[tuple[str, str]](), None
 
     def ignore(noun: str, cause: str, names: Iterable[str]) -> None:
         for name in names:
@@ -62,31 +82,65 @@ def read_examples(
                 ignored.add((noun, name))
                 report.add("ignored", noun, cause, shorten(repr(name)))
 
-    for where, names, values in _rows(source, Sources(matcher, report, encoding, split), config, exclude):
+    for where, names, values in (rows := _rows(source, sources, config, exclude)):
+        sample.add(names, values)
         try:
             layout, unknown_keys = matcher.match(names), set[str]()
             fields, others = _fields(layout, names, values)
-            fields = fields if is_legacy else translate(fields, layout.has_labels)
+            fields = translate(fields, layout.has_labels) if matcher.format.reads_tasks else fields
             remark = None if convert else _check_other_columns(others, layout.name)
-            example = convert(fields) if convert else to_example(fields, unknown_keys)
+            example = convert(fields) if convert else marking_pair(to_example(fields, unknown_keys), fields)
         except SkipRow as skip:
             report.add("skipped", "row", str(skip), where)
             continue
         except RecursionError:
             raise DataError(f"{where}: the row is nested too deeply") from None
         except DataError as error:
-            raise DataError(f"{where}: {error}") from None
+            is_open = isinstance(error, UnknownLayout) and last is None and not matcher.is_chosen
+            raise DataError(suggesting(f"{where}: {error}", _option_for(sample, rows) if is_open else "")) from None
         ignore("column", "not part of the layout", others)
         ignore("message key", "not understood", sorted(unknown_keys))
         for cause in () if convert else filter(None, [remark, *_untrained(example)]):
             report.add("kept", "row", cause, where)
-        report.layouts[layout.name] += 1
-        report.has_labels |= layout.has_labels
-        report.notes[layout.note] = None
-        is_empty = False
+        _count(layout, report)
+        last = layout, names
         yield where, example
-    if is_empty:
+    if last is None:
         raise DataError("; ".join([f"{name_of(source)} has no examples", *report.pop_remarks()]))
+
+    report.label_option = report.label_option or sample.option()
+    if report.has_labels and not (matcher.has_chosen_input or isinstance(matcher, TrainedColumns)):
+        _warn_of_unused_texts(*last, sample, report)
+
+
+def _count(layout: Layout, report: Report) -> None:
+    report.layouts[layout.name] += 1
+    report.has_labels |= layout.has_labels
+    if layout.warning:
+        report.warn(layout.warning)
+    if layout.choices in report.choices or len(report.choices) >= _MAX_IGNORED:
+        return
+
+    report.choices[layout.choices] = None
+    report.unused_label = report.unused_label or layout.unused_label
+    if len(layout.inputs) > 1:
+        report.notes[f"the input has the columns {listed(layout.inputs)}"] = None
+    report.notes[layout.note] = None
+
+
+def _option_for(sample: Sample, rows: Iterator[Row]) -> str:
+    with contextlib.suppress(DataError):
+        for _, names, values in itertools.islice(rows, SAMPLE_ROWS):
+            sample.add(names, values)
+    return sample.option()
+
+
+def _warn_of_unused_texts(layout: Layout, names: Sequence[str], sample: Sample, report: Report) -> None:
+    label, used = dict(layout.choices).get("label"), {names[column] for column in layout.columns}
+    texts = [name for name in sample.texts() if name in layout.inputs or name not in used]
+    if label and (unused := [name for name in texts if name not in used]):
+        option = classifier_option([*dict.fromkeys([*texts, *layout.inputs])], label)
+        report.warn(f"the model does not see the text in {listed(unused)}. If new rows have it too, pass {option}")
 
 
 def read_prompts(
@@ -97,17 +151,21 @@ def read_prompts(
     encoding: str | None = None,
     config: str | None = None,
     split: str = "train",
+    trained: Trained | None = None,
 ) -> Iterator[tuple[str, dict[str, Any], Example | None]]:
     """Yield the location of each row, its columns, and its conversation up to the answer, or None if it has none.
 
     The arguments are those of :func:`read_examples`. A text file has one row per line.
     """
-    matcher = InputColumns(columns or {})
+    matcher = TrainedColumns(InputColumns, columns or {}, trained) if trained else InputColumns(columns or {})
     for where, names, values in _rows(source, Sources(matcher, report, encoding, split), config, None):
         try:
+            if all(map(is_blank, values)):
+                raise SkipRow("empty question")
             layout = matcher.match(names)
-            prompt = to_prompt(translate(_fields(layout, names, values)[0]))
-            report.layouts[layout.name] += 1
+            fields = translate(_fields(layout, names, values)[0])
+            prompt = marking_pair(to_prompt(fields), fields) if trained else to_prompt(fields)
+            _count(layout, report)
         except SkipRow as skip:
             report.add("did not answer", "row", str(skip), where)
             prompt = None

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from ..util import shell
 from .report import DataError, shorten
 from .values import as_json, as_text, is_blank, parsed
 
@@ -61,6 +62,17 @@ class Field:
     def columns(self) -> list[int]:
         return [piece.column for piece in self.pieces if isinstance(piece, Reference)]
 
+    def choice(self, names: Sequence[str]) -> str:
+        """Return the value of ``--columns`` that means this field."""
+        parts = []
+        for piece in self.pieces:
+            if isinstance(piece, str):
+                parts.append(piece.replace("{", "{{").replace("}", "}}").replace("\n", "\\n"))
+            else:
+                path = ".".join([names[piece.column], *piece.keys])
+                parts.append(f"{{{path}}}" if self.is_format else path)
+        return "".join(parts)
+
     def read(self, values: Sequence[object]) -> object:
         found = [piece.read(values) if isinstance(piece, Reference) else piece for piece in self.pieces]
         if not self.is_format:
@@ -74,6 +86,11 @@ def _text(value: object) -> str:
     if isinstance(value, dict | list):
         return json.dumps(as_json(value), ensure_ascii=False)
     return as_text(value, "a value")
+
+
+def as_option(choices: Mapping[str, str]) -> str:
+    pairs = (f"{field}={name if '{' in name else name.replace(',', ' ')}" for field, name in choices.items())
+    return f"--columns {shell.quote(','.join(pairs))}"
 
 
 def chosen_fields(choice: str, names: Sequence[str]) -> list[Field]:

@@ -9,6 +9,8 @@ from .report import DataError, SkipRow, shorten
 from .values import as_list, as_text, parsed
 
 Example = dict[str, Any]
+#: The key of an example whose last question joins two texts. Its value is the length of the second.
+PAIR = "pair"
 
 
 def to_example(fields: Mapping[str, Any], unknown_keys: set[str]) -> Example:
@@ -49,6 +51,23 @@ def to_prompt(fields: Mapping[str, Any]) -> Example:
 
     example = to_example({**fields, "answer": [answer]}, set())
     return example | {"messages": example["messages"][:-1]}
+
+
+def marking_pair(example: Example, fields: Mapping[str, Any]) -> Example:
+    has_two = "context" in fields and not isinstance(fields["question"], list)
+    second = as_text(fields["context"], "the input") if has_two else ""
+    return example | {PAIR: len(second)} if second else example
+
+
+def unmarked(example: Example) -> Example:
+    """Return an example as it is hashed and written."""
+    return {key: value for key, value in example.items() if key != PAIR}
+
+
+def texts_of(prompt: str, example: Example) -> list[str]:
+    """Split an example's prompt into the texts that it was joined from."""
+    length = example.get(PAIR)
+    return [prompt[:-length].removesuffix("\n\n"), prompt[-length:]] if length else [prompt]
 
 
 def trained_turns(messages: list[Message]) -> list[int]:

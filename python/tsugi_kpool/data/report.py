@@ -42,6 +42,12 @@ class Report:
         self.layouts: Counter[str] = Counter()
         #: Whether a column's name says that the answers are labels, and how to read the columns in another way.
         self.has_labels, self.notes = False, dict[str, None]()
+        #: The values of ``--columns`` that would read the rows in the same way, for a few layouts.
+        self.choices: dict[tuple[tuple[str, str], ...], None] = {}
+        #: A label column that was not read, and the option for a classifier that the values suggest.
+        self.unused_label, self.label_option = "", ""
+        #: The delimiter of the last CSV file.
+        self.delimiter = ","
         self._counts: Counter[tuple[str, str, str]] = Counter()
         self._locations: defaultdict[tuple[str, str, str], list[str]] = defaultdict(list)
         #: Remarks that concern no particular row, and whether each is still to be shown.

@@ -10,13 +10,14 @@ from typing import IO, Any
 
 from . import arrow, folders, spreadsheets
 from .arrow import Row
-from .columns import Columns, InputColumns, UnknownLayout
+from .columns import Columns, UnknownLayout
 from .decoding import find_encoding, lines_of, open_binary, open_text
 from .dialects import squad_rows
 from .json_files import looks_like_json, read_json
 from .report import DataError, Report, require, shorten
-from .tables import HEADER_LINES, Header, find_header, is_unquoted, read_table
-from .values import Cell
+from .suggestions import suggesting
+from .tables import HEADER_LINES, Header, NoHeader, find_header, is_unquoted, read_table
+from .values import Cell, CsvCell, is_blank
 from .workbooks import is_workbook, read_workbook
 
 _DAMAGED = ("error", "LZMAError", "ZstdError")
@@ -34,7 +35,7 @@ class Sources:
     def folder(self, folder: Path, exclude: Path | None) -> Iterator[Row]:
         """Read the data files of the split, in the order of their names."""
         files = folders.visible_files(folder, exclude)
-        if self.columns.is_legacy:
+        if not self.columns.format.reads_splits:
             chosen = folders.legacy_files(folder, files, self.report)
         else:
             chosen = folders.files_of_split(folder, files, self.split, self.report)
@@ -61,12 +62,12 @@ class Sources:
             with open_binary(path) as file:
                 start = file.read(4)
             if start == b"PAR1" or folders.format_of(path) == "parquet":
-                yield from arrow.read_parquet(path, names_labels=not self.columns.is_legacy)
+                yield from arrow.read_parquet(path, names_labels=self.columns.format.reads_tasks)
             elif start in arrow.ARROW_STARTS and folders.format_of(path) == "arrow":
                 yield from arrow.read_arrow(path)
             elif start == b"PK\x03\x04" and is_workbook(path):
                 for where, names, cells in read_workbook(path, self.columns, self.report):
-                    yield where, names, [*map(Cell, cells)]
+                    yield where, names, [cell if isinstance(cell, Cell) else Cell(cell) for cell in cells]
             else:
                 yield from self._text_file(path)
         except MemoryError:
@@ -96,7 +97,7 @@ class Sources:
                 raise DataError(f"{path}: unknown format. Name the file .csv, .json, .jsonl, .parquet, .xlsx or .txt")
 
             file.seek(0)
-            yield from _read_lines(file, name) if isinstance(self.columns, InputColumns) else _read_passages(file, name)
+            yield from _read_lines(file, name) if self.columns.is_for_prompts else _read_passages(file, name)
 
     def _structured(self, file: IO[str], name: str, kind: str | None, start: str) -> Iterator[Row] | None:
         """Return the rows of a JSON file or a table, or None if the file is neither."""
@@ -105,19 +106,24 @@ class Sources:
             return (row for where, value in read_json(file, name) for row in self.json_rows(where, value))
         try:
             header = find_header(start.split("\n")[:HEADER_LINES], name, self.columns)
-        except DataError:
+        except NoHeader as error:
             if kind == "table":
                 raise
+            if error.option and kind == "text":
+                self.report.label_option = error.option
+                self.report.warn(suggesting(f"{name} is read as plain text, but looks like a table", error.option))
             return None
         return self._table(file, name, header) if kind == "table" or _is_certain(header, self.columns) else None
 
     def _table(self, file: IO[str], name: str, header: Header) -> Iterator[Row]:
-        if not self.columns.is_legacy and is_unquoted(file, name, header):
+        if self.columns.format.reads_tasks and is_unquoted(file, name, header):
             header = dataclasses.replace(header, is_unquoted=True)
-        is_escaped = spreadsheets.is_escaped(header.names) and not self.columns.is_legacy
+        is_escaped = spreadsheets.is_escaped(header.names) and self.columns.format.reads_tasks
+        if header.delimiter in ";|" or (header.delimiter == "\t" and name.lower().endswith(".csv")):
+            self.report.delimiter = header.delimiter
 
-        for where, cells in read_table(file, name, header, self.report):
-            yield where, header.names, [Cell(spreadsheets.unescape(cell) if is_escaped else cell) for cell in cells]
+        for where, cells in read_table(file, name, header, self.report, self.columns.is_for_prompts):
+            yield where, header.names, [CsvCell(spreadsheets.unescape(cell) if is_escaped else cell) for cell in cells]
 
     def json_rows(self, where: str, value: Any) -> Iterator[Row]:
         if isinstance(value, list) and value and isinstance(value[0], dict):
@@ -128,7 +134,10 @@ class Sources:
         if not isinstance(value, dict):
             raise DataError(f'{where}: the row is {shorten(repr(value))}, expected an object such as {{"text": ...}}')
         if not value:
-            self.report.add("skipped", "row", "no fields", where)
+            if self.columns.is_for_prompts:
+                yield where, (), ()
+            else:
+                self.report.add("skipped", "row", "no fields", where)
             return
         names, values = zip(*((str(name), each) for name, each in getattr(value, "pairs", value.items())))
         if self._has_layout(names) or (items := self._wrapped_rows(where, value)) is None:
@@ -172,7 +181,7 @@ def read_hub(name: str, config: str | None, sources: Sources) -> Iterator[Row]:
         raise DataError(
             f"{name} is not a file or folder, and could not be loaded from the Hub: {shorten(str(error), 400)}"
         ) from None
-    labels = {} if sources.columns.is_legacy else arrow.label_names(rows)
+    labels = arrow.label_names(rows) if sources.columns.format.reads_tasks else {}
     for number, row in enumerate(rows, 1):
         yield f"{name}, row {number}", tuple(row), arrow.converted(row, row.values(), labels)
 
@@ -184,11 +193,11 @@ def read_rows(rows: Iterable[Any], sources: Sources) -> Iterator[Row]:
     if isinstance(rows, (Mapping, bytes)) or not isinstance(rows, Iterable):
         raise DataError(f"the data is {shorten(repr(rows))}, expected a path, a datasets.Dataset or a list of rows")
     is_arrow = hasattr(rows, "features")
-    labels = arrow.label_names(rows) if is_arrow and not sources.columns.is_legacy else {}
+    labels = arrow.label_names(rows) if is_arrow and sources.columns.format.reads_tasks else {}
     for number, row in enumerate(rows, 1):
         if is_arrow:
             row = dict(zip(row, arrow.converted(row, row.values(), labels)))
-        elif isinstance(row, str) and isinstance(sources.columns, InputColumns):
+        elif sources.columns.is_for_prompts and (isinstance(row, str) or is_blank(row)):
             row = {"text": row}
         yield from sources.json_rows(
             f"row {number}", arrow.without_arrays(dict(row) if isinstance(row, Mapping) else row)

@@ -6,20 +6,29 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from .report import DataError, require
+from .values import CsvCell, WorkbookCell
 
 #: The columns of the files in which ``train`` lists wrong answers.
 FAILURE_COLUMNS = ("row", "question", "expected", "answer")
 PREDICTION = "prediction"
 #: Text that starts like a formula, also after apostrophes, so that escaping can be undone. Negative numbers stay.
 _FORMULA = re.compile(r"(?!-\d+(\.\d+)?\Z)'*\s*[=+\-@]")
+#: Numbers with a sign, in any locale.
+_SIGNED_NUMBER = re.compile(r"[+-][.,]?\d[\d.,]*([eE][+-]?\d+)? ?%?")
+#: What a formula needs in order to call a function, a program or another file.
+_ACTIVE = re.compile(r"\A['\s]*=|\A'|[(|\[]|!\$?\w")
 #: Characters that XML cannot hold, and text that looks like the way in which Excel spells those.
 _NOT_IN_XML = r"[\x00-\x08\x0b-\x1f\ud800-\udfff\ufffe\uffff]|_(?=x[0-9A-Fa-f]{4}_)"
 _MAX_CELL = 32_767
 
 
 def escape(text: str) -> str:
-    """Put an apostrophe before a formula, as a person does who types it as text."""
-    return f"'{text}" if _FORMULA.match(text) else text
+    """Put an apostrophe before a formula, as a person does who types it as text.
+
+    The cells of the user's own CSV file stay as they were, such as ``@name`` or a phone number, unless they could run.
+    """
+    is_harmless = _SIGNED_NUMBER.fullmatch(text) or (isinstance(text, CsvCell) and not _ACTIVE.search(text))
+    return f"'{text}" if _FORMULA.match(text) and not is_harmless else text
 
 
 def unescape(text: str) -> str:
@@ -44,8 +53,14 @@ def write_workbook(path: Path, rows: Iterable[Sequence[object]]) -> None:
     sheet = workbook.create_sheet("predictions")
 
     def cell_of(value: object) -> object:
+        if isinstance(value, WorkbookCell):
+            cell = openpyxl.cell.WriteOnlyCell(sheet, value.value)
+            cell.number_format = value.number_format
+            return cell
         if not isinstance(value, str):
             return value
+        if not value:
+            return None
         text = re.sub(_NOT_IN_XML, lambda match: f"_x{ord(match[0]):04X}_", value)
         if len(text) > _MAX_CELL:
             raise DataError(

@@ -11,6 +11,7 @@ from typing import IO
 from .columns import Columns, UnknownLayout, normalize
 from .decoding import lines_of
 from .report import MAX_ROW, DataError, Report, counted, shorten
+from .suggestions import option_for_table, suggesting
 
 _DELIMITERS = ",;\t|"
 #: The delimiter of a table with one column, where commas are part of the text.
@@ -37,6 +38,14 @@ class Header:
     is_unquoted: bool = False
 
 
+class NoHeader(DataError):
+    """No line names known columns. ``option`` is the ``--columns`` that the values suggest, if any."""
+
+    def __init__(self, message: str, option: str = ""):
+        super().__init__(suggesting(message, option))
+        self.option = option
+
+
 def find_header(lines: Sequence[str], name: str, columns: Columns) -> Header:
     """Return the header among the first ``lines`` of a file, with its delimiter."""
     declared = re.match(r'"?sep=(.)', lines[0], re.IGNORECASE) if lines else None  # written for Excel
@@ -61,15 +70,24 @@ def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place:
         except DataError as error:
             rank = not isinstance(error, UnknownLayout), min(sum(map(bool, names)), 2), -number, len(names)
             errors.append((rank, f"{place} {number}: {error}"))
-    if errors and not columns.is_legacy:
+    if errors and columns.format.reads_tasks:
         headers = [header for header in headers if not _is_among_rows(header, rows)]
     best = max(headers, key=lambda header: header.known, default=None)
     is_ambiguous = any(rank[0] for rank, _ in errors)
     if best is None and rows and not is_ambiguous:
         best = _without_header(rows, columns)
     if best is None or (is_ambiguous and len(best.names) == 1):  # a title such as "Text" is not the header
-        raise DataError(max(errors)[1])
+        is_open = not (columns.is_chosen or columns.is_for_prompts)
+        raise NoHeader(max(errors)[1], _option_for(rows) if is_open else "")
     return best
+
+
+def _option_for(rows: Sequence[tuple[int, str, tuple[str, ...]]]) -> str:
+    shapes = Counter((delimiter, len(cells)) for _, delimiter, cells in rows if len(cells) > 1)
+    for shape, count in shapes.most_common(1):
+        if count >= 0.8 * len({number for number, *_ in rows}):
+            return option_for_table([cells for _, delimiter, cells in rows if (delimiter, len(cells)) == shape])
+    return ""
 
 
 def _is_among_rows(header: Header, rows: Sequence[tuple[int, str, tuple[str, ...]]]) -> bool:
@@ -115,8 +133,10 @@ def is_unquoted(file: IO[str], name: str, header: Header) -> bool:
         file.seek(0)
 
 
-def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iterator[tuple[str, list[str]]]:
-    """Yield the location and the cells of each row below the header."""
+def read_table(
+    file: IO[str], name: str, header: Header, report: Report, keeps_all: bool = False
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the location and the cells of each row below the header. ``keeps_all`` includes empty rows before others."""
     if not header.line:
         report.add("read", "table", header.remark, name)
     lines = lines_of(file, name)
@@ -126,10 +146,9 @@ def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iter
     width = max(i for i, column in enumerate(header.names, 1) if column.strip())
     keys = [normalize(column) for column in header.names[:width]]
     first_of_kind: dict[bool, tuple[str, list[str]]] = {}
-    for where, cells in _split_rows(lines, name, header):
-        content = "".join(cells)
-        is_markdown_rule = header.delimiter == "|" and "---" in content and not content.strip(" :-")
-        if is_markdown_rule or _NO_CONTENT.fullmatch(content):
+    for where, cells in _with_content(_split_rows(lines, name, header), header, keeps_all):
+        if not cells:
+            yield where, [""] * len(header.names)
             continue
         if len(cells) < width or any(cell.strip() for cell in cells[width:]):
             raise _wrong_width(where, cells, width, header)
@@ -137,12 +156,30 @@ def read_table(file: IO[str], name: str, header: Header, report: Report) -> Iter
         first_of_kind.setdefault(len(cells) > len(header.names), (where, cells))
         if len(first_of_kind) > 1 or (True in first_of_kind and width > min(header.known, 2)):
             raise _wrong_width(*first_of_kind[True], width, header)
-        if header.line and all(len(cell) < 100 and normalize(cell) == key for cell, key in zip(cells, keys)):
+        may_repeat = header.line and not (keeps_all and width == 1)
+        if may_repeat and all(len(cell) < 100 and normalize(cell) == key for cell, key in zip(cells, keys)):
             report.add("skipped", "row", "repeats the header", where)
             continue
         if any(_holds_rows(cell, header.delimiter, width) for cell in cells):
             report.add("kept", "row", "a quoted field seems to contain other rows, check for stray quotes", where)
         yield where, (cells + [""] * len(header.names))[: len(header.names)]
+
+
+def _with_content(
+    rows: Iterator[tuple[str, list[str]]], header: Header, keeps_empty: bool
+) -> Iterator[tuple[str, list[str]]]:
+    """An empty row that is kept has no cells. An empty line is a row only in a table of one column."""
+    has_one_column, empty = len(header.names) == 1, list[str]()
+    for where, cells in rows:
+        content = "".join(cells)
+        is_markdown_rule = header.delimiter == "|" and "---" in content and not content.strip(" :-")
+        is_quoted_gap = keeps_empty and has_one_column and cells == [""]  # as pandas writes it, also at the end
+        if is_quoted_gap or not (is_markdown_rule or _NO_CONTENT.fullmatch(content)):
+            yield from ((each, []) for each in empty)
+            empty.clear()
+            yield where, cells
+        elif keeps_empty and not content.strip() and (has_one_column or len(cells) > 1):
+            empty.append(where)
 
 
 def _split_rows(file: Iterator[str], name: str, header: Header) -> Iterator[tuple[str, list[str]]]:

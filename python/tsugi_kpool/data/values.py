@@ -19,6 +19,17 @@ class Cell(str):
     """Text from a table or a text file, where invisible differences are accidents of typing and saving."""
 
 
+class CsvCell(Cell):
+    """A cell that a spreadsheet has to interpret when it opens the file."""
+
+
+class WorkbookCell(Cell):
+    """The text that a workbook displays for a value of another type."""
+
+    value: object
+    number_format: str
+
+
 def is_blank(value: Any) -> bool:
     """Return whether a value is missing or empty. pandas writes NaN for a missing value."""
     if isinstance(value, str):

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from ..util.texts import first_line
-from .cells import displayed, merged_cells, with_merged
+from .cells import SheetCell, displayed, merged_cells, with_merged, with_value
 from .columns import Columns
 from .earlier import earlier_cell
 from .report import MAX_ROW, TOO_LONG, DataError, Report, require
@@ -54,7 +54,9 @@ def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) ->
         try:
             if sheet.sheet_state != "visible":
                 raise DataError(f"{name} is hidden")
-            header = choose_header([(number, "", tuple(cells)) for number, cells in start], f"{name}, row", columns)
+            header = choose_header(
+                [(number, "", tuple(map(str, cells))) for number, cells in start], f"{name}, row", columns
+            )
             if is_read and not header.line:
                 raise DataError(f"{name} has no header")
         except DataError as error:
@@ -62,7 +64,8 @@ def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) ->
             report.add("ignored", "sheet", "hidden, or without known columns", name)
             continue
         is_read = True
-        for number, cells in itertools.chain(start, rows_with_text):
+        rows = itertools.chain(start, rows_with_text)
+        for number, cells in _with_gaps(rows, header.line) if columns.is_for_prompts else rows:
             where = f"{name}, row {number}"
             if not header.line and number == start[0][0]:
                 report.add("read", "table", header.remark, where)
@@ -78,15 +81,27 @@ def _read_sheets(workbook: Any, path: Path, columns: Columns, report: Report) ->
         raise errors[0]
 
 
+def _with_gaps(rows: Iterator[tuple[int, list[str]]], header: int) -> Iterator[tuple[int, list[str]]]:
+    """Add the empty rows that stand between the header and the last row."""
+    last = header
+    for number, cells in rows:
+        yield from ((empty, []) for empty in range(last + 1, number))
+        yield number, cells
+        last = max(last, number)
+
+
 def _texts(sheet: Any, name: str, columns: Columns, report: Report) -> Iterator[tuple[int, list[str]]]:
     """Return the number and the texts of each row."""
     rows = enumerate(sheet.iter_rows(), 1)
-    if columns.is_legacy:
+    if not columns.format.reads_tasks:
         return ((number, [*map(earlier_cell, row)]) for number, row in rows)
+
+    def text_of(cell: SheetCell, number: int) -> str:
+        return with_value(displayed(cell, report, f"{name}, row {number}"), cell)
 
     with sheet._get_source() as xml:
         merged = list(merged_cells(xml))
-    texts = ((number, [displayed(cell, report, f"{name}, row {number}") for cell in row]) for number, row in rows)
+    texts = ((number, [text_of(cell, number) for cell in row]) for number, row in rows)
     return with_merged(texts, merged)
 
 

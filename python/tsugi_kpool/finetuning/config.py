@@ -10,15 +10,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ..data.formats import CURRENT
 from ..util import readers
 from ..util.readers import amount, fraction, positive
 from ..util.texts import read_text
 
 _SCHEDULES = ("linear", "cosine", "constant", "constant_with_warmup")
+_PROBLEM_TYPES = ("single_label_classification", "multi_label_classification", "regression")
 
 
 #: The format of the folders that ``train`` writes.
-RUN_FORMAT = 3
+RUN_FORMAT = CURRENT.number
 #: The start of the config file in such a folder.
 CONFIG_HEADER = "# tsugi-kpool train --config train_config.yaml"
 
@@ -60,7 +62,7 @@ class FinetuneConfig:
     push_to_hub: str | None = _option(None, "", "upload the adapter to this Hub repository; a new one is private", str, "OWNER/NAME")
 
     max_length: int = _option(DefaultLength(1024), "data", "most tokens per example (default: 1024 for texts, and up to 8192 for conversations)", readers.length, "N")
-    columns: Mapping[str, str] | None = _option(None, "data", "the columns to read, such as question=Frage,answer=Antwort, question=1,answer=2 without a header, or 'question=Translate: {en},answer=de'", readers.column_names, "FIELD=NAME,...")
+    columns: Mapping[str, str] | None = _option(None, "data", "the columns to read, such as question=Frage,answer=Antwort, text=Title,text_pair=Body,label=Team, question=1,answer=2 without a header, or 'question=Translate: {en},answer=de'", readers.column_names, "FIELD=NAME,...")
     encoding: str | None = _option(None, "data", "encoding of files that are not Unicode (default: detected)", readers.encoding, "NAME")
     eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: from the goal and the size)", fraction, "X")
     eval_data: str | os.PathLike[str] | Iterable[Any] | None = _option(None, "data", "held-out data, instead of a share of DATA", str, "DATA")
@@ -103,6 +105,7 @@ class FinetuneConfig:
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
     gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit)", choices=("16bit", "q8_0", "none"))
     sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: ddp on one host or a fast link)", choices=("ddp", "local-sgd"))
+    problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     # fmt: on
 
     def __post_init__(self) -> None:

@@ -5,43 +5,49 @@ import hashlib
 import json
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TextIO
 
-from ..data import Example, Report, read_examples
+from ..data import Example, Report
+from ..data.columns import Columns
 from ..data.earlier import to_earlier_example
-from ..data.examples import Source, name_of
+from ..data.examples import Source, examples_of, name_of
+from ..data.formats import FORMATS
+from ..data.layouts import PAIR, texts_of, unmarked
 from ..data.report import counted
-from .config import FinetuneConfig
+from ..data.sources import Sources
+from ..data.trained import Trained, TrainedColumns
+from .config import RUN_FORMAT, FinetuneConfig
 from .console import Console
 
 _MAX_COUNTED = 100
+_TEXTS = ("text", "question", "text_pair", "context")
 
 
 class Examples:
-    """The rows of a source, as the release read them that wrote folders of the format ``config.run_format``."""
+    """The rows of a source, as the release read them that wrote folders of the format ``config.run_format``.
 
-    def __init__(self, source: Source, split: str, config: FinetuneConfig, console: Console):
+    With ``trained``, they are read as that model's own rows were.
+    """
+
+    def __init__(
+        self, source: Source, split: str, config: FinetuneConfig, console: Console, trained: Trained | None = None
+    ):
         self.name, self.report = name_of(source), Report()
-        self.is_earlier, self.is_legacy = config.run_format == 1, config.run_format in (1, 2)
+        self.format = trained.run_format if trained else FORMATS[config.run_format or RUN_FORMAT]
         self._file, self._offsets = tempfile.TemporaryFile(), array.array("q", [0])
         self.count, self.texts, digest, systems = 0, 0, hashlib.blake2b(digest_size=8), Counter[str]()
         toolsets = Counter[str]()
-        examples = read_examples(
-            source,
-            self.report,
-            columns=config.columns,
-            encoding=config.encoding,
-            config=config.dataset_config,
-            split=split,
-            exclude=Path(config.out),
-            convert=to_earlier_example if self.is_earlier else None,
-            is_legacy=self.is_legacy,
-        )
+        chosen = config.columns or {}
+        columns = TrainedColumns(Columns, chosen, trained) if trained else Columns(chosen, self.format)
+        sources = Sources(columns, self.report, config.encoding, split)
+        convert = to_earlier_example if self.format.is_identified_by_tokens else None
+        examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert)
         for where, example in console.counting(examples, "reading"):
-            line = json.dumps(example, ensure_ascii=False)
-            self._offsets.append(self._offsets[-1] + self._file.write(f"{json.dumps(where)}\t{line}".encode()))
+            line = json.dumps(unmarked(example), ensure_ascii=False)
+            header = json.dumps([where, example.get(PAIR)])
+            self._offsets.append(self._offsets[-1] + self._file.write(f"{header}\t{line}".encode()))
             digest.update(line.encode())
             self.count, self.texts = self.count + 1, self.texts + ("text" in example)
             first = example.get("messages", [{}])[0]
@@ -69,8 +75,28 @@ class Examples:
         return map(self.row, sorted(rows))
 
     def row(self, number: int) -> tuple[str, Example]:
-        where, line = self._line(number)
-        return json.loads(where), json.loads(line)
+        (where, pair), example = map(json.loads, self._line(number))
+        return where, example | ({PAIR: pair} if pair else {})
+
+    @property
+    def layouts(self) -> list[dict[str, str]]:
+        return [*map(dict, self.report.choices)]
+
+    def table_columns(self) -> dict[str, str] | None:
+        """Return the columns with which :meth:`write_table` loses nothing, if there are any."""
+        columns = max(self.layouts, key=len)
+        is_one_table = all(layout.items() <= columns.items() for layout in self.layouts)
+        has_only_texts = columns.keys() <= {*_TEXTS, "answer", "label"} and len({*columns.values()}) == len(columns)
+        are_exchanges = all(_is_one_exchange(example) for _, example in self)
+        return columns if is_one_table and has_only_texts and are_exchanges else None
+
+    def write_table(self, file: TextIO, columns: Mapping[str, str]) -> None:
+        """Write JSON Lines with these columns. Unlike a conversation, a row keeps the texts of a pair apart."""
+        inputs = [columns[field] for field in _TEXTS if field in columns]
+        for _, example in self:
+            question, answer = (message["content"] for message in example["messages"])
+            row = dict(zip(inputs, [*texts_of(question, example), ""]))
+            print(json.dumps(row | {columns.get("label") or columns["answer"]: answer}), file=file)
 
     def write_json_lines(self, file: TextIO) -> None:
         for _, line in map(self._line, range(self.count)):
@@ -80,6 +106,10 @@ class Examples:
     def _line(self, number: int) -> list[str]:
         self._file.seek(self._offsets[number])
         return self._file.read(self._offsets[number + 1] - self._offsets[number]).decode().split("\t")
+
+
+def _is_one_exchange(example: Example) -> bool:
+    return [*map(len, example.get("messages", ()))] == [2, 2] and "tools" not in example
 
 
 def _count(counts: Counter[str], text: str) -> None:
@@ -96,4 +126,7 @@ def read_data(config: FinetuneConfig, console: Console) -> tuple[Examples, Examp
     examples = Examples(config.data, config.dataset_train_split, config, console)
     if config.eval_data is None or (isinstance(config.eval_data, str) and not config.eval_data):
         return examples, None
-    return examples, Examples(config.eval_data, config.dataset_test_split, config, console)
+
+    is_classifier = examples.report.has_labels and examples.format.reads_text_pairs and not examples.texts
+    trained = Trained(examples.format, layouts=examples.layouts, is_classifier=True) if is_classifier else None
+    return examples, Examples(config.eval_data, config.dataset_test_split, config, console, trained)

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from ..data.examples import is_named
+from ..data.formats import FORMATS
+from ..data.trained import Trained
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples
@@ -18,6 +20,12 @@ from .errors import FinetuneError
 
 _SETTINGS, _RUN = "train_settings.json", "elastic_run.json"
 CONFIG, RESULTS = "train_config.yaml", "train_results.json"
+#: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
+CHAT_SETTINGS = "chat_settings.json"
+CHAT_TEMPLATE = "chat_template.jinja"
+#: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
+#: adapter's folder for a whole model.
+LABELS = "labels.json"
 
 
 def checkpoints_in(out: Path) -> Path:
@@ -59,6 +67,25 @@ def base_model_folder(adapter: str) -> str | None:
     return _read_json(Path(adapter, _SETTINGS)).get("model folder")
 
 
+def trained_in(folder: Path) -> Trained | None:
+    """Return how to read rows for the adapter or merged model in a folder, or None unless ``train`` has written it."""
+    run = folder.resolve().parent if folder.resolve().name == "merged" else folder
+    settings, of_run = _read_json(folder / CHAT_SETTINGS), _read_json(run / _SETTINGS)
+    if not (settings or of_run):
+        return None
+
+    number = settings.get("format") or of_run.get("format") or (3 if "longest" in settings else 2)
+    if number > RUN_FORMAT:
+        raise FinetuneError(f"{folder} is from a newer version of tsugi-kpool (format {number}). Upgrade it")
+    chosen = settings.get("columns")
+    if "columns" not in settings:
+        with contextlib.suppress(OSError, ValueError):
+            chosen = FinetuneConfig.from_yaml(run / CONFIG).columns
+
+    run_format = dataclasses.replace(FORMATS[number], reads_splits=True, is_identified_by_tokens=False)
+    return Trained(run_format, chosen or {}, settings.get("layouts", ()), (folder / LABELS).is_file())
+
+
 def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
     """Return the settings of the run that this config would resume, if there is one."""
     out = Path(config.out)
@@ -82,17 +109,21 @@ def note_failure(out: Path) -> None:
         (out / _SETTINGS).write_text(json.dumps(_read_json(out / _SETTINGS) | {"failed": True}), encoding="utf-8")
 
 
-def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples | None) -> None:
+def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples | None, as_table: bool = False) -> None:
     """Write the config that repeats the run from any directory. Rows that came from memory are saved beside it."""
     import yaml
 
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
     if not is_named(config.data) or (held_out and not is_named(values["eval_data"])):
-        values["columns"] = None  # the saved rows have the usual names
+        as_table = as_table and not (held_out and held_out.table_columns() is None)
+        values["columns"] = examples.table_columns() if as_table else None
         for name, rows in {"data": examples, **({"eval_data": held_out} if held_out else {})}.items():
             values[name] = Path(config.out, f"train_{name}.jsonl")
             with values[name].open("w", encoding="utf-8", newline="\n") as file:
-                rows.write_json_lines(file)
+                if values["columns"]:
+                    rows.write_table(file, values["columns"])
+                else:
+                    rows.write_json_lines(file)
     for name in ("model", "data", "out", "eval_data", "chat_template", "diagnostics_dir"):
         if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
             values[name] = os.path.abspath(path)

@@ -5,8 +5,8 @@ import re
 import statistics
 import unicodedata
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from ..data.report import counted
@@ -41,6 +41,11 @@ class Content:
     reason: str
     labels: tuple[str, ...] = ()
     is_guess: bool = True
+    #: For sets of labels: what stands between them in a cell, and whether a list has a 0 or 1 for every label.
+    separator: str = ""
+    is_multi_hot: bool = False
+    #: For numbers: their standard deviation.
+    spread: float = 1.0
 
     @property
     def goal(self) -> Goal:
@@ -50,6 +55,11 @@ class Content:
     def is_closed(self) -> bool:
         """Whether each prompt has one right answer of a known form."""
         return self.kind != "text"
+
+    def with_goal(self, goal: str | None) -> "Content":
+        if goal is None:
+            return self
+        return replace(self, memorizing=float(goal == "memorize"), reason="of --goal", is_guess=False)
 
     def similar_labels(self) -> list[list[str]]:
         """Return the groups of labels that differ only in letter case, character width or a final period."""
@@ -63,8 +73,8 @@ class Content:
         return f"{self.goal}, because {self.reason}" + f" (or pass --goal {other})" * self.is_guess
 
 
-def read_content(examples: Examples, goal: str | None = None, needs_labels: bool = False) -> Content:
-    """Describe the rows. ``goal`` is the user's choice, and ``needs_labels`` makes every answer a label."""
+def read_content(examples: Examples, goal: str | None = None) -> Content:
+    """Describe the rows. ``goal`` is the user's choice."""
     rows = sample_rows(range(examples.count), _SAMPLE)
     pairs, is_plain = list[Pair](), True
     for _, example in examples.select(rows):
@@ -75,9 +85,8 @@ def read_content(examples: Examples, goal: str | None = None, needs_labels: bool
     is_json = is_plain and sum(as_structure(pair.answer) is not None for pair in pairs) > 0.9 * len(pairs)
     is_named = examples.report.has_labels and _repeats(pairs, 1.5)
 
-    if needs_labels or (is_single_turn and not is_json and (is_named or _are_labels(pairs, goal))):
-        labels = _labels_of(examples)
-        content = Content("labels", 0.0, f"the answers are {counted(len(labels), 'label')}", labels)
+    if is_single_turn and not is_json and (is_named or _are_labels(pairs, goal)):
+        content = as_labels(answers_of(examples))
     elif 2 * examples.texts > examples.count:
         content = Content("text", 0.0, "the rows are plain text")
     elif is_json:
@@ -86,15 +95,21 @@ def read_content(examples: Examples, goal: str | None = None, needs_labels: bool
         content = Content("text", 0.0, "the rows have a label column")
     else:
         content = _weigh(pairs, examples.count / len(rows), is_single_turn)
-    if goal is None:
-        return content
-    return Content(content.kind, float(goal == "memorize"), "of --goal", content.labels, is_guess=False)
+    return content.with_goal(goal)
 
 
-def _labels_of(examples: Examples) -> tuple[str, ...]:
-    """Return the distinct answers. Whole numbers are in numerical order, so that the label "7" has the index 7."""
-    answers = {pair.answer for _, example in examples for pair in pairs_of(example)}
-    return tuple(sorted(answers, key=lambda label: (len(label) if label.isdecimal() else math.inf, label)))
+def answers_of(examples: Examples) -> Counter[str]:
+    return Counter(pair.answer for _, example in examples for pair in pairs_of(example))
+
+
+def as_labels(answers: Iterable[str]) -> Content:
+    labels = in_order(answers)
+    return Content("labels", 0.0, f"the answers are {counted(len(labels), 'label')}", labels)
+
+
+def in_order(labels: Iterable[str]) -> tuple[str, ...]:
+    """Return the distinct labels. Whole numbers are in numerical order, so that the label "7" has the index 7."""
+    return tuple(sorted(set(labels), key=lambda label: (len(label) if label.isdecimal() else math.inf, label)))
 
 
 def _repeats(pairs: Sequence[Pair], rows_per_answer: float) -> bool:

@@ -1,30 +1,32 @@
 """``predict``: answer new rows with a trained model."""
 
 import contextlib
+import dataclasses
 import io
 import itertools
-import json
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..data import DataError, Example, Report
 from ..data.examples import Source, is_named, name_of, read_prompts, unused_name
-from ..data.json_files import Number
+from ..data.formats import FORMATS
+from ..data.output import SUFFIXES, plain, write_rows
 from ..data.report import counted
-from ..data.spreadsheets import PREDICTION, write_csv, write_workbook
+from ..data.spreadsheets import PREDICTION
+from ..data.trained import Trained
 from ..util import system
+from ..util.spool import Spool
 from .config import FinetuneConfig
 from .console import Console
 from .errors import FinetuneError
 
 if TYPE_CHECKING:
     from .models.source import ModelSource
-    from .tasks.base import Prediction
+    from .tasks.base import Model, Prediction, Task
 
-SUFFIXES = (".csv", ".tsv", ".xlsx", ".jsonl")
 #: The fields of ``FinetuneConfig`` that apply.
 OPTIONS = (
     "columns", "encoding", "max_length", "dataset_config", "dataset_train_split",
@@ -33,6 +35,8 @@ OPTIONS = (
 Table = list[dict[str, object]]
 #: A row's location, its columns, and its conversation if it has one.
 _Row = tuple[str, dict[str, object], Example | None]
+#: The rows that are in memory at once. Those of similar length share a pass.
+_CHUNK = 1024
 
 
 def predict(
@@ -57,7 +61,8 @@ def predict(
 
     Returns:
         The rows in their order, with their own columns and ``prediction``. A classifier gives only labels that it was
-        trained on, and adds its ``confidence``. A row without a text has None in both.
+        trained on, and adds its ``confidence``. An encoder may also give a list of labels, or a number, which has no
+        confidence. A row without a text has None in both.
 
     Raises:
         DataError: The data is invalid.
@@ -72,43 +77,78 @@ def predict(
     if isinstance(max_new_tokens, bool) or not isinstance(max_new_tokens, int) or max_new_tokens < 1:
         raise ValueError(f"max_new_tokens is {max_new_tokens!r}, expected a whole number of at least 1")
     config = FinetuneConfig.from_dict({"model": model, "data": data, **options})
-    file = None if out is None else _checked(Path(out).expanduser(), data)
+    table = _Table([], [])
+    _predict(config, table, out, max_new_tokens, Console(verbose))
+    return [{name: plain(value) for name, value in row.items()} for row in table]
 
-    console = Console(verbose)
+
+def predict_to_file(config: FinetuneConfig, out: Path, max_new_tokens: int, console: Console) -> None:
+    """Like :func:`predict`, in memory that does not grow with the rows."""
+    with contextlib.closing(Spool[_Row]()) as rows, contextlib.closing(Spool["Prediction | None"]()) as answers:
+        _predict(config, _Table(rows, answers), out, max_new_tokens, console)
+
+
+@dataclasses.dataclass
+class _Table:
+    rows: "list[_Row] | Spool[_Row]"
+    #: The answers of the first rows.
+    answers: "list[Prediction | None] | Spool[Prediction | None]"
+    #: The names of the data's columns, and of the new ones.
+    names: dict[str, None] = dataclasses.field(default_factory=dict)
+    added: tuple[str, ...] = ()
+    delimiter: str = ","
+
+    def __iter__(self) -> Iterator[dict[str, object]]:
+        for (_, columns, _), answer in zip(self.rows, itertools.chain(self.answers, itertools.repeat(None))):
+            yield columns | dict(zip(self.added, answer or (None, None)))
+
+    def write(self, file: Path) -> None:
+        write_rows(file, [*self.names, *self.added], self, self.delimiter)
+
+
+def _predict(
+    config: FinetuneConfig, table: _Table, out: str | os.PathLike[str] | None, most: int, console: Console
+) -> None:
+    file = None if out is None else _checked(Path(out).expanduser(), config.data)
     with console.capturing():
+        from .models.model import fast_matmuls, find_device, load_for_inference
         from .models.source import open_model
+        from .tasks import task_for
 
-        source = open_model(config)
-        with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # a Hub data set's progress bars
-            rows = _read(config, source.chat_settings().get("columns"), report := Report())
-        console.say("data", f"{name_of(data)}: {counted(len(rows), 'row')} ({', '.join(report.layouts)})")
+        source, report = open_model(config), Report()
+        source.fit_conversations(config)
+        _read(config, source, table, report, console)
+        task = task_for(source, report)
+        added = (PREDICTION,) if task.kind in (None, "numbers") else (PREDICTION, "confidence")
+        table.added = tuple(unused_name(name, [*table.names]) for name in added)
 
-        answers: dict[int, Prediction] = {}
+        model, description = load_for_inference(task.load(config, find_device(config)), source, config)
+        console.say("model", description)
         try:
-            for index, prediction in _answer(config, source, rows, max_new_tokens, report, console):
-                answers[index] = prediction
+            with fast_matmuls(), contextlib.closing(_answer(task, model, table, most)) as counts:
+                for _ in console.progress(counts, len(table.rows), "answering", int):
+                    pass
         except BaseException:
-            if answers and file is not None:
-                incomplete = file.with_stem(f"{file.stem}-incomplete")
-                _write(_table(rows, answers, source), incomplete)
-                console.say("saved", f"the {counted(len(answers), 'answer')} so far in {incomplete}")
+            if file is not None and (count := sum(map(bool, table.answers))):
+                table.write(incomplete := file.with_stem(f"{file.stem}-incomplete"))
+                console.say("saved", f"the {counted(count, 'answer')} so far in {incomplete}")
             raise
-        table = _table(rows, answers, source)
+        console.warn(*report.pop_remarks())
+
     if file is not None:
         _save(table, file)
-        console.say("saved", f"{counted(len(table), 'row')} in {file}")
-    return table
+        console.say("saved", f"{counted(len(table.rows), 'row')} in {file}")
 
 
-def _save(table: Table, file: Path) -> None:
+def _save(table: _Table, file: Path) -> None:
     """Keep the answers even if the user has opened the file while they were computed."""
     if not system.is_open_elsewhere(file):
-        _write(table, file)
+        table.write(file)
         return
 
     others = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(2))
     other = next(each for each in others if not each.exists())
-    _write(table, other)
+    table.write(other)
     raise FinetuneError(f"--out {file} is open in another program, so the answers are in {other}")
 
 
@@ -125,57 +165,48 @@ def _checked(file: Path, data: Source) -> Path:
     return file
 
 
-def _read(config: FinetuneConfig, trained: Mapping[str, str] | None, report: Report) -> list[_Row]:
-    """Read the rows with the columns that the user names, or else with those of training if the rows have them."""
-    data = config.data
-    data = list(data) if isinstance(data, Iterator) else data
+def _read(config: FinetuneConfig, source: "ModelSource", table: _Table, report: Report, console: Console) -> None:
+    """Read all rows first, so that a mistake in the last one costs no answers."""
+    trained = source.trained() or Trained()
+    if not trained.run_format.reads_tasks:  # that release had no `predict`
+        trained = dataclasses.replace(trained, run_format=FORMATS[3])
+    rows = read_prompts(
+        config.data,
+        report,
+        columns=config.columns,
+        encoding=config.encoding,
+        config=config.dataset_config,
+        split=config.dataset_train_split,
+        trained=trained,
+    )
+    with contextlib.redirect_stderr(sys.stderr if console.is_printing else io.StringIO()):  # a Hub data set's bars
+        for row in console.counting(rows, "reading"):
+            table.rows.append(row)
+            table.names |= dict.fromkeys(row[1])
+    if not table.rows:
+        raise DataError(f"{name_of(config.data)} has no rows")
 
-    def read(columns: Mapping[str, str] | None) -> list[_Row]:
-        inputs = {field: name for field, name in (columns or {}).items() if field not in ("answer", "reasoning")}
-        split, subset = config.dataset_train_split, config.dataset_config
-        return list(read_prompts(data, report, columns=inputs, encoding=config.encoding, config=subset, split=split))
-
-    try:
-        rows = read(config.columns or trained)
-    except DataError:
-        # Without its format string, a prompt would silently differ from those of training.
-        if config.columns or not trained or any("{" in name for name in trained.values()):
-            raise
-        rows = read(None)
-    if not rows:
-        raise DataError(f"{name_of(data)} has no rows")
-    return rows
-
-
-def _answer(
-    config: FinetuneConfig, source: "ModelSource", rows: list[_Row], most: int, report: Report, console: Console
-) -> Iterator[tuple[int, "Prediction"]]:
-    """Yield the index of each row that gets an answer, and that answer."""
-    from .models.model import fast_matmuls, find_device, load_for_inference
-    from .tasks import task_for
-
-    source.fit_conversations(config)
-    task = task_for(source, report)
-    model, description = load_for_inference(task.load(config, find_device(config)), source, config)
-    console.say("model", description)
-
-    settings = source.chat_settings()
-    asked = [index for index, (_, _, prompt) in enumerate(rows) if prompt]
-    prompts = [(where, _as_trained(prompt, settings)) for where, _, prompt in rows if prompt]
-    with fast_matmuls():
-        for position, prediction in console.progress(task.answer(model, prompts, most), len(prompts), "answering"):
-            yield asked[position], prediction
+    table.delimiter = report.delimiter
+    summary = f"{name_of(config.data)}: {counted(len(table.rows), 'row')} ({', '.join(report.layouts)})"
+    console.say("data", "\n".join([summary, *filter(None, report.notes)]))
     console.warn(*report.pop_remarks())
 
 
-def _table(rows: list[_Row], answers: Mapping[int, "Prediction"], source: "ModelSource") -> Table:
-    is_classifier = source.is_encoder or bool(source.labels())
-    taken = list(dict.fromkeys(name for _, columns, _ in rows for name in columns))
-    names = [unused_name(name, taken) for name in (PREDICTION, "confidence")[: 1 + is_classifier]]
-    return [
-        {name: _plain(value) for name, value in columns.items()} | dict(zip(names, answers.get(index, (None, None))))
-        for index, (_, columns, _) in enumerate(rows)
-    ]
+def _answer(task: "Task", model: "Model", table: _Table, most: int) -> Generator[int, None, None]:
+    """Add the answers to the table, and yield the numbers of rows as they are done."""
+    settings, remaining = task.source.chat_settings(), iter(table.rows)
+    while rows := list(itertools.islice(remaining, _CHUNK)):
+        asked = [index for index, (_, _, prompt) in enumerate(rows) if prompt]
+        prompts = [(where, _as_trained(prompt, settings)) for where, _, prompt in rows if prompt]
+        answers: dict[int, Prediction] = {}
+        try:
+            for position, prediction in task.answer(model, prompts, most):
+                answers[asked[position]] = prediction
+                yield 1
+        finally:
+            for index in range(len(rows)):
+                table.answers.append(answers.get(index))
+        yield len(rows) - len(answers)
 
 
 def _as_trained(prompt: Example, settings: Mapping[str, object]) -> Example:
@@ -184,41 +215,4 @@ def _as_trained(prompt: Example, settings: Mapping[str, object]) -> Example:
     if settings.get("system") and messages[0]["role"] != "system":
         messages = [{"role": "system", "content": settings["system"]}, *messages]
     tools = prompt.get("tools") or settings.get("tools")
-    return {"messages": messages} | ({"tools": tools} if tools else {})
-
-
-def _plain(value: object) -> object:
-    """Return a value in Python's own types."""
-    if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [*map(_plain, value)]
-    if isinstance(value, Number):
-        return json.loads(value)
-    return str(value) if isinstance(value, str) else value
-
-
-def _write(table: Table, file: Path) -> None:
-    partial, suffix = file.with_name(f".{file.name}.partial"), file.suffix.lower()
-    names = list(dict.fromkeys(name for row in table for name in row))
-    cells = [[*map(_cell, names)], *([_cell(row.get(name)) for name in names] for row in table)]
-    try:
-        if suffix == ".jsonl":
-            lines = (json.dumps(row, ensure_ascii=False, default=str) + "\n" for row in table)
-            with partial.open("w", encoding="utf-8", errors="backslashreplace", newline="") as text:
-                text.writelines(lines)
-        elif suffix == ".xlsx":
-            write_workbook(partial, cells)
-        else:
-            write_csv(partial, cells, "\t" if suffix == ".tsv" else ",")
-        system.replace(partial, file)
-    finally:
-        partial.unlink(missing_ok=True)
-
-
-def _cell(value: object) -> object:
-    if isinstance(value, dict | list):
-        return json.dumps(value, ensure_ascii=False, default=str)
-    if isinstance(value, float) and value != value:  # pandas' missing value
-        return None
-    return value if isinstance(value, str | int | float | None) else str(value)
+    return prompt | {"messages": messages} | ({"tools": tools} if tools else {})

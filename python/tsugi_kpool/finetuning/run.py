@@ -19,6 +19,7 @@ from .folder import claim
 from .models.model import fast_matmuls
 from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
+from .tasks import writes_text
 from .training.arguments import trackers
 from .training.data_parallel import broadcast_adapter
 from .training.elastic import sync_config
@@ -77,6 +78,8 @@ def run(
             console.warn(f"{out / 'merged'} is from before this training. Pass --merge to replace it")
         if repository is not None:
             console.say("uploaded", hub.upload(repository, out, saved))
+            if not writes_text(plan.source):
+                console.say("", hub.upload_classifier(repository, plan, console), wrap=False)
 
     console.say("next", "\n".join(commands), wrap=False)
     return result
@@ -84,6 +87,6 @@ def run(
 
 def _next_commands(plan: Plan, out: Path) -> list[str]:
     commands = [f"tsugi-kpool predict {shell.quote(out)} NEW_ROWS.csv"] if plan.data.content.is_closed else []
-    if not plan.source.is_encoder:
+    if writes_text(plan.source):
         commands.append(f"tsugi-kpool chat {shell.quote(out)}")
     return commands

@@ -9,7 +9,19 @@ from typing import Any
 
 # Repeated here because the modules that use them import torch.
 DTYPES = ("float32", "bfloat16", "float16")
-FIELDS = ("messages", "question", "answer", "context", "system", "history", "tools", "reasoning", "text")
+FIELDS = (
+    "messages",
+    "question",
+    "answer",
+    "context",
+    "system",
+    "history",
+    "tools",
+    "reasoning",
+    "text",
+    "text_pair",
+    "label",
+)
 
 
 def read_number(expected: str, allowed: Callable[[float], bool], kind: type = float) -> Callable[[str], Any]:
@@ -38,7 +50,7 @@ factor = read_number("number of at least 1", lambda value: value >= 1)
 share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
 fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
 seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
-run_format = read_number("format from 1 to 3", lambda value: 1 <= value <= 3, int)
+run_format = read_number("format from 1 to 4", lambda value: 1 <= value <= 4, int)
 length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
 
 

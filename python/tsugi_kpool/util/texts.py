@@ -40,12 +40,16 @@ def first_line(error: BaseException) -> str:
 def other_setting(stored: Mapping[str, Any], own: Mapping[str, Any]) -> str | None:
     """Name the first of the settings ``own`` that differs in ``stored``, so as to follow "a run with"."""
     hashed = {"data": "other data", "chat template": "another chat template", "adapter": "another initial adapter"}
-    hashed["--run-format"] = "the held-out rows of an earlier release (--run-format 2)"
+    hashed["--run-format"] = f"the held-out rows of another release (--run-format {_format_of(stored)})"
     for name, value in json.loads(json.dumps(own)).items():
         is_later = name in ("--goal", "--replay") and name not in stored  # earlier releases' runs have neither
         if stored.get(name) != value and not is_later:
             return hashed.get(name, f"{name} {stored.get(name)}, not {value}")
     return None
+
+
+def _format_of(settings: Mapping[str, Any]) -> int:
+    return settings.get("--run-format", 3 if "--goal" in settings else 2)
 
 
 def is_run_address(text: str) -> bool:

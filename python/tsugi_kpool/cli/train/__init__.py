@@ -1,7 +1,6 @@
 """``tsugi-kpool train``: call ``finetune``, or with ``--dry-run`` show what it would train. ``--json`` does not import torch."""
 
 import argparse
-import itertools
 import sys
 
 from ...finetuning.api import finetune
@@ -41,23 +40,15 @@ def _show_first_row(config: FinetuneConfig, console: Console) -> None:
     examples, held_out = read_data(config, console)
     with console.capturing():
         from ...finetuning.planning.plan import make_plan
+        from ...finetuning.tasks import writes_text
 
         plan = make_plan(config, examples, held_out, console)
     console.say("plan", str(plan))
 
-    source, data = plan.source, plan.data
-    if source.is_encoder:
-        *ids, label = data.train[0].ids.tolist()
-        console.say("example", "the label is marked [[like this]]:")
-        print(f"\n{source.tokenizer.decode(ids)} {colored(f'[[{plan.task.labels[label]}]]', 'green')}")
-        return
-    rows = data.train.rows
-    shown = [data.train[i] for i in range(1 if examples.texts else int((rows == rows[0]).sum()))]
+    train = plan.data.train
+    shown = [train[i] for i in range(1 if plan.data.examples.texts else int((train.rows == train.rows[0]).sum()))]
     trained, total = sum(each.trained.sum() for each in shown), sum(len(each.ids) for each in shown)
-    console.say("example", f"{trained} of {total} tokens are trained, marked [[like this]]:")
-    for ids, mask in shown:
-        text = ""
-        for is_trained, run in itertools.groupby(zip(ids.tolist(), mask), key=lambda token: token[1]):
-            part = source.tokenizer.decode([token for token, _ in run], clean_up_tokenization_spaces=False)
-            text += colored(f"[[{part}]]", "green") if is_trained else part
-        print(f"\n{text}")
+    subject = f"{trained} of {total} tokens are trained," if writes_text(plan.source) else "the label is"
+    console.say("example", f"{subject} marked [[like this]]:")
+    for pieces in map(plan.task.pieces, shown):
+        print("\n" + "".join(colored(f"[[{text}]]", "green") if is_trained else text for text, is_trained in pieces))

@@ -3,18 +3,24 @@
 import contextlib
 import glob
 import shlex
+import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from huggingface_hub import CommitOperationAdd, HfApi, ModelCardData
+from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 
 from ...util.texts import first_line
+from ..console import Console
 from ..errors import FinetuneError
-from ..models.model import model_class
 from ..planning.plan import Plan
 from ..result import FinetuneResult
+from ..scoring.metrics import headline
+from .merged import write_merged
 
 _MARK = "<!-- Written by tsugi-kpool. Remove this line to keep your own changes. -->"
+#: transformers ignores the weights and the labels of a branch that has an adapter, so they need one of their own.
+_BRANCH = "merged"
 
 
 def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> None:
@@ -26,7 +32,7 @@ def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> No
     source, data = plan.source, plan.data
     is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
     base = Path(source.base).resolve().name if is_local else source.base
-    tag = "text-classification" if source.is_encoder else "text-generation"
+    template, tag, cls = plan.task.card()
     metadata = ModelCardData(base_model=None if is_local else base, library_name="peft", pipeline_tag=tag)
     metadata.tags = ["lora", "tsugi-kpool"]
     facts = {
@@ -37,20 +43,19 @@ def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> No
     if losses := list(result.held_out_loss.values()):
         facts["Held-out loss"] = f"{min(losses[1:] or losses) if config.keep_best else losses[-1]:.3f}"
     if (score := result.scores.get("model")) and data.content.is_closed:
-        facts["Right answers on held-out rows"] = f"{score.accuracy:.1%} of {score.answers:,}"
+        measure, value = headline(score)
+        facts[f"{measure} on held-out rows"] = value
     if result.answers:
         facts["Checked training answers that it reproduces"] = f"{result.reproduced} of {result.answers}"
     table = "".join(f"| {key} | {value} |\n" for key, value in facts.items())
-    if source.is_encoder:
-        cls, template = "AutoModelForSequenceClassification", "card_encoder.md"
-    else:
-        cls, template = model_class(source, data.examples.is_earlier).__name__, "card.md"
-    card = (Path(__file__).parents[1] / "tasks" / template).read_text(encoding="utf-8")
+    card = template.read_text(encoding="utf-8")
     head = {
         "metadata": metadata.to_yaml(),
         "mark": _MARK,
         "title": name.rpartition("/")[2],
         "quoted": shlex.quote(name),
+        "pipeline": f"\nThe merged model needs only transformers: `{_pipeline(name)}`.\n" if repository else "",
+        **plan.task.answer_settings(),
     }
     file.write_text(card.format(**head, name=name, base=base, cls=cls, table=table), encoding="utf-8")
 
@@ -84,3 +89,24 @@ def upload(repository: str, out: Path, saved: Sequence[str]) -> str:
             repo_id=repository, folder_path=out, allow_patterns=names, commit_message="Upload the adapter"
         )
     return f"{HfApi().endpoint}/{repository}"
+
+
+def upload_classifier(repository: str, plan: Plan, console: Console) -> str:
+    """Upload the merged model to its branch, and return the line that loads it."""
+    out = Path(plan.config.out)
+    with tempfile.TemporaryDirectory(dir=out) as temporary:
+        write_merged(plan.config, out, folder := Path(temporary, "model"), console, plan.source.base)
+        with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
+            HfApi().create_branch(repository, branch=_BRANCH, exist_ok=True)
+            HfApi().upload_folder(
+                repo_id=repository,
+                folder_path=folder,
+                revision=_BRANCH,
+                delete_patterns=[CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME],
+                commit_message="Upload the merged model",
+            )
+    return _pipeline(repository)
+
+
+def _pipeline(repository: str) -> str:
+    return f'pipeline("text-classification", "{repository}", revision="{_BRANCH}")'

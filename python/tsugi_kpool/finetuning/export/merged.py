@@ -19,10 +19,11 @@ from ..config import FinetuneConfig
 from ..console import Console
 from ..disk import require_space
 from ..errors import FinetuneError
+from ..folder import CHAT_SETTINGS, LABELS
 from ..models.checkpoint import Checkpoint
 from ..models.model import load_adapter
-from ..models.source import CHAT_SETTINGS, LABELS, ModelSource, find_file, open_model
-from ..tasks import task_for
+from ..models.source import ModelSource, find_file, open_model
+from ..tasks import task_for, writes_text
 from .engines import EngineFiles
 from .gguf import GGUF_FILE
 from .merged_weights import Merger, base_checkpoint
@@ -48,7 +49,7 @@ def check_merge(
     """Refuse a disk that is too full for the merged model, and warn if a language model gets no GGUF file."""
     stored = getattr(torch, dtype) if dtype else None
     checkpoint = base_checkpoint(source, stored)
-    if source.is_encoder:
+    if not writes_text(source):
         if options.gguf not in (None, "none"):
             raise FinetuneError(f"--gguf {options.gguf} is for causal language models, but {source.base} is an encoder")
         require_space(folder, checkpoint.nbytes(stored or torch.float32), "Free some space")
@@ -77,7 +78,7 @@ def write_merged(
         for settings in filter(None, (find_file(str(adapter), name) for name in (CHAT_SETTINGS, LABELS))):
             shutil.copyfile(settings, staging / settings.name)
 
-        if source.is_encoder and source.labels():
+        if source.labels() and not writes_text(source):
             rounding = _write_classifier(options, source, staging, dtype)
         else:
             rounding = _write_language_model(options, source, staging, dtype)

@@ -66,9 +66,9 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
     return own if own is not None and own.can_generate() else transformers.AutoModelForImageTextToText
 
 
-def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> Any:
+def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, text_only: bool = False) -> Any:
     """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
-    dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, is_earlier)
+    dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, text_only)
     # Kernels from the Hub need the network, and would replace layers that the backend computes.
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):

@@ -18,17 +18,12 @@ from transformers import (
 from transformers.utils import cached_file
 
 from ...data.templates import PLAIN_TEMPLATE
+from ...data.trained import Trained
 from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
-from ..folder import base_model_folder
+from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, base_model_folder, trained_in
 
-#: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
-CHAT_SETTINGS = "chat_settings.json"
-CHAT_TEMPLATE = "chat_template.jinja"
-#: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
-#: adapter's folder for a whole model.
-LABELS = "labels.json"
 #: The length to which conversations may grow if the user has not chosen one.
 _LONGEST_DEFAULT = 8192
 
@@ -97,6 +92,12 @@ class ModelSource:
     def chat_settings(self) -> dict[str, Any]:
         file = find_file(self.adapter or self.base, CHAT_SETTINGS)
         return json.loads(file.read_bytes()) if file else {}
+
+    def trained(self) -> Trained | None:
+        """Return how ``train`` has read this model's rows, or None for a model from elsewhere."""
+        name = self.adapter or self.base
+        files = [file for each in (CHAT_SETTINGS, LABELS) if (file := find_file(name, each))]  # this downloads them
+        return trained_in(files[0].parent if files else Path(name))
 
 
 def find_file(model: str, name: str) -> Path | None:

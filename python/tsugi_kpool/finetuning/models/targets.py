@@ -19,7 +19,7 @@ _USUAL = {"q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_
 _MAMBA = {"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"}
 
 
-def add_adapter(base: Any, options: FinetuneConfig, console: Console, is_earlier: bool = False) -> Any:
+def add_adapter(base: Any, options: FinetuneConfig, console: Console, by_peft: bool = False) -> Any:
     names = [name for given in options.lora_target_modules for name in given.split(",") if name]
     config = LoraConfig(
         r=options.lora_r,
@@ -30,7 +30,7 @@ def add_adapter(base: Any, options: FinetuneConfig, console: Console, is_earlier
         task_type="CAUSAL_LM",
     )
     try:
-        if is_earlier:
+        if by_peft:
             return get_peft_model(base, config)
         if _is_multimodal(base):  # PEFT then records the class, and AutoPeftModelForCausalLM loads that class
             config.task_type = None

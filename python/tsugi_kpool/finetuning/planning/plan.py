@@ -3,18 +3,20 @@
 import dataclasses
 import json
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...data.fields import as_option
 from ...data.report import counted
 from ..config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from ..console import Console
-from ..dataset import Examples
+from ..dataset import Examples, read_data
 from ..errors import FinetuneError
 from ..folder import stored_settings
-from ..goal import Content, read_content
+from ..goal import Content
 from ..models.source import ModelSource, open_model
-from ..tasks import Task, defaults, task_for
+from ..tasks import Task, task_for
 from .splits import Splits, prepare
 from .steps import batch_size, steps_per_epoch
 
@@ -39,7 +41,7 @@ class Plan:
     def settings(self) -> dict[str, object]:
         """What tells this run from others."""
         config = self.config
-        names = [*_FIXED, *(("goal", "replay") if config.run_format == RUN_FORMAT else ())]
+        names = [*_FIXED, *(("goal", "replay") if self.data.examples.format.has_goals else ())]
         options = json.loads(json.dumps({flag_of(name): getattr(config, name) for name in names}))
         start = {"format": config.run_format, "model": config.model}
         return {**start, **self.data.identity, "batch size": batch_size(config), **options}
@@ -64,25 +66,22 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
     _check(given, source)
     _choose_length(given, source, examples)
 
-    if examples.is_legacy and not source.is_encoder:
-        content = Content("text", 0.0, "an earlier release planned this run", is_guess=False)
-    else:
-        content = read_content(examples, given.goal, needs_labels=source.is_encoder)
-    if not (given.global_batch_size or given.per_device_train_batch_size):
-        if examples.is_earlier:
-            given = dataclasses.replace(given, per_device_train_batch_size=8)  # the default of that version
-        elif source.is_encoder:
-            given = dataclasses.replace(given, global_batch_size=defaults.ENCODER_BATCH_SIZE)
+    task = task_for(source, examples.report, examples.format)
+    can_read_again = not any(isinstance(rows, Iterator) for rows in (given.data, given.eval_data))
+    if can_read_again and (columns := task.better_columns(examples, given)):
+        console.say("note", f"{source.base} learns labels, so the data is read again with {as_option(columns)}")
+        given = dataclasses.replace(given, columns=columns)
+        return make_plan(given, *read_data(given, console), console)
 
-    if source.is_encoder and given.dtype is None:  # as transformers loads the result, also on a GPU
-        given = dataclasses.replace(given, dtype="float32")
-
-    task = task_for(source, examples.report, content.labels)
+    content = task.prepare(examples, given)
+    if examples.format.has_batch_per_rank and not (given.global_batch_size or given.per_device_train_batch_size):
+        given = dataclasses.replace(given, per_device_train_batch_size=8)
+    given = task.with_defaults(given, content)
     plan = _complete(given, task, examples, held_out, content, console)
     if given.goal not in (None, plan.config.goal):
         raise FinetuneError(
             f"--goal {given.goal}: an earlier release planned this run to {plan.config.goal}. Leave the option out, or "
-            "start a new run with --overwrite --run-format 3"
+            f"start a new run with --overwrite --run-format {RUN_FORMAT}"
         )
     console.say("goal", str(plan.data.content))
     for group in content.similar_labels()[:3]:
@@ -96,8 +95,6 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
 def _check(config: FinetuneConfig, source: ModelSource) -> None:
     if Path(config.out).resolve() in (Path(name).resolve() for name in (source.base, source.adapter) if name):
         raise FinetuneError(f"--out {config.out} is the folder of the model that is trained. Choose another folder")
-    if config.replay and source.is_encoder:
-        raise FinetuneError(f"--replay is for causal language models, but {source.base} is an encoder")
     for field in dataclasses.fields(config):
         if source.adapter and field.name in _ADAPTER and getattr(config, field.name) != field.default:
             raise FinetuneError(
@@ -107,7 +104,7 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
 
 def _choose_length(config: FinetuneConfig, source: ModelSource, examples: Examples) -> None:
     """A resumed run keeps the length to which its rows were cut, which may have depended on the free memory."""
-    if examples.is_legacy or examples.texts == examples.count:
+    if not examples.format.has_goals or examples.texts == examples.count:
         return
     source.fit_conversations(config)
     stored = stored_settings(config).get("--max-length")
@@ -122,15 +119,10 @@ def _complete(
     data = prepare(given, examples, held_out, task, content, console)
     source, content, rows = task.source, data.content, len(data.train)
 
-    rate = defaults.learning_rate(source.width, content, source.is_encoder)
-    rate = given.learning_rate or stored_settings(given).get("--learning-rate") or rate
+    rate = given.learning_rate or stored_settings(given).get("--learning-rate") or task.learning_rate(content)
     epochs = given.num_train_epochs
     if not (epochs or given.max_steps):
-        epochs = defaults.epochs(rows, steps_per_epoch(given, rows), content, source.is_encoder)
-
-    replay = given.replay
-    if replay is None:
-        replay = defaults.REPLAY * (content.goal == "memorize" and not (source.is_encoder or examples.is_legacy))
+        epochs = task.epochs(rows, steps_per_epoch(given, rows), content)
 
     config = dataclasses.replace(
         given,
@@ -138,7 +130,6 @@ def _complete(
         num_train_epochs=epochs,
         eval_fraction=data.eval_fraction,
         goal=content.goal,
-        replay=replay,
         max_length=int(source.max_length) if isinstance(given.max_length, DefaultLength) else given.max_length,
     )
     return Plan(given, config, task, data)

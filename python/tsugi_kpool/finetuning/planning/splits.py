@@ -72,30 +72,29 @@ def prepare(
 ) -> Splits:
     """Tokenize and split the examples. The result does not depend on the worker or the seed."""
     encoder, source = task.encoder, task.source
-    if examples.is_earlier:
+    if examples.format.is_identified_by_tokens:
         return _as_begun(config, examples, held_out, cast(Encoder, encoder), content, console)
 
     store = _tokenize(examples, encoder, encoder.encode, content, console)
     is_cut = encoder.has_cut
-    if examples.is_legacy and _was_small_table(config, examples, store):
+    if not examples.format.has_goals and _was_small_table(config, examples, store):
         content = dataclasses.replace(content, memorizing=1.0)
 
     fraction = config.eval_fraction
     if fraction is None:
-        fraction = defaults.held_out_fraction(content, examples.count) or config.keep_best * defaults.HELD_OUT_FRACTION
+        fraction = task.held_out_fraction(content, examples.count) or config.keep_best * defaults.HELD_OUT_FRACTION
     template = json.dumps(source.template) if examples.texts < examples.count else ""
     identity: dict[str, object] = {
         "data": examples.digest,
         "chat template": hashlib.blake2b(template.encode(), digest_size=8).hexdigest(),
         "--eval-fraction": fraction if held_out is None else 0,
         "--max-length": source.max_length if is_cut else "above every row",
+        **task.identity(content, holds_out=bool(fraction) and held_out is None),
     }
 
     if held_out is not None:
         rest = _tokenize(held_out, encoder, encoder.encode, content, console)
         return _without_trained(Splits(examples, held_out, content, store, rest, fraction, identity), console)
-    if fraction and content.is_closed:
-        identity["--run-format"] = config.run_format  # earlier formats hold out other rows
     train, rest = store.split(fraction, MAX_HELD_OUT, _label_numbers(examples, content))
     return Splits(examples, None, content, train, rest, fraction, identity, len(store) - len(train) - len(rest))
 
@@ -106,10 +105,11 @@ def _was_small_table(config: FinetuneConfig, examples: Examples, store: TokenSto
 
 
 def _label_numbers(examples: Examples, content: Content) -> np.ndarray | None:
-    if not content.labels:
+    if content.kind != "labels":
         return None
-    numbers = {label: number for number, label in enumerate(content.labels)}
-    return np.array([numbers[pairs[-1].answer] if (pairs := pairs_of(example)) else -1 for _, example in examples])
+    numbers: dict[str, int] = {}
+    answers = (pairs[-1].answer if (pairs := pairs_of(example)) else "" for _, example in examples)
+    return np.array([numbers.setdefault(answer, len(numbers)) for answer in answers])
 
 
 def _without_trained(data: Splits, console: Console) -> Splits:
@@ -120,7 +120,7 @@ def _without_trained(data: Splits, console: Console) -> Splits:
         return data
 
     problem = f"{shared:,} of the {counted(len(data.held_out), 'example')} of --eval-data are also training examples"
-    if unseen and not data.examples.is_legacy:
+    if unseen and data.examples.format.has_goals:
         console.warn(f"{problem}, and are not evaluated")
         return dataclasses.replace(data, held_out=unseen)
     console.warn(f"{problem}, so its loss does not show how the model does on new rows")
@@ -133,7 +133,8 @@ def _tokenize(
     store = TokenStore()
     for row, (where, example) in enumerate(console.counting(examples, "tokenizing")):
         # The tokens of a conversation may contain today's date.
-        identity = None if "text" in example or examples.is_earlier else identity_of(example, content.is_closed)
+        is_known_by_tokens = "text" in example or examples.format.is_identified_by_tokens
+        identity = None if is_known_by_tokens else identity_of(example, content.is_closed)
         for tokens in encode(where, example):
             store.add(tokens, row, identity)
     console.warn(*encoder.report.pop_remarks())

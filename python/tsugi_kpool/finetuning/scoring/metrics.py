@@ -1,13 +1,15 @@
-"""Score answers against the expected ones: as labels, as JSON or as text. Does not import torch."""
+"""Score answers against the expected ones: as labels, numbers, JSON or text. Does not import torch."""
 
 import json
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-Kind = Literal["labels", "json", "text"]
+#: A set of labels is spelled as a sorted JSON list.
+Kind = Literal["labels", "label sets", "numbers", "json", "text"]
 _CONFUSIONS = 5
 
 
@@ -28,11 +30,41 @@ class Metrics:
     #: For JSON: the share that parses, and the share of the expected or written fields that is right.
     parses: float | None = None
     right_fields: float | None = None
+    #: For several labels per row: the F1 of all their decisions. ``accuracy`` counts the rows whose whole set is right.
+    micro_f1: float | None = None
+    #: For numbers: the root mean squared error, the mean absolute error, and the correlations, unless one is constant.
+    rmse: float | None = None
+    mae: float | None = None
+    pearson: float | None = None
+    spearman: float | None = None
+
+
+def merit(metrics: Metrics) -> float:
+    """Return the number by which a model is compared with others. Higher is better."""
+    if metrics.rmse is not None:
+        return -metrics.rmse
+    return metrics.accuracy if metrics.micro_f1 is None else metrics.micro_f1
+
+
+def headline(metrics: Metrics) -> tuple[str, str]:
+    """Return the name and the text of that number."""
+    if metrics.rmse is not None:
+        return "RMSE", f"{metrics.rmse:.3g}"
+    if metrics.micro_f1 is not None:
+        return "Micro F1", f"{metrics.micro_f1:.3f}"
+    return "Right answers", f"{metrics.accuracy:.1%} of {metrics.answers:,}"
+
+
+def whole_number(label: str) -> str:
+    """Spell 1.0 as 1, because pandas turns whole numbers into floats if their column has a gap."""
+    return re.sub(r"\A(-?\d+)\.0\Z", r"\1", label)
 
 
 def measure(
     name: str, kind: Kind, expected: Sequence[str], answers: Sequence[str], loss: float | None = None
 ) -> Metrics:
+    if kind == "labels":
+        expected, answers = [*map(whole_number, expected)], [*map(whole_number, answers)]
     pairs = list(zip(expected, answers, strict=True))
     right = sum(is_right(kind, *pair) for pair in pairs)
     metrics = Metrics(name, len(pairs), right / len(pairs), wilson_interval(right, len(pairs)), loss)
@@ -44,10 +76,38 @@ def measure(
         metrics.macro_f1 = float(f1_score(expected, answers, labels=labels, average="macro", zero_division=0))
         confused = Counter(pair for pair in pairs if pair[0] != pair[1])
         metrics.confusions = [(*pair, count) for pair, count in confused.most_common(_CONFUSIONS)]
+    elif kind == "label sets":
+        _measure_sets(metrics, pairs)
+    elif kind == "numbers":
+        _measure_numbers(metrics, [*map(float, expected)], [*map(float, answers)])
     elif kind == "json":
         metrics.parses = sum(as_structure(answer) is not None for answer in answers) / len(pairs)
         metrics.right_fields = _right_fields(pairs)
     return metrics
+
+
+def _measure_sets(metrics: Metrics, pairs: Sequence[tuple[str, str]]) -> None:
+    wanted, given, right = Counter[str](), Counter[str](), Counter[str]()
+    for pair in pairs:
+        expected, answer = (set(json.loads(text)) for text in pair)
+        wanted.update(expected)
+        given.update(answer)
+        right.update(expected & answer)
+
+    scores = [2 * right[label] / (wanted[label] + given[label]) for label in wanted]
+    metrics.micro_f1 = 2 * right.total() / max(wanted.total() + given.total(), 1)
+    metrics.macro_f1 = sum(scores) / max(len(scores), 1)
+
+
+def _measure_numbers(metrics: Metrics, expected: Sequence[float], answers: Sequence[float]) -> None:
+    from scipy import stats
+
+    errors = [abs(answer - wanted) for wanted, answer in zip(expected, answers)]
+    metrics.rmse = math.hypot(*errors) / math.sqrt(len(errors))
+    metrics.mae = sum(errors) / len(errors)
+    if len(set(expected)) > 1 and len(set(answers)) > 1:
+        metrics.pearson = float(stats.pearsonr(expected, answers)[0])
+        metrics.spearman = float(stats.spearmanr(expected, answers)[0])
 
 
 def is_right(kind: Kind, expected: str, answer: str) -> bool:
@@ -96,6 +156,8 @@ def as_table(rows: Sequence[Metrics], kind: Kind) -> str:
     """Return a header, and one line for each model or baseline."""
     extra = {
         "labels": {"macro F1": ("macro_f1", ".3f")},
+        "label sets": {"micro F1": ("micro_f1", ".3f"), "macro F1": ("macro_f1", ".3f")},
+        "numbers": {name: (name.lower(), "#.3g") for name in ("RMSE", "MAE", "Pearson", "Spearman")},
         "json": {"parses": ("parses", ".1%"), "right fields": ("right_fields", ".1%")},
         "text": {"loss": ("loss", ".3f")},
     }[kind]
@@ -105,6 +167,8 @@ def as_table(rows: Sequence[Metrics], kind: Kind) -> str:
         shown = ["" if value is None else format(value, layout) for value, layout in values]
         interval = f"{row.interval[0]:.0%} to {row.interval[1]:.0%}"
         cells.append([row.name, f"{row.answers:,}", f"{row.accuracy:.1%}", interval, *shown])
+    if kind == "numbers":  # which are hardly ever exact
+        cells = [line[:2] + line[4:] for line in cells]
 
     first, *widths = (max(map(len, column)) for column in zip(*cells))
     lines = ("  ".join([name.ljust(first), *map(str.rjust, values, widths)]) for name, *values in cells)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from typing import NamedTuple
 
-from ...data.layouts import Example, trained_turns
+from ...data.layouts import Example, trained_turns, unmarked
 from ...data.messages import Message
 
 
@@ -78,7 +78,7 @@ def prompt_of(history: list[Message]) -> str:
 def identity_of(example: Example, is_closed: bool) -> bytes:
     """Return what makes two rows the same. If there is one right answer, that is the prompt in any letter case."""
     if not (is_closed and "messages" in example):
-        return json.dumps(example).encode()
+        return json.dumps(unmarked(example)).encode()
     history = example["messages"][: trained_turns(example["messages"])[-1]]
     return " ".join(word for message in history for word in message["content"].casefold().split()).encode()
 

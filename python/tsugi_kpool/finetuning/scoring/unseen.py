@@ -5,17 +5,13 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ...data import Example
 from ...data.store import hash_of
 from ..console import Console
 from . import baselines
-from .metrics import Kind, Metrics, as_table, measure
+from .metrics import Kind, Metrics, as_table, measure, merit
 from .score import Pair, Score, identity_of, pairs_of, sample_rows
-
-if TYPE_CHECKING:
-    from ..tasks.base import Model, Row, Task
 
 #: Beside an adapter: what ``evaluate`` needs to know about its training rows. It is never uploaded.
 TRAINED_ROWS = "train_rows.json"
@@ -72,33 +68,14 @@ def metrics_of(name: str, kind: Kind, score: Score) -> Metrics:
     return measure(name, kind, [pair.answer for pair in score.pairs], score.given, score.loss)
 
 
-def compare(
-    task: "Task",
-    model: "Model",
-    rows: Sequence["Row"],
-    score: Score,
-    kind: Kind,
-    trained: Sequence[Pair],
-    max_tokens: int | None,
-) -> dict[str, Metrics]:
-    """Return the metrics of a model's ``score`` on these rows, of the model without its adapter, and of a baseline."""
-    if not score.answers:
-        return {}
-    scores = {"model": metrics_of("this model", kind, score)}
-    if task.can_disable(model):
-        before = task.score_untrained(model, rows, max_tokens, generated_for(kind, 0))
-        scores |= {"untrained": metrics_of(task.UNTRAINED, kind, before)} if before.answers else {}
-    return scores | {"baseline": best_baseline(kind, trained, score.pairs)}
-
-
 def best_baseline(kind: Kind, trained: Sequence[Pair], asked: Sequence[Pair]) -> Metrics:
     """Return the best of the baselines. Without training rows, that is the most frequent of the expected answers."""
     expected, prompts = [pair.answer for pair in asked], [pair.prompt for pair in asked]
     if trained:
-        answers = baselines.baseline_answers(trained, prompts, kind == "labels")
+        answers = baselines.baseline_answers(trained, prompts, kind)
     else:
-        answers = baselines.most_frequent(asked, len(asked))
-    return max((measure(name, kind, expected, each) for name, each in answers.items()), key=lambda each: each.accuracy)
+        answers = baselines.constant_answer(asked, len(asked), kind)
+    return max((measure(name, kind, expected, each) for name, each in answers.items()), key=merit)
 
 
 def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str = "unseen") -> None:
@@ -111,6 +88,6 @@ def winner(scores: dict[str, Metrics], kind: Kind) -> Metrics | None:
     """Return the best of the others, if the model has lost to it. Open-ended answers match by chance, if at all."""
     if not scores:
         return None
-    model, best = scores["model"], max(scores.values(), key=lambda metrics: metrics.accuracy)
-    has_lost = best.interval[0] > model.interval[1] if kind == "text" else best.accuracy > model.accuracy
+    model, best = scores["model"], max(scores.values(), key=merit)
+    has_lost = best.interval[0] > model.interval[1] if kind == "text" else merit(best) > merit(model)
     return best if has_lost else None

@@ -1,16 +1,28 @@
 """What differs between a causal language model and an encoder. ``base.py`` is the interface."""
 
-from collections.abc import Sequence
-
 from ...data import Report
+from ...data.formats import CURRENT, RunFormat
 from ..models.source import ModelSource
 from .base import Prediction, Task
 from .classification import Classification
+from .earlier_classification import EarlierClassification
 from .language_modeling import LanguageModeling
 
-__all__ = ["Prediction", "Task", "task_for"]
+__all__ = ["Prediction", "Task", "task_for", "writes_text"]
 
 
-def task_for(source: ModelSource, report: Report, labels: Sequence[str] | None = None) -> Task:
-    """Return the task of a model. ``labels`` are those of the rows to train on, or None to use the model as it is."""
-    return (Classification if source.is_encoder else LanguageModeling)(source, report, labels)
+def task_for(source: ModelSource, report: Report, run_format: RunFormat | None = None) -> Task:
+    """Return the task of a model. ``run_format`` is that of the run which trains it, or None to use it as it is."""
+    if writes_text(source):
+        return LanguageModeling(source, report, run_format or CURRENT)
+
+    # An adapter's inputs stay those that it has learned.
+    keeps_head = run_format is None or source.adapter is not None
+    trained = source.trained() if keeps_head else None
+    run_format = trained.run_format if trained else run_format or CURRENT
+    kind = Classification if run_format.has_problem_types else EarlierClassification
+    return kind(source, report, run_format, keeps_head)
+
+
+def writes_text(source: ModelSource) -> bool:
+    return not source.is_encoder

@@ -10,16 +10,20 @@ from peft import PeftModel
 from transformers import PreTrainedModel
 
 from ...data import Example, Report
+from ...data.formats import RunFormat
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ..config import FinetuneConfig
 from ..console import Console
+from ..dataset import Examples
+from ..goal import Content
 from ..models.batches import Collator
 from ..models.source import ModelSource
-from ..scoring.score import Score, sample_rows
+from ..scoring import unseen
+from ..scoring.metrics import Kind, Metrics
+from ..scoring.score import Pair, Score
+from . import defaults
 
-#: The rows on which an untrained language model is scored, if its answers are generated and if they are only checked.
-_GENERATED_ROWS, _CHECKED_ROWS = 64, 256
 #: A row's location and its content.
 Row = tuple[str, Example]
 #: A model with or without an adapter.
@@ -27,8 +31,9 @@ Model: TypeAlias = PeftModel | PreTrainedModel
 
 
 class Prediction(NamedTuple):
-    answer: str
-    #: The probability of a label among all labels. Other answers have none.
+    #: A text or a label, or from an encoder also a list of labels or a number.
+    answer: str | list[str] | float
+    #: The probability that a label or a whole set of labels is right. Other answers have none.
     confidence: float | None = None
 
 
@@ -42,28 +47,87 @@ class RowEncoder(Protocol):
     def encode(self, where: str, example: Example) -> list[Tokens]: ...
 
 
+class Variation(Protocol):
+    def examples(self, indexes: Sequence[int], step: int) -> list[Tokens]:
+        """Return what a step trains on for these training examples."""
+
+
+class Card(NamedTuple):
+    """What the model card of an adapter needs."""
+
+    template: Path
+    pipeline_tag: str
+    model_class: str
+
+
 class Task(abc.ABC):
-    """A kind of model, and how rows become its inputs and answers."""
+    """A kind of model: its inputs, recipe, loss, scores and card."""
 
     #: The name of the model before training, in tables of scores.
     UNTRAINED: str
     #: The learning rate of the modules that are trained in full, relative to that of LoRA.
-    HEAD_RATE = 1.0
+    head_rate = 1.0
+    #: Whether the two texts of a pair stay apart.
+    takes_pairs = False
 
     source: ModelSource
+    format: RunFormat
     encoder: RowEncoder
     #: The only answers that the model may give, if there is such a list.
     labels: Sequence[str]
 
+    @property
+    def kind(self) -> Kind | None:
+        """What the model's answers are, if that does not depend on the data."""
+        return "labels" if self.labels else None
+
+    def better_columns(self, examples: Examples, config: FinetuneConfig) -> dict[str, str] | None:
+        """Return the ``--columns`` with which to read the data again, if this model cannot learn it as it is."""
+        return None
+
     @abc.abstractmethod
-    def load(self, config: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> PreTrainedModel:
+    def prepare(self, examples: Examples, config: FinetuneConfig) -> Content:
+        """Decide what to learn from these rows, and refuse what this model cannot learn."""
+
+    @abc.abstractmethod
+    def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
+        """Fill in the options that do not depend on the split."""
+
+    @abc.abstractmethod
+    def learning_rate(self, content: Content) -> float: ...
+
+    @abc.abstractmethod
+    def epochs(self, rows: int, steps_per_epoch: int, content: Content) -> float: ...
+
+    def held_out_fraction(self, content: Content, rows: int) -> float:
+        return defaults.held_out_fraction(content, rows)
+
+    def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
+        """Return what tells this run from one of another release on the same rows."""
+        # Formats from 3 on hold out other rows than earlier ones.
+        return {"--run-format": min(self.format.number, 3)} if holds_out and content.is_closed else {}
+
+    @abc.abstractmethod
+    def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
+        """Return the text of an example in pieces, and for each whether it is trained."""
+
+    @abc.abstractmethod
+    def load(self, config: FinetuneConfig, device: torch.device) -> PreTrainedModel:
         """Load the base model. If its weights call for other tokens, replace :attr:`encoder`."""
 
     @abc.abstractmethod
-    def adapt(
-        self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console, is_earlier: bool
-    ) -> PeftModel:
+    def adapt(self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console) -> PeftModel:
         """Add a new adapter."""
+
+    def check_scoring(self, model: Model) -> None:  # noqa: B027
+        """Refuse a model whose scores would not be true."""
+
+    def variation(self, train: TokenStore, seed: int) -> Variation | None:
+        return None
+
+    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> bool:
+        """Fit the trained model's confidence to these rows. Return whether that has changed its weights."""
+        return False
 
     @abc.abstractmethod
     def collator(self, model: Model, max_tokens: int) -> Collator: ...
@@ -76,20 +140,44 @@ class Task(abc.ABC):
     def answer(self, model: Model, prompts: Sequence[Row], max_new_tokens: int) -> Iterator[tuple[int, Prediction]]:
         """Yield the index and the answer of each conversation, in any order. One that is too long has none."""
 
-    def can_disable(self, model: Model) -> bool:
-        """Return whether this model is the untrained one under ``disable_adapter``."""
-        return isinstance(model, PeftModel)
+    @abc.abstractmethod
+    def score_untrained(self, model: PeftModel, rows: Sequence[Row], max_tokens: int | None, kind: Kind) -> Score:
+        """Score the model without its adapter. The score has no answers if that is not possible."""
 
-    def score_untrained(self, model: Model, rows: Sequence[Row], max_tokens: int | None, generated: float) -> Score:
-        """Score the model without its adapter. A language model gets a sample, because it fails on most rows."""
-        count = len(rows) if self.source.is_encoder else _GENERATED_ROWS if generated else _CHECKED_ROWS
-        chosen = sample_rows(range(len(rows)), count)
-        with model.disable_adapter():
-            return self.score(model, (rows[index] for index in sorted(chosen)), max_tokens, generated)
+    def spelled(self, answer: str) -> str:
+        """Return a row's answer as the scores spell it."""
+        return answer
+
+    def compare(
+        self,
+        model: Model,
+        rows: Sequence[Row],
+        score: Score,
+        kind: Kind,
+        trained: Sequence[Pair],
+        max_tokens: int | None,
+    ) -> dict[str, Metrics]:
+        """Return the metrics of a model's ``score`` on these rows, of the untrained model, and of a baseline."""
+        if not score.answers:
+            return {}
+        scores = {"model": unseen.metrics_of("this model", kind, score)}
+        before = self.score_untrained(model, rows, max_tokens, kind) if isinstance(model, PeftModel) else Score()
+        if before.answers:
+            scores["untrained"] = unseen.metrics_of(self.UNTRAINED, kind, before)
+
+        known = [pair._replace(answer=self.spelled(pair.answer)) for pair in trained]
+        return scores | {"baseline": unseen.best_baseline(kind, known, score.pairs)}
 
     @abc.abstractmethod
     def tokenizer_settings(self) -> dict[str, object]:
         """Return the attributes of the tokenizer that training has chosen."""
+
+    def answer_settings(self) -> dict[str, object]:
+        """Return what other commands need in order to read and give answers as training has."""
+        return {}
+
+    @abc.abstractmethod
+    def card(self) -> Card: ...
 
     def files(self) -> dict[str, str]:
         """Return the names and texts of the files that inference needs, besides the labels and the chat settings."""

@@ -1,151 +1,160 @@
-"""An encoder with transformers' own classification head, which gives one label for each row."""
+"""An encoder with transformers' own classification head, which gives labels or a number for each row."""
 
 import copy
+import dataclasses
 import itertools
+import math
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-import numpy as np
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load, save_file
 from torch import Tensor, nn
-from transformers import AutoModelForSequenceClassification, PreTrainedModel, PreTrainedTokenizerBase
+from transformers import AutoModelForSequenceClassification, PreTrainedModel
 
-from ...backend.rewrites.layout import upload
-from ...data import DataError, Example, Report
-from ...data.report import counted, shorten
+from ...data import Report
+from ...data.formats import RunFormat
+from ...data.report import counted
 from ...data.store import TokenStore
+from ...data.suggestions import suggesting
 from ...data.tokens import Tokens
 from ...util.texts import first_line
 from ..config import FinetuneConfig
 from ..console import Console
+from ..dataset import Examples
 from ..errors import FinetuneError, loading
-from ..models.batches import Collator
+from ..folder import LABELS
+from ..goal import Content, answers_of, as_labels
 from ..models.model import check_weights
-from ..models.source import LABELS, ModelSource, find_file
+from ..models.source import ModelSource, find_file
 from ..models.targets import encoder_targets
-from ..scoring.score import Failure, Pair, Score, pairs_of, prompt_of
-from . import head
-from .base import Model, Prediction, Row, Task
+from ..scoring.metrics import Kind
+from ..scoring.score import Failure, Score, pairs_of, prompt_of, sample_rows
+from . import defaults, head
+from .answer_kinds import are_free_text, read_answers, refusal_of_free_text
+from .base import Card, Model, Prediction, Row, Task
+from .encoder_batches import LabelCollator
+from .encoder_inputs import LabelEncoder, Scrambled, unreadable
+from .problems import KINDS, PROBLEMS, spelling_of
 
 #: The head and the regression that fit the frozen encoder, to score that encoder and to continue training.
 _START = "train_start.safetensors"
 _REGRESSION = ("regression.weight", "regression.bias")
 _MAX_LABELS = 2000
-_UNKNOWN_LABEL = "the model does not have this label, so it counts as wrong"
-
-
-class LabelEncoder:
-    """Turns a row into the tokens of its text, followed by the index of its label as the one trained token."""
-
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, max_length: int, report: Report, labels: Sequence[str]):
-        self.tokenizer, self.max_length, self.report = tokenizer, max_length, report
-        self.has_cut, self.needed_length = False, 0
-        self.indexes = {label: index for index, label in enumerate(labels)}
-
-    def encode(self, where: str, example: Example) -> list[Tokens]:
-        pair = self.pair_of(where, example)
-        if pair.answer not in self.indexes:
-            self.report.add("kept", "row", _UNKNOWN_LABEL, f"{where}: {shorten(pair.answer)}")
-            return []
-        return [self.tokens(where, pair.prompt, self.indexes[pair.answer])]
-
-    def pair_of(self, where: str, example: Example) -> Pair:
-        if len(pairs := pairs_of(example)) != 1:
-            raise DataError(
-                f"{where}: an encoder needs one label for each row, but this row has {len(pairs)}. Name the columns "
-                "with --columns question=NAME,answer=NAME, or choose a causal language model"
-            )
-        return pairs[0]
-
-    def tokens(self, where: str, text: str, label: int = 0) -> Tokens:
-        # Tokenizers need over 100 bytes for each character.
-        ids = self.tokenizer.encode(text[: 100 * self.max_length], verbose=False)
-        if len(ids) > self.max_length:
-            self.has_cut = True
-            self.report.add("truncated", "row", f"longer than {self.max_length} tokens", where)
-            ids = self.tokenizer.encode(text[: 100 * self.max_length], truncation=True, max_length=self.max_length)
-        return Tokens(np.array([*ids, label], np.int32), np.arange(len(ids) + 1) == len(ids))
-
-
-class LabelCollator(Collator):
-    """Without a ``regression``, as for an adapter from elsewhere, the loss is the cross entropy of the model's head."""
-
-    def __init__(self, model: Model, max_tokens: int, regression: head.Regression | None):
-        super().__init__(model, max_tokens)
-        self._regression = regression
-
-    def losses(self, examples: Sequence[Tokens]) -> Iterator[Tensor]:
-        if self._regression is None:
-            yield from super().losses(examples)
-            return
-        for inputs in self.passes(examples):
-            logits, means = head.logits_and_means(self.model, self._base.base_model, inputs)
-            yield self._regression.loss(logits, means, inputs["labels"]) * (len(logits) / len(examples))
-
-    def _pad(self, examples: Sequence[Tokens]) -> dict[str, Tensor]:
-        rows = [torch.from_numpy(example.ids[:-1]).long() for example in examples]
-        inputs = {
-            "input_ids": nn.utils.rnn.pad_sequence(rows, True, self.model.config.pad_token_id or 0),
-            "attention_mask": nn.utils.rnn.pad_sequence([*map(torch.ones_like, rows)], True),
-            "labels": torch.tensor([int(example.ids[-1]) for example in examples]),
-        }
-        return {name: upload(value, self.model.device) for name, value in inputs.items()}
-
-    def passes(self, examples: Sequence[Tokens]) -> Iterator[dict[str, Tensor]]:
-        return map(self._pad, self._groups(examples))
-
-    @torch.no_grad()
-    def log_probabilities(self, examples: Sequence[Tokens]) -> Tensor:
-        self.model.eval()
-        found: dict[int, Tensor] = {}
-        for group in self._groups(examples):
-            found |= zip(map(id, group), self.model(**self._pad(group)).logits.float().log_softmax(-1).cpu())
-        return torch.stack([found[id(example)] for example in examples])
-
-    def predict(self, examples: Sequence[Tokens]) -> tuple[float, list[np.ndarray]]:
-        scores = self.log_probabilities(examples)
-        labels = torch.tensor([int(example.ids[-1]) for example in examples])
-        return nn.functional.nll_loss(scores, labels, reduction="sum").item(), [*scores.argmax(-1, True).numpy()]
+#: Rows are cheap, so smaller steps would mostly be overhead.
+_BATCH_SIZE = 32
+_MIN_STEPS = 80
+#: With fewer rows for each label, rows are scrambled, and fewer are held out.
+_FEW_ROWS = 50
+#: The rows to which a head is fitted at least, including scrambled ones.
+_MIN_FITTED_ROWS = 512
+_CALIBRATION_ROWS = 1000
 
 
 class Classification(Task):
+    """docs/benchmark.md has the data on which this recipe was chosen."""
+
     UNTRAINED = "frozen encoder"
-    #: The head starts at its optimum, and its features are small.
-    HEAD_RATE = 0.01
+    COLLATOR = LabelCollator
+    MAX_EPOCHS = 40
+    takes_pairs = True
     encoder: LabelEncoder
 
-    def __init__(self, source: ModelSource, report: Report, labels: Sequence[str] | None):
-        self.source = source
-        self._has_new_head = labels is not None and source.adapter is None
-        self.labels = _checked(labels or ()) if self._has_new_head else self._stored_labels(labels or ())
-        self.encoder = LabelEncoder(source.tokenizer, source.max_length, report, self.labels)
+    def __init__(self, source: ModelSource, report: Report, run_format: RunFormat, keeps_head: bool):
+        self.source, self.format, self._keeps_head = source, run_format, keeps_head
         self._start: dict[str, Tensor] = {}
+        self._head: tuple[str, ...] = ()
+        self._learn(_stored_content(source) if keeps_head else as_labels(()), report)
 
-    def _stored_labels(self, needed: Sequence[str]) -> list[str]:
-        source = self.source
-        labels = source.labels()
-        if not labels and source.adapter:
-            raise FinetuneError(f"the adapter {source.adapter} has no {LABELS}. Copy it from the folder of `train`")
-        if not labels and not any("SequenceClassification" in name for name in source.config.architectures or ()):
-            raise FinetuneError(f"{source.base} is an encoder without labels. Train it first with `tsugi-kpool train`")
+    def _learn(self, content: Content, report: Report) -> None:
+        self.labels, self._problem = content.labels, PROBLEMS[content.kind](content)
+        self.encoder = LabelEncoder(self.source, report, self._problem, self.takes_pairs)
+        self.head_rate = 0.01 * min(content.spread, 1.0)  # the head starts at its optimum, and its features are small
 
-        labels = labels or [source.config.id2label[index] for index in range(source.config.num_labels)]
-        if new := [label for label in needed if label not in labels]:
+    @property
+    def kind(self) -> Kind:
+        return self._problem.content.kind
+
+    def better_columns(self, examples: Examples, config: FinetuneConfig) -> dict[str, str] | None:
+        """A label column wins over free text."""
+        chosen, label = dict(config.columns or {}), examples.report.unused_label
+        if not label or "answer" in chosen or any("messages" in layout for layout in examples.layouts):
+            return None
+        answers = answers_of(examples)
+        return chosen | {"label": label} if 2 * len(answers) >= answers.total() else None
+
+    def prepare(self, examples: Examples, config: FinetuneConfig) -> Content:
+        if config.replay:
+            raise FinetuneError(f"--replay is for causal language models, but {self.source.base} is an encoder")
+        answers = answers_of(examples)
+        if self._keeps_head:
+            self._check_known(answers, config)
+        else:
+            self._learn(self._read(answers, examples.report, config) if answers else as_labels(()), examples.report)
+            _check_count(len(self.labels), examples.report, least=2 if self.kind == "labels" else 1)
+
+        rows = examples.select(sample_rows(range(examples.count), 200))
+        if warning := unreadable(self.source, [pair.prompt for _, example in rows for pair in pairs_of(example)]):
+            examples.report.warn(warning)
+        return self._problem.content.with_goal(config.goal)
+
+    def _read(self, answers: Counter[str], report: Report, config: FinetuneConfig) -> Content:
+        content = read_answers(answers, KINDS.get(config.problem_type or ""))
+        is_meant = report.has_labels or config.problem_type or config.goal == "memorize"
+        if content.kind == "labels" and not is_meant and are_free_text(answers):
+            raise FinetuneError(suggesting(refusal_of_free_text(answers), report.label_option))
+        return content
+
+    def _check_known(self, answers: Iterable[str], config: FinetuneConfig) -> None:
+        source, problem = self.source, self._problem
+        if config.problem_type not in (None, problem.NAME):
+            raise FinetuneError(f"--problem-type is {config.problem_type}, but {source.adapter} is for {problem.NAME}")
+        if new := [label for answer in answers for label in problem.unknown(problem.spelled(answer))]:
             raise FinetuneError(
                 f"the adapter {source.adapter} has no label {new[0]!r}. To add labels, train {source.base} anew"
             )
-        return labels
 
-    def load(self, config: FinetuneConfig, device: torch.device, is_earlier: bool = False) -> PreTrainedModel:
+    def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
+        """The dtype is the one in which transformers loads the result, also on a GPU."""
+        size = None if config.per_device_train_batch_size else config.global_batch_size or _BATCH_SIZE
+        return dataclasses.replace(config, global_batch_size=size, dtype=config.dtype or "float32", replay=0.0)
+
+    def learning_rate(self, content: Content) -> float:
+        return float(f"{1e-3 * (384 / max(self.source.width, 384)) ** 0.781:.2g}")
+
+    def epochs(self, rows: int, steps_per_epoch: int, content: Content) -> float:
+        enough = min(_MIN_STEPS / steps_per_epoch, self.MAX_EPOCHS)
+        to_generalize = max(defaults.clamp(240 / math.sqrt(rows), 1, 4), enough)
+        return defaults.epochs_for_goal(to_generalize, steps_per_epoch, content)
+
+    def held_out_fraction(self, content: Content, rows: int) -> float:
+        """Calibration needs about 100 rows, but a label with few rows cannot spare many."""
+        usual = defaults.held_out_fraction(content, rows)
+        return min(usual, 0.1) if self._are_few(rows) or not usual else 0.1
+
+    def _are_few(self, rows: int) -> bool:
+        return rows < _FEW_ROWS * max(len(self.labels), 2)
+
+    def _inverse_penalty(self, rows: int) -> float:
+        """Many rows of few labels get small weights, so that LoRA learns new features and does not fit noise."""
+        return defaults.clamp(max(80 / rows, 1 / 3) * len(self.labels), 1, 24)
+
+    def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
+        return {"--run-format": self.format.number, "--problem-type": self._problem.NAME}
+
+    def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
+        return [(f"{self.encoder.text_of(example)} ", False), (self.encoder.answer_of(example), True)]
+
+    def load(self, config: FinetuneConfig, device: torch.device) -> PreTrainedModel:
         """Encoders are small, so they stay in float32, in which transformers loads the result."""
         source = self.source
         if config.load_in_4bit:
             raise FinetuneError(f"--load-in-4bit is for causal language models, but {source.base} is an encoder")
         settings = copy.deepcopy(source.config)
-        settings.id2label, settings.label2id = dict(enumerate(self.labels)), dict(self.encoder.indexes)
-        settings.problem_type = "single_label_classification"
+        settings.id2label, settings.label2id = dict(enumerate(self.labels)), dict(self._problem.indexes)
+        settings.problem_type = self._problem.NAME
 
         with loading(source.base):
             model, found = AutoModelForSequenceClassification.from_pretrained(
@@ -157,8 +166,8 @@ class Classification(Task):
                 output_loading_info=True,
                 ignore_mismatched_sizes=True,
             )
-        replaced = tuple(head.find_layers(model)) if self._has_new_head or source.adapter else ()
-        check_weights(source.base, type(model).__name__, _without_head(found, model, replaced))
+        self._head = tuple(head.find_layers(model)) if source.adapter or not self._keeps_head else ()
+        check_weights(source.base, type(model).__name__, _without_head(found, model, self._head))
 
         # Dropout would drown the small features of the head.
         for module in model.modules():
@@ -169,12 +178,7 @@ class Classification(Task):
             model.load_state_dict(self._start, strict=False)
         return model
 
-    def can_disable(self, model: Model) -> bool:
-        return super().can_disable(model) and bool(self._start)
-
-    def adapt(
-        self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console, is_earlier: bool
-    ) -> PeftModel:
+    def adapt(self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console) -> PeftModel:
         layers = head.find_layers(base)
         lora = LoraConfig(
             r=config.lora_r,
@@ -188,8 +192,11 @@ class Classification(Task):
         )
 
         examples = head.sample_of(train)
+        if scrambled := self._scrambled(train, config.seed):
+            examples += scrambled.copies([index % len(train) for index in range(_MIN_FITTED_ROWS)], 0)
         passes = self.collator(base, config.micro_batch_tokens or 1024).passes(examples)
-        regression = head.fit(base, list(layers.values()), console.progress(passes, len(examples), "fitting", _rows_in))
+        passes = console.progress(passes, len(examples), "fitting", lambda each: len(each[0]))
+        regression = head.fit(list(layers.values()), passes, self.encoder, self._inverse_penalty(len(train)))
         self._start = {
             f"{name}.{key}": value.to("cpu", copy=True)
             for name, layer in layers.items()
@@ -202,32 +209,72 @@ class Classification(Task):
             names = " ".join(config.lora_target_modules)
             raise FinetuneError(f"--lora-target-modules {names}: {first_line(error)}") from error
 
+    @property
+    def _regression(self) -> head.Regression | None:
+        return head.Regression(*(self._start[name] for name in _REGRESSION)) if self._start else None
+
+    def _scrambled(self, train: TokenStore, seed: int) -> Scrambled | None:
+        return Scrambled(train, self.source.tokenizer, seed) if self._are_few(len(train)) else None
+
+    def variation(self, train: TokenStore, seed: int) -> Scrambled | None:
+        return self._scrambled(train, seed) if self._regression else None
+
     def collator(self, model: Model, max_tokens: int) -> LabelCollator:
-        regression = head.Regression(*(self._start[name] for name in _REGRESSION)) if self._start else None
-        return LabelCollator(model, max_tokens, regression)
+        return self.COLLATOR(model, max_tokens, self.encoder, self._regression)
+
+    @torch.no_grad()
+    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> bool:
+        """Divide the last layer by a temperature, which changes no label."""
+        if self.kind == "numbers" or not self._start:
+            return False
+        collator, examples = self.collator(model, max_tokens), head.sample_of(held_out, _CALIBRATION_ROWS)
+        logits, targets = collator.logits(examples).double(), self.encoder.targets(examples)[1]
+        temperature = head.best_temperature(lambda value: self._problem.losses(logits / value, targets).sum().item())
+
+        for name, parameter in model.get_base_model().named_parameters():
+            if name.replace(".modules_to_save.default", "").rpartition(".")[0] == self._head[-1]:
+                parameter /= temperature
+        return True
+
+    def spelled(self, answer: str) -> str:
+        return self._problem.spelled(answer)
 
     def score(self, model: Model, rows: Iterable[Row], max_tokens: int | None, generated: float = 0) -> Score:
-        score, losses, remaining = Score(), [], iter(rows)
-        collator, indexes = self.collator(model, max_tokens or 1024), self.encoder.indexes
-        while batch := [(row[0], self.encoder.pair_of(*row)) for row in itertools.islice(remaining, 256)]:
-            found = collator.log_probabilities([self.encoder.tokens(where, pair.prompt) for where, pair in batch])
-            for (where, pair), scores in zip(batch, found):
-                label = self.labels[int(scores.argmax())]
-                score.add(pair, None if label == pair.answer else Failure(where, pair.question, pair.answer, label))
-                if pair.answer in indexes:
-                    losses.append(-float(scores[indexes[pair.answer]]))
-                else:
-                    self.encoder.report.add("kept", "row", _UNKNOWN_LABEL, f"{where}: {shorten(pair.answer)}")
-        score.total_loss, score.tokens = sum(losses), len(losses)
+        return self._score(self.collator(model, max_tokens or 1024), rows, None)
+
+    def score_untrained(self, model: PeftModel, rows: Sequence[Row], max_tokens: int | None, kind: Kind) -> Score:
+        if self._regression is None:
+            return Score()
+        with model.disable_adapter():
+            return self._score(self.collator(model, max_tokens or 1024), rows, self._regression)
+
+    def _score(self, collator: LabelCollator, rows: Iterable[Row], regression: head.Regression | None) -> Score:
+        score, encoder, remaining = Score(), self.encoder, iter(rows)
+        while batch := [(*row, encoder.pair_of(*row)) for row in itertools.islice(remaining, 256)]:
+            examples = [encoder.tokens(where, pair.prompt, example, pair.answer) for where, example, pair in batch]
+            found = collator.logits(examples, regression)
+            score.total_loss += collator.summed_loss(found, examples).item()
+            score.tokens += sum(bool(encoder.answer_of(example)) for example in examples)
+
+            for (where, _, pair), logits in zip(batch, found):
+                answer = spelling_of(self._problem.prediction(logits).answer)
+                score.add(pair, None if answer == pair.answer else Failure(where, pair.question, pair.answer, answer))
         return score
 
     def answer(self, model: Model, prompts: Sequence[Row], max_new_tokens: int) -> Iterator[tuple[int, Prediction]]:
         collator = self.collator(model, 1024)
         for start in range(0, len(prompts), 256):
             batch = prompts[start : start + 256]
-            examples = [self.encoder.tokens(where, prompt_of(example["messages"])) for where, example in batch]
-            for index, scores in enumerate(collator.log_probabilities(examples), start):
-                yield index, Prediction(self.labels[int(scores.argmax())], float(scores.max().exp()))
+            examples = [self.encoder.tokens(where, prompt_of(example["messages"]), example) for where, example in batch]
+            yield from enumerate(map(self._problem.prediction, collator.logits(examples)), start)
+
+    def answer_settings(self) -> dict[str, object]:
+        form = {name: getattr(self._problem.content, name) for name in ("separator", "is_multi_hot", "spread")}
+        return {"problem_type": self._problem.NAME, "answers": form}
+
+    def card(self) -> Card:
+        template, name = Path(__file__).with_name("card_encoder.md"), "AutoModelForSequenceClassification"
+        return Card(template, "text-classification", name)
 
     def tokenizer_settings(self) -> dict[str, object]:
         return {"model_max_length": self.source.max_length}  # to which a pipeline truncates
@@ -237,17 +284,29 @@ class Classification(Task):
             save_file(self._start, folder / _START)
 
 
-def _rows_in(inputs: dict[str, Tensor]) -> int:
-    return len(inputs["labels"])
+def _stored_content(source: ModelSource) -> Content:
+    labels, config, settings = source.labels(), source.config, source.chat_settings()
+    if not labels and source.adapter:
+        raise FinetuneError(f"the adapter {source.adapter} has no {LABELS}. Copy it from the folder of `train`")
+    if not labels and not any("SequenceClassification" in name for name in config.architectures or ()):
+        raise FinetuneError(f"{source.base} is an encoder without labels. Train it first with `tsugi-kpool train`")
+
+    name = settings.get("problem_type", None if source.adapter else config.problem_type)
+    labels = labels or [config.id2label[index] for index in range(config.num_labels)]
+    kind = KINDS.get(name or "", "labels" if len(labels) > 1 else "numbers")
+    if kind == "numbers" and len(labels) > 1:
+        raise FinetuneError(f"{source.base} predicts {len(labels)} numbers for each row, but only one is supported")
+    reason = f"the answers are {'numbers' if kind == 'numbers' else counted(len(labels), 'label')}"
+    return Content(kind, 0.0, reason, tuple(labels), **settings.get("answers", {"separator": ","}))
 
 
-def _checked(labels: Sequence[str]) -> Sequence[str]:
-    if not 2 <= len(labels) <= _MAX_LABELS:
-        raise FinetuneError(
-            f"the data has {counted(len(labels), 'distinct answer')}, but an encoder needs from 2 to {_MAX_LABELS:,} "
-            "labels. Name the columns with --columns question=NAME,answer=NAME, or choose a causal language model"
+def _check_count(labels: int, report: Report, least: int) -> None:
+    if not least <= labels <= _MAX_LABELS:
+        message = (
+            f"the data has {counted(labels, 'distinct answer')}, but an encoder needs from 2 to {_MAX_LABELS:,} "
+            "labels. Name the columns with --columns text=NAME,label=NAME, or choose a causal language model"
         )
-    return labels
+        raise FinetuneError(suggesting(message, report.label_option))
 
 
 def _without_head(found: dict[str, list], model: PreTrainedModel, layers: tuple[str, ...]) -> dict[str, list]:

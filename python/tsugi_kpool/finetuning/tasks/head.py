@@ -4,11 +4,11 @@ An encoder's mean hidden state is a better feature than its first token. But the
 token, and the saved model must work without this package. So the regression is fitted on the mean, and the head is
 fitted to its logits, which say much more about a row than its label does.
 
-Training keeps that division: LoRA lowers the regression's loss, and the head follows the regression's logits.
+LoRA then lowers the losses of both, and the distance between their logits.
 """
 
-import warnings
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -16,15 +16,17 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from ...backend.rewrites.layout import upload
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ..errors import FinetuneError
 from ..scoring.score import sample_rows
+from .encoder_inputs import LabelEncoder
+from .problems import Problem
 
 _MAX_ROWS = 20_000
-#: The inverse regularization of the logistic regression, for features with a mean squared norm of 1. It leaves some
-#: loss for LoRA to learn from.
-_INVERSE_PENALTY = 24.0
+#: The standard deviation of the log temperature a priori. It keeps a few rows from setting an extreme one.
+_LOG_TEMPERATURE_SPREAD = 0.5
 #: A hidden layer of the head starts as ``_GAIN * x + _OFFSET``, where tanh, ReLU and GELU are all nearly linear.
 _GAIN, _OFFSET = 0.25, 0.5
 
@@ -35,10 +37,8 @@ class Regression(NamedTuple):
     weight: Tensor
     bias: Tensor
 
-    def loss(self, logits: Tensor, means: Tensor, labels: Tensor) -> Tensor:
-        """Return the cross entropy of this classifier, plus the distance of the head's ``logits`` from its own."""
-        own = nn.functional.linear(means, self.weight.to(means), self.bias.to(means))
-        return nn.functional.cross_entropy(own, labels) + nn.functional.mse_loss(logits.float(), own.detach())
+    def __call__(self, means: Tensor) -> Tensor:
+        return nn.functional.linear(means, upload(self.weight, means.device), upload(self.bias, means.device))
 
 
 def logits_and_means(model: nn.Module, encoder: nn.Module, inputs: dict[str, Tensor]) -> tuple[Tensor, Tensor]:
@@ -47,7 +47,7 @@ def logits_and_means(model: nn.Module, encoder: nn.Module, inputs: dict[str, Ten
     with encoder.register_forward_hook(lambda _, __, outputs: states.append(outputs[0])):
         logits = model(**inputs).logits
     total = (states[0].float() * inputs["attention_mask"][..., None]).sum(1)
-    return logits, nn.functional.normalize(total)
+    return logits.float(), nn.functional.normalize(total)
 
 
 def find_layers(model: PreTrainedModel) -> dict[str, nn.Linear]:
@@ -73,13 +73,18 @@ def find_layers(model: PreTrainedModel) -> dict[str, nn.Linear]:
     return layers
 
 
-def sample_of(train: TokenStore) -> list[Tokens]:
-    return [train[index] for index in sorted(sample_rows(range(len(train)), _MAX_ROWS))]
+def sample_of(store: TokenStore, most: int = _MAX_ROWS) -> list[Tokens]:
+    return [store[index] for index in sorted(sample_rows(range(len(store)), most))]
 
 
 @torch.no_grad()
-def fit(model: PreTrainedModel, layers: Sequence[nn.Linear], passes: Iterable[dict[str, Tensor]]) -> Regression:
-    """Fit a regression to the rows and labels of these forward passes, and the head's ``layers`` to that."""
+def fit(
+    layers: Sequence[nn.Linear],
+    passes: Iterable[tuple[list[Tokens], Tensor, Tensor]],
+    encoder: LabelEncoder,
+    inverse_penalty: float,
+) -> Regression:
+    """Fit a regression to the answers of these forward passes, and the head's ``layers`` to its logits on all rows."""
     from sklearn.linear_model import RidgeCV
 
     *hidden, output = layers
@@ -88,44 +93,43 @@ def fit(model: PreTrainedModel, layers: Sequence[nn.Linear], passes: Iterable[di
         if layer.bias is not None:
             layer.bias.fill_(_OFFSET)
 
-    features, means, labels = _collect(model, output, passes)
-    regression = _fit_regression(means, labels, output.out_features)
-    logits = nn.functional.linear(torch.from_numpy(means), *regression).numpy()
+    examples, features, means = _collect(output, passes)
+    rows, targets = encoder.targets(examples)
+    regression = _fit_regression(encoder.problem, means[rows].numpy(), targets.numpy(), inverse_penalty)
     alphas = max(features.var(0).sum(), 1e-12) * np.logspace(-3, 1, 9)
-    ridge = RidgeCV(alphas, fit_intercept=output.bias is not None).fit(features, logits)
+    ridge = RidgeCV(alphas, fit_intercept=output.bias is not None).fit(features, regression(means).numpy())
 
-    output.weight.copy_(torch.from_numpy(ridge.coef_))
+    output.weight.copy_(torch.as_tensor(ridge.coef_))
     if output.bias is not None:
-        output.bias.copy_(torch.from_numpy(ridge.intercept_))
+        output.bias.copy_(torch.as_tensor(ridge.intercept_))
     return regression
 
 
 def _collect(
-    model: PreTrainedModel, output: nn.Linear, passes: Iterable[dict[str, Tensor]]
-) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the input of the last layer, the normalized mean hidden state and the label of each row."""
-    features, means, labels = list[Tensor](), list[Tensor](), list[Tensor]()
-    with output.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0].cpu())):
-        for inputs in passes:
-            means.append(logits_and_means(model, model.base_model, inputs)[1].cpu())
-            labels.append(inputs["labels"].cpu())
-    return torch.cat(features).double().numpy(), torch.cat(means).numpy(), torch.cat(labels).numpy()
+    output: nn.Linear, passes: Iterable[tuple[list[Tokens], Tensor, Tensor]]
+) -> tuple[list[Tokens], np.ndarray, Tensor]:
+    """Return the examples, and for each the input of the last layer and the normalized mean hidden state."""
+    examples, features, means = list[Tokens](), list[Tensor](), list[Tensor]()
+    with output.register_forward_pre_hook(lambda _, inputs: features.append(inputs[0].to("cpu", copy=True))):
+        for group, _, of_group in passes:
+            examples += group
+            means.append(of_group.cpu())
+    return examples, torch.cat(features).double().numpy(), torch.cat(means)
 
 
-def _fit_regression(means: np.ndarray, labels: np.ndarray, count: int) -> Regression:
-    """Fit a logistic regression with ``count`` outputs. A label that no row has gets a low logit."""
-    from sklearn.linear_model import LogisticRegression
+def _fit_regression(problem: Problem, means: np.ndarray, targets: np.ndarray, inverse_penalty: float) -> Regression:
+    """The penalty is for centered features with a mean squared norm of 1."""
+    center, spread = means.mean(0), max(np.sqrt(means.var(0).sum()), 1e-12)
+    weight, bias = problem.fit((means - center) / spread, targets, inverse_penalty)
+    weight = weight / spread
+    return Regression(torch.tensor(weight).float().contiguous(), torch.tensor(bias - weight @ center).float())
 
-    weight, bias = np.zeros((count, means.shape[1]), np.float32), np.full(count, -10.0, np.float32)
-    present, center = np.unique(labels), means.mean(0)
-    bias[present] = 0.0
 
-    if len(present) > 1:
-        spread = max(np.sqrt(means.var(0).sum()), 1e-12)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # about convergence, and about labels with one row
-            fitted = LogisticRegression(C=_INVERSE_PENALTY, max_iter=300).fit((means - center) / spread, labels)
-        signs = np.array([-0.5, 0.5] if len(present) == 2 else [1.0])  # two labels get one set of weights
-        weight[present] = signs[:, None] * fitted.coef_ / spread
-        bias[present] = signs * fitted.intercept_ - weight[present] @ center
-    return Regression(torch.from_numpy(weight), torch.from_numpy(bias))
+def best_temperature(summed_loss: Callable[[float], float]) -> float:
+    """Return the divisor of the logits with the lowest loss (Guo et al. 2017, arXiv:1706.04599)."""
+    from scipy.optimize import minimize_scalar
+
+    def penalized(logarithm: float) -> float:
+        return summed_loss(math.exp(logarithm)) + (logarithm / _LOG_TEMPERATURE_SPREAD) ** 2 / 2
+
+    return math.exp(minimize_scalar(penalized, bounds=(-2, 3), method="bounded", options={"xatol": 1e-3}).x)

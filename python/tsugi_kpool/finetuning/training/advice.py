@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from ...data import Example
 from ...data.examples import is_named
 from ...util import shell
+from ..config import FinetuneConfig
 from ..folder import CONFIG
 from ..models.source import find_file
 from ..planning.plan import Plan
@@ -15,7 +16,6 @@ from ..result import FinetuneResult
 from ..scoring.metrics import Metrics
 from ..tasks import defaults
 
-_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 #: A held-out loss that fell by this share in the second half of a run would have fallen further.
 _STILL_FALLING = 0.15
 
@@ -33,7 +33,7 @@ def for_facts(plan: Plan, result: FinetuneResult, examples: Sequence[Example]) -
         )
 
     rate = result.config.learning_rate or 0.0
-    usual = defaults.learning_rate(plan.source.width, plan.data.content, plan.source.is_encoder)
+    usual = plan.task.learning_rate(plan.data.content)
     if _has_risen(result.loss):
         return f"the loss rose. Start again with --overwrite --learning-rate {rate / 4:.1g}"
     if rate < usual / 2:
@@ -60,7 +60,8 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
     model = result.scores["model"]
     is_clear = winner.interval[0] > model.accuracy or winner.accuracy > model.interval[1]
     lost = f"the model scores below {'the ' * (winner.name != 'TF-IDF')}{winner.name}"
-    lost += "" if is_clear else ", although so few rows leave that uncertain"
+    has_interval = plan.data.content.kind not in ("label sets", "numbers")
+    lost += "" if is_clear or not has_interval else ", although so few rows leave that uncertain"
     if _has_risen(result.loss):
         rate = (result.config.learning_rate or 0.0) / 4
         return f"{lost}, and its loss rose. Start again:\n{again} --overwrite --learning-rate {rate:.1g}"
@@ -72,12 +73,14 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
 
 
 def _with_an_encoder(plan: Plan, result: FinetuneResult) -> str:
-    config, words = result.config, ["tsugi-kpool", "train", _ENCODER]
+    config, words = result.config, ["tsugi-kpool", "train", defaults.ENCODER]
     if is_named(config.data):
         words += [str(config.data)]
-        words += [word for pair in (config.columns or {}).items() for word in ("--columns", "=".join(pair))]
+        columns = config.columns
     else:
         words += [str(result.out / "train_data.jsonl")]
+        columns = FinetuneConfig.from_yaml(result.out / CONFIG).columns
+    words += [word for pair in (columns or {}).items() for word in ("--columns", "=".join(pair))]
     words += ["--dataset-config", config.dataset_config] if config.dataset_config else []
     return shell.join([*words, "--out", f"{result.out}-encoder"])
 

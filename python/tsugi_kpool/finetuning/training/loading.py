@@ -17,18 +17,19 @@ from .elastic import is_elastic
 
 def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Console) -> tuple[Plan, PeftModel]:
     """Return the model with its adapter, and the plan, which its weights and the free memory may have changed."""
-    task, source, config, is_earlier = plan.task, plan.source, plan.config, plan.data.examples.is_earlier
+    task, source, config = plan.task, plan.source, plan.config
     encoder = task.encoder
-    base = task.load(config, device, is_earlier)
+    base = task.load(config, device)
     if task.encoder is not encoder:
         plan = plan.again(console)
 
     torch.manual_seed(config.seed)
     if source.adapter is None:
-        model = task.adapt(base, config, plan.data.train, console, is_earlier)
+        model = task.adapt(base, config, plan.data.train, console)
     else:
         model = load_adapter(base, source.adapter, is_trainable=True)
     console.say("model", accelerate(model, config))
+    task.check_scoring(model)
 
     # Workers must agree on the length, whatever their memory.
     default = plan.given.max_length

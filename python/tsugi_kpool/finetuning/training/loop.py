@@ -41,7 +41,8 @@ def build_trainer(
     trainer = AdapterTrainer(
         model, arguments_for(plan), plan.task, plan.data, plan.config, callbacks, synchronized, method, console
     )
-    trainer.rehearsal = rehearsal_for(plan.task, model, plan.data, plan.config, console)
+    variation = plan.task.variation(plan.data.train, plan.config.seed)
+    trainer.rehearsal = variation or rehearsal_for(plan.task, model, plan.data, plan.config, console)
     return trainer
 
 
@@ -60,7 +61,7 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
     saves, checkpoints = trainer.args.should_save, trainer.checkpoints
     try:
         if saves:
-            write_config(plan.config, plan.data.examples, plan.data.eval_examples)
+            write_config(plan.config, plan.data.examples, plan.data.eval_examples, plan.task.takes_pairs)
         reporter.measure_start(trainer.model)
         _mention_idle_gpus(trainer, console)
         trainer.train_or_resume()
@@ -70,6 +71,9 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
 
     if plan.config.keep_best and not checkpoints.has_stopped:
         load_best(trainer, console)
+    # The workers of an elastic run keep its weights, which `pull` also gives.
+    if plan.data.held_out and plan.data.is_unseen and not (checkpoints.has_stopped or trainer.is_elastic):
+        trainer.is_calibrated = plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
     saved = save_adapter(trainer, plan) if saves else []
     trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
 

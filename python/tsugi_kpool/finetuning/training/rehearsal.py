@@ -133,7 +133,7 @@ def rehearsal_for(
     task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console
 ) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
-    varies = data.content.goal == "memorize" and not data.examples.is_legacy
+    varies = data.content.goal == "memorize" and data.examples.format.has_goals
     if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
         return None
 

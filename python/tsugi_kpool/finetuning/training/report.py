@@ -49,8 +49,8 @@ class Reporter:
         rows = data.trained_rows
         self._rows = list(data.examples.select(rows if self._memorizes else sample_rows(rows, _SAMPLE)))
         self._is_sample = len(self._rows) < len(rows)
-        if data.examples.is_earlier:  # today's rule may refuse or skip some of its rows
-            self._task = LanguageModeling(plan.source, Report(), ())
+        if data.examples.format.is_identified_by_tokens:  # today's rule may refuse or skip some of its rows
+            self._task = LanguageModeling(plan.source, Report(), data.examples.format)
             self._rows = [row for row in self._rows if self._can_encode(*row)]
         self._before, self._first_reply = Score(), ""
         self._after, self._unseen, self._held_out_loss = Score(), Score(), math.nan
@@ -62,7 +62,8 @@ class Reporter:
             return False
 
     def _conversations(self) -> list[Row]:
-        return [row for row in self._rows if "messages" in row[1]]
+        """Return the trained rows whose answers the model could reproduce."""
+        return [row for row in self._rows if "messages" in row[1] and self._task.kind != "numbers"]
 
     def _score(self, model: Model, rows: list[Row], generated: float = 0) -> Score:
         def score(part: range) -> Score:
@@ -80,7 +81,8 @@ class Reporter:
         data, model = self._plan.data, trainer.model
         if data.held_out:
             logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
-            is_stale = trainer.is_elastic or self._plan.config.keep_best  # the weights may have changed since
+            # The weights may have changed since.
+            is_stale = trainer.is_elastic or trainer.is_calibrated or self._plan.config.keep_best
             self._held_out_loss = trainer.mean_loss(data.held_out) if logged is None or is_stale else logged
         self._after = self._score(model, self._conversations(), _GENERATED * self._memorizes)
         self._unseen = self._score(model, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
@@ -176,7 +178,7 @@ class Reporter:
         where = _write_failures(score, result.out / _ERRORS)
 
         if score.answers:
-            result.scores = unseen.compare(task, model, rows, score, kind, trained.pairs, self._max_tokens)
+            result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens)
             unseen.show(result.scores, kind, self._console)
             if where and data.content.is_closed:
                 self._console.say("errors", str(result.out / _ERRORS))
@@ -185,7 +187,7 @@ class Reporter:
         return advice.for_unseen(self._plan, result, unseen.winner(result.scores, kind))
 
     def _can_encode_unseen(self, where: str, example: Example) -> bool:
-        return not self._plan.data.examples.is_earlier or self._can_encode(where, example)
+        return not self._plan.data.examples.format.is_identified_by_tokens or self._can_encode(where, example)
 
     def sample_loss(self, model: Model) -> float | None:
         return self._task.score(model, self._rows[:_MERGED_SAMPLE], self._max_tokens).loss

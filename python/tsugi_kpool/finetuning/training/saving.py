@@ -14,8 +14,7 @@ from ...runlog.joining import Conflict
 from ...util.texts import first_line
 from ..console import Console
 from ..errors import FinetuneError, is_out_of_memory
-from ..folder import checkpoints_in, last_checkpoint, note_failure
-from ..models.source import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS
+from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in, last_checkpoint, note_failure
 from ..planning.plan import Plan
 from .callbacks import Diverged
 from .data_parallel import is_lost_connection
@@ -32,6 +31,9 @@ def inference_files(plan: Plan) -> dict[str, str]:
         "columns": plan.config.columns,
         "longest": plan.data.longest,
         "tokenizer": task.tokenizer_settings(),
+        "format": task.format.number,
+        "layouts": examples.layouts,
+        **task.answer_settings(),
     }
     files = {CHAT_SETTINGS: json.dumps(settings) + "\n", **task.files()}
     if tokenizer.chat_template is not None:

@@ -30,10 +30,10 @@ from ..planning.splits import Splits
 from ..planning.steps import steps_per_epoch
 from ..scoring.score import sample_rows
 from ..tasks import Task
+from ..tasks.base import Variation
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
 from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
 from .elastic import Complete, Synchronized
-from .rehearsal import Rehearsal
 from .sync_method import Method, choose_method
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
@@ -61,13 +61,14 @@ class AdapterTrainer(Trainer):
         self.epoch_steps = steps_per_epoch(config, len(data.train))
         self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
         #: If set, it turns the rows of a step into its examples.
-        self.rehearsal: Rehearsal | None = None
+        self.rehearsal: Variation | None = None
+        self.is_calibrated = False
         #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
         self._start_loss: float | None = None
         #: For each step since the last logged loss, whether this rank had rows.
         self._had_rows: list[bool] = []
 
-        self.collator, self._head_rate = task.collator(model, 0), task.HEAD_RATE
+        self.collator, self._head_rate = task.collator(model, 0), task.head_rate
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
 

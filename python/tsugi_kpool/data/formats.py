@@ -1,0 +1,31 @@
+"""How a run of each folder format reads its rows and is planned. A resumed run and its adapter keep their format."""
+
+from dataclasses import dataclass, replace
+
+
+@dataclass(frozen=True)
+class RunFormat:
+    number: int
+    #: ``earlier.py`` reads and tokenizes the rows, and those tokens identify the run.
+    is_identified_by_tokens: bool = False
+    #: The adapter belongs on ``AutoModelForCausalLM``, and PEFT chooses its layers.
+    adapts_text_class: bool = False
+    #: Each rank has its own batch, unless the user says otherwise.
+    has_batch_per_rank: bool = False
+    #: Labels, summaries and the files of other tools are recognized, and a workbook's cells are read as displayed.
+    reads_tasks: bool = True
+    #: A folder gives the split that is asked for.
+    reads_splits: bool = True
+    #: The goal follows from the rows, facts are varied, and conversations are not cut at the default length.
+    has_goals: bool = True
+    #: ``text`` beside an answer in ``--columns`` is the input, and a column ``text_pair`` is a second one.
+    reads_text_pairs: bool = True
+    #: An encoder gets the texts of a pair apart, learns sets of labels and numbers too, and is calibrated.
+    has_problem_types: bool = True
+
+
+CURRENT = RunFormat(4)
+_THIRD = replace(CURRENT, number=3, reads_text_pairs=False, has_problem_types=False)
+_SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
+_FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)
+FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, CURRENT)}
