@@ -114,6 +114,12 @@ def test_worker_completes_the_stopped_run(expected, trained_rows):
     assert_ended_as_it_did("elastic/desk", then, 0.3)
 
 
+def test_new_worker_takes_the_finished_classifier(expected, trained_rows):
+    with coordinator() as address:
+        command(f"{KINDS['encoder']} --epochs 4 --out new --coordinator {address}")
+    assert not trained_rows.any() and distance(stored("new"), expected["runs"]["finished"]["weights"]) == 0
+
+
 def test_pickled_model_is_checked_with_the_released_fields(expected):
     then, model = expected["backend"]["pickled"], torch.load("backend.pickle", weights_only=False)
     batch = AutoTokenizer.from_pretrained("model")(SENTENCES, padding=True, return_tensors="pt")

@@ -1,12 +1,14 @@
 """Run the stages of ``finetune`` in order: plan, load, train, report and publish."""
 
 import contextlib
+import dataclasses
 import gc
 from pathlib import Path
 
 import torch
 from transformers import TrainerCallback
 
+from ..data.formats import FORMATS
 from ..sync.config import SyncConfig
 from ..util import shell
 from .config import FinetuneConfig
@@ -22,7 +24,7 @@ from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import trackers
 from .training.data_parallel import broadcast_adapter
-from .training.elastic import sync_config
+from .training.elastic import has_earlier_classifier, sync_config
 from .training.loading import load
 from .training.loop import arguments_for, build_trainer, train
 from .training.report import Reporter
@@ -39,6 +41,10 @@ def run(
 ) -> FinetuneResult:
     sync, method = sync_config(given, sync), requested_method(given, sync)
     plan = make_plan(given, examples, held_out, console)
+    if has_earlier_classifier(plan, examples.digest):
+        console.say("note", "an earlier release began this run, so it keeps that release's recipe")
+        given, examples.format = dataclasses.replace(given, run_format=3), FORMATS[3]
+        plan = make_plan(given, examples, held_out, console)
     callbacks = trackers(given.report_to) + callbacks
     args, out = arguments_for(plan), Path(given.out)
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None

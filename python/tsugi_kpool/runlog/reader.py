@@ -14,6 +14,7 @@ from . import COORDINATOR_VARIABLES
 from .address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, load_key, parse_address
 from .catalog import Catalog
 from .clock import Clock
+from .experiment import Experiment
 from .export import pull
 from .log import Index, RunLog, Superseded
 from .objects import Objects
@@ -140,6 +141,15 @@ def open_run(
         opened = Run(Objects(store, bytes.fromhex(key), Clock(), warn, retries=False), run)
         stack.pop_all()
         return opened
+
+
+def experiments_at(address: str | None) -> list[Experiment]:
+    """Return the experiments of the runs at an address, oldest first, or none if they cannot be read now."""
+    try:
+        with open_run(address, warn=lambda _: None) as run:
+            return [*filter(None, Catalog(run._objects).experiments.values())]
+    except (SyncError, OSError, ValueError):
+        return []
 
 
 def _open_store(location: str, key: str, name: str, warn: Callable[[str], None]) -> Store:

@@ -46,10 +46,9 @@ _MAX_LABELS = 2000
 #: Rows are cheap, so smaller steps would mostly be overhead.
 _BATCH_SIZE = 32
 _MIN_STEPS = 80
-#: With fewer rows for each label, rows are scrambled, and fewer are held out.
-_FEW_ROWS = 50
-#: The rows to which a head is fitted at least, including scrambled ones.
-_MIN_FITTED_ROWS = 512
+_FEW_ROWS_PER_LABEL = 50
+#: Smaller tables get scrambled copies of their rows: one in each step, and this many to fit the head.
+_FEW_ROWS, _FITTED_COPIES = 400, 512
 _CALIBRATION_ROWS = 1000
 
 
@@ -132,10 +131,7 @@ class Classification(Task):
     def held_out_fraction(self, content: Content, rows: int) -> float:
         """Calibration needs about 100 rows, but a label with few rows cannot spare many."""
         usual = defaults.held_out_fraction(content, rows)
-        return min(usual, 0.1) if self._are_few(rows) or not usual else 0.1
-
-    def _are_few(self, rows: int) -> bool:
-        return rows < _FEW_ROWS * max(len(self.labels), 2)
+        return 0.1 if usual and rows >= _FEW_ROWS_PER_LABEL * len(self.labels) else min(usual, 0.1)
 
     def _inverse_penalty(self, rows: int) -> float:
         """Many rows of few labels get small weights, so that LoRA learns new features and does not fit noise."""
@@ -193,7 +189,7 @@ class Classification(Task):
 
         examples = head.sample_of(train)
         if scrambled := self._scrambled(train, config.seed):
-            examples += scrambled.copies([index % len(train) for index in range(_MIN_FITTED_ROWS)], 0)
+            examples += scrambled.copies([index % len(train) for index in range(_FITTED_COPIES)], 0)
         passes = self.collator(base, config.micro_batch_tokens or 1024).passes(examples)
         passes = console.progress(passes, len(examples), "fitting", lambda each: len(each[0]))
         regression = head.fit(list(layers.values()), passes, self.encoder, self._inverse_penalty(len(train)))
@@ -214,7 +210,7 @@ class Classification(Task):
         return head.Regression(*(self._start[name] for name in _REGRESSION)) if self._start else None
 
     def _scrambled(self, train: TokenStore, seed: int) -> Scrambled | None:
-        return Scrambled(train, self.source.tokenizer, seed) if self._are_few(len(train)) else None
+        return Scrambled(train, self.source.tokenizer, seed) if len(train) < _FEW_ROWS else None
 
     def variation(self, train: TokenStore, seed: int) -> Scrambled | None:
         return self._scrambled(train, seed) if self._regression else None

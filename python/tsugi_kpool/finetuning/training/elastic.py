@@ -13,6 +13,7 @@ from ...data.report import counted
 from ...hf_trainer.callback import SyncCallback
 from ...runlog.address import parse_address
 from ...runlog.joining import Intent
+from ...runlog.reader import experiments_at
 from ...sync.config import SyncConfig
 from ...sync.coordinator.leases import LeaseDivision
 from ...sync.coordinator.worker import CoordinatorSync
@@ -23,6 +24,7 @@ from ..config import FinetuneConfig
 from ..console import Console
 from ..errors import FinetuneError
 from ..folder import note_run, noted_run
+from ..planning.plan import Plan
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
@@ -42,6 +44,18 @@ def is_elastic(config: FinetuneConfig) -> bool:
         except (ValueError, OSError) as error:
             raise FinetuneError(str(error)) from None
     return found is not None
+
+
+def has_earlier_classifier(plan: Plan, digest: str) -> bool:
+    """Return whether a new worker's coordinator has this classifier's run on these rows in format 3."""
+    config, own = plan.config, plan.settings | {"data": digest}
+    is_format_decided = config.overwrite or config.problem_type or plan.is_resumed
+    if is_format_decided or "--problem-type" not in own or not is_elastic(config):
+        return False
+
+    shared = {name: own[name] for name in ("data", "chat template", "--learning-rate", "--lora-r", "--seed")}
+    runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
+    return bool(runs) and "--problem-type" not in runs[-1]
 
 
 def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
