@@ -16,19 +16,21 @@ pytestmark = [pytest.mark.usefixtures("device_kind"), pytest.mark.filterwarnings
 def test_changed_model_matches_peft(change, when, monkeypatch):
     model, batch = adapted(), chats()
     unpadded = {name: batch[name][[0, 0]] for name in ("input_ids", "labels")} | {"use_cache": False}
+    unpadded["input_ids"][1, -4:] += 1  # so that the rows share only a prefix
+    full_mask = unpadded | {"attention_mask": torch.ones_like(unpadded["input_ids"])}
     if when == "after a step":
         use_backend(model, packing=True, logits=False)
         step(model, batch)
     change(model.get_base_model(), monkeypatch)
 
     with use_backend(model, packing=True, logits=False) as report:
-        got = [step(model, each) for each in (batch, unpadded)]
+        got = [step(model, each) for each in (batch, unpadded, full_mask)]
 
     use_backend(model, "peft")
-    for (output, gradient), each in zip(got, (batch, unpadded)):
+    for (output, gradient), each in zip(got, (batch, unpadded, full_mask)):
         want, want_gradient = step(model, each)
         assert error(output.loss, want.loss) < 2e-5 and error(gradient, want_gradient) < 2e-4
-    assert report.packed_share < 0.5 if REASONS[change] is None else REASONS[change] in str(report), report
+    assert report.packed_share < 0.6 if REASONS[change] is None else REASONS[change] in str(report), report
 
 
 def test_monte_carlo_dropout_keeps_its_variance():

@@ -56,6 +56,7 @@ class BackboneDecisions(Decisions):
         no_packing: Why no call can be packed, or None.
         no_packed_row: Why attention or a recurrence needs the padded rows of any call, or None.
         is_sparse: Whether attention may be sparse. That equals the usual kind on a short batch, so no probe could tell.
+        may_look_ahead: Whether a layer is not causal. A mask overrides that, so a probe with padding cannot tell.
         has_dropout: Whether a dropout layer is active. The probe finds the dropout that needs no layer.
     """
 
@@ -64,7 +65,9 @@ class BackboneDecisions(Decisions):
         layers = [modules[index] for index in survey.settings]
         self.windows = _windows_of(layers)
         self.has_dropout = any(map(_drops, layers))
-        self.is_bidirectional = {vars(layer).get("is_causal") for layer in layers} - {None} == {False}
+        causality = {vars(layer).get("is_causal") for layer in layers} - {None}
+        self.is_bidirectional = causality == {False}
+        self.may_look_ahead = False in causality
 
         config = cast(PreTrainedModel, modules[0]).config.get_text_config()
         declared = set(getattr(config, "layer_types", None) or ()) - DENSE_LAYERS

@@ -165,7 +165,7 @@ class Planner:
 
         # Equal token ids may stand for different images.
         is_text = not (other_inputs(self._inputs) or batch.has_token_types)
-        may_share = is_text and not (decisions.has_dropout or decisions.is_sparse)
+        may_share = is_text and not (decisions.has_dropout or decisions.is_sparse or decisions.may_look_ahead)
         if _saving_of(batch.block_layout(self._device, may_share, batch.real)) < _MIN_SAVING:
             return TOO_LITTLE
         packing = decisions.packed_blocks(self._backbone, self._form)
