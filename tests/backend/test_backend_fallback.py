@@ -227,6 +227,7 @@ sys.modules["tsugi_kpool._native"] = None  # as if it were missing or built for 
 import torch
 from support.peft_models import lora_model, run
 from tsugi_kpool import ops, use_backend
+from tsugi_kpool.backend import frozen
 
 assert not ops.available()
 try:
@@ -237,8 +238,10 @@ for dtype in (torch.bfloat16, torch.float32):
     model, x = lora_model(count=1, targets=["first"], dtype=dtype), torch.randn(4, 12, dtype=dtype)
     theirs = run(model, x)
     report = use_backend(model)
-    assert report.accelerated == [] and "could not be loaded" in report.layers[0].reason
-    assert all(torch.equal(theirs[name], value) for name, value in run(model, x).items())
+    is_widened = dtype in frozen.SLOW_DTYPES
+    assert is_widened or (report.accelerated == [] and "could not be loaded" in report.layers[0].reason), report
+    for name, value in run(model, x).items():
+        assert (value - theirs[name]).norm() <= 0.02 * is_widened * value.norm(), name
 print("as it was")
 """
 

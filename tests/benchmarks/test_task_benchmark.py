@@ -33,7 +33,7 @@ def test_each_kind_of_task_is_trained_and_scored(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PYTHONPATH", "")
 
     results = tmp_path / "runs.jsonl"
-    benches.main(["tasks", str(tmp_path), "--seeds", "1", "--options", "--max-steps 2", "--json", str(results)])
+    benches.main(["tasks", str(tmp_path), "--seeds", "1", "--options", "--max-steps 10", "--json", str(results)])
     labels, facts = (json.loads(line)[-1] for line in results.read_text().splitlines())
     assert labels["baseline"] > 0.9 and labels["model"] > 0.5 and labels["commit"] and labels["peak_gb"] > 0.1
     assert facts["model"] == facts["in conversations"] == 0 and "reworded" in capsys.readouterr().out

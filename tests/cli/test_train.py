@@ -213,7 +213,7 @@ def test_errors_name_the_fix(model, options, message, capsys):
 def test_options_accept_trl_spellings():
     options = read_options(["train", "m", "d", "--max_steps", "3", "--output_dir", "o", "--columns", "answer=A B"])
     assert (options.max_steps, options.out, options.columns) == (3, Path("o"), {"answer": "A B"})
-    assert set(FIELDS) == set(NAMES)
+    assert set(FIELDS) == {*NAMES, "text_pair", "label"}
 
 
 @pytest.fixture

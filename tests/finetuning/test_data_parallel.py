@@ -103,8 +103,8 @@ def test_batch_per_rank_resumes_exactly_on_the_same_ranks_and_by_its_rows_on_oth
     ("patch", "method"), [("trainer.seconds_of", "DDP"), ("sync_method.all_reduce_seconds", "local SGD")]
 )
 def test_ranks_on_several_hosts_measure_their_link(llama, patch, method):
-    """The step or the link takes a second longer."""
-    slower = f"known = {patch}; {patch} = lambda *arguments: known(*arguments) + 1"
+    """The step or the link is reported to take a minute longer."""
+    slower = f"known = {patch}; {patch} = lambda *arguments: known(*arguments) + 60"
     output = run(2, llama, "ranks", patch=f"os.environ['LOCAL_WORLD_SIZE'] = '1'; {slower}")
     assert f"2 ranks use {method}, because an all-reduce takes" in output
 

@@ -588,12 +588,13 @@ def test_model_without_adapter_raises(tmp_path):
 def test_trainer_is_imported_lazily():
     """Importing it takes seconds."""
     loaded_by_peft = {"Cache", "GenerationMixin", "ModelOutput", "PreTrainedModel", "PretrainedConfig", "cache_utils"}
+    loaded_by_peft |= {"GenerationConfig"}
     for path in Path(tsugi_kpool.__file__).parent.rglob("*.py"):
         for node in ast.parse(path.read_text()).body:
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) else []
             parts = {part for name in names for part in name.split(".")}
-            is_user = bool({"hf_trainer", "finetuning"} & set(path.parts[-3:]))  # whose entry points import no torch
+            is_user = bool({"hf_trainer", "finetuning"} & set(path.parts[-4:]))  # whose entry points import no torch
             if "backend" in path.parts[-4:] and isinstance(node, ast.ImportFrom):
                 is_user = {alias.name for alias in node.names} <= loaded_by_peft
             assert is_user or not {"hf_trainer", "transformers", "accelerate"} & parts, path

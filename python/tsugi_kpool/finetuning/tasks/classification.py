@@ -47,8 +47,10 @@ _MAX_LABELS = 2000
 _BATCH_SIZE = 32
 _MIN_STEPS = 80
 _FEW_ROWS_PER_LABEL = 50
-#: Smaller tables get scrambled copies of their rows: one in each step, and this many to fit the head.
-_FEW_ROWS, _FITTED_COPIES = 400, 512
+#: Few rows get scrambled copies, but from this number on they have enough words of their own.
+_MAX_SCRAMBLED_ROWS = 400
+#: The scrambled copies to which the head is fitted.
+_FITTED_COPIES = 512
 _CALIBRATION_ROWS = 1000
 
 
@@ -131,7 +133,10 @@ class Classification(Task):
     def held_out_fraction(self, content: Content, rows: int) -> float:
         """Calibration needs about 100 rows, but a label with few rows cannot spare many."""
         usual = defaults.held_out_fraction(content, rows)
-        return 0.1 if usual and rows >= _FEW_ROWS_PER_LABEL * len(self.labels) else min(usual, 0.1)
+        return min(usual, 0.1) if self._are_few(rows) or not usual else 0.1
+
+    def _are_few(self, rows: int) -> bool:
+        return rows < _FEW_ROWS_PER_LABEL * max(len(self.labels), 2)
 
     def _inverse_penalty(self, rows: int) -> float:
         """Many rows of few labels get small weights, so that LoRA learns new features and does not fit noise."""
@@ -210,7 +215,8 @@ class Classification(Task):
         return head.Regression(*(self._start[name] for name in _REGRESSION)) if self._start else None
 
     def _scrambled(self, train: TokenStore, seed: int) -> Scrambled | None:
-        return Scrambled(train, self.source.tokenizer, seed) if len(train) < _FEW_ROWS else None
+        lacks_words = self._are_few(len(train)) and len(train) < _MAX_SCRAMBLED_ROWS
+        return Scrambled(train, self.source.tokenizer, seed) if lacks_words else None
 
     def variation(self, train: TokenStore, seed: int) -> Scrambled | None:
         return self._scrambled(train, seed) if self._regression else None
