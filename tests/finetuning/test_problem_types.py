@@ -93,7 +93,7 @@ def test_several_labels(train, bert, evaluate):
 @pytest.mark.parametrize("unit", [1e-3, 1e4 / 3])
 def test_numbers_of_any_size(train, bert, evaluate, unit):
     rows = [row | {"label": unit * (9 + [*WORDS].index(row["label"]) + random.gauss(0, 0.05))} for row in ROWS]
-    result = train(bert, rows[:300], eval_data=rows[300:], merge=True)
+    result = train(bert, rows[:300], eval_data=rows[300:], max_steps=None, learning_rate=None, merge=True)
     score = result.scores["model"]
     assert score.rmse < min(0.4 * unit, result.scores["untrained"].rmse) and score.pearson > 0.95
     assert evaluate(rows[300:], "adapter/merged")["scores"]["model"]["rmse"] == pytest.approx(score.rmse, rel=0.01)

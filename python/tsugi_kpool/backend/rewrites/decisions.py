@@ -56,7 +56,7 @@ class BackboneDecisions(Decisions):
         no_packing: Why no call can be packed, or None.
         no_packed_row: Why attention or a recurrence needs the padded rows of any call, or None.
         is_sparse: Whether attention may be sparse. That equals the usual kind on a short batch, so no probe could tell.
-        may_look_ahead: Whether a layer is not causal. A mask overrides that, so a probe with padding cannot tell.
+        may_look_ahead: Whether a text layer is not causal. A mask overrides that, so a probe with padding cannot tell.
         has_dropout: Whether a dropout layer is active. The probe finds the dropout that needs no layer.
     """
 
@@ -65,11 +65,12 @@ class BackboneDecisions(Decisions):
         layers = [modules[index] for index in survey.settings]
         self.windows = _windows_of(layers)
         self.has_dropout = any(map(_drops, layers))
-        causality = {vars(layer).get("is_causal") for layer in layers} - {None}
-        self.is_bidirectional = causality == {False}
-        self.may_look_ahead = False in causality
+        self.is_bidirectional = {vars(layer).get("is_causal") for layer in layers} - {None} == {False}
 
         config = cast(PreTrainedModel, modules[0]).config.get_text_config()
+        of_text = (layer for layer in layers if type(vars(layer).get("config", config)) is type(config))
+        self.may_look_ahead = any(vars(layer).get("is_causal") is False for layer in of_text)
+
         declared = set(getattr(config, "layer_types", None) or ()) - DENSE_LAYERS
         mixers = [*filter(is_mixer, layers)]
         self.is_recurrent = bool(mixers or declared & RECURRENT_LAYERS)
