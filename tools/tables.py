@@ -34,6 +34,14 @@ TASKS = {
     "decoder-10": "77 intents, 770 rows, SmolLM2-135M",
     "slots": "restaurant slots as JSON, SmolLM2-135M",
 }
+CLASSIFIER_DATA = {
+    "banking": "BANKING77: 77 intents",
+    "trec": "TREC: 6 kinds of question",
+    "sst2": "SST-2: sentiment of short sentences",
+    "sick": "SICK: entailment of pairs",
+    "mpqa": "MPQA: imbalanced polarity",
+    "german": "German tweets: sentiment",
+}
 LINK_METHODS = {
     "one adapter, DDP": "DDP",
     "one adapter, in parts": "Local SGD",
@@ -79,6 +87,22 @@ def tasks_table() -> str:
         scores = (mean(result[key] for result in results) for key in ("model", "untrained", "baseline"))
         rows.append([label, *(f"{score:.0%}" for score in scores)])
     return table(["Task", "Trained", "Untrained", "Baseline"], rows)
+
+
+def classifiers_table() -> str:
+    runs = read_lines("train/classifiers-skylake.jsonl")
+
+    def cell(*case: str) -> str:
+        results = [result for *job, _, result in runs if job == ["test", *case]]
+        if not results:
+            return "not run"
+        ours, textbook, frozen = (100 * mean(each[key] for each in results) for key in ("train", "textbook", "frozen"))
+        return f"{ours:.1f} ({textbook:.1f}, {frozen:.1f})"
+
+    sizes = {"1000": "1,000 rows", "8x": "8 per label"}
+    columns = [(model, size) for size in sizes for model in ("MiniLM", "DistilBERT")]
+    rows = [[label, *(cell(*column, data) for column in columns)] for data, label in CLASSIFIER_DATA.items()]
+    return table(["Accuracy in % (textbook, frozen)", *(f"{model}, {sizes[size]}" for model, size in columns)], rows)
 
 
 def decoders_table() -> str:
@@ -157,7 +181,8 @@ def link_table() -> str:
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "README.md", against_peft_table()
-    for make in decoders_table, encoders_table, generation_table, threads_table, tasks_table, trigger_table, link_table:
+    of_layers = decoders_table, encoders_table, generation_table, threads_table
+    for make in *of_layers, tasks_table, classifiers_table, trigger_table, link_table:
         yield ROOT / "docs" / "benchmark.md", make()
 
 
