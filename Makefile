@@ -23,7 +23,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
@@ -44,6 +44,8 @@ help:
 	@echo "make docs          build the documentation site into build/site"
 	@echo "make release-check audit both wheels and the source distribution (builds twice)"
 	@echo "make test-kernels  test the CUDA kernels on a CPU"
+	@echo "make test-stand-in compare whole CUDA steps with PEFT's on a stand-in GPU, as sm_75, sm_80 and sm_90"
+	@echo "make gpu-coverage  list the lines for GPUs that those comparisons do not reach"
 	@echo "make test-matrix   test one wheel on several versions of torch, Python and PEFT (downloads about 5 GB)"
 	@echo "make test-windows  build the Windows wheel, and test it under Wine"
 	@echo "make test-aarch64  cross-compile the Rust tests, including NEON, and run them under QEMU"
@@ -74,9 +76,12 @@ KERNEL_TESTS := $(CARGO_TEST) $(FEATURES) --workspace --lib -- kernel_tests:: --
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
-test test-long test-latest test-python test-peft test-windows: export OMP_NUM_THREADS ?= 1
-test test-long test-latest test-python test-peft test-windows: export OMP_WAIT_POLICY ?= passive
+test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_NUM_THREADS ?= 1
+test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
+# $(call on-stand-ins,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
+on-stand-ins = $(foreach gpu,75 80 90,$(STAGE) "steps as sm_$(gpu)" \
+	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(1) -m pytest -q tests/gpu &&) true
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
 test: lint
@@ -87,6 +92,7 @@ test: lint
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,17)' \
+		tools/beside '$(call on-stand-ins)' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
@@ -133,7 +139,7 @@ build/seaweedfs build/llama.cpp build/ollama build/clang-format build/python: to
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
 # These stay out of the environment: only Ray's isolated test may start it, and transformers would use the tokenizers' packages.
-build/ray build/tokenizers: build/%: tools/requirements-%.txt | packages
+build/coverage build/ray build/tokenizers: build/%: tools/requirements-%.txt | packages
 	rm -rf $@ && mkdir -p $@
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $@ -r $< || { rm -rf $@; exit 1; }
 
@@ -193,6 +199,15 @@ build/%-tools: tools/requirements-%.txt
 
 test-kernels: setup
 	TSUGI_TEST_ALL=1 $(KERNEL_TESTS)
+
+test-stand-in: setup
+	$(call on-stand-ins)
+
+gpu-coverage: export TSUGI_TEST_ALL := 1
+gpu-coverage: setup build/coverage
+	rm -f build/coverage/gpu.data
+	$(call on-stand-ins,-m coverage run --append --data-file build/coverage/gpu.data --source python)
+	PYTHONPATH=build/coverage $(PY) -m tools.gpu_coverage build/coverage/gpu.data
 
 # maturin builds its own native library, so this needs only the packages.
 test-matrix: packages

@@ -54,8 +54,6 @@ LAYERS = {
     "gate, up": (4096, [14336, 14336]),
     "down": (14336, [4096]),
 }
-#: As in backend/shared_input.py: the maximum columns of a fused pass over x, and the minimum elements of x to fuse.
-COLUMNS, LARGE = 128, 1 << 24
 
 
 @dataclass(frozen=True)
@@ -147,23 +145,11 @@ def layer(
 def of_one_x(
     kernels, registers, rows: int, inputs: int, outputs: list[int], adapters: Adapters, device: Device
 ) -> dict[str, float]:
-    """Return the same for layers that share an input. Kernels on x and dx run once per group of fused layers."""
-    fit = 1 if adapters.p or rows * inputs < LARGE else max(1, COLUMNS // sum(adapters.ranks))
+    """Return the same for layers that share an input, and accumulate into one dx."""
     times: dict[str, float] = {}
-    for first in range(0, len(outputs), fit):
-        together = outputs[first : first + fit]
-        for i, size in enumerate(together):
-            alone = len(together) == 1
-            own = layer(kernels, registers, rows, inputs, size, adapters, first > 0, device)
-            if not alone:
-                own = {stem: t for stem, t in own.items() if not re.match("shrink|x_pass|dx", stem)}
-                if i == 0:  # after the GEMMs, the first of which initializes dx
-                    all_ranks = replace(adapters, ranks=adapters.ranks * len(together))
-                    every = layer(kernels, registers, rows, inputs, size, all_ranks, True, device)
-                    own |= {stem: t for stem, t in every.items() if re.match("shrink|x_pass|dx", stem)}
-                    own["onto dx"] = own["onto dx"] if first else 0.0
-            for stem, t in own.items():
-                times[stem] = times.get(stem, 0.0) + t
+    for index, size in enumerate(outputs):
+        for stem, t in layer(kernels, registers, rows, inputs, size, adapters, index > 0, device).items():
+            times[stem] = times.get(stem, 0.0) + t
     return times
 
 

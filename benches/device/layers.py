@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from benches.device.clock import Clock, ratios
 from benches.kernels import layer
-from tsugi_kpool import ops, use_backend
-from tsugi_kpool.backend import matmuls, shared_input
-from tsugi_kpool.cli.workload import share_weights
+from tsugi_kpool import ops
+from tsugi_kpool.backend import matmuls
 
 #: Llama-3-8B: name, in-features, out-features, count per decoder layer.
 LLAMA = [("q,o", 4096, 4096, 2), ("k,v", 4096, 1024, 2), ("gate,up", 4096, 14336, 2), ("down", 14336, 4096, 1)]
@@ -121,38 +120,3 @@ def variant_table(clock: Clock, tiny: bool) -> Iterator[dict[str, Any]]:
             checks = {name: lambda f=f, n=name: layer.check(f, n) for name, f in checked.items()}
             times = clock.in_turns(what, steps, checks)
         yield {"what": what, **ratios(times)}
-
-
-def one_x_table(clock: Clock, tiny: bool) -> Iterator[dict[str, Any]]:
-    """Time q, k and v on a shared input, forward and backward, with one fused shrink matmul and with one each.
-
-    The row count at which fusing wins determines ``shared_input._LARGE``.
-    """
-    from support import cuda_checks
-
-    large = shared_input._LARGE
-    inputs, outputs = (64, (64, 16, 16)) if tiny else (4096, (4096, 1024, 1024))
-    for tokens in (300,) if tiny else (1024, 2048, 4096, 8192):
-        for k in (1, 2):
-            model = cuda_checks.readers(k, inputs, outputs).to(clock.device, torch.bfloat16)
-            ours = share_weights(model)
-            use_backend(ours, "tsugi")
-            x = torch.randn(tokens, inputs, device=clock.device, dtype=torch.bfloat16, requires_grad=True)
-            dy = [torch.randn(tokens, size, device=clock.device, dtype=torch.bfloat16) for size in outputs]
-
-            def step(model: nn.Module, least: int = large) -> None:
-                shared_input._LARGE = least
-                try:
-                    torch.autograd.backward(model(x * 1), dy)
-                finally:
-                    shared_input._LARGE = large
-
-            layers: Any = model.base_model.model
-            frozen = [getattr(layers, name).base_layer for name in "qkv"]
-            calls = {
-                "frozen": lambda: torch.autograd.backward([layer(one) for one in [x * 1] for layer in frozen], dy),
-                "peft": lambda: step(model),
-                "one each": lambda: step(ours, 2**62),
-                "one for all": lambda: step(ours, 0),
-            }
-            yield {"tokens": tokens, "K": k, **ratios(clock.in_turns(f"q, k, v of {tokens} rows, K = {k}", calls))}

@@ -27,7 +27,7 @@ import torch
 from benches.device import models, sanitizer, steps
 from benches.device.clock import Clock
 from benches.device.kernels import ceilings, clocks, kernel_table, products
-from benches.device.layers import LLAMA, TINY, Layer, layer_table, one_x_table, variant_table
+from benches.device.layers import LLAMA, TINY, Layer, layer_table, variant_table
 from benches.device.results import OutOfTime, Results
 from benches.device.sideband import sideband_table
 from tsugi_kpool import _native
@@ -53,9 +53,9 @@ def self_test(device: str) -> dict[str, Any]:
 
 
 def families() -> Iterator[dict[str, Any]]:
-    """Test the other families of kernels, and time those that compete with torch's."""
+    """Test all families of kernels, and time those that compete with torch's."""
     device = torch.device("cuda", 0)
-    for family in selftest_families.CASES:
+    for family in selftest_families.FAMILIES:
         if fault := selftest.fault(device, family):
             raise AssertionError(fault)
         times = selftest_families.time_family(device, family) or ()
@@ -99,7 +99,6 @@ def speed(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     results.part("models", lambda: models.whole_models(clock, options.tiny))
     results.part("layer", lambda: layer_table(clock, shapes, tokens, options.adapters))
     results.part("variants", lambda: variant_table(clock, options.tiny))
-    results.part("one_x", lambda: one_x_table(clock, options.tiny))
     results.part("families", lambda: models.families(clock, options.tiny))
     top = results.part("ceilings", lambda: ceilings(clock, options.tiny)) or {}
     copy = top.get("copy_gb_s", float("nan"))

@@ -16,6 +16,7 @@ class Gpu(NamedTuple):
     rates: Mapping[str, float]
     peak_gb_s: float
     cache_mb: float
+    pcie_gb_s: float
 
 
 def _rates(*tflop_s: float) -> dict[str, float]:
@@ -23,10 +24,10 @@ def _rates(*tflop_s: float) -> dict[str, float]:
 
 
 GPUS = {
-    "T4": Gpu(75, _rates(28, 4.5, 11, 11), 320, 4),
-    "4090": Gpu(80, _rates(160, 50, 140, 75), 1008, 72),
-    "A100": Gpu(80, _rates(245, 18, 175, 85), 2039, 40),
-    "H100": Gpu(80, _rates(680, 48, 330, 150), 3350, 50),
+    "T4": Gpu(75, _rates(28, 4.5, 11, 11), 320, 4, 12),
+    "4090": Gpu(80, _rates(160, 50, 140, 75), 1008, 72, 24),
+    "A100": Gpu(80, _rates(245, 18, 175, 85), 2039, 40, 24),
+    "H100": Gpu(80, _rates(680, 48, 330, 150), 3350, 50, 48),
 }
 #: The share of the peak bandwidth, by kind of kernel. "strided" is torch's elementwise kernel without vector accesses.
 _SHARES = dict(
@@ -60,6 +61,8 @@ class Cost(NamedTuple):
     flops: float = 0.0
 
     def seconds(self, gpu: Gpu) -> float:
+        if self.kind == "PCIe":
+            return self.size / (gpu.pcie_gb_s * 1e9) + self.launches * _GAP_S
         is_cached = self.size < gpu.cache_mb * 5e5 and self.kind in ("plain", "strided", "adapter")
         speed = gpu.peak_gb_s * 1e9 * _SHARES[self.kind] * (2 if is_cached else 1)
         rate = gpu.rates.get(self.kind, gpu.rates["gemm"]) * 1e12
@@ -92,6 +95,8 @@ def costs_of(op: OpOverload, arguments: Arguments, result: object, launches: int
         yield from _matmul(len(x), y.shape[1], len(y), x.itemsize, name != "mm" and arguments.get("beta", 1) != 0)
         if launches > 1:  # addmm first copies its addend
             yield Cost("plain", launches - 1, 2 * bytes_of(x if name == "mm" else made))
+    elif name in ("copy_", "_to_copy") and given[-1].device != made[0].device:
+        yield Cost("PCIe", launches, made[0].nbytes)
     elif name == "bmm":
         yield Cost(_gemm(made[0].itemsize), launches, size, 2 * made[0].numel() * given[0].shape[2])
     elif "attention" in name:

@@ -31,6 +31,7 @@ ROOT = Path(__file__).resolve().parents[2]
 WORKLOADS = [
     *(f"{model},{rows}" for model in ("1B,16", "8B,nf4") for rows in workloads.ROWS),
     "1B,16,2048,dropout",
+    "8B,nf4,8192,offloading",
     "8B,nf4,8192,checkpointing",
     "8B,kbit,2048,checkpointing",
 ]
@@ -38,7 +39,7 @@ WORKLOADS = [
 Row = dict[str, Any]
 
 
-def estimates(names: Sequence[str], contenders: Sequence[str]) -> Iterator[Row]:
+def estimates(names: Sequence[str], contenders: Sequence[str], rounds: int) -> Iterator[Row]:
     """Run in a process on the stand-in."""
     major, minor = torch.cuda.get_device_capability()
     gpus = [name for name, gpu in GPUS.items() if gpu.capability == 10 * major + minor]
@@ -46,17 +47,19 @@ def estimates(names: Sequence[str], contenders: Sequence[str]) -> Iterator[Row]:
     gc.disable()  # so that no contender pays for another's garbage
 
     for name in names:
-        for contender, found in zip(contenders, trace.estimate(Workload.parse(name), contenders, gpus), strict=True):
+        results = trace.estimate(Workload.parse(name), contenders, gpus, rounds)
+        for contender, found in zip(contenders, results, strict=True):
             yield {"workload": name, "contender": contender, **found._asdict()}
         gc.collect()
 
 
-def on_stand_in(capability: int, names: Sequence[str], contenders: Sequence[str]) -> list[Row]:
+def on_stand_in(capability: int, names: Sequence[str], contenders: Sequence[str], rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory() as folder:
         flags = f"-DCAPABILITY={capability} -DSIZES_ONLY"
         environment = stand_in.environment(Path(folder), runtime=flags, counts=True)
         environment["PYTHONPATH"] = os.pathsep.join(sys.path)
         command = [sys.executable, "-m", "benches", "step-cost", *names, "--contenders", *contenders, "--inside"]
+        command += "--rounds", str(rounds)
         done = subprocess.run(command, env=environment, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True)
     return [*map(json.loads, done.stdout.splitlines())]
 
@@ -96,6 +99,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("workloads", nargs="*", default=WORKLOADS, metavar="WORKLOAD", help=f"such as {WORKLOADS[-2]}")
     parser.add_argument("--contenders", nargs="+", default=list(CONTENDERS), choices=CONTENDERS, help=legend)
     parser.add_argument("--capabilities", type=int, nargs="+", default=[80, 75], choices=[80, 75])
+    parser.add_argument("--rounds", type=int, default=7, help="timings of the host for each contender")
     parser.add_argument("--operators", action="store_true", help="also list the slowest operators")
     parser.add_argument("--json", type=Path, help="output file for the results")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
@@ -110,13 +114,13 @@ def main(arguments: list[str] | None = None) -> int:
         silence_transformers()
         warnings.simplefilter("ignore")
         logging.getLogger("liger_kernel").setLevel(logging.ERROR)
-        for row in estimates(options.workloads, options.contenders):
+        for row in estimates(options.workloads, options.contenders, options.rounds):
             print(json.dumps(row))
         return 0
 
     rows, missed = list[Row](), list[str]()
     for capability in options.capabilities:
-        found = on_stand_in(capability, options.workloads, options.contenders)
+        found = on_stand_in(capability, options.workloads, options.contenders, options.rounds)
         for name in options.workloads:
             own = [row for row in found if row["workload"] == name]
             show(own, options.operators)

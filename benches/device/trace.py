@@ -18,7 +18,6 @@ from tsugi_kpool.ops import autograd
 
 #: Counts are extrapolated from the first two depths, and the host's time from the first and the last.
 DEPTHS = (2, 3, 8)
-_ROUNDS = 15
 #: The arguments that a Triton kernel of Liger writes after reading them.
 _REWRITTEN = {"_swiglu_backward_kernel": slice(1, 3), "_triton_rope": slice(2), "element_mul_kernel": slice(1)}
 
@@ -66,6 +65,10 @@ class Trace(Values):
     def __torch_dispatch__(
         self, op: OpOverload, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
+        if op._opname in ("linear", "matmul", "to"):  # a call below autograd has not been decomposed yet
+            with self:
+                return op._op_dk(torch.DispatchKey.CompositeImplicitAutograd, *args, **kwargs or {})
+
         before = _launches()
         result = super().__torch_dispatch__(op, types, args, kwargs)
         if launches := _launches() - before:
@@ -112,7 +115,9 @@ class Contender:
     def __init__(self, workload: workloads.Workload, name: str, trace: Trace):
         self.name, self._trace = name, trace
         self._model = workloads.build(workload, DEPTHS[-1])
-        self._batch = {key: value.cuda() for key, value in workloads.batch_of(workload).items()}
+        self._batch = {key: value.cuda() for key, value in workloads.batch_of(workload, name == "no-pad").items()}
+        if name == "no-pad":
+            workloads.attend_without_padding(self._model, workload)
         self._decoder = self._model.get_base_model().model
         self._layers = {depth: self._decoder.layers[:depth] for depth in DEPTHS}
         self._optimizers = {depth: workloads.optimizer_of(layers) for depth, layers in self._layers.items()}
@@ -121,7 +126,8 @@ class Contender:
         report = workloads.prepare(self._model, name)
         for depth in DEPTHS:  # the first step runs the probes, and allocates the optimizer's state
             self.traced(depth)
-        assert report is None or (report.fast_calls and not any(report.rewrites.values())), report
+        if report is not None:
+            assert report.fast_calls and {*filter(None, report.rewrites.values())} <= {workloads.NO_KERNELS}, report
 
     def _step(self, depth: int) -> None:
         self._decoder.layers, variable("position").value = self._layers[depth], self._tape
@@ -145,7 +151,9 @@ class Contender:
         return seconds
 
 
-def estimate(workload: workloads.Workload, names: Sequence[str], gpus: Sequence[str]) -> Iterator[Estimate]:
+def estimate(
+    workload: workloads.Workload, names: Sequence[str], gpus: Sequence[str], rounds: int
+) -> Iterator[Estimate]:
     """Estimate the step of each contender with all layers of the workload's model."""
     depth = workloads.MODELS[workload.model]["num_hidden_layers"]
     trace = Trace((workloads.batch_of(workload)["labels"] >= 0).float().mean().item())
@@ -156,8 +164,8 @@ def estimate(workload: workloads.Workload, names: Sequence[str], gpus: Sequence[
     with trace.skipping_triton():
         contenders = [Contender(workload, name, trace) for name in names]
         # The contenders take turns, so that a busy machine slows them alike.
-        rounds = [[[each.host_seconds(n) for n in DEPTHS[::2]] for each in contenders] for _ in range(_ROUNDS)]
-        for contender, seconds in zip(contenders, _typical(np.array(rounds))):
+        times = [[[each.host_seconds(n) for n in DEPTHS[::2]] for each in contenders] for _ in range(rounds)]
+        for contender, seconds in zip(contenders, _typical(np.array(times))):
             events, peaks = zip(*map(contender.traced, DEPTHS[:2]))
             yield _summed(events, extrapolated(peaks, DEPTHS), extrapolated(seconds, DEPTHS[::2]), depth, gpus)
 
@@ -172,10 +180,12 @@ def _summed(events: Sequence[list[Event]], gib: float, host_s: float, depth: int
     # Each row has the launches, the bytes, the FLOPs, and the seconds on each GPU.
     by_waits: dict[int, np.ndarray] = defaultdict(lambda: np.zeros(3 + len(gpus)))
     operators: dict[str, float] = defaultdict(float)
+    # Waits in each layer, as with offloading, cannot be extrapolated. The step then counts as one part.
+    most_waits = events[0][-1].waits if events[0][-1].waits == events[1][-1].waits else 0
     for traced, weight in zip(events, (DEPTHS[1] - depth, depth - DEPTHS[0])):
         for waits, operator, cost in traced:
             row = weight * np.array([*cost[1:], *(cost.seconds(roofline.GPUS[name]) for name in gpus)])
-            by_waits[waits] += row
+            by_waits[min(waits, most_waits)] += row
             operators[f"{operator}, {cost.kind}"] += row[-1] * 1e3
 
     # Host and device overlap between two synchronizations. The host's time is divided by launches.

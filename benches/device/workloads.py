@@ -17,6 +17,7 @@ from transformers.models.llama import modeling_llama
 
 from support.llamas import SHAPES
 from tsugi_kpool import BackendReport, use_backend
+from tsugi_kpool.ops import selftest, varlen
 
 MODELS = {"1B": SHAPES["Llama-3.2-1B"], "8B": SHAPES["Llama-3.1-8B"], "tiny": SHAPES["tiny"]}
 #: The lengths of the rows, which a language model wrote. "chat" rows are padded, and 40% of each is an untrained
@@ -33,11 +34,15 @@ CONTENDERS = {
     "unfused": "PEFT without the Hub's kernels",
     "hub": "PEFT as it loads on CUDA, with Liger's RMSNorm and RoPE in place of the Hub's",
     "liger": "PEFT with all of Liger-Kernel",
+    "no-pad": "hub on one row without padding, with FlashAttention's variable-length call, as with TRL's padding_free",
     "ours": "use_backend(model)",
     "hub+ours": "use_backend(model) beside the Hub's kernels",
     "train": "use_backend(model, packing=True, logits=False), as in train",
+    "python": "train without this package's kernels, as in the pure Python build",
 }
-OURS = ("ours", "hub+ours", "train")
+OURS = ("ours", "hub+ours", "train", "python")
+NO_KERNELS = "this build has no kernels"
+_OPTIONS = ("checkpointing", "offloading", "dropout")
 Batch = dict[str, Tensor]
 
 
@@ -48,13 +53,13 @@ class Workload(NamedTuple):
     #: "16", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
     weights: str
     rows: str
-    #: "checkpointing" or "dropout".
+    #: "checkpointing", "offloading" for checkpoints in the host's memory, or "dropout".
     options: tuple[str, ...]
 
     @classmethod
     def parse(cls, text: str) -> "Workload":
         words = text.split(",")
-        choices = [MODELS, ("16", "nf4", "kbit"), ROWS, *[("checkpointing", "dropout")] * (len(words) - 3)]
+        choices = [MODELS, ("16", "nf4", "kbit"), ROWS, *[_OPTIONS] * (len(words) - 3)]
         for word, known in itertools.zip_longest(words, choices):
             if word not in known:
                 raise ValueError(f"the workload {text!r} has {word!r}, expected one of {', '.join(known)}")
@@ -79,6 +84,8 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
         prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
     if "checkpointing" in workload.options:
         base.gradient_checkpointing_enable({"use_reentrant": False})
+    if "offloading" in workload.options:
+        base.gradient_checkpointing_enable({"use_reentrant": False}, offload=True)
 
     dropout = 0.05 * ("dropout" in workload.options)
     lora = LoraConfig(r=16, lora_alpha=32, lora_dropout=dropout, target_modules="all-linear", task_type="CAUSAL_LM")
@@ -96,14 +103,14 @@ def _quantize(base: transformers.PreTrainedModel) -> None:
             base.model.set_submodule(name, new)
 
 
-def batch_of(workload: Workload) -> Batch:
+def batch_of(workload: Workload, is_joined: bool = False) -> Batch:
     """Return a batch on the CPU. All its sequences begin with the same token."""
     generator, lengths = torch.Generator().manual_seed(0), ROWS[workload.rows]
     rows = [F.pad(torch.randint(2, 500, (length - 1,), generator=generator), (1, 0), value=1) for length in lengths]
     prompt = 0.4 if "chat" in workload.rows else 0.0
     labels = [row.masked_fill(torch.arange(len(row)) <= prompt * len(row), -100) for row in rows]
 
-    if "documents" in workload.rows:
+    if is_joined or "documents" in workload.rows:
         parts = dict(input_ids=rows, labels=labels, position_ids=[*map(torch.arange, lengths)])
         return {name: torch.cat(values)[None] for name, values in parts.items()}
     pad = nn.utils.rnn.pad_sequence
@@ -131,9 +138,9 @@ def step(model: nn.Module, batch: Batch, optimizer: torch.optim.Optimizer) -> Te
 
 def prepare(model: PeftModel, contender: str) -> BackendReport | None:
     """Set the model up as one of :data:`CONTENDERS`. Run its steps inside :func:`running`."""
-    if contender in ("hub", "hub+ours", "liger"):
+    if contender in ("hub", "no-pad", "hub+ours", "liger"):
         _use_triton_kernels(model.get_base_model(), everywhere=contender == "liger")
-    if contender == "train":
+    if contender in ("train", "python"):
         return use_backend(model, "tsugi", packing=True, logits=False)
     return use_backend(model, "tsugi") if contender in OURS else None
 
@@ -149,7 +156,26 @@ def running(contender: str) -> Iterator[None]:
         if contender not in OURS and half_dtype() is torch.float16:
             # A T4 would store all scores, unless its user repeats the keys.
             stack.enter_context(mock.patch.object(sdpa_attention, "use_gqa_in_sdpa", lambda *_: False))
+        if contender == "python":
+            device = torch.device("cuda", 0)
+            faults = dict.fromkeys([device, (device, "gated"), (device, "rope"), (device, "loss")], NO_KERNELS)
+            stack.enter_context(mock.patch.dict(selftest._faults, faults))
         yield
+
+
+def attend_without_padding(model: PeftModel, workload: Workload) -> None:
+    """torch's copy of FlashAttention stands for the flash-attn package, and a T4 gets its memory-efficient kernel."""
+    ends = [*itertools.accumulate(ROWS[workload.rows])]
+    segments = varlen.Segments.of(ends, [-1] * len(ends), model.device)
+
+    def attention(module: nn.Module, *inputs: Tensor, scaling: float, **_: object) -> tuple[Tensor, None]:
+        query, key, value = (each.to(half_dtype()) for each in inputs[:3])
+        kernel = varlen.find_kernel(query, key, value, options := varlen.Options(scaling))
+        assert kernel is not None
+        return varlen.attend(kernel, (query, key, value), segments, options), None
+
+    transformers.AttentionInterface.register("without_padding", attention)
+    model.config._attn_implementation = "without_padding"
 
 
 def _use_triton_kernels(base: nn.Module, everywhere: bool) -> None:

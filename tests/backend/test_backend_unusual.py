@@ -11,13 +11,12 @@ from peft import LoraConfig, get_peft_model
 from peft.tuners.lora import layer as peft_layer
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 from torch.utils.flop_counter import FlopCounterMode
 
 from support.moe_models import adapted_moe
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import frozen, linear
+from tsugi_kpool.backend import frozen
 
 IDS = torch.randint(3, 64, (2, 9), generator=torch.Generator().manual_seed(1))
 
@@ -190,72 +189,3 @@ def test_dora_under_fsdp(layer, one_process):
         return [parameter.grad.full_tensor() for parameter in model.parameters() if parameter.grad is not None]
 
     both(one(first, use_dora=True), call)
-
-
-# ---- one adapter on few tokens of a device, here as if it were on a CPU ------------------------------------------------
-
-
-class Operations(TorchDispatchMode):
-    """Records the tsugi operators that run."""
-
-    def __init__(self):
-        super().__init__()
-        self.seen = []
-
-    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-        if func.namespace == "tsugi":
-            self.seen.append(func._opname)
-        return func(*args, **(kwargs or {}))
-
-
-@pytest.fixture
-def launched(monkeypatch):
-    monkeypatch.setattr(linear, "LAUNCHED", frozenset({"cpu"}))
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-@pytest.mark.parametrize("shape", [(8,), (0, 8), (0, 3, 8), (5, 8), (2, 3, 8)], ids=str)
-@pytest.mark.parametrize("bias", [True, False])
-def test_launch_bound_path(launched, dtype, shape, bias):
-    x = torch.randn(shape, dtype=dtype, generator=torch.Generator().manual_seed(1))
-
-    def call(model):
-        model.to(dtype)
-        given = x.clone().requires_grad_()
-        y = model(given * 1)
-        first = torch.autograd.grad(y.square().sum(), given, create_graph=True)[0]
-        (y.sum() + first.square().sum()).backward()
-        return [y, given.grad, *gradients(model)]
-
-    both(one(partial(nn.Linear, 8, 8, bias=bias)), call)
-
-
-def test_launch_bound_path_under_autocast(launched):
-    x = torch.randn(5, 8, generator=torch.Generator().manual_seed(1))
-
-    def call(model):
-        with torch.autocast("cpu", torch.bfloat16):
-            y = model.base_model.model[0](x)
-        y.float().sum().backward()
-        return [y, *gradients(model)]
-
-    both(one(partial(nn.Linear, 8, 8)), call, rtol=2e-2, atol=2e-2)
-
-
-def test_launch_bound_path_conditions(launched, monkeypatch):
-    model = one(partial(nn.Linear, 8, 8))()
-    model.add_adapter("second", LoraConfig(r=4, target_modules=["0"]))
-    use_backend(model, "tsugi")
-    x = torch.randn(3, 8)
-
-    def seen():
-        with Operations() as found:
-            model(x)
-        return found.seen
-
-    assert seen() == []
-    model.base_model.set_adapter(["default", "second"])
-    assert seen() == ["_lora_apply"]
-    model.base_model.set_adapter("default")
-    monkeypatch.setattr(linear, "_SHORT", 3 * 8 * 8 - 1)
-    assert seen() == ["_lora_apply"]

@@ -64,27 +64,16 @@ def assert_equal(got, want, tolerance=1e-5):
             assert (g.double() - w.double()).norm() <= tolerance * w.double().norm()
 
 
-def read_once(monkeypatch) -> None:
-    """Enable the GPU's shared H on the CPU."""
-    monkeypatch.setattr(shared_input, "_READS_ONCE", {"cpu"})
-    monkeypatch.setattr(shared_input, "_LARGE", 0)
-
-
 class Calls(Counter):
     """Call counts of the native operators, except whole-layer forward calls."""
 
-    reads_once: bool  # whether one matmul computes H for several layers, as on a GPU
-
     def assert_added_in_place(self, times: int) -> None:
-        assert self["_lora_backward_onto_"] == times or (self.reads_once and self["_lora_shrink_backward_"] > 0)
+        assert self["_lora_backward_onto_"] == times
 
 
-@pytest.fixture(params=[False, True], ids=["x read by each", "x read once"])
-def calls(request, monkeypatch):
-    if request.param:
-        read_once(monkeypatch)
+@pytest.fixture
+def calls(monkeypatch):
     found = Calls()
-    found.reads_once = request.param
     native = autograd.native
 
     def count(op, *args):
@@ -109,10 +98,7 @@ def compare(calls, expected_onto, tolerance=1e-5, model=None, **how):
 
 def test_single_input_gradient(calls):
     compare(calls, 2)
-    if calls.reads_once:
-        assert calls == {"lora_shrink": 1, "_lora_expand_backward": 3, "_lora_shrink_backward_": 1}
-    else:
-        assert calls == {"_lora_backward": 1, "_lora_backward_onto_": 2}
+    assert calls == {"_lora_backward": 1, "_lora_backward_onto_": 2}
 
 
 def test_several_adapters_with_unequal_ranks(calls):
@@ -402,132 +388,10 @@ def test_failed_forward_frees_the_graph(calls):
         with pytest.raises(MemoryError):
             model(given() * 1)
         hook.remove()
-        assert len(seen) == (3 if calls.reads_once else 2)
+        assert len(seen) == 2
         assert [one() for one in seen] == [None] * len(seen)
         model.base_model.model.between = lambda x: x
         outputs = model(given() * 1)
         graph = weakref.ref(outputs[0].grad_fn)
         del outputs
         assert graph() is None
-
-
-# ---- one product with the A of several layers ------------------------------------------------------------------------
-
-
-@pytest.fixture
-def once(monkeypatch):
-    """Returns how many adapters each ``lora_shrink`` had."""
-    read_once(monkeypatch)
-    found, native = [], autograd.native
-
-    def count(op, *args):
-        if op._opname == "lora_shrink":
-            found.append(len(args[1]))
-        return native(op, *args)
-
-    monkeypatch.setattr(autograd, "native", count)
-    return found
-
-
-def by_both(model, once, **how):
-    """Compare gradients with PEFT's, and return the shared matmuls that ran."""
-    want = gradients(model, **how)
-    with use_backend(model, "tsugi"):
-        once.clear()
-        assert_equal(gradients(model, **how), want)
-    return list(once)
-
-
-def test_incompatible_layers_compute_own_h(once):
-    model = adapted()
-    layers = model.base_model.model
-    assert by_both(model, once) == [3]
-    layers.k.lora_dropout["default"] = nn.Dropout(0.5)
-    with use_backend(model, "tsugi"):
-        gradients(model)
-    assert once.pop() == 2  # of q and v
-    layers.k.lora_dropout["default"] = nn.Identity()
-    layers.k.lora_A["default"].weight.requires_grad_(False)
-    assert by_both(model, once) == [2]
-    layers.q.lora_A["default"].weight.requires_grad_(False)
-    assert by_both(model, once) == [2]  # now of q and k, which do not need x again
-
-
-def test_different_input_ignores_precomputed_h(once):
-    model = adapted()
-    layers = model.base_model.model
-    layers.between = lambda x: x * 2
-    assert by_both(model, once) == [3, 2]  # q for all, then k for v
-
-
-def test_modified_adapter_recomputes_h(once):
-    """The adapter changes after q has precomputed its H."""
-    model = adapted(target_modules=["q", "v"])
-    layers = model.base_model.model
-    scale = [1.0]
-
-    def change(x):
-        with torch.no_grad():
-            layers.v.lora_A["default"].weight.mul_(scale[0])
-        return x
-
-    layers.between = change
-    with use_backend(model, "tsugi"):
-        scale[0] = 2.0
-        got = layers(given() * 1)[2]
-    scale[0] = 1.0
-    torch.testing.assert_close(got, layers(given() * 1)[2])
-
-
-def test_sequential_layers_do_not_share(once):
-    model = get_peft_model(
-        nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(3))), LoraConfig(target_modules="[0-2]")
-    )
-    with use_backend(model, "tsugi"):
-        model(given() * 1).sum().backward()
-    assert once == []
-
-
-def test_a_copied_model_shares_too(once):
-    model = adapted()
-    with use_backend(model, "tsugi"):
-        copied = copy.deepcopy(model)
-        alone = copy.deepcopy(model.base_model.model.q)
-    assert by_both(copied, once) == [3]
-    once.clear()
-    use_backend(alone, "tsugi")
-    alone(given() * 1)
-    assert once == []
-
-
-def test_column_limit(once):
-    model = adapted(r=50)
-    assert by_both(model, once) == [2]
-    assert by_both(adapted(r=65), once) == []
-
-
-def test_new_layers_share(once):
-    model = adapted(target_modules=["q"])
-    with use_backend(model, "tsugi"):
-        model.add_adapter("second", LoraConfig(r=8, target_modules=["q", "k", "v"], init_lora_weights=False))
-        model.set_adapter("second")
-        gradients(model)
-        assert once == [3]
-
-
-def test_offloaded_layer_computes_own_h(once):
-    """With ZeRO-3 and offloading, the weights are empty tensors until the layer is called."""
-    model = adapted()
-    weight = model.base_model.model.k.lora_A["default"].weight
-    values = weight.data
-
-    def run(model, x):
-        weight.data = torch.empty(0)
-        return model(x)
-
-    def bring(x):
-        weight.data = values
-        return x
-
-    model.base_model.model.between = bring
-    assert by_both(model, once, run=run) == [2]  # of q and v

@@ -38,7 +38,7 @@ def test_the_device_benchmark_runs_without_a_device(tmp_path):
     assert [(row["K"], row["dropout"]) for row in results["layer"]] == [(1, 0.0), (1, 0.1), (2, 0.0), (2, 0.1)]
     assert all(row["ours"] > 0 and row["peft"] > 0 for row in results["layer"] + results["variants"])
     assert {row["mode"] for row in results["models"] if "mode" in row} == {"eager", "compiled"}
-    assert [len(results[part]) for part in ("one_x", "sideband", "variants", "families")] == [2, 3, 10, 3]
+    assert [len(results[part]) for part in ("sideband", "variants", "families")] == [3, 10, 3]
 
 
 def wrong(*_):
@@ -58,7 +58,7 @@ FAULTS = {
         "layer",
     ),
     "a device that is refused": (refuse, "verify", "self_test", None),
-    "PEFT in place of ours": (refuse, "speed", "one_x", None),
+    "PEFT in place of ours": (refuse, "speed", "layer", None),
     "a compiler that is missing": (lambda m: m.setattr(torch, "compile", wrong), "speed", "models", "models"),
     "a wrong product": (lambda m: m.setattr(ops, "lora_linear", wrong), "speed", "a bias, ours", "variants"),
 }

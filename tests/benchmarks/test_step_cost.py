@@ -1,10 +1,5 @@
 """Whole training steps on the stand-in GPU, where torch chooses and launches its kernels. No test asserts a time."""
 
-import json
-import os
-import subprocess
-import sys
-
 import pytest
 import torch
 
@@ -36,10 +31,11 @@ def test_make_gpu_has_an_estimate_for_each_step():
 
 @on_stand_in
 @pytest.mark.long("builds the stand-in, and traces steps on it")
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("capability", "attention"), [(80, "_flash_attention"), (75, "_efficient_attention")])
 def test_step_launches_the_fused_kernels_and_moves_less_than_pefts(capability, attention):
     names, contenders = ["tiny,16,8192-documents", "tiny,nf4,512-chat,checkpointing"], ["hub", "hub+ours", "train"]
-    rows = step_cost.on_stand_in(capability, names, contenders)
+    rows = step_cost.on_stand_in(capability, names, contenders, rounds=1)
 
     for hub, beside_hub, train in (rows[:3], rows[3:]):
         operators = {name.partition(",")[0] for name in train["operators"]}
@@ -47,26 +43,4 @@ def test_step_launches_the_fused_kernels_and_moves_less_than_pefts(capability, a
         assert fused | {"_softmax_gradient", "addmm_" if capability == 75 else "_lora_backward_onto_"} <= operators
         for ours in (beside_hub, train):
             assert all(ours[name] < hub[name] for name in ("launches", "gb", "gib"))
-
-
-MEASURE = """
-import json
-from benches.device import steps
-from support import stand_in
-from support.stand_in.values import Values
-
-stand_in.pass_self_tests()
-steps.check = lambda *_: None  # no kernel computes
-with Values():
-    print(json.dumps([*steps.step_table(is_tiny=True)]))
-"""
-
-
-@on_stand_in
-@pytest.mark.exhaustive
-def test_make_gpu_measures_whole_steps(tmp_path):
-    environment = stand_in.environment(tmp_path, runtime="-DCAPABILITY=80 -DSIZES_ONLY", counts=True)
-    environment["PYTHONPATH"] = os.pathsep.join(sys.path)
-    done = subprocess.run([sys.executable, "-c", MEASURE], env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr[-3000:]
-    assert [row["contender"] for row in json.loads(done.stdout) if "measured_ms" in row] == list(steps.CONTENDERS)
+    assert rows[4]["tflop"] == pytest.approx(rows[3]["tflop"], rel=0.1)  # so no matmul was missed

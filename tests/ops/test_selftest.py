@@ -23,7 +23,7 @@ from support import fork_worker
 from support.peft_models import lora_model
 from tsugi_kpool import ops, reference, use_backend
 from tsugi_kpool.backend import calls
-from tsugi_kpool.ops import selftest, selftest_cases
+from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
 from tsugi_kpool.ops.selftest_cases import Verdict
 
 pytestmark = pytest.mark.long("runs the self-test many times")
@@ -108,7 +108,7 @@ def test_kernel_error_is_cached(monkeypatch):
     message = "the kernels fail on cpu (float32 with float32 adapters): lora_linear: built for sm_80, the device is"
     found = selftest.fault("cpu")
     assert found.startswith(message)
-    monkeypatch.setattr(selftest, "run_selftest", failing(AssertionError("tried again")))
+    monkeypatch.setattr(selftest_families, "run_selftest", failing(AssertionError("tried again")))
     assert selftest.fault("cpu") == found == selftest.lasting_fault("cpu")
 
 
@@ -168,7 +168,7 @@ def test_retries_use_exponential_backoff(monkeypatch):
         return selftest_cases.inconclusive(device, "no memory")
 
     monkeypatch.setattr(selftest, "time", types.SimpleNamespace(monotonic=lambda: now[0], sleep=time.sleep))
-    monkeypatch.setattr(selftest, "run_selftest", fail)
+    monkeypatch.setattr(selftest_families, "run_selftest", fail)
     model = lora_model()
     with pytest.warns(UserWarning, match="could not run on cpu: no memory"), use_backend(model) as report:
         for quarter in range(64):
@@ -374,14 +374,14 @@ def test_first_call_under_fake_tensors():
 
 def test_concurrent_first_calls_agree(monkeypatch):
     barrier, found = threading.Barrier(4), []
-    right = selftest.run_selftest
+    right = selftest_families.run_selftest
 
     def slow(device):
         verdict = right(device)
         barrier.wait(60)  # no thread finishes before all have started
         return verdict
 
-    monkeypatch.setattr(selftest, "run_selftest", slow)
+    monkeypatch.setattr(selftest_families, "run_selftest", slow)
     patch(monkeypatch, "lora_linear", lambda y: y * 1.01)
     callers = [threading.Thread(target=lambda: found.append(selftest.fault("cpu"))) for _ in range(4)]
     for caller in callers:
@@ -406,7 +406,7 @@ def test_waits_for_its_own_threads(monkeypatch):
         started.extend(ids() - before)
         return Verdict(None, lasting=True)
 
-    monkeypatch.setattr(selftest, "run_selftest", try_and_leave_a_thread_behind)
+    monkeypatch.setattr(selftest_families, "run_selftest", try_and_leave_a_thread_behind)
     before = ids()
     assert selftest.fault("cpu") is None
     assert len(started) >= 2 and not ids() & set(started)
@@ -427,7 +427,7 @@ def test_does_not_wait_for_unrelated_threads(monkeypatch):
             assert other.is_set() or other.wait(60)
             return Verdict(None, lasting=True)
 
-        monkeypatch.setattr(selftest, "run_selftest", run)
+        monkeypatch.setattr(selftest_families, "run_selftest", run)
         selftest._faults.clear()
         waited_for.clear()
         assert selftest.fault("cpu") is None

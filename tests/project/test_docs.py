@@ -154,7 +154,7 @@ def job():
 
 
 @pytest.mark.long("trains with each code block")
-@pytest.mark.parametrize("name", BLOCKS)
+@pytest.mark.parametrize("name", [name for name in BLOCKS if '"cuda"' not in BLOCKS[name][2]])  # tests/gpu has the rest
 @pytest.mark.filterwarnings("ignore")
 def test_code_block_runs(name, offline, request):
     page, line, block = BLOCKS[name]

@@ -174,7 +174,7 @@ def readers(adapters: int = 2, inputs: int = 2048, outputs: tuple[int, int, int]
 
 
 def check_layers_that_read_one_x(device: str = "cuda") -> None:
-    """Layers that share an input of at least 2^24 elements use one fused matmul."""
+    """Layers that share an input accumulate into one gradient."""
     model = readers().to(device)
     x, dy = (torch.randn(8200, size, device=device) for size in (2048, 512))
 

@@ -93,22 +93,6 @@ def check_a_step_launches_what_is_planned_on_torchs_stream():
     assert {int(one[-1], 16) for one in found} == {stream.cuda_stream}
 
 
-def check_layers_that_read_one_x_launch_once_what_reads_it():
-    model = readers().to("cuda", torch.bfloat16)
-    x = torch.empty(8200, 2048, device="cuda", dtype=torch.bfloat16, requires_grad=True)
-
-    def step():
-        torch.autograd.backward(outputs := model(x * 1), [torch.empty_like(y) for y in outputs])
-
-    # Skip the self-test, which fails on mock devices.
-    selftest._faults[x.device] = None
-    with use_backend(model, "tsugi"):
-        found = [one[0].removeprefix("tsugi_lora_").partition("_bf16")[0] for one in launches(step)]
-    selftest._faults.clear()
-    kernels = [name for name in found if name != "reduce"]
-    assert kernels == ["shrink", *["expand"] * 3, *["dy_pass"] * 3, "x_pass", "dx_onto"], found
-
-
 def check_a_decoded_token_can_be_captured_as_a_graph():
     """Graph capture, during which the host must not synchronize."""
     sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "examples"))
@@ -198,14 +182,14 @@ def check_the_self_tests_launch_every_other_kernel():
 
 def check_the_self_test_keeps_the_faster_kernels():
     device = torch.device("cuda:0")
-    assert [selftest_families.time_family(device, name) for name in ("gated", "rope", "loss")] == [(1e-3, 1e-3)] * 3
-    with mock.patch.dict(selftest_families.CASES, gated=lambda _: []):
-        assert selftest_families.run_family(device, "gated").fault is None
-        with mock.patch.object(selftest_families, "time_family", lambda *_: (3e-4, 2e-4)):
-            verdict = selftest_families.run_family(device, "gated")
-    assert (
-        verdict.lasting and verdict.fault == "the gated kernels are slower on stand-in: 300 us against torch's 200 us"
-    )
+    for family in ("LoRA", "gated", "rope", "loss"):
+        assert selftest_families.time_family(device, family) == (1e-3, 1e-3)
+        with mock.patch.object(selftest_families, "_check_results", lambda *_: selftest_cases.Verdict(None, True)):
+            assert selftest_families.run_family(device, family).fault is None
+            with mock.patch.object(selftest_families, "time_family", lambda *_: (3e-4, 2e-4)):
+                verdict = selftest_families.run_family(device, family)
+        assert verdict.lasting
+        assert verdict.fault == f"the {family} kernels are slower on stand-in: 300 us against torch's 200 us"
 
 
 def check_a_family_that_fails_falls_back_alone():

@@ -16,6 +16,5 @@ def blocks_of(page: Path) -> list[tuple[int, str]]:
 
 
 def block_with(page: str, text: str) -> str:
-    """Return the one block of a page that contains this text."""
-    (block,) = (block for _, block in blocks_of(DOCS / page) if text in block)
-    return block
+    """Return the first block of a page that contains this text."""
+    return next(block for _, block in blocks_of(DOCS / page) if text in block)

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
+from torch import Tensor
+
 from ..util.warn import warn_user
 from .plan import IDLE
 
@@ -65,6 +67,7 @@ class DecoderCalls(Calls):
         self.is_quiet = False
         self.positions = self.computed = 0
         self.refusals: dict[str, str] = {}  # the rewrites that the latest pass could not verify for some layers
+        self.reads_padding: Tensor | None = None  # whether the latest backward pass had a gradient for skipped padding
         self._warned: set[str] = set()
 
     def __deepcopy__(self, memo: dict) -> Calls:

@@ -4,6 +4,7 @@ bitsandbytes also dequantizes the weight once per pass. But as a dense layer, it
 results, which saves a pass over the output and two over the input's gradient.
 """
 
+import copy
 import functools
 import sys
 from typing import Any
@@ -13,7 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ..ops.autograd import LazyWeight
-from .plan import device_type, is_autocast, is_hooked
+from .plan import compute_dtype, is_hooked
 from .quantized import is_quantized
 
 #: For fewer rows, as in generation, bitsandbytes has kernels that read the codes directly.
@@ -29,11 +30,13 @@ def read_weight(layer: Any, x: Tensor) -> tuple[LazyWeight, Tensor | None] | Non
     if state is None or tuple(state.shape) != (layer.out_features, layer.in_features):
         return None
 
-    # After prepare_model_for_kbit_training, x is float32, and the layer casts it as autocast would.
-    dtype = torch.get_autocast_dtype(device_type(x)) if is_autocast(x) else x.dtype
-    is_dense_dtype = state.dtype is dtype is (layer.compute_dtype or x.dtype) and x.dtype in (dtype, torch.float32)
-    if not is_dense_dtype or getattr(state, "packing_format_for_cpu", False):
+    # The layer casts x as autocast would, such as from float32 after prepare_model_for_kbit_training.
+    dtype = compute_dtype(x)
+    if dtype is not (layer.compute_dtype or x.dtype) or getattr(state, "packing_format_for_cpu", False):
         return None
+    if state.dtype is not dtype:  # such as a bfloat16 checkpoint that computes in float16
+        state = copy.copy(state)
+        state.dtype = dtype
 
     dequantize = sys.modules["bitsandbytes.functional"].dequantize_4bit
     with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes' own is slow

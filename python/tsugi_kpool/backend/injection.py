@@ -25,7 +25,7 @@ from .report import BackendReport
 from .rewrites import installation
 from .rewrites.backbones import find_backbones
 from .rewrites.rewrite import warn_of_version
-from .subclasses import default_layers, link_children, restore_layer, swap_layer, swapped_layers
+from .subclasses import default_layers, restore_layer, swap_layer, swapped_layers
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,6 @@ def _wrap_replace_module(original: Callable) -> Callable:
         layer = getattr(parent, child_name)
         if isinstance(layer, BaseTunerLayer):
             _swap_new_layer(self, layer, child_name)
-            link_children(parent)
         elif self.model in _with_frozen_layers or CALLS in layer.__dict__:  # PEFT is unloading the model, or a copy
             _restore_frozen_layers(self.model)
             merged.generate_within(self.model, _accelerate_merged)

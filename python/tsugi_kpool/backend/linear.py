@@ -1,5 +1,6 @@
 """LoRA on linear layers: fused with the base matmul if that is dense, otherwise added to the base layer's output."""
 
+import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -9,6 +10,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..ops.autograd import native, overload
+from ..util.warn import warn_user
 from . import dequantized, group, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
@@ -17,6 +19,7 @@ from .plan import (
     UNCOMMON,
     Adapters,
     Plan,
+    compute_dtype,
     device_type,
     in_dispatch_mode,
     is_autocast,
@@ -57,7 +60,7 @@ class LinearKind:
             gate, adapters = found, read_adapters(layer, found.adapters)
         if isinstance(adapters, str):
             return MIXED if adapters is UNCOMMON else adapters
-        return LinearPlan(base, is_dense(base), self.widen, [adapters], gate, shares=True)
+        return LinearPlan(base, is_dense(base), self.widen, [adapters], gate, is_one_group=True)
 
     def idle_op(self, layer: Any) -> str:
         return "lora_linear" if is_dense(layer._modules[self.base]) else "lora_delta"
@@ -76,7 +79,7 @@ class LinearPlan(Plan):
     groups: Sequence[Adapters]  # (A, B, scaling, dropout_p) for each dropout rate; each is one operator call
     gate: Gate | None = None
     offset: Tensor | None = None  # the sum of the adapters' scaled biases
-    shares: bool = False  # x may be shared with sibling layers; requires one group with all of the layer's adapters
+    is_one_group: bool = False  # which has all of the layer's adapters
     has_kernels: bool = True  # whether the device runs the LoRA kernels; set by refuse()
 
     @classmethod
@@ -100,7 +103,7 @@ class LinearPlan(Plan):
     @property
     def is_plain(self) -> bool:
         """Whether the one group has all of the layer's adapters, and they apply to every row."""
-        return self.shares and self.gate is None
+        return self.is_one_group and self.gate is None
 
     def refuse(self, layer: nn.Module, x: Any) -> str | None:
         if reason := refuse_hooks() or refuse_call(x):
@@ -110,6 +113,8 @@ class LinearPlan(Plan):
             has_matmuls = device_type(x) in LAUNCHED or is_widened(self.base)
             if self.gate is not None or not has_matmuls or not ops.is_eager():
                 return reason
+            if x.is_cuda and compute_dtype(x) is torch.bfloat16:
+                _warn_if_emulated(x.device)
         return refuse_operands(layer, x, self.groups[0][0][0])
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
@@ -121,15 +126,14 @@ class LinearPlan(Plan):
             return self._without_grad(x)
         weights = None if self.gate is None else self.gate.weights(layer, x)
         if isinstance(weights, Runs) or (frozen := self._frozen(x)) is None:
-            if self.shares and weights is None and self.groups[0][3] == 0.0 and not torch.is_grad_enabled():
+            if self.is_one_group and weights is None and self.groups[0][3] == 0.0 and not torch.is_grad_enabled():
                 if (y := lora_without_grad(self.base, x, *self.groups[0][:3])) is not None:
                     return y
-            return self.add(self.base(x), x, weights, layer)
+            return self.add(self.base(x), x, weights)
         (A, B, scaling, p), *others = self.groups
         weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
         rng = None if p == 0.0 else ops.draw_rng(x.device)
-        reader, int8 = layer if self.shares else None, int8_passes(self.base, x)
-        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, layer=reader, int8=int8)
+        y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, int8=int8_passes(self.base, x))
         for adapters in others:
             y = _onto(y, x, False, adapters)
         return self._in_base_dtype(y, x)
@@ -195,12 +199,12 @@ class LinearPlan(Plan):
         y = matmuls.lora_delta(self.base, x, self.groups)
         return y if self.offset is None else (y + self.offset).to(y.dtype)
 
-    def add(self, y: Tensor, x: Tensor, weights: Tensor | Runs | None = None, layer: Any = None) -> Tensor:
+    def add(self, y: Tensor, x: Tensor, weights: Tensor | Runs | None = None) -> Tensor:
         """Return y plus the adapters' output for x."""
         if self.offset is not None:
             y = (y + self.offset).to(y.dtype)
         for adapters in self.groups:
-            y = _onto(y, x, self.widen, adapters, weights, layer if self.shares else None)
+            y = _onto(y, x, self.widen, adapters, weights)
         return y
 
 
@@ -208,6 +212,15 @@ class LinearPlan(Plan):
 LAUNCHED = frozenset({"cuda", "mps", "xpu"})
 #: The largest launch-bound frozen matmul, in multiply-adds: about 0.1 ms for forward and backward on an H100.
 _SHORT = 1 << 34
+
+
+@functools.cache
+def _warn_if_emulated(device: torch.device) -> None:
+    if torch.cuda.get_device_capability(device) < (8, 0):
+        warn_user(
+            f"tsugi_kpool: {torch.cuda.get_device_name(device)} only emulates bfloat16, which is several times as slow "
+            'as float16. Load the model with dtype="float16", and train with fp16=True or a GradScaler.'
+        )
 
 
 def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[nn.Module, Tensor]:
@@ -221,7 +234,7 @@ def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[n
         if refuse_operands(layer, x, plan.groups[0][0][0]) or (member := plan.as_member(x)) is None:
             break
         members[layer] = plan, member
-    if len(members) < 2 or (first.has_kernels and shared_input.reads_once(x, first.groups[0][0])):
+    if len(members) < 2:
         return {}
     return _compute(group.Kernels if first.has_kernels else first.engine_of_torch(), x, members)
 
@@ -250,10 +263,8 @@ def _cast(member: group.Member, dtype: torch.dtype) -> group.Member:
     return member._replace(a=member.a.to(dtype), b=member.b.to(dtype))
 
 
-def _onto(
-    result: Tensor, x: Tensor, widen: bool, adapters: Adapters, weights: Tensor | Runs | None = None, layer: Any = None
-) -> Tensor:
-    """Add the adapters to a base output, with PEFT's dtypes. If given, ``layer`` has exactly these adapters."""
+def _onto(result: Tensor, x: Tensor, widen: bool, adapters: Adapters, weights: Tensor | Runs | None = None) -> Tensor:
+    """Add the adapters to a base output, with PEFT's dtypes."""
     A, B, scaling, p = adapters
     add: Any = onto_runs if isinstance(weights, Runs) else shared_input.lora_delta
     rng = None if p == 0.0 else ops.draw_rng(x.device)
@@ -264,8 +275,7 @@ def _onto(
         y = add(result, x, A, B, scaling, p, rng, weights)
         return y if widen and torch.is_autocast_enabled() else y.to(dtype)
     if dtype is x.dtype:
-        of_layer = {} if add is onto_runs else {"layer": layer}
-        return add(result, x, A, B, scaling, p, rng, weights, **of_layer)
+        return add(result, x, A, B, scaling, p, rng, weights)
     # The base layer changed the dtype. PEFT computes the low-rank term in the adapters' dtype, adds and casts back.
     x = x.to(A[0].dtype)
     zeros = torch.zeros_like(result, dtype=x.dtype)

@@ -252,7 +252,8 @@ def device_type(t: Tensor) -> str:
 
 
 def is_autocast(x: Tensor) -> bool:
-    return (_is_compiling() or _is_any_autocast_enabled()) and torch.is_autocast_enabled(device_type(x))
+    may_be_enabled = _is_compiling() or _is_any_autocast_enabled() or x.is_mps  # torch 2.11 leaves MPS out
+    return may_be_enabled and torch.is_autocast_enabled(device_type(x))
 
 
 def compute_dtype(x: Tensor) -> torch.dtype:

@@ -18,11 +18,9 @@ from .calls import CALLS, Calls
 from .frozen import experts_forward, is_experts, linear_forward
 from .inspection import replaced_reason
 from .kinds import KINDS, SUBCLASSES, Kind
-from .linear import LinearKind
 from .plan import LINEAR, Plan, class_name, original_class
 from .rewrites import installation
 from .rows import XLORA, xlora_of
-from .siblings import link_copy, link_siblings
 
 #: The layers that follow the process-wide default.
 default_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
@@ -79,7 +77,6 @@ def _accelerated_class(layer: nn.Module) -> Any:
         new.__setstate__(copy.deepcopy(super(cls, self).__reduce_ex__(4)[2], memo))
         if CALLS in new.__dict__:
             swap_layer(new, new.__dict__[CALLS])
-            link_copy(self, new, memo)
         return new
 
     members: dict[str, Any]
@@ -122,16 +119,6 @@ def swap_layer(layer: nn.Module, calls: Calls) -> None:
         layer.__dict__[XLORA] = layer.__dict__.pop("forward")
     if calls.shared:
         default_layers.add(layer)
-
-
-def link_children(parent: nn.Module) -> None:
-    """Register the linear children of a module as siblings that may share their input."""
-    if isinstance(parent, nn.Sequential):  # its children never share an input
-        return
-    swapped = [child for child in parent.children() if CALLS in child.__dict__]
-    layers = [child for child in swapped if isinstance(KINDS.get(class_name(original_class(child))), LinearKind)]
-    if len(layers) > 1:
-        link_siblings(layers)
 
 
 def restore_layer(layer: nn.Module) -> None:

@@ -21,7 +21,7 @@ from .prepacking import is_prepacked, set_prepacked
 from .report import BackendReport
 from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.model import find_heads
-from .subclasses import link_children, restore_layer, swap_layer, swapped_layers
+from .subclasses import restore_layer, swap_layer, swapped_layers
 
 BACKENDS = ("auto", "tsugi", "peft")
 
@@ -107,8 +107,6 @@ def use_backend(
             calls = Calls()
         calls.strict = backend == "tsugi"
         swap_layer(module, calls)
-    for module in model.modules():
-        link_children(module)
     injection.set_mark(model, backend)
     may_be_merged = not tuner_layers and isinstance(model, GenerationMixin)
     if not (layers or merged.is_merged(model)):

@@ -23,6 +23,7 @@ from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import trackers
+from .training.callbacks import Overflow
 from .training.data_parallel import broadcast_adapter
 from .training.elastic import has_earlier_classifier, sync_config
 from .training.loading import load
@@ -32,6 +33,23 @@ from .training.sync_method import requested_method
 
 
 def run(
+    given: FinetuneConfig,
+    examples: Examples,
+    held_out: Examples | None,
+    callbacks: list[TrainerCallback],
+    sync: SyncConfig | None,
+    console: Console,
+) -> FinetuneResult:
+    with contextlib.suppress(Overflow):
+        return _run(given, examples, held_out, callbacks, sync, console)
+
+    console.warn("the loss or the gradients are not finite in float16, so training continues in float32")
+    gc.collect()  # frees the model
+    again = dataclasses.replace(given, dtype="float32", overwrite=False)
+    return _run(again, examples, held_out, callbacks, sync, console)
+
+
+def _run(
     given: FinetuneConfig,
     examples: Examples,
     held_out: Examples | None,

@@ -286,90 +286,6 @@ class _LoraApply(torch.autograd.Function):
         return dx, dA, dB, dw
 
 
-class _SharedShrink(torch.autograd.Function):
-    """Computes H_l = x A_l^T for several layers in one pass over x, and passes x on as :class:`_LoraApply` does.
-
-    ``settings`` is the number of A matrices per layer, and a list that backward appends to when it starts. Backward
-    skips layers whose H got no gradient.
-    """
-
-    @staticmethod
-    def forward(ctx, x, settings, *A):
-        counts, ctx.has_begun = settings
-        x_alias, h = x.detach(), below_autograd(overload("lora_shrink"), x, A)
-        ctx.save_for_backward(x_alias if True in ctx.needs_input_grad[2:] else None, *A)
-        ctx.layer_of = [layer for layer, count in enumerate(counts) for _ in range(count)]
-        ctx.x_dtype = x.dtype
-        ctx.set_materialize_grads(False)
-        widths = [0] * len(counts)
-        for layer, a in zip(ctx.layer_of, A):
-            widths[layer] += a.shape[0]
-        return (x_alias, *h.split(widths, dim=-1))
-
-    @staticmethod
-    def backward(ctx, onto, *grads):
-        ctx.has_begun.append(True)
-        gradients: list[Any] = [None] * len(ctx.layer_of)
-        used = [k for k, layer in enumerate(ctx.layer_of) if grads[layer] is not None]
-        if not used:
-            return (onto, None, *gradients)
-        x, *A = ctx.saved_tensors
-        A = [A[k] for k in used]
-        grad = torch.cat([part for part in grads if part is not None], dim=-1)
-        if must_be_composed(grad, None):
-            dx = reference.grad_x(grad, A, 0.0, None).to(ctx.x_dtype)
-            dA = [] if x is None else reference.grad_A(grad, x, [a.shape[0] for a in A], A[0].dtype, 0.0, None)
-            dx = dx if onto is None else dx + onto
-        else:
-            in_place = onto is not None and is_unshared(onto)
-            dx = onto if in_place else grad.new_empty((*grad.shape[:-1], A[0].shape[1]), dtype=ctx.x_dtype)
-            dA = native(overload("_lora_shrink_backward_"), dx, in_place, grad, x, A)
-            dx = dx if in_place or onto is None else dx + onto
-        for k, gradient in zip(used, dA):
-            gradients[k] = gradient
-        return (dx, None, *gradients)
-
-
-class _LoraExpand(torch.autograd.Function):
-    """Computes y = base + H diag(s) B_cat^T from a precomputed H, and passes x on. base defaults to x W^T + bias."""
-
-    @staticmethod
-    def forward(ctx, base, x, weight, bias, h, scaling, *B):
-        y = x.new_empty((*x.shape[:-1], B[0].shape[0]))
-        overload("_lora_expand_over_")(y, bias if base is None else base, h, B, scaling)
-        if base is None:
-            y.view(-1, y.shape[-1]).addmm_(x.reshape(-1, x.shape[-1]), matrix_of(weight).t())
-        ctx.save_for_backward(h if True in ctx.needs_input_grad[6:] else None, _saved_weight(ctx, weight), *B)
-        ctx.scaling = tuple(scaling)
-        ctx.set_materialize_grads(False)
-        return y, x.detach()
-
-    @staticmethod
-    def backward(ctx, grad, onto):
-        if grad is None:
-            return (None, onto, *(None,) * (len(ctx.needs_input_grad) - 2))
-        h, weight, *B = ctx.saved_tensors
-        need_base, need_x, _, need_bias, need_h, *_ = ctx.needs_input_grad
-        composed = must_be_composed(grad, None)
-        dB: list[Any] = [None] * len(B)
-        if composed:
-            dh = reference.grad_h(grad, B, ctx.scaling, torch.promote_types(grad.dtype, B[0].dtype))
-            if h is not None:
-                dB = reference.grad_B(grad, h, [b.shape[1] for b in B], B[0].dtype, ctx.scaling)
-        else:
-            dh, of_B = native(overload("_lora_expand_backward"), grad, h, B, ctx.scaling, need_h)
-            dB = of_B or dB
-        dx = onto
-        if need_x and (weight := matrix_of(ctx.lazy or weight)) is not None:
-            in_place = not composed and onto is not None and is_unshared(onto)
-            if in_place and onto.is_contiguous():
-                onto.view(-1, onto.shape[-1]).addmm_(grad.reshape(-1, grad.shape[-1]), weight)
-            else:
-                dx = grad @ weight if onto is None else grad @ weight + onto
-        dbias = grad.sum_to_size(grad.shape[-1:]) if need_bias else None
-        return (grad if need_base else None, dx, None, dbias, dh if need_h else None, None, *dB)
-
-
 def eager_apply(function: type[torch.autograd.Function]) -> Callable[..., Any]:
     """Return ``apply`` without its functorch checks.
 
@@ -379,8 +295,6 @@ def eager_apply(function: type[torch.autograd.Function]) -> Callable[..., Any]:
 
 
 differentiable = eager_apply(_LoraApply)
-shared_shrink = eager_apply(_SharedShrink)
-expand = eager_apply(_LoraExpand)
 
 
 def refuse_grad(op: str, weight, scaling) -> None:

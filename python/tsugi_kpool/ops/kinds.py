@@ -46,6 +46,7 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
         if family not in found:
             # A subprocess takes seconds to start, so it also tests the other families.
             others = [name for name in _families() if name not in (family, *found, *timed_out)]
+            _announce(device, kind["device"], path)
             try:
                 found |= _run_subprocess(device, kind["device"], [family, *others])
                 faults = {name: verdict.fault for name, verdict in found.items() if verdict.lasting}
@@ -61,6 +62,22 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
 
     _known.update({(path, name): verdict for name, verdict in found.items() if verdict.lasting})
     return found.get(family)
+
+
+def _announce(device: torch.device, name: str, path: Path) -> None:
+    message = f"tsugi_kpool: testing and timing the kernels on {name}. The result is kept in {path.parent}."
+    if _needs_compiling(device):
+        message += f" The driver must first compile them for this GPU, which may take {TIME_LIMIT_S / 60:.0f} minutes."
+    print(message, file=sys.stderr, flush=True)
+
+
+def _needs_compiling(device: torch.device) -> bool:
+    """Return whether this GPU is newer than all machine code in the library."""
+    library = native_library()
+    if not (library and library.build_info()["cuda_kernels"] and torch.cuda.is_available()):
+        return False
+    built = {int(architecture.removeprefix("sm_")) // 10 for _, architecture, *_ in library.kernel_resources()}
+    return torch.cuda.get_device_capability(device)[0] > max(built)
 
 
 def _families() -> Sequence[str]:

@@ -27,7 +27,7 @@ import torch
 
 from ..util.warn import warn_user
 from . import kinds
-from .selftest_cases import LORA, Verdict, describe, dtype_name, inconclusive, run_selftest
+from .selftest_cases import LORA, Verdict, describe, dtype_name, inconclusive
 from .selftest_families import run_family
 
 __all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "lasting_fault"]
@@ -110,8 +110,7 @@ def _run_in_thread(device: torch.device | str, family: str) -> Verdict:
         with contextlib.suppress(OSError):  # Linux only
             Path("/proc/thread-self/comm").write_text(name)
         try:
-            where = torch.device(device)
-            outcome.append(run_selftest(where) if family == LORA else run_family(where, family))
+            outcome.append(run_family(torch.device(device), family))
         except BaseException as error:
             outcome.append(error)
 

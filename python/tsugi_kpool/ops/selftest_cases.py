@@ -95,12 +95,8 @@ class Layer:
         y = module.lora_linear(x, weight, bias, A, B, SCALING, *self.dropout)
         h = module.lora_shrink(x, A, *self.dropout)
         dx, dA, dB = module.lora_backward(grad, x, h, weight, A, B, SCALING, *self.dropout)
-        results = [y, dx, *dA, *dB]
-        if self.dropout[1] is None:
-            # Layers with a shared input accumulate into one dx and share the passes over x.
-            results += results if module is reference else _shared_input_results(grad, x, weight, bias, A, B)
         weighted = self._weighted_row_results(module, grad, x, h, weight, A, B)
-        return [*results, *weighted, *self._expert_results(module, grad, x, A, B)]
+        return [y, dx, *dA, *dB, *weighted, *self._expert_results(module, grad, x, A, B)]
 
     def error(self, module: ModuleType, dtypes: Dtypes) -> float:
         """Return the largest relative error."""
@@ -146,20 +142,6 @@ class Layer:
             args = (grad, x, h, ends, A, B, SCALING, *self.dropout, True, True, True)
             dx, dA, dB, _ = torch.ops.tsugi._lora_experts_backward.default(*args)
         return [y, dx, *dA, *dB]
-
-
-def _shared_input_results(
-    grad: Tensor, x: Tensor, weight: Tensor, bias: Tensor, A: list[Tensor], B: list[Tensor]
-) -> list[Tensor]:
-    """Return the results of the operators that ``backend/shared_input.py`` uses."""
-    tsugi = torch.ops.tsugi
-    h = tsugi.lora_shrink.default(x, A)
-    y = torch.empty_like(grad)
-    tsugi._lora_expand_over_.default(y, bias, h, B, SCALING)
-    dh, dB = tsugi._lora_expand_backward.default(grad, h, B, SCALING, True)
-    dx = grad @ weight
-    dA = tsugi._lora_shrink_backward_.default(dx, True, dh, x, A)
-    return [y.addmm_(x, weight.t()), dx, *dA, *dB]
 
 
 def cases(device: torch.device) -> Iterator[tuple[Layer, Dtypes]]:

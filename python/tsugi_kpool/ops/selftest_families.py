@@ -117,6 +117,22 @@ def _variance_cases(device: torch.device) -> Iterator[Case]:
 # ---- the layers of a decoder -----------------------------------------------------------------------------------------
 
 
+def _lora(grad: Tensor, x: Tensor, weight: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
+    adapter = [a], [b], [1.0], 0.0, None
+    y, h = torch.ops.tsugi._lora_apply(None, x, weight, None, *adapter)
+    dx, (da,), (db,) = torch.ops.tsugi.lora_backward(grad, x, h, weight, *adapter)
+    return [y, dx, da, db]
+
+
+def _lora_by_torch(grad: Tensor, x: Tensor, weight: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
+    """These are the matmuls of the fallback, which is faster than PEFT."""
+    a, b = a.to(x.dtype), b.to(x.dtype)
+    h, dh = x @ a.T, grad @ b
+    y = (x @ weight.T).addmm_(h, b.T)
+    dx = (dh @ a).addmm_(grad, weight)
+    return [y, dx, (dh.T @ x).float(), (grad.T @ h).float()]
+
+
 def _gated(kind: int, grad: Tensor, gate: Tensor, up: Tensor) -> list[Tensor]:
     return [torch.ops.tsugi._gated(gate, up, kind), *torch.ops.tsugi._gated_backward(grad, gate, up, kind)]
 
@@ -233,17 +249,24 @@ FAMILIES = (LORA, *CASES)
 
 def run_family(device: torch.device, family: str) -> Verdict:
     """Test one family. A failing CUDA kernel can make the device unusable in this process."""
+    verdict = _check_results(device, family)
+    if verdict.fault:
+        return verdict
+
+    with contextlib.suppress(torch.OutOfMemoryError):  # the kernels are right, and most likely faster
+        if device.type == "cuda" and (times := time_family(device, family)) and times[0] > times[1]:
+            comparison = f"{times[0] * 1e6:.0f} us against torch's {times[1] * 1e6:.0f} us"
+            return Verdict(f"the {family} kernels are slower on {device_name(device)}: {comparison}", lasting=True)
+    return verdict
+
+
+def _check_results(device: torch.device, family: str) -> Verdict:
     if family == LORA:
         return run_selftest(device)
     for case in CASES[family](device):
         errors = (functools.partial(case.error, function, device) for function in (case.ours, case.by_torch))
         if verdict := judge(device, f"the {family} kernels", case.label, case.limit, *errors):
             return verdict
-
-    with contextlib.suppress(torch.OutOfMemoryError):  # the kernels are right, and most likely faster
-        if device.type == "cuda" and (times := time_family(device, family)) and times[0] > times[1]:
-            comparison = f"{times[0] * 1e6:.0f} us against torch's {times[1] * 1e6:.0f} us"
-            return Verdict(f"the {family} kernels are slower on {device_name(device)}: {comparison}", lasting=True)
     return Verdict(None, lasting=True)
 
 
@@ -256,7 +279,11 @@ def time_family(device: torch.device, family: str) -> tuple[float, float] | None
 
     tokens = _TIMED_ELEMENTS // 4096
     functions: Sequence[Function]
-    if family == "gated":
+    if family == LORA:
+        functions = _lora, _lora_by_torch
+        adapter = noise(16, 4096).float() / 64, noise(4096, 16).float() / 64
+        inputs = [noise(tokens, 4096), noise(tokens, 4096), noise(4096, 4096) / 64, *adapter]
+    elif family == "gated":
         functions = functools.partial(_gated, 0), functools.partial(_gated_by_torch, 0)
         inputs = [noise(tokens, 4096) for _ in range(3)]
     elif family == "rope":

@@ -2,6 +2,7 @@
 
 PyTorch, its allocator, autograd, PEFT and this package's driver calls are real. ``environment`` builds the mock CUDA
 driver and runtime and returns the environment that loads them. ``Driver`` controls the mock in the current process.
+After ``computing.start()``, the devices also compute, so that whole steps can be compared by their numbers.
 """
 
 from __future__ import annotations
@@ -11,12 +12,6 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-
-import torch
-
-from tsugi_kpool.ops import selftest
-from tsugi_kpool.ops.selftest_cases import NO_CODE
-from tsugi_kpool.ops.selftest_families import CASES
 
 HERE = Path(__file__).parent
 
@@ -54,7 +49,13 @@ def environment(folder: Path, driver: str = "", runtime: str = "", counts: bool 
 
 
 def pass_self_tests() -> None:
-    """Give the mock devices the verdicts of real ones, because no kernel computes."""
+    """Give the mock devices the verdicts of real ones, whose self-test computes in a subprocess."""
+    import torch
+
+    from tsugi_kpool.ops import selftest
+    from tsugi_kpool.ops.selftest_cases import NO_CODE
+    from tsugi_kpool.ops.selftest_families import CASES
+
     for device in (torch.device("cuda", index) for index in range(torch.cuda.device_count())):
         selftest._faults.update({(device, family): None for family in CASES})
         selftest._faults[device] = None if torch.cuda.get_device_capability(device) >= (8,) else NO_CODE

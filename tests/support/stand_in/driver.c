@@ -1,6 +1,6 @@
 // A mock of NVIDIA's driver, libcuda.so.1, with the functions that src/cuda/driver.rs calls.
 //
-// It runs no kernels, but enforces the driver's rules (a fatbin needs code for the device, a function belongs to the context
+// It runs no kernels itself, but enforces the driver's rules (a fatbin needs code for the device, a function belongs to the context
 // it was loaded in, a block's shared memory is limited to the opt-in size) and returns the real error codes. Tests read the call log and inject failures through
 // the stand_in_* functions.
 
@@ -47,6 +47,9 @@ static int is_recording;
 static char failing[64];
 static CUresult failure;
 long stand_in_launches;
+
+// If launches.py has set it, this runs each kernel, and returns whether that has failed.
+int (*stand_in_on_launch)(const char* name, int x, int y, int z, int threads, int shared, void* parameters);
 
 // Launching a kernel whose name contains STAND_IN_FAULTS simulates an illegal address: every later call fails, here and in
 // the runtime (runtime.c).
@@ -262,5 +265,7 @@ CUresult cuLaunchKernel(
   if (!fits || (int)shared > function->shared || !parameters || extra) return CUDA_ERROR_INVALID_VALUE;
   const char* const faults = getenv("STAND_IN_FAULTS");
   if (faults && strstr(function->name, faults)) stand_in_fault = CUDA_ERROR_ILLEGAL_ADDRESS;
+  if (stand_in_on_launch && stand_in_on_launch(function->name, x, y, z, threads, shared, *parameters))
+    return CUDA_ERROR_LAUNCH_FAILED;
   return CUDA_SUCCESS;
 }

@@ -1,7 +1,7 @@
 // A mock of the CUDA runtime and cuBLAS, preloaded so that PyTorch sees CUDA devices.
 //
-// Device memory is host memory. No kernel or GEMM runs, so results are arbitrary. PyTorch's allocator, streams, autograd and
-// dispatcher are real and have the same host overhead as with a real GPU.
+// Device memory is host memory. No kernel or GEMM runs here, so results are arbitrary unless computing.py provides them.
+// PyTorch's allocator, streams, autograd and dispatcher are real and have the same host overhead as with a real GPU.
 
 #define _GNU_SOURCE
 #include <cublasLt.h>
@@ -85,7 +85,7 @@ cudaError_t cudaGetDeviceProperties(struct cudaDeviceProp* found, int device) {
   found->maxThreadsPerMultiProcessor = 2048;
   found->totalGlobalMem = MEMORY;
   found->sharedMemPerBlock = 48 * 1024;
-  found->sharedMemPerBlockOptin = 227 * 1024;
+  found->sharedMemPerBlockOptin = (CAPABILITY == 75 ? 64 : CAPABILITY == 80 ? 163 : CAPABILITY == 90 ? 227 : 99) * 1024;
   found->sharedMemPerMultiprocessor = 228 * 1024;
   found->regsPerMultiprocessor = 65536;
   found->l2CacheSize = 50 << 20;
@@ -251,8 +251,15 @@ DOES_NOTHING(cudaEventRecordWithFlags, cudaEvent_t event, cudaStream_t stream, u
 WAITS(cudaEventSynchronize, cudaEvent_t event)
 DOES_NOTHING(cudaThreadExchangeStreamCaptureMode, enum cudaStreamCaptureMode* mode)
 DOES_NOTHING(cudaLaunchKernelExC, const cudaLaunchConfig_t* how, const void* function, void** arguments)
-DOES_NOTHING(
-    __cudaLaunchKernel, cudaKernel_t kernel, dim3 grid, dim3 block, void** arguments, size_t shared, cudaStream_t stream)
+
+// If launches.py has set it, this sees each launch of a kernel of torch.
+void (*stand_in_on_torch_launch)(void** arguments);
+
+cudaError_t __cudaLaunchKernel(
+    cudaKernel_t kernel, dim3 grid, dim3 block, void** arguments, size_t shared, cudaStream_t stream) {
+  if (stand_in_on_torch_launch) stand_in_on_torch_launch(arguments);
+  return (cudaError_t)stand_in_fault;
+}
 
 cudaError_t __cudaGetKernel(cudaKernel_t* kernel, const void* function) {
   *kernel = (cudaKernel_t)function;
@@ -296,13 +303,27 @@ PRODUCT(cublasSetMathMode, cublasHandle_t handle, cublasMath_t mode)
 PRODUCT(cublasSetPointerMode_v2, cublasHandle_t handle, cublasPointerMode_t mode)
 PRODUCT(cublasSetStream_v2, cublasHandle_t handle, cudaStream_t stream)
 PRODUCT(cublasSetWorkspace_v2, cublasHandle_t handle, void* workspace, size_t bytes)
-PRODUCT(
-    cublasGemmEx, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k,
-    const void* alpha, const void* A, cudaDataType Atype, int lda, const void* B, cudaDataType Btype, int ldb,
-    const void* beta, void* C, cudaDataType Ctype, int ldc, cublasComputeType_t compute, cublasGemmAlgo_t algorithm)
-PRODUCT(
-    cublasSgemm_v2, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k,
-    const float* alpha, const float* A, int lda, const float* B, int ldb, const float* beta, float* C, int ldc)
+
+// If launches.py has set it, this computes each GEMM.
+void (*stand_in_on_gemm)(
+    cudaDataType type, int transa, int transb, int m, int n, int k, const void* alpha, const void* A, int lda,
+    const void* B, int ldb, const void* beta, void* C, int ldc);
+
+cublasStatus_t cublasGemmEx(
+    cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k, const void* alpha,
+    const void* A, cudaDataType Atype, int lda, const void* B, cudaDataType Btype, int ldb, const void* beta, void* C,
+    cudaDataType Ctype, int ldc, cublasComputeType_t compute, cublasGemmAlgo_t algorithm) {
+  if (stand_in_on_gemm) stand_in_on_gemm(Atype, transa, transb, m, n, k, alpha, A, lda, B, ldb, beta, C, ldc);
+  return CUBLAS_STATUS_SUCCESS;
+}
+
+cublasStatus_t cublasSgemm_v2(
+    cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k, const float* alpha,
+    const float* A, int lda, const float* B, int ldb, const float* beta, float* C, int ldc) {
+  if (stand_in_on_gemm) stand_in_on_gemm(CUDA_R_32F, transa, transb, m, n, k, alpha, A, lda, B, ldb, beta, C, ldc);
+  return CUBLAS_STATUS_SUCCESS;
+}
+
 PRODUCT(
     cublasSgemmStridedBatched, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n,
     int k, const float* alpha, const float* A, int lda, long long strideA, const float* B, int ldb, long long strideB,

@@ -15,6 +15,7 @@ from torch._ops import OpOverload
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map
 
+CPU = torch.device("cpu")
 #: Operators that read the number of true elements of a mask, to allocate their result.
 _COUNTING = ("nonzero", "index", "index_put_", "index_put", "_index_put_impl_", "masked_select")
 
@@ -40,15 +41,19 @@ def on_host(tensor: Tensor) -> Tensor:
     if not tensor.is_cuda:
         return tensor
     if not tensor.numel():
-        return torch.empty(tensor.shape, dtype=tensor.dtype)
-    storage = tensor.untyped_storage()
-    flat = torch.frombuffer((ctypes.c_char * storage.nbytes()).from_address(storage.data_ptr()), dtype=tensor.dtype)
-    return flat.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
+        return torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU)
+    return at_address(tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+
+
+def at_address(address: int, dtype: torch.dtype, shape: Sequence[int], strides: Sequence[int]) -> Tensor:
+    elements = 1 + sum((size - 1) * stride for size, stride in zip(shape, strides))
+    storage = torch._C._construct_storage_from_data_pointer(address, CPU, elements * dtype.itemsize)
+    return torch.empty(0, dtype=dtype, device=CPU).set_(storage, 0, shape, strides)
 
 
 def _for_host(value: object) -> object:
     if isinstance(value, torch.device):
-        return torch.device("cpu")
+        return CPU
     return on_host(value) if isinstance(value, Tensor) else value
 
 

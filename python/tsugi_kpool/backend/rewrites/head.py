@@ -108,7 +108,7 @@ class Split:
         if screened or (is_fused and not hidden.is_cpu):  # without copies, fewer chunks fit the same memory
             size *= 2
 
-        # The loss kernel runs only once if it knows the divisor, for which the host would wait on a GPU.
+        # On a GPU, even one chunk gains: it scales the gradient of the hidden states, and not that of the logits.
         if len(targets) <= size and not screened and (hidden.is_cpu or not is_fused):
             total = self._loss(hidden, targets, count)
         else:

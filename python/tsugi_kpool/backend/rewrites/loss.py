@@ -16,12 +16,12 @@ from torch import Tensor, nn
 from ... import ops
 from ...ops import autograd
 from ..calls import CALLS
-from ..plan import has_kernels, is_capturing
+from ..plan import has_kernels
 from . import provenance
 from .arguments import Inputs, bind, signature_of
 from .layout import upload
 from .probe import Mismatch, functions_agree, noise, run_probe
-from .rewrite import CAPTURED, TOO_SMALL, Rewrite, no_kernel, warn_of_version
+from .rewrite import TOO_SMALL, Rewrite, no_kernel, warn_of_version
 
 NAME = "loss"
 #: The parameters of the function that this module reimplements. Any others must keep their defaults.
@@ -60,8 +60,7 @@ class _Loss(functools.partial[Tensor]):
 
 
 def has_kernel(logits: Tensor) -> bool:
-    """The host reads the labels, which it may not do while a CUDA graph is captured."""
-    return not is_capturing() and has_kernels("loss", logits)
+    return has_kernels("loss", logits)
 
 
 def count_kernel(function: object) -> None:
@@ -120,8 +119,6 @@ def install(rewrite: Rewrite, model_class: Any, original: Callable) -> None:
 def decline(logits: Tensor) -> str | None:
     if logits.numel() < _MIN_LOGITS:
         return TOO_SMALL
-    if is_capturing():
-        return CAPTURED
     return None if has_kernel(logits) else no_kernel("loss", logits)
 
 
@@ -173,22 +170,36 @@ def _causal_lm_loss(
     """Compute the loss. Return None for invalid labels, which torch then reports."""
     if shift_labels is None:
         shift_labels = F.pad(labels, (0, 1), value=ignore_index)[..., 1:]
-    targets, logits = shift_labels.reshape(-1).cpu(), logits.view(-1, vocab_size)
+    targets, logits = upload(shift_labels.reshape(-1), logits.device), logits.view(-1, vocab_size)
+    if targets.dtype is not torch.int64 or len(targets) != len(logits):
+        return None
     is_ignored = targets == ignore_index
-    count, targets = len(targets) - int(is_ignored.sum()), targets.masked_fill(is_ignored, 0)
-    if targets.dtype is not torch.int64 or len(targets) != len(logits) or not count:
+    targets = targets.masked_fill(is_ignored, 0)
+    are_classes = ((targets >= 0) & (targets < vocab_size)).all()
+    count = len(targets) - is_ignored.sum()
+    divisor = upload(torch.as_tensor(count if num_items_in_batch is None else num_items_in_batch), logits.device)
+
+    if not logits.is_cpu:  # reading any value would wait for the whole forward pass
+        torch._assert_async(are_classes, "a label is neither ignore_index nor in the vocabulary")
+        return _CrossEntropySum.apply(logits, targets, is_ignored, _SCALE) / divisor
+    if not (count and are_classes):
         return None
-    if targets.min() < 0 or targets.max() >= vocab_size:
-        return None
-    divisor = torch.as_tensor(count if num_items_in_batch is None else num_items_in_batch, device="cpu")
     scale = _SCALE / 2 / (math.frexp(divisor.item())[0] or 1)  # so that the backward pass multiplies by a power of 2
-    return _CrossEntropySum.apply(logits, targets, is_ignored, scale) / upload(divisor, logits.device)
+    return _CrossEntropySum.apply(logits, targets, is_ignored, scale) / divisor
 
 
-def _differentiate(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> list[Tensor]:
-    """Like :func:`softmax_gradient`, with zeros for the ignored rows. The labels are on the host."""
-    ignored = upload(is_ignored.nonzero().flatten(), logits.device)
-    return [x.index_fill_(0, ignored, 0) for x in softmax_gradient(logits, upload(targets, logits.device), scale)]
+def _differentiate(logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> tuple[Tensor, Tensor]:
+    """Return the scaled gradient and the loss of each row. On a GPU, the ignored rows still have a gradient."""
+    gradient, statistics = softmax_gradient(logits, targets, scale)
+    if gradient.is_cpu:
+        gradient.index_fill_(0, is_ignored.nonzero().flatten(), 0)
+    return gradient, statistics[:, 0].masked_fill(is_ignored, 0)
+
+
+def _weigh_rows(gradient: Tensor, weights: Tensor, targets: Tensor, losses: Tensor) -> Tensor:
+    """Scale a gradient in place. Only the target's entry is large enough to bias its row, so that is rounded once."""
+    of_target = (-losses).expm1()[:, None] * weights
+    return gradient.mul_(weights / _SCALE).scatter_(1, targets[:, None], of_target.to(gradient.dtype))
 
 
 class _CrossEntropySum(torch.autograd.Function):
@@ -196,27 +207,33 @@ class _CrossEntropySum(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, logits: Tensor, targets: Tensor, is_ignored: Tensor, scale: float) -> Tensor:
-        gradient, statistics = _differentiate(logits, targets, is_ignored, scale)
+        gradient, losses = _differentiate(logits, targets, is_ignored, scale)
         # Not save_for_backward: callers may modify the logits before the backward pass, as they may with torch's loss.
         if ctx.needs_input_grad[0]:  # an inference tensor has no version
-            ctx.kept = gradient, logits, logits._version, targets.clone(), is_ignored, scale
-        return statistics[:, 0].sum()
+            ctx.kept = gradient, losses, logits, logits._version, targets, is_ignored, scale
+        return losses.sum()
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None, None]:
         if ctx.kept is None:
             raise RuntimeError("Trying to backward through the graph a second time; specify retain_graph=True")
-        gradient, logits, version, targets, is_ignored, scale = ctx.kept
+        gradient, losses, logits, version, targets, is_ignored, scale = ctx.kept
         if torch.is_grad_enabled():  # create_graph=True
             if logits._version != version:
                 raise RuntimeError("the logits were modified in place, but backward with create_graph=True needs them")
-            labels = upload(targets.masked_fill(is_ignored, -100), logits.device)
-            total = F.cross_entropy(logits.float(), labels, reduction="sum")
+            total = F.cross_entropy(logits.float(), targets.masked_fill(is_ignored, -100), reduction="sum")
             return torch.autograd.grad(total, logits, grad, create_graph=True)[0], None, None, None
+
+        weights = torch.where(is_ignored, 0, grad)[:, None]
         if autograd.must_be_composed(grad, None):
-            return (gradient.float() * (grad / scale)).to(gradient.dtype), None, None, None
-        is_kept, factor = torch._C._autograd._get_current_graph_task_keep_graph(), grad.item() / scale  # in float64
-        ctx.kept, rest = ctx.kept if is_kept else None, abs(math.frexp(factor)[0])
+            return (gradient.float() * (weights / scale)).to(gradient.dtype), None, None, None
+        is_kept = torch._C._autograd._get_current_graph_task_keep_graph()
+        ctx.kept = ctx.kept if is_kept else None
+        if not gradient.is_cpu:
+            return _weigh_rows(gradient.clone() if is_kept else gradient, weights, targets, losses), None, None, None
+
+        factor = grad.item() / scale  # in float64
+        rest = abs(math.frexp(factor)[0])
         # Rounding to 16 bits twice would bias the sum of each row, which costs GPT-2 5% of what it learns.
         if logits.itemsize == 2 and logits._version == version and 0.5001 < rest < 0.9999:
             del gradient  # before its replacement is allocated

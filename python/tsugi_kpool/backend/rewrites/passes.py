@@ -64,6 +64,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
         if isinstance(plan, str):
             _warn_of_new_arguments(PACKING, backbone, inputs)
             return forward(**on_device(inputs, device))
+        _warn_of_read_padding(calls)
         output = plan.packing.run(backbone, for_packing(inputs, decodes), plan.layout, planner.narrowing(plan))
 
     if not (caller and caller.hides_the_rest):
@@ -124,10 +125,18 @@ def _watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:
         if grad is None or must_be_composed(grad, None):
             return
         at_padding = grad.flatten(0, 1).index_select(0, upload(skipped, grad.device))
-        if at_padding.nan_to_num_(0, 0, 0).any():
-            calls.warn(
-                "use_backend: the loss reads padded positions, whose hidden states are zero with packing=True, so it "
-                "differs from PEFT's. Mask those positions, or leave out packing=True."
-            )
+        calls.reads_padding = at_padding.nan_to_num_(0, 0, 0).any()
+        if grad.is_cpu:
+            _warn_of_read_padding(calls)
 
     hidden.register_hook(check)
+
+
+def _warn_of_read_padding(calls: DecoderCalls) -> None:
+    """A GPU's answer is read before the next pass, so that the backward pass does not wait for it."""
+    is_read, calls.reads_padding = calls.reads_padding, None
+    if is_read:
+        calls.warn(
+            "use_backend: the loss reads padded positions, whose hidden states are zero with packing=True, so it "
+            "differs from PEFT's. Mask those positions, or leave out packing=True."
+        )

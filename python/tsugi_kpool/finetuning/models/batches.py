@@ -16,7 +16,9 @@ from ...backend.rewrites.planning import can_pack
 from ...data.tokens import Tokens
 
 #: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
-_PASS_TOKENS = 100
+_CPU_PASS_TOKENS = 100
+#: On a GPU, the fixed cost is the host's time for the launches.
+_GPU_PASS_TOKENS = 4000
 #: The most positions of a pass for each real token.
 _MAX_PADDED = 3
 
@@ -28,6 +30,10 @@ class Collator:
         self.model, self.max_tokens = model, max_tokens
         self._base = model.get_base_model() if hasattr(model, "get_base_model") else model
         self.packs = _can_pack(self._base)
+        is_cpu = model.device.type == "cpu"
+        self._pass_tokens = _CPU_PASS_TOKENS if is_cpu else _GPU_PASS_TOKENS
+        #: The positions that a pass may have, however few of them are real.
+        self._free_positions = 0 if is_cpu else 2 * _GPU_PASS_TOKENS
         rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
         #: LongRoPE rotates a whole forward pass differently once one position exceeds this length.
         self._short = rope.get("original_max_position_embeddings", 0) if rope.get("rope_type") == "longrope" else 0
@@ -56,7 +62,7 @@ class Collator:
 
     def _groups(self, examples: Sequence[Tokens]) -> Iterator[list[Tokens]]:
         ordered = sorted(examples, key=lambda example: -len(example.ids))
-        for part in [ordered] if self.packs else _split_by_length(ordered):
+        for part in [ordered] if self.packs else _split_by_length(ordered, self._pass_tokens):
             yield from self._split_by_size(part)
 
     def _split_by_size(self, ordered: list[Tokens]) -> Iterator[list[Tokens]]:
@@ -66,7 +72,8 @@ class Collator:
             real, padded = sum(lengths), len(lengths) * lengths[0]
             size = real if self.packs else padded
             is_mixed = lengths[-1] <= self._short < lengths[0]
-            if group and (size > self.max_tokens or padded > _MAX_PADDED * real or is_mixed):
+            is_sparse = padded > max(_MAX_PADDED * real, min(self._free_positions, self.max_tokens))
+            if group and (size > self.max_tokens or is_sparse or is_mixed):
                 yield group
                 group = []
             group.append(example)
@@ -90,16 +97,16 @@ def _can_pack(model: nn.Module) -> bool:
     return any(map(can_pack, [*filter(is_decoder, backbones)] or backbones))
 
 
-def _split_by_length(ordered: list[Tokens]) -> Iterator[list[Tokens]]:
+def _split_by_length(ordered: list[Tokens], pass_tokens: int) -> Iterator[list[Tokens]]:
     """Split examples of descending length wherever that saves more padding than another pass costs."""
     lengths = np.array([len(example.ids) for example in ordered])
     saved = (lengths[0] - lengths) * np.arange(len(ordered), 0, -1)
     cut = int(saved.argmax())
-    if saved[cut] <= _PASS_TOKENS:
+    if saved[cut] <= pass_tokens:
         yield ordered
     else:
-        yield from _split_by_length(ordered[:cut])
-        yield from _split_by_length(ordered[cut:])
+        yield from _split_by_length(ordered[:cut], pass_tokens)
+        yield from _split_by_length(ordered[cut:], pass_tokens)
 
 
 def count_trained(examples: Sequence[Tokens]) -> int:

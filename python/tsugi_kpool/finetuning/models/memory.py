@@ -19,8 +19,8 @@ from .placement import devices_of, free_bytes_on
 
 #: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
 _MAX_TOKENS = {"cpu": 1024, "other": 8192}
-#: Bytes per trained parameter for its gradient, Adam's moments, the last good weights and the buffers of a sync.
-_PER_PARAMETER = 24
+#: Bytes per trained parameter for its gradient, Adam's moments, two earlier weights and the buffers of a sync.
+_PER_PARAMETER = 28
 #: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
 _PLANNED = 0.85
 

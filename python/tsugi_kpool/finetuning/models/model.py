@@ -1,20 +1,23 @@
 """Load a model's weights in the checkpoint's own class, in the fastest configuration for this machine."""
 
 import contextlib
+import functools
+import gc
 import os
 import warnings
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import torch
 import transformers
 from peft import PeftModel, load_peft_weights
-from transformers import AutoModelForCausalLM, BitsAndBytesConfig
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from ... import ops
 from ...backend import quantized, use_backend
 from ...backend.calls import CALLS
+from ...backend.rewrites.attention import without_cudnn
 from ...backend.rewrites.backbones import find_backbones
 from ...data.report import counted
 from ...ops.selftest import dtype_name
@@ -29,6 +32,7 @@ from .source import ModelSource
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
 #: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
 _UNLEARNED_DISTANCE = 0.05
+_SENTENCE = "Hello.\nThe ferry leaves at 9, and arrives before noon."
 
 
 def find_device(config: FinetuneConfig) -> torch.device:
@@ -69,6 +73,33 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
 def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, text_only: bool = False) -> Any:
     """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
     dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, text_only)
+    if dtype is torch.float16 and not options.dtype and source.chat_settings().get("dtype") == "float32":
+        dtype = torch.float32  # training may have left float16
+    return load_finite(functools.partial(_load_weights, cls, source, options, device), dtype, source)
+
+
+def load_finite(
+    load: Callable[[torch.dtype], PreTrainedModel], dtype: torch.dtype, source: ModelSource
+) -> PreTrainedModel:
+    """Load a model in this dtype, or in float32 if an ordinary sentence overflows in float16."""
+    model = load(dtype)
+    if dtype is not torch.float16:
+        return model
+
+    ids = torch.tensor([source.tokenizer(_SENTENCE).input_ids[:16]], device=model.device)
+    with torch.no_grad():
+        if model(input_ids=ids).logits.amax(-1).isfinite().all():
+            return model
+
+    warn_user(f"the outputs of {source.base} are not finite in float16, so it continues in float32")
+    del model
+    gc.collect()
+    return load(torch.float32)
+
+
+def _load_weights(
+    cls: type[PreTrainedModel], source: ModelSource, options: FinetuneConfig, device: torch.device, dtype: torch.dtype
+) -> PreTrainedModel:
     # Kernels from the Hub need the network, and would replace layers that the backend computes.
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
@@ -128,8 +159,11 @@ def load_adapter(base: Any, adapter: str, **arguments: Any) -> Any:
 
 @contextlib.contextmanager
 def fast_matmuls() -> Iterator[None]:
-    """Let float32 models use the int16 GEMM, or TF32 on a GPU, and use no more threads than a CPU quota allows."""
-    with contextlib.ExitStack() as stack:
+    """Let float32 models use the int16 GEMM, or TF32 on a GPU, and use no more threads than a CPU quota allows.
+
+    Nearly every pass has a new shape, so attention avoids cuDNN.
+    """
+    with without_cudnn(), contextlib.ExitStack() as stack:
         if ops.available():
             stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
             torch.set_float32_matmul_precision("high")

@@ -55,6 +55,10 @@ class Plan:
         data = self.data
         return _complete(self.given, self.task, data.examples, data.eval_examples, data.content, console)
 
+    def in_float32(self) -> "Plan":
+        given, config = (dataclasses.replace(each, dtype="float32") for each in (self.given, self.config))
+        return dataclasses.replace(self, given=given, config=config)
+
     def __str__(self) -> str:
         config, per_epoch = self.config, steps_per_epoch(self.config, len(self.data.train))
         steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import functools
 import itertools
 import math
 from collections import Counter
@@ -27,7 +28,7 @@ from ..dataset import Examples
 from ..errors import FinetuneError, loading
 from ..folder import LABELS
 from ..goal import Content, answers_of, as_labels
-from ..models.model import check_weights
+from ..models.model import check_weights, load_finite
 from ..models.source import ModelSource, find_file
 from ..models.targets import encoder_targets
 from ..scoring.metrics import Kind
@@ -153,6 +154,10 @@ class Classification(Task):
         source = self.source
         if config.load_in_4bit:
             raise FinetuneError(f"--load-in-4bit is for causal language models, but {source.base} is an encoder")
+        return load_finite(functools.partial(self._load, device), getattr(torch, config.dtype or "float32"), source)
+
+    def _load(self, device: torch.device, dtype: torch.dtype) -> PreTrainedModel:
+        source = self.source
         settings = copy.deepcopy(source.config)
         settings.id2label, settings.label2id = dict(enumerate(self.labels)), dict(self._problem.indexes)
         settings.problem_type = self._problem.NAME
@@ -161,7 +166,7 @@ class Classification(Task):
             model, found = AutoModelForSequenceClassification.from_pretrained(
                 source.base,
                 config=settings,
-                dtype=getattr(torch, config.dtype or "float32"),
+                dtype=dtype,
                 device_map={"": device},
                 trust_remote_code=source.trust_remote_code,
                 output_loading_info=True,

@@ -130,18 +130,29 @@ class StopOnNonFinite(TrainerCallback):
         #: The last weights that gave a finite loss, and the number of steps that they were trained for.
         self._good: list[torch.Tensor] = []
         self.good_step = 0
+        #: The weights before the current step, and their loss. Reading that before the step ends would stall a GPU.
+        self._current: list[torch.Tensor] = []
+        self._loss: torch.Tensor | None = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self._parameters = [p.detach() for p in kwargs["model"].parameters() if p.requires_grad]
         self._good, self.good_step = [p.clone() for p in self._parameters], state.global_step
+        self._current = [p.clone() for p in self._parameters]
 
-    def see(self, loss: torch.Tensor, step: int) -> None:
-        """Take the loss of the weights after ``step`` steps."""
+    def see(self, loss: torch.Tensor) -> None:
+        """Take the loss of the current weights."""
+        torch._foreach_copy_(self._current, self._parameters)
+        self._loss = loss
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        loss, self._loss = self._loss, None
+        if loss is None:
+            return
         if math.isfinite(loss):
-            torch._foreach_copy_(self._good, self._parameters)
-            self.good_step = step
+            self._good, self._current = self._current, self._good
+            self.good_step = state.global_step - 1
         elif self._limit == 1:
-            self._stop(float(loss), step + 1)
+            self._stop(float(loss), state.global_step)
 
     def on_log(
         self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
@@ -163,6 +174,10 @@ class StopOnNonFinite(TrainerCallback):
 
 class Diverged(FinetuneError):
     """The loss is not finite. The model has the last weights for which it was."""
+
+
+class Overflow(FinetuneError):
+    """Training has diverged, and some rank computes in float16."""
 
 
 class Checkpoints(TrainerCallback):

@@ -10,7 +10,7 @@ from ..config import DefaultLength
 from ..console import Console
 from ..folder import record
 from ..models.memory import longest_example
-from ..models.model import accelerate, load_adapter
+from ..models.model import accelerate, choose_dtype, load_adapter
 from ..planning.plan import Plan
 from .elastic import is_elastic
 
@@ -20,6 +20,9 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
     task, source, config = plan.task, plan.source, plan.config
     encoder = task.encoder
     base = task.load(config, device)
+    planned = choose_dtype(config.dtype, device, source.config.model_type)
+    if planned is torch.float16 and base.get_input_embeddings().weight.dtype is torch.float32:
+        plan = plan.in_float32()
     if task.encoder is not encoder:
         plan = plan.again(console)
 

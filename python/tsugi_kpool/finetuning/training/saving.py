@@ -16,7 +16,7 @@ from ..console import Console
 from ..errors import FinetuneError, is_out_of_memory
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in, last_checkpoint, note_failure
 from ..planning.plan import Plan
-from .callbacks import Diverged
+from .callbacks import Diverged, Overflow
 from .data_parallel import is_lost_connection
 from .trainer import AdapterTrainer
 
@@ -32,6 +32,7 @@ def inference_files(plan: Plan) -> dict[str, str]:
         "longest": plan.data.longest,
         "tokenizer": task.tokenizer_settings(),
         "format": task.format.number,
+        "dtype": plan.config.dtype,
         "layouts": examples.layouts,
         **task.answer_settings(),
     }
@@ -79,6 +80,10 @@ def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> No
     step = _save_after(error, trainer, plan)
     saved = "" if step is None else f". The adapter of step {step} is saved in {trainer.out}"
 
+    if isinstance(error, Diverged | NonFiniteError) and trainer.has_float16:
+        if trainer.args.should_save:
+            note_failure(trainer.out)  # so that the next attempt may replace any adapter
+        raise Overflow from None
     if isinstance(error, Diverged):
         raise FinetuneError(f"{error}{saved}") from None
     if isinstance(error, NonFiniteError):

@@ -31,13 +31,14 @@ from ..planning.steps import steps_per_epoch
 from ..scoring.score import sample_rows
 from ..tasks import Task
 from ..tasks.base import Variation
-from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
+from .callbacks import Checkpoints, Diverged, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
 from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
 from .elastic import Complete, Synchronized
 from .sync_method import Method, choose_method
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
+_FIRST_LOSS_SCALE = 2**16
 
 
 class AdapterTrainer(Trainer):
@@ -72,7 +73,8 @@ class AdapterTrainer(Trainer):
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
 
-        self.accelerator.wait_for_everyone()  # for the rank that prepares the folder
+        # This also waits for the rank that prepares the folder.
+        self.has_float16 = any(gather_object([model.get_input_embeddings().weight.dtype is torch.float16]))
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
 
@@ -199,7 +201,7 @@ class AdapterTrainer(Trainer):
             total = sum_gradients(self.model, total)
 
         self.progress.tokens += sum(len(example.ids) for example in examples)
-        self.guard.see(total, self.state.global_step)
+        self.guard.see(total)
         if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
             self.sync.pool.record_loss(total)
         return total
@@ -214,7 +216,21 @@ class AdapterTrainer(Trainer):
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if "loss" in logs and self.sync is not None:
             self._correct_loss(logs, self.sync)
+        if "loss" in logs and self.has_float16 and any(gather_object([self._is_scaler_stuck()])):
+            raise Diverged("the gradients are not finite")
         super().log(logs, *args, **kwargs)
+
+    def _is_scaler_stuck(self) -> bool:
+        """A GradScaler skips each step whose gradients overflow and halves its scale, without ever giving up."""
+        if (scaler := self.accelerator.scaler) is None:
+            return False
+        after_skipping_all = _FIRST_LOSS_SCALE / 2 ** min(self.total_steps, 17)
+        return not scaler.scale(torch.ones((), device=self.args.device)) > after_skipping_all
+
+    def _load_scaler(self, checkpoint: str | None) -> None:
+        """A run may resume in another dtype."""
+        if self.accelerator.scaler is not None:
+            super()._load_scaler(checkpoint)
 
     def _correct_loss(self, logs: dict[str, float], sync: Synchronized) -> None:
         """Leave the steps without rows out of the mean loss. All ranks must call it."""

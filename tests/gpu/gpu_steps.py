@@ -1,0 +1,170 @@
+"""Models and batches on the stand-in GPU, and the rule by which a step agrees with PEFT's."""
+
+import contextlib
+import copy
+from dataclasses import dataclass, field
+from unittest import mock
+
+import bitsandbytes as bnb
+import pytest
+import torch
+from accelerate import dispatch_model
+from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
+from torch import nn
+
+from support.causal_models import tiny_model
+from support.stand_in.launches import calls, waits_in_mid_step
+from tsugi_kpool import use_backend
+
+IS_T4 = torch.cuda.get_device_capability() < (8, 0)
+HALF = torch.float16 if IS_T4 else torch.bfloat16
+SIZES = dict(hidden_size=64, intermediate_size=128, head_dim=16, vocab_size=1500, initializer_range=0.08)
+#: With narrower recurrent heads, the error of a step in bfloat16 varies sevenfold between batches.
+QWEN3_5 = dict(head_dim=32, linear_key_head_dim=32, linear_value_head_dim=32)
+LEAN = dict(packing=True, logits=False)
+#: The sizes from which a path is taken, lowered so that a tiny model takes those of a real one.
+_USUAL = {"rewrites.grants.MIN_ELEMENTS": 0, "rewrites.loss._MIN_LOGITS": 0, "dequantized.MIN_ROWS": 32}
+_LARGE = {
+    "rewrites.recompute._MIN_ELEMENTS": 0,
+    "rewrites.mlp.MAX_ELEMENTS": 2**13,
+    "rewrites.head.chunk_rows": lambda *_: 24,
+    "shared_input._WORTH_IT": 0,
+    "linear._SHORT": 0,
+}
+
+
+def only_as(*capabilities):
+    major, minor = torch.cuda.get_device_capability()
+    return pytest.mark.skipif(10 * major + minor not in capabilities, reason=f"runs as {capabilities}")
+
+
+@contextlib.contextmanager
+def paths_of_a_real_model(is_large=False):
+    with contextlib.ExitStack() as stack:
+        for name, value in (_USUAL | _LARGE if is_large else _USUAL).items():
+            stack.enter_context(mock.patch(f"tsugi_kpool.backend.{name}", value))
+        yield
+
+
+def has_called(text):
+    return any(text in name for name in calls)
+
+
+def worst_error(found, exact):
+    pairs = (
+        (got.detach().cpu().double(), want.detach().cpu().double()) for got, want in zip(found, exact, strict=True)
+    )
+    return torch.stack([(got - want).norm() / want.norm().clamp(min=1e-30) for got, want in pairs]).max().item()
+
+
+def assert_as_close_as_peft(ours, of_peft, exact):
+    """Each is a list of tensors. The worst of ours may be 1.5 times as far from float32 as PEFT's worst."""
+    error, error_of_peft = worst_error(ours, exact), worst_error(of_peft, exact)
+    print(f"error {error:.1e}, PEFT's {error_of_peft:.1e}")
+    assert error_of_peft < 0.15, "the reference computes something else"
+    assert error < 1.5 * max(error_of_peft, 1e-5), "the step differs from PEFT's"
+
+
+def batch_of(rows="right"):
+    lengths = torch.tensor([140] if rows == "one" else [56, 41, 27, 20])
+    ids = torch.randint(6, 1500, (len(lengths), lengths[0]), generator=torch.Generator().manual_seed(1))
+    real = torch.arange(lengths[0]) < lengths[:, None]
+    if rows == "prefixes":
+        ids[1:, :12], ids[1, :30] = ids[0, :12], ids[0, :30]
+    if rows == "documents":
+        return dict(input_ids=ids[real][None], labels=ids[real][None], position_ids=real.nonzero()[None, :, 1])
+
+    real = real.flip(1) if rows == "left" else real
+    return dict(input_ids=ids * real, attention_mask=real.long(), labels=ids.masked_fill(~real, -100))
+
+
+def on_gpu(batch):
+    return {name: value.cuda() for name, value in batch.items()}
+
+
+def trained(model):
+    return [p for p in model.parameters() if p.requires_grad]
+
+
+def loss_and_gradients(model, batch, autocast=True):
+    torch.manual_seed(2)
+    model.zero_grad()
+    calls.clear()
+    with torch.autocast("cuda", HALF, autocast):
+        loss = model(**{name: value.to(model.device) for name, value in batch.items()}).loss
+    (loss * 1024 / 3).backward()  # as with a GradScaler and three micro-batches
+    return [loss, *(p.grad for p in trained(model))]
+
+
+def quantize(model, exact):
+    """Replace the linear layers by NF4, and round those of a float32 copy alike."""
+    for name, old in [*model.named_modules()]:
+        if type(old) is nn.Linear and name != "lm_head":
+            new = bnb.nn.Linear4bit(old.in_features, old.out_features, False, HALF, quant_type="nf4", device="meta")
+            new.weight = bnb.nn.Params4bit(old.weight.data, False, quant_type="nf4", module=new).to("cuda")
+            new.bias = old.bias
+            model.set_submodule(name, new)
+
+            state = copy.copy(new.weight.quant_state)
+            state.dtype = torch.float32
+            exact.get_submodule(name).weight.data.copy_(bnb.functional.dequantize_4bit(new.weight.data, state))
+    model.is_loaded_in_4bit = True
+
+
+@dataclass
+class Step:
+    family: str = "llama"
+    fields: dict = field(default_factory=dict)
+    lora: dict = field(default_factory=dict)
+    options: dict = field(default_factory=LEAN.copy)
+    rows: str = "right"
+    dtype: torch.dtype = HALF
+    adapter_dtype: torch.dtype = torch.float32
+    autocast: bool = True
+    #: "dense", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
+    weights: str = "dense"
+    #: "plain", "reentrant" or "offloaded".
+    checkpointing: str | None = None
+    is_large: bool = False
+    on_two_gpus: bool = False
+
+    def models(self):
+        """Return the model on the GPU, and its float32 copy on the CPU."""
+        base = tiny_model(self.family, **SIZES | self.fields, use_cache=False)
+        for p in base.parameters():
+            p.data = (p.data + 0.2 * torch.randn_like(p) * (p.ndim == 1)).to(self.dtype)
+        exact = copy.deepcopy(base).float()
+        self._prepare(base.cuda(), exact)
+
+        lora = dict(r=8, lora_alpha=12, target_modules="all-linear", init_lora_weights=False) | self.lora
+        model, exact = (get_peft_model(each, LoraConfig(**lora)).train() for each in (base, exact))
+        for p, of_exact in zip(trained(model), trained(exact), strict=True):
+            p.data = p.data.to(self.adapter_dtype)
+            of_exact.data.copy_(p.data)
+        return model, exact
+
+    def _prepare(self, base, exact):
+        if self.weights != "dense":
+            quantize(base, exact)
+        if self.weights == "kbit":
+            prepare_model_for_kbit_training(base)
+        if self.checkpointing:
+            is_reentrant, is_offloaded = self.checkpointing == "reentrant", self.checkpointing == "offloaded"
+            base.gradient_checkpointing_enable({"use_reentrant": is_reentrant}, offload=is_offloaded)
+        if self.on_two_gpus:
+            first = dict.fromkeys(("model.embed_tokens", "model.rotary_emb", "model.layers.0"), 0)
+            dispatch_model(base, first | dict.fromkeys(("model.layers.1", "model.norm", "lm_head"), 1))
+
+    def compare(self):
+        """Return the backend's report. Afterwards, ``calls`` has those of the accelerated step."""
+        (model, exact), batch = self.models(), batch_of(self.rows)
+        want = loss_and_gradients(exact, batch, autocast=False)
+        of_peft = loss_and_gradients(model, batch, self.autocast)
+        waits_of_peft = waits_in_mid_step()
+
+        with paths_of_a_real_model(self.is_large):
+            report = use_backend(model, **self.options)
+            ours = loss_and_gradients(model, batch, self.autocast)
+        assert waits_in_mid_step() <= waits_of_peft
+        assert_as_close_as_peft(ours, of_peft, want)
+        return report

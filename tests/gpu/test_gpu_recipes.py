@@ -1,0 +1,224 @@
+"""The manual's snippets and ``train`` on a GPU give PEFT's gradients in their first optimizer step."""
+
+import contextlib
+import functools
+from unittest import mock
+
+import peft
+import pytest
+import torch
+import transformers
+from datasets import Dataset
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+import tsugi_kpool
+from gpu_steps import (
+    HALF,
+    IS_T4,
+    QWEN3_5,
+    SIZES,
+    assert_as_close_as_peft,
+    batch_of,
+    has_called,
+    on_gpu,
+    only_as,
+    paths_of_a_real_model,
+    trained,
+)
+from support.causal_models import facts, tiny_model
+from support.chat_models import byte_tokenizer
+from support.encoders import labeled_rows, save_encoder
+from support.manual import block_with
+from support.stand_in.computing import cudnn_plans
+from support.stand_in.launches import calls
+from support.stand_in.values import variable
+from tsugi_kpool import FinetuneConfig, finetune
+from tsugi_kpool.ops.selftest import dtype_name
+
+pytestmark = pytest.mark.usefixtures("one_gpu", "brief_report")
+NAME = "HuggingFaceTB/SmolLM2-135M"  # a folder takes precedence over the Hub
+PROMPTS = [f"Is {7**power} big?" for power in range(1, 24, 3)]
+
+
+def save(family="llama", **fields):
+    tiny_model(family, **SIZES | fields).bfloat16().save_pretrained(NAME)
+    byte_tokenizer().save_pretrained(NAME)
+
+
+class FirstStep(BaseException):
+    pass
+
+
+def first_gradients(run):
+    """Return the gradients of the first optimizer step that a GradScaler does not skip. B starts at random too."""
+
+    def stop(optimizer, *_):
+        gradients = [p.grad.cpu() for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        if all(each.isfinite().all() for each in gradients):
+            raise FirstStep(gradients)
+
+    calls.clear()
+    torch.manual_seed(0)
+    with (
+        register_optimizer_step_pre_hook(stop),
+        mock.patch.object(peft.tuners.lora.LoraLayer, "reset_lora_parameters"),
+        paths_of_a_real_model(),
+        pytest.raises(FirstStep) as raised,
+    ):
+        run()
+    return raised.value.args[0]
+
+
+# ---- the manual ------------------------------------------------------------------------------------------------------
+
+
+def run_snippet(page, text):
+    base = transformers.AutoModelForCausalLM.from_pretrained(NAME, dtype=HALF, device_map="cuda")
+    names = {
+        "base": base,
+        "tokenizer": byte_tokenizer(),
+        "loader": [on_gpu(batch_of())] * 8,
+        "texts": Dataset.from_dict({"prompt": PROMPTS, "completion": [" Yes it is."] * 8}),
+        "pairs": Dataset.from_dict({"prompt": PROMPTS, "chosen": [" Yes it is."] * 8, "rejected": [" No."] * 8}),
+    }
+    exec(block_with(page, text), names)
+
+
+@contextlib.contextmanager
+def in_float32():
+    load = transformers.AutoModelForCausalLM.from_pretrained
+
+    def load_in_float32(name, **options):
+        if "quantization_config" in options:
+            options["quantization_config"].bnb_4bit_compute_dtype = torch.float32
+        return load(name, **options | {"dtype": torch.float32})
+
+    with (
+        mock.patch.object(transformers.AutoModelForCausalLM, "from_pretrained", load_in_float32),
+        mock.patch.object(torch.cuda, "is_bf16_supported", return_value=False),
+        mock.patch.object(torch, "set_autocast_enabled"),
+    ):
+        yield
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("text", ["GradScaler(", "SFTTrainer(", "DPOTrainer(", "BitsAndBytesConfig("])
+@pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")
+def test_recipe_of_the_manual(text, monkeypatch):
+    pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
+    monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)  # its interpreter is slow
+    save()
+    run = functools.partial(run_snippet, "frameworks.md", text)
+    with mock.patch.object(tsugi_kpool, "use_backend"):
+        of_peft = first_gradients(run)
+        with in_float32():
+            exact = first_gradients(run)
+
+    assert_as_close_as_peft(first_gradients(run), of_peft, exact)
+    assert has_called("matmul in torch.bfloat16") != IS_T4 and has_called(f"matmul in {HALF}")
+    assert has_called("attention_backward") and has_called("tsugi_gated")
+    assert not has_called("gemm_4bit")
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("text", ["report = ", "adapter_rows(", "check_backend("])
+def test_snippet_of_the_layers(text):
+    batch = {name: value[2:, :27] for name, value in on_gpu(batch_of()).items()}
+
+    def gradients(device, dtype):
+        names = {"base": tiny_model(**SIZES).to(HALF).to(device, dtype)}
+        names["batch"] = {name: value.to(device) for name, value in batch.items()}
+        if text != "adapter_rows(":
+            names["model"] = peft.get_peft_model(names["base"], peft.LoraConfig(target_modules="all-linear"))
+        exec(block_with("layers.md", text), names := names | {"loader": [names["batch"]]})
+        return [p.grad for p in trained(names["model"])]
+
+    ours = gradients("cuda", HALF)
+    if text != "check_backend(":  # which has compared them itself
+        assert_as_close_as_peft(ours, gradients("cpu", HALF), gradients("cpu", torch.float32))
+
+
+# ---- train -----------------------------------------------------------------------------------------------------------
+
+
+def train(rows, **options):
+    events = {name: staticmethod(options.pop(name)) for name in list(options) if name.startswith("on_")}
+    config = FinetuneConfig(NAME, rows, "out", **dict(eval_fraction=0, replay=0, overwrite=True) | options)
+    return finetune(config, callbacks=[type("Events", (transformers.TrainerCallback,), events)()])
+
+
+RUNS = {
+    "decoder": (save, facts(8), {}),
+    "QLoRA": (save, facts(8), dict(load_in_4bit=True, gradient_checkpointing=True)),
+    "Qwen3.5": (functools.partial(save, "qwen3_5", **QWEN3_5), facts(8), {}),
+    "LFM2": (functools.partial(save, "lfm2"), facts(8), {}),
+    "encoder": (functools.partial(save_encoder, NAME), labeled_rows(160), {}),
+}
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("name", RUNS)
+def test_train(name):
+    save_checkpoint, rows, options = RUNS[name]
+    save_checkpoint()
+    run = functools.partial(train, rows, **options)
+    with mock.patch("tsugi_kpool.finetuning.training.loading.accelerate", return_value=""):
+        of_peft = first_gradients(run)
+        exact = first_gradients(functools.partial(run, dtype="float32"))
+
+    assert_as_close_as_peft(first_gradients(run), of_peft, exact)
+    assert has_called("addmm_") or has_called("tsugi_lora")
+    assert not cudnn_plans
+
+
+@only_as(80)
+def test_train_follows_the_cpu_and_waits_only_between_steps():
+    save(num_hidden_layers=1, vocab_size=len(byte_tokenizer()), max_position_embeddings=96)
+    want, waits = train(facts(2), max_steps=3, use_cpu=True, dtype="float32"), []
+
+    def count(*_, **__):
+        waits.append(variable("waits").value)
+
+    found = train(facts(2), max_steps=3, merge=True, gguf="none", on_step_begin=count, on_optimizer_step=count)
+    assert found.loss == pytest.approx(want.loss, rel=0.01) and found.merged.is_dir()
+    assert waits[-2] == waits[-1]
+
+
+@only_as(75)
+@pytest.mark.parametrize("packs", [False, True])
+def test_an_encoders_step_is_one_pass(packs, monkeypatch):
+    monkeypatch.setattr("tsugi_kpool.finetuning.models.batches._can_pack", lambda _: packs)
+    save_encoder(NAME, num_hidden_layers=1)
+    rows = [
+        row | {"text": " ".join([row["text"]] * (9 if n % 8 == 0 else 1))} for n, row in enumerate(labeled_rows(160))
+    ]
+    first_gradients(functools.partial(train, rows))
+    assert calls["_efficient_attention_backward"] == 1
+
+
+@only_as(75)
+@pytest.mark.parametrize("overflow", ["always", "from step 3", "in the gradients"])
+def test_train_leaves_float16_if_that_stays_non_finite(overflow):
+    model = tiny_model(num_hidden_layers=1, max_position_embeddings=96)
+    model.model.layers[0].mlp.down_proj.weight.data *= 5e4 if overflow == "always" else 1
+    model.save_pretrained(NAME)
+    byte_tokenizer().save_pretrained(NAME)
+    dtypes = []
+
+    def overflow_in_float16(args, state, *_, model, **__):
+        dtypes.append(dtype_name((weight := model.get_input_embeddings().weight).dtype))
+        if args.fp16 and overflow == "in the gradients":
+            trained(model)[0].register_hook(lambda grad: grad + torch.inf)
+        elif args.fp16 and state.global_step == 2:
+            weight.fill_(torch.inf)
+
+    save_steps = None if overflow == "in the gradients" else 2
+    result = train(facts(2), max_steps=4, save_steps=save_steps, on_step_begin=overflow_in_float16)
+    counts = {"always": (0, 4), "from step 3": (3, 2), "in the gradients": (4, 4)}[overflow]
+    assert dtypes == ["float16"] * counts[0] + ["float32"] * counts[1]
+    assert any("not finite in float16" in each and "continues in float32" in each for each in result.warnings)
+    assert result.loss[4] < result.loss[1] and result.config.dtype == "float32"
+
+    calls.clear()
+    tsugi_kpool.predict("out", [{"question": "Is 1 big?"}], max_new_tokens=2)
+    assert has_called("matmul in torch.float32") and not has_called("matmul in torch.float16")

@@ -1,0 +1,193 @@
+"""Whole steps on CUDA are as close to float32 as PEFT's, and do not make the host wait."""
+
+import pytest
+import torch
+
+from benches.device import steps, workloads
+from gpu_steps import (
+    HALF,
+    IS_T4,
+    LEAN,
+    QWEN3_5,
+    SIZES,
+    Step,
+    batch_of,
+    has_called,
+    loss_and_gradients,
+    on_gpu,
+    only_as,
+    paths_of_a_real_model,
+)
+from support.stand_in.computing import cudnn_plans
+from support.stand_in.launches import waits_in_mid_step
+from tsugi_kpool import use_backend
+from tsugi_kpool.backend import dequantized, group, linear
+from tsugi_kpool.backend.rewrites import attention, loss, norm
+from tsugi_kpool.ops import varlen
+
+WINDOW = dict(sliding_window=24)
+#: Every run of CI compares these.
+CORE = {
+    "the one line": Step(options={}, rows="one"),
+    "QLoRA with prefixes": Step("qwen2", weights="nf4", rows="prefixes", checkpointing="plain", is_large=True),
+}
+OTHERS = {
+    "without autocast": Step(options={}, rows="one", autocast=False),
+    "padded": Step(options={}),
+    "packed with logits": Step(options=dict(packing=True)),
+    "left padding": Step(rows="left"),
+    "documents": Step(options={}, rows="documents"),
+    "large": Step(is_large=True),
+    "large without autocast": Step(is_large=True, autocast=False),
+    "16-bit adapters": Step(adapter_dtype=HALF),
+    "rank 40": Step(lora=dict(r=40), is_large=True),
+    "reentrant": Step(checkpointing="reentrant", is_large=True),
+    "offloaded": Step(checkpointing="offloaded", rows="prefixes", is_large=True),
+    "NF4 as in TRL": Step(weights="nf4", adapter_dtype=HALF, checkpointing="plain", is_large=True),
+    "NF4 prepared for k-bit training": Step(weights="kbit", is_large=True),
+    "NF4 of the other 16-bit dtype": Step(weights="nf4", dtype=torch.bfloat16 if IS_T4 else torch.float16),
+    "float32 under autocast": Step(dtype=torch.float32),
+    "float32": Step(dtype=torch.float32, autocast=False, rows="prefixes"),
+    "two GPUs": Step(on_two_gpus=True),
+    "two GPUs with logits": Step(on_two_gpus=True, options={}),
+    "DoRA": Step(lora=dict(use_dora=True)),
+    "embeddings": Step(lora=dict(target_modules=["embed_tokens", "v_proj", "lm_head"])),
+    "trained head": Step(lora=dict(modules_to_save=["lm_head", "norm"]), dtype=torch.float32, is_large=True),
+    "Mistral": Step("mistral", WINDOW, rows="prefixes"),
+    "Qwen3": Step("qwen3", dict(head_dim=128)),
+    "heads of 24": Step(fields=dict(head_dim=24), rows="prefixes"),
+    "Gemma 3": Step("gemma3_text", WINDOW | dict(head_dim=256, layer_types=["sliding_attention", "full_attention"])),
+    "Phi-3": Step("phi3"),
+    "GPT-2": Step("gpt2"),
+    "LFM2": Step("lfm2"),
+    "Qwen3.5": Step("qwen3_5", QWEN3_5, dict(target_modules=".*language_model.*proj(_qkv|_z)?")),
+    # In 16 bits, rounding changes the choice of experts, and PEFT's own gradient for a random Gemma 4 by over 25%.
+    "Gemma 4": Step("gemma4_text", dict(vocab_size_per_layer_input=1500), dtype=torch.float32, autocast=False),
+    "Qwen3 MoE": Step("qwen3_moe", dtype=torch.float32, autocast=False),
+    "gpt-oss": Step("gpt_oss", dtype=torch.float32, autocast=False),
+}
+
+
+@pytest.mark.parametrize("name", CORE)
+def test_usual_step_runs_on_the_fused_kernels(name):
+    report = CORE[name].compare()
+    assert not report.fallback_calls and not has_called("gemm_4bit")
+    assert all(map(has_called, ("tsugi_gated", "tsugi_rope", "tsugi_softmax", "fused_rms_norm", "attention_backward")))
+    assert has_called("tsugi_lora") != IS_T4
+
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("name", OTHERS)
+def test_step(name):
+    step = OTHERS[name]
+    report = step.compare()
+    assert report.packed_share < 0.7 or not step.options
+    assert not has_called("gemm_4bit")
+
+
+def changing_result(owner, name, change):
+    right = getattr(owner, name)
+    return owner, name, lambda *args: change(right(*args))
+
+
+#: The step that must notice a fault, and the attribute that is replaced.
+FAULTS = {
+    "the causal mask of a shared prefix": ("QLoRA with prefixes", (varlen, "_CAUSAL_FROM_BOTTOM_RIGHT", 1)),
+    "a lost bias of NF4": (
+        "QLoRA with prefixes",
+        changing_result(dequantized, "read_weight", lambda r: r and (r[0], None)),
+    ),
+    "the order of repeated keys": (
+        "the one line",
+        changing_result(attention, "_with_heads", lambda r: [x.flip(1) for x in r]),
+    ),
+    "2% in addmm's dA": (
+        "the one line",
+        changing_result(group.Matmuls, "backward", lambda r: (r[0], 1.02 * r[1], r[2])),
+    ),
+    "one row of the loss": ("the one line", changing_result(loss, "_weigh_rows", lambda r: torch.cat([r[:-1], r[:1]]))),
+    "2% in torch's norm": ("the one line", changing_result(norm, "_by_torch", lambda r: 1.02 * r if r.is_cuda else r)),
+}
+
+
+@only_as(75)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_in_a_branch_for_gpus_is_noticed(fault, monkeypatch):
+    name, replacement = FAULTS[fault]
+    monkeypatch.setattr(*replacement)
+    with pytest.raises(AssertionError, match="differs from PEFT's"):
+        CORE[name].compare()
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("options", [{}, dict(packing=True), LEAN], ids=str)
+@pytest.mark.parametrize("checkpointing", [None, "plain"])
+def test_the_host_waits_only_before_the_first_layer(options, checkpointing):
+    model, _ = Step(checkpointing=checkpointing).models()
+    batch = batch_of() | {"num_items_in_batch": torch.tensor(300)}
+    with paths_of_a_real_model():
+        report = use_backend(model, **options)
+        loss_and_gradients(model, batch)
+    assert waits_in_mid_step() == 0
+    assert has_called("tsugi_softmax") and (report.packed_share < 1) == bool(options)
+
+
+@only_as(75)
+def test_a_loss_that_reads_padding_is_reported_in_the_next_pass():
+    (model, _), batch = Step().models(), on_gpu(batch_of())
+    use_backend(model, packing=True)
+    model(**batch).logits.float().mean().mul(1024).backward()
+    with pytest.warns(match="the loss reads padded positions"):
+        model(**batch)
+
+
+@only_as(75)
+def test_labels_that_train_nothing_or_are_no_classes():
+    (model, _), batch = Step().models(), batch_of()
+    use_backend(model)
+    value, *gradients = loss_and_gradients(model, batch | {"labels": torch.full_like(batch["labels"], -100)})
+    assert value.isnan() and not any(each.any() for each in gradients) and has_called("tsugi_softmax")
+    with pytest.raises(RuntimeError, match="a label is neither ignore_index nor in the vocabulary"):
+        loss_and_gradients(model, batch | {"labels": batch["labels"] + 1500})
+
+
+@only_as(75)
+def test_a_short_common_prefix_is_not_worth_its_copies():
+    (model, _), batch = Step().models(), batch_of()
+    batch["input_ids"][:, 0] = 7
+    report = use_backend(model, packing=True)
+    model(**on_gpu(batch))
+    assert report.packed_share == pytest.approx(batch["attention_mask"].float().mean().item())
+
+
+@only_as(75)
+def test_emulated_bfloat16_gives_a_warning():
+    linear._warn_if_emulated.cache_clear()
+    with pytest.warns(match='only emulates bfloat16.*dtype="float16"'):
+        Step(dtype=torch.bfloat16, autocast=False).compare()
+
+
+@only_as(90)
+@pytest.mark.parametrize("rows", [1, 2])
+@pytest.mark.parametrize("dropout", [0.0, 0.1])
+def test_packing_gives_cudnn_no_new_shape(rows, dropout):
+    model, _ = Step(fields=dict(num_hidden_layers=1, attention_dropout=dropout)).models()
+    batches = [{name: value[row : row + rows] for name, value in batch_of().items()} for row in (1, 2)]
+    loss_and_gradients(model, batches[0])
+    assert len(cudnn_plans) == 1
+
+    report = use_backend(model, **LEAN)
+    for batch in batches:
+        loss_and_gradients(model, batch)
+    assert len(cudnn_plans) == 1 and report.packed_share < 1 and torch.backends.cuda.cudnn_sdp_enabled()
+
+
+@only_as(75, 80)
+def test_make_gpu_compares_gradients(monkeypatch):
+    monkeypatch.setitem(workloads.MODELS, "tiny", SIZES | dict(num_hidden_layers=1, num_attention_heads=4))
+    monkeypatch.setattr(steps, "_STEPS", 1)
+    assert [row["contender"] for row in steps.step_table(is_tiny=True) if "measured_ms" in row] == [*steps.CONTENDERS]
+
+    monkeypatch.setattr(*changing_result(loss, "_weigh_rows", lambda gradient: 1.3 * gradient))
+    with pytest.raises(AssertionError, match="ours: the gradient differs"):
+        list(steps.step_table(is_tiny=True))
