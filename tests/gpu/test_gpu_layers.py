@@ -13,7 +13,7 @@ from gpu_steps import HALF, assert_as_close_as_peft, has_called, only_as, quanti
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend import dequantized
 from tsugi_kpool.backend.rewrites import norm
-from tsugi_kpool.ops import selftest_families, varlen
+from tsugi_kpool.ops import kinds, selftest_families, varlen
 
 #: The dtypes of the input and of the adapters, and whether autocast is on.
 PRECISIONS = {
@@ -158,3 +158,14 @@ def test_uneven_segments_attend_in_groups_with_little_padding(has_prefix):
 def test_self_test_passes(family):
     assert selftest_families._check_results(torch.device("cuda", 0), family).fault is None
     assert has_called("attention_backward" if family == "attention" else "tsugi_")
+
+
+@only_as(90)
+@pytest.mark.parametrize("capability", [(9, 0), (99, 0)])
+def test_self_test_says_what_it_waits_for(capability, monkeypatch, capsys):
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+    monkeypatch.setattr(kinds, "_run_subprocess", lambda *_: {})
+    kinds.verdict_on(torch.device("cuda", 0))
+    message = capsys.readouterr().err
+    assert "testing and timing the kernels on stand-in" in message
+    assert ("The driver must first compile them" in message) == (capability > (9, 0))

@@ -9,6 +9,14 @@ import tsugi_kpool
 from gpu_steps import HALF, SIZES, assert_as_close_as_peft, batch_of, has_called, trained, worst_error
 from support.causal_models import tiny_model
 from support.thread_ranks import run_ranks
+from tsugi_kpool.ops import selftest
+
+
+@pytest.fixture(params=[True, False], ids=["kernels", "after a failed self-test"])
+def has_kernels(request, monkeypatch):
+    for family in () if request.param else ("wire", "sparse", "accumulation", "variance"):
+        monkeypatch.setitem(selftest._faults, (torch.device("cuda", 0), family), "wrong results")
+    return request.param
 
 
 def pool_update(device, dtype, backend, **options):
@@ -32,10 +40,10 @@ def pool_update(device, dtype, backend, **options):
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("mode", ["synchronous", "buffer_convergence"])
-def test_steps_of_a_pool(mode):
+def test_steps_of_a_pool(mode, has_kernels):
     setups = ("cuda", HALF, "tsugi"), ("cuda", HALF, "peft"), ("cpu", torch.float32, "peft")
     assert_as_close_as_peft(*(pool_update(*setup, aggregation_mode=mode) for setup in setups))
-    assert has_called("tsugi_sideband") or mode == "synchronous"
+    assert has_called("tsugi_sideband") == has_kernels or mode == "synchronous"
 
 
 def synced_weights(devices, config):
@@ -57,8 +65,8 @@ def synced_weights(devices, config):
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(("trigger", "kernels"), [("round_robin", "tsugi_wire"), ("variance", "tsugi_sparse")])
-def test_syncs_of_two_ranks(trigger, kernels):
+def test_syncs_of_two_ranks(trigger, kernels, has_kernels):
     config = tsugi_kpool.SyncConfig(trigger=trigger, overlap=False)
     first, second = synced_weights(["cuda"] * 2, config)
-    assert worst_error(first, second) == 0 and has_called(kernels)
+    assert worst_error(first, second) == 0 and has_called(kernels) == has_kernels
     assert worst_error(first, synced_weights(["cpu"] * 2, config)[0]) < 1e-6
