@@ -43,6 +43,7 @@ PYTHON = {
     "elastic-actions": "training.elastic_actions",
     "elastic-time": "training.elastic_time",
     "elastic-train": "training.elastic_train",
+    "plans": "training.plans",
     "workers": "training.workers",
     "elastic-faults": "training.elastic_faults",
     "elastic-scale": "training.elastic_scale",

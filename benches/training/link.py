@@ -10,6 +10,7 @@ an interrupted benchmark resumes. The method "one adapter, in parts" is local SG
 from __future__ import annotations
 
 import argparse
+import contextlib
 import math
 import multiprocessing
 import os
@@ -29,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 from tqdm import tqdm
 
-from support.namespaces import open_tun, unavailable
+from support.namespaces import open_tun, sent_bytes, unavailable
 
 if TYPE_CHECKING:
     from benches.training import small_gpt
@@ -143,15 +144,20 @@ class Training:
     settings: dict[str, Any] = field(default_factory=dict)  # stored with the results
 
 
+def connect(rank: int, pipe: Connection) -> None:
+    """Move a process of :func:`linked_hosts` to its namespace."""
+    tun = open_tun(address_of(rank))
+    pipe.send(("tun", None))
+    reduction.send_handle(pipe, tun, os.getppid())
+    os.close(tun)
+    pipe.recv()  # the links are up
+    os.environ |= {"GLOO_SOCKET_IFNAME": "kpool", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+
+
 def host_main(rank: int, pipe: Connection, mbit: float, training: Training, jobs: list[tuple]) -> None:
     """Train each (method, seed) of ``jobs``. Messages on ``pipe`` are tagged "tun", "ran" or "error"."""
     try:
-        tun = open_tun(address_of(rank))
-        pipe.send(("tun", None))
-        reduction.send_handle(pipe, tun, os.getppid())
-        os.close(tun)
-        pipe.recv()  # the links are up
-        os.environ |= {"GLOO_SOCKET_IFNAME": "kpool", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+        connect(rank, pipe)
         import torch
         import torch.distributed as dist
 
@@ -163,16 +169,21 @@ def host_main(rank: int, pipe: Connection, mbit: float, training: Training, jobs
         rtt_ms = round_trip_ms(rank) if rank < 2 else 0.0
         table, rng = methods(mbit), random.Random(0)
 
-        def pause(step: int) -> None:
-            if rank == training.hosts - 1 and rng.random() < PAUSES:
+        sent: list[int] = []  # when a job begins, and before its first step
+
+        def before_step(step: int) -> None:
+            if step == 0:
+                sent.append(sent_bytes())
+            if training.pauses_ms and rank == training.hosts - 1 and rng.random() < PAUSES:
                 time.sleep(rng.expovariate(1e3 / training.pauses_ms))
 
         for method, seed in jobs:
             dist.barrier()
             given = training.hosts, training.size, training.learner, table[method], training.lr, seed
-            before_step = pause if training.pauses_ms else None
+            sent[:] = [sent_bytes()]
             result = small_gpt.run(rank, *given, decay=True, before_step=before_step)
             own = {"rtt_ms": rtt_ms} if rank == 0 else {}
+            own["start_megabytes"] = (sent[-1] - sent[0]) / 1e6 if len(sent) > 1 else math.nan
             pipe.send(("ran", {**result, **own, "settings": training.settings}))
     except BaseException:
         pipe.send(("error", traceback.format_exc()))
@@ -207,12 +218,20 @@ def receive(pipe: Connection, rank: int, during: str) -> Any:
 
 def measure(link: Link, training: Training, jobs: list[tuple]) -> Iterator[list]:
     """Yield [method, seed, [result per host]] for each job."""
+    with linked_hosts(link, training.hosts, host_main, link.mbit, training, jobs) as pipes:
+        for method, seed in jobs:
+            yield [method, seed, [receive(pipe, rank, repr(method)) for rank, pipe in enumerate(pipes)]]
+
+
+@contextlib.contextmanager
+def linked_hosts(link: Link, count: int, main: Callable[..., None], *arguments: object) -> Iterator[list[Connection]]:
+    """Run ``main(rank, pipe, *arguments)`` for each host, which must call :func:`connect` first. Yield their pipes."""
     context = multiprocessing.get_context("forkserver")
     processes, tuns, pipes, forwarders = [], [], [], []
     try:
-        for rank in range(training.hosts):
+        for rank in range(count):
             ours, theirs = context.Pipe()
-            process = context.Process(target=host_main, args=(rank, theirs, link.mbit, training, jobs), daemon=True)
+            process = context.Process(target=main, args=(rank, theirs, *arguments), daemon=True)
             process.start()
             theirs.close()  # so that the pipe reports EOF if the host is killed
             processes.append(process)
@@ -223,8 +242,7 @@ def measure(link: Link, training: Training, jobs: list[tuple]) -> Iterator[list]
         forwarders.append(start_forwarder(link, tuns))
         for pipe in pipes:
             pipe.send("up")
-        for method, seed in jobs:
-            yield [method, seed, [receive(pipe, rank, repr(method)) for rank, pipe in enumerate(pipes)]]
+        yield pipes
     finally:
         for program in forwarders:
             program.kill()
@@ -238,7 +256,7 @@ def measure(link: Link, training: Training, jobs: list[tuple]) -> Iterator[list]
 
 def mean(rows: Sequence[list], method: str, name: str, hosts: slice = slice(1)) -> float:
     """Average a metric over a method's seeds and the given hosts."""
-    values = [result[name] for m, _, results in rows if m == method for result in results[hosts]]
+    values = [result.get(name, math.nan) for m, _, results in rows if m == method for result in results[hosts]]
     return sum(values) / len(values)
 
 
@@ -280,6 +298,7 @@ def show(link: Link, rows: Sequence[list], steps: int) -> None:
     names = [name for name in methods() if any(row[0] == name for row in rows)]
     alone = next((name for name in (ALONE, "no communication") if name in names), names[0])
     print(f"\n{link}; measured round trip: {mean(rows, names[0], 'rtt_ms'):.1f} ms\n")
+    print(f"MB sent before the first step of {names[0]!r}: {mean(rows, names[0], 'start_megabytes'):.2f}\n")
     waited = "synchronous, waited"
     if waited in names:
         comm = mean(rows, waited, "megabytes") * 8 / link.mbit / steps + link.rtt_ms / 1e3

@@ -1,13 +1,15 @@
-"""What 4 and 8 workers of ``tsugi-kpool train`` learn with local SGD, against one process.
+"""What several workers of ``tsugi-kpool train`` learn, and how soon, against one process.
 
-The workers are processes: ranks with ``--sync-method local-sgd``, or workers at a coordinator. "facts" and
-"more-facts" count the reproduced answers of a table of 30 and of 136, and "chat" is the fall of the held-out loss in
-one epoch of 400 chat rows. Without ``--model``, they train a Llama of 2 layers with random weights.
+The workers are processes of one thread: "ddp" for ranks without options, "ranks" with ``--sync-method local-sgd``, and
+"workers" at a coordinator. "facts" and "more-facts" count the reproduced answers among 30 and 136, and "chat"
+is the fall of the held-out loss in one epoch of 400 chat rows. Without ``--model``, they train a Llama of 2 layers with
+random weights. "facts-201", "encoder-10" and "encoder-all" are the pretrained tasks of ``python -m benches tasks``.
 """
 
 import argparse
 import contextlib
 import json
+import math
 import random
 import secrets
 import statistics
@@ -18,6 +20,7 @@ from pathlib import Path
 import transformers
 
 from benches import measure
+from benches.training import tasks
 from benches.training.sft import write_rows
 from support import forked
 from support.causal_models import tiny_model
@@ -28,7 +31,9 @@ from tsugi_kpool.runlog.server import Server
 FACTS = {"facts": 30, "more-facts": 136}
 CHAT_ROWS = 400
 TASKS = [*FACTS, "chat"]
+PRETRAINED = ["facts-201", "encoder-10", "encoder-all"]
 GROUPS = ["4 ranks", "8 ranks", "4 workers", "8 workers"]
+PAIRS = ["2 ddp", "2 ranks", "2 workers"]
 
 
 def write_model(folder: Path) -> None:
@@ -51,6 +56,8 @@ def train(group: str, arguments: list[str | Path], out: Path) -> None:
     command = ["-m", "tsugi_kpool", "train", *arguments]
     if kind == "process":
         done = [forked.run(*command, "--out", out)]
+    elif kind == "ddp":
+        done = forked.run_ranks(int(count), *command, "--out", out)
     elif kind == "ranks":
         done = forked.run_ranks(int(count), *command, "--out", out, "--sync-method", "local-sgd")
     else:
@@ -64,33 +71,46 @@ def train(group: str, arguments: list[str | Path], out: Path) -> None:
     assert not any(each.returncode for each in done), "".join(each.stderr for each in done)
 
 
-def run(folder: Path, model: str, task: str, group: str, seed: int) -> dict[str, float]:
+def run(folder: Path, public: Path, model: str, task: str, group: str, seed: int) -> dict[str, float]:
     data: list[str | Path] = [folder / f"{task}.jsonl"]
     if task == "chat":
         data = [folder / "data", "--eval-data", folder / "held-out.jsonl", "--epochs", "1", "--goal", "generalize"]
+    if known := tasks.TASKS.get(task):
+        model = model or known.model
+        data = [
+            public / known.train if isinstance(known.train, str) else tasks.write_prices(Path(data[0]), known.train)
+        ]
     arguments = [model or folder / "model", *data, "--seed", str(seed), "--use-cpu"]
 
     out = folder / f"{task}-{group.replace(' ', '-')}-{seed}"
     train(group, arguments, out)
     results = json.loads((out / "train_results.json").read_text(encoding="utf-8"))
-    if task in FACTS:
-        return {"score": results["reproduced"]}
-    before, *_, after = results["held_out_loss"].values()
-    return {"score": before - after, "loss": after}
+    found = {"score": results["reproduced"], "seconds": round(results["seconds"], 1)}
+    if known and known.test:
+        found["score"] = tasks.score_unseen(out, public / known.test)["model"]
+    elif task == "chat":
+        before, *_, after = results["held_out_loss"].values()
+        found |= {"score": before - after, "loss": after}
+    return found
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches workers", description=__doc__)
     parser.add_argument("--model", default="")
-    parser.add_argument("--tasks", nargs="+", default=TASKS, choices=TASKS)
-    parser.add_argument("--groups", nargs="+", default=GROUPS, choices=GROUPS, metavar="GROUP")
+    parser.add_argument("--tasks", nargs="+", default=TASKS, choices=TASKS + PRETRAINED)
+    parser.add_argument("--data", type=Path, default=Path(), help="the folder of BANKING77, as for tasks")
+    parser.add_argument("--groups", nargs="+", default=GROUPS, choices=GROUPS + PAIRS, metavar="GROUP")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)
     transformers.utils.logging.disable_progress_bar()
     forked.CONTEXT.set_forkserver_preload(forked.PRELOADED)
 
-    cells = [(options.model, task, group) for task in options.tasks for group in ["1 process", *options.groups]]
+    cells = [
+        (options.model, task, group)
+        for task in options.tasks
+        for group in dict.fromkeys([*options.groups, "1 process"])
+    ]
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         write_model(folder / "model")
@@ -98,13 +118,18 @@ def main(arguments: list[str] | None = None) -> None:
             write_facts(folder / f"{task}.jsonl", count)
         write_rows(folder, CHAT_ROWS, False)
         jobs = [(*cell, seed) for seed in options.seeds for cell in cells]
-        rows = measure.run_missing(options.json, jobs, lambda *job: run(folder, *job))
+        rows = measure.run_missing(options.json, jobs, lambda *job: run(folder, options.data, *job))
 
-    def scores(*cell: str) -> list[float]:
-        return [result["score"] for *job, seed, result in rows if tuple(job) == cell and seed in options.seeds]
+    def values(name: str, *cell: str) -> list[float]:
+        runs = (result for *job, seed, result in rows if tuple(job) == cell and seed in options.seeds)
+        return [result.get(name, math.nan) for result in runs]
 
-    print("| task | workers | by seed | of one process |\n| --- | --- | --- | ---: |")
+    print("| task | workers | by seed | of one process | steps end sooner by |\n| --- | --- | --- | ---: | ---: |")
     for model, task, group in cells:
-        own, alone = scores(model, task, group), scores(model, task, "1 process")
-        share = statistics.fmean(own) / statistics.fmean(alone)
-        print(f"| {task} | {group} | {', '.join(f'{each:.4g}' for each in own)} | {share:.1%} |")
+        score, seconds = (
+            statistics.fmean(values(name, model, task, group))
+            / statistics.fmean(values(name, model, task, "1 process"))
+            for name in ("score", "seconds")
+        )
+        by_seed = ", ".join(f"{each:.4g}" for each in values("score", model, task, group))
+        print(f"| {task} | {group} | {by_seed} | {score:.1%} | {1 / seconds:.2f}x |")

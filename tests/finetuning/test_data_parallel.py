@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,7 @@ def test_other_models_give_the_adapter_of_one_process(kind):
     assert_same_run("ranks", tolerance=2e-2 if kind == "encoder" else 1e-3)
 
 
+@pytest.mark.sample(1, of="resuming")
 def test_run_resumes_on_another_number_of_ranks(llama):
     run(1, llama, "alone")
     assert "saved step 3" in run(1, llama, "mixed", patch=STOP, status=130)
@@ -105,15 +107,49 @@ def test_batch_per_rank_resumes_exactly_on_the_same_ranks_and_by_its_rows_on_oth
     assert_same_run("same")
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize(
-    ("patch", "method"), [("trainer.seconds_of", "DDP"), ("sync_method.all_reduce_seconds", "local SGD")]
-)
-def test_ranks_on_several_hosts_measure_their_link(llama, patch, method):
-    """The step or the link is reported to take a minute longer."""
-    slower = f"known = {patch}; {patch} = lambda *arguments: known(*arguments) + 60"
-    output = run(2, llama, "ranks", patch=f"os.environ['LOCAL_WORLD_SIZE'] = '1'; {slower}")
-    assert f"2 ranks use {method}, because an all-reduce takes" in output
+def machines(row_s, per_host=1, link_s=0.0):
+    """Return a patch after which the ranks measure these times, whatever the load of this host."""
+    return f"""
+os.environ["LOCAL_WORLD_SIZE"] = "{per_host}"
+trainer.measure_speed = lambda *_: trainer.Speed({row_s}[int(os.environ["RANK"])])
+sync_method.all_reduce_seconds = lambda model, device, host=None: 0.0 if host else {link_s}
+"""
+
+
+def test_exact_steps_and_evaluations_follow_the_throughput(llama):
+    """The clock says that rank 1 takes 3 times as long until step 4, and then a third."""
+    patch = """
+from tsugi_kpool.finetuning.models.batches import Collator
+from tsugi_kpool.finetuning.training.data_parallel import StepTimer
+row_s = iter([1] * 12 if os.environ["RANK"] == "0" else [3] * 4 + [1 / 3] * 8)
+StepTimer.stop = lambda self, samples, rows: [(samples, rows, rows * next(row_s))]
+for name in "losses", "predict":
+    setattr(Collator, name, lambda self, rows, f=getattr(Collator, name): print(f.__name__, len(rows)) or f(self, rows))
+"""
+    options, rows = "--max-steps 12 --eval-fraction 0.2".split(), [{"text": f"Row {n:03}."} for n in range(80)]
+    run(1, llama, "alone", *options, rows=rows)
+    output = run(2, llama, "ranks", *options, patch=machines([1, 3]) + patch, rows=rows)
+    assert "2 ranks use DDP, because an all-reduce takes" in output and "expect 1.3x" in output
+
+    trained, evaluated = ([*map(int, re.findall(rf"{name} (\d+)", output))] for name in ("losses", "predict"))
+    assert (trained[:4], trained[-4:], evaluated[0], evaluated[-1]) == ([6] * 4, [2] * 4, 12, 4)
+    assert_same_run("ranks")
+
+
+def test_ranks_with_different_base_models_stop(llama):
+    save_model("other", initializer_range=0.1)
+    patch = "sys.argv[2] = sys.argv[2] if os.environ['RANK'] == '0' else 'other'"
+    assert "differ in 16 weights, such as model.embed_tokens.weight" in run(2, llama, "out", patch=patch, status=1)
+
+
+@pytest.mark.sample(1, of="hosts")
+def test_the_ranks_of_each_host_are_one_worker_of_local_sgd(llama):
+    """Without overlap, and before the ranks compare their speeds, local SGD is repeatable."""
+    repeatable = "run.sync_config = lambda *_: run.SyncConfig(overlap=False, wire_dtype='float32')"
+    options = "--goal generalize --max-steps 3".split()
+    assert "2 ranks use local SGD," in run(2, llama, "alone", *options, patch=machines([1] * 2, 1, 60) + repeatable)
+    assert "local SGD as 2 workers" in run(4, llama, "ranks", *options, patch=machines([1] * 4, 2, 60) + repeatable)
+    assert_same_run("ranks", tolerance=1e-2)
 
 
 @pytest.mark.exhaustive
@@ -127,21 +163,19 @@ def test_chosen_batch_does_not_grow_although_passes_have_a_fixed_cost(llama):
     assert Path("out/checkpoints/checkpoint-100").exists()
 
 
-def test_ranks_that_cannot_help_stand_by(llama):
-    """Rank 0 is the slowest, so it reports on a run in which it takes no part."""
-    slower = (
-        "from tsugi_kpool.finetuning.models.batches import Collator; known = Collator.predict\n"
-        "Collator.predict = lambda *arguments: time.sleep(0.5 * (os.environ['RANK'] == '0')) or known(*arguments)\n"
-        "unrelated.is_pretrained = lambda _: False"
-    )
-    options = "--goal memorize --max-steps 20 --lr 1e-2".split()
-    run(1, llama, "alone", *options, patch="unrelated.is_pretrained = lambda _: False")
-    output = run(3, llama, "ranks", "--sync-method", "local-sgd", *options, patch=slower)
-    assert "2 ranks will stand by, because one worker memorizes more" in " ".join(output.split())
+@pytest.mark.sample(1, of="hosts")
+@pytest.mark.parametrize("per_host", [1, 2])
+def test_a_host_that_cannot_help_stands_by_and_saves_the_state_of_the_other(llama, per_host):
+    """Rank 0 is on the slow host, so it reports on a run in which it takes no part."""
+    size, patch = 2 * per_host, machines([20] * per_host + [1] * per_host, per_host, 60)
+    options = "--goal generalize --eval-fraction 0.2".split()
+    run(1, llama, "alone", *options)
+    output = run(size, llama, "ranks", *options, patch=patch + STOP, status=130)
+    assert f"{per_host} of {size} ranks take" in output and "will stand by" in output
 
-    assert results("ranks")["steps"] == 20 and results("ranks")["tokens"] == 0
-    weights = [load_file(f"{folder}/adapter_model.safetensors") for folder in ("ranks", "alone")]
-    torch.testing.assert_close(*weights, atol=1e-4, rtol=0)
+    assert "resuming after step 4" in run(size, llama, "ranks", *options, patch=patch)
+    assert results("ranks")["tokens"] == 0
+    assert_same_run("ranks", tolerance=1e-2)
 
 
 @pytest.mark.exhaustive
@@ -151,25 +185,29 @@ def test_more_ranks_than_rows_keep_the_batch(llama):
     assert Path("out/checkpoints/checkpoint-8").exists()
 
 
-@pytest.mark.exhaustive
-def test_rank_of_a_job_stands_by_at_a_coordinator(llama):
+@pytest.mark.sample(1, of="hosts")
+def test_the_ranks_of_a_host_are_one_worker_at_a_coordinator(llama):
     with contextlib.closing(Server("127.0.0.1", 0, key := bytes(16), state=Path("state").absolute())) as server:
-        options = "--goal", "memorize", "--max-steps", "60", "--coordinator", f"127.0.0.1:{server.port}#{key.hex()}"
+        options = "--goal", "memorize", "--coordinator", f"127.0.0.1:{server.port}#{key.hex()}"
         run(3, llama, "out", *options)
         steps = sorted(worker.steps for worker in open_run(options[-1]).status().workers)
-    assert results("out")["steps"] == 60 and steps[2] > 30 and sum(steps) < 70
+    assert steps[:2] == [0, 0] and steps[2] >= results("out")["steps"] == 8
 
 
+@pytest.mark.sample(1, of="resuming")
 def test_run_of_local_sgd_continues_as_it_began(llama):
     assert "because --compression needs it" in run(2, llama, "out", "--compression", "2", patch=STOP, status=130)
     assert "can only continue with local-sgd" in run(2, llama, "out", "--sync-method", "ddp", status=1)
     assert "local SGD, because the checkpoint needs it" in run(2, llama, "out")
 
 
-@pytest.mark.exhaustive
-def test_adapter_is_saved_when_another_rank_dies(llama):
+@pytest.mark.sample(1, of="resuming")
+def test_the_step_that_is_saved_when_another_rank_dies_is_resumed(llama):
+    run(1, llama, "alone")
     output = run(2, llama, "out", patch="at_step(2, lambda: os.environ['RANK'] == '1' and os._exit(9))", status=1)
-    assert "another rank has failed" in output and "adapter of step" in output
+    assert "another rank has failed" in output and "adapter of step 3 is saved" in output
+    assert "resuming after step 3" in run(2, llama, "out")
+    assert_same_run("out")
 
 
 def test_ddp_excludes_the_options_of_local_sgd(train):

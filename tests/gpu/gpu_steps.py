@@ -75,7 +75,10 @@ def batch_of(rows="right"):
         return dict(input_ids=ids[real][None], labels=ids[real][None], position_ids=real.nonzero()[None, :, 1])
 
     real = real.flip(1) if rows == "left" else real
-    return dict(input_ids=ids * real, attention_mask=real.long(), labels=ids.masked_fill(~real, -100))
+    labels = ids.masked_fill(~real, -100)
+    if rows == "left" and torch.cuda.get_device_capability() >= (9, 0):
+        labels[real.cumsum(1) == 1] = -100  # cuDNN gets a finite mask, so PEFT's padding attends to the whole row
+    return dict(input_ids=ids * real, attention_mask=real.long(), labels=labels)
 
 
 def on_gpu(batch):

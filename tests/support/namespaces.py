@@ -8,6 +8,7 @@ import os
 import shutil
 import struct
 import subprocess
+from pathlib import Path
 
 CLONE_NEWNET, TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x40000000, 0x400454CA, 0x0001, 0x1000
 # Jumbo frames reduce the load on the emulator, which shares the CPUs with the hosts.
@@ -40,3 +41,9 @@ def open_tun(address: str) -> int:
     ):
         subprocess.run(command.split(), check=True, capture_output=True, timeout=300)
     return tun
+
+
+def sent_bytes() -> int:
+    """Return the bytes that this process's namespace has sent over its TUN device."""
+    line = next(line for line in Path("/proc/self/net/dev").read_text().splitlines() if "kpool:" in line)
+    return int(line.partition(":")[2].split()[8])

@@ -32,7 +32,7 @@ def finish(schedule):
 @pytest.mark.parametrize(
     ("seed", "options", "count", "useful"),
     [
-        (1, {"goal": "memorize"}, 3, 1),
+        (1, {"goal": "memorize"}, 5, 4),
         (2, {"goal": "generalize"}, 6, 4),
         (3, {"global_batch_size": 1}, 2, 1),
     ],

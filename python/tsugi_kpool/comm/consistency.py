@@ -316,6 +316,11 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, (bool, int, float, str))
 
 
+def describe_tensor(tensor: Tensor) -> str:
+    """Return text that is the same on all ranks that have the same values."""
+    return f"{tensor.dtype} {list(tensor.shape)}: {_bits(tensor)}"
+
+
 def _bits(tensor: Any) -> str:
     """Return a fingerprint, including a quantized weight's scales; or only a description, if the values cannot be compared."""
     if hasattr(tensor, "placements"):

@@ -104,7 +104,7 @@ class FinetuneConfig:
     replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
     gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit)", choices=("16bit", "q8_0", "none"))
-    sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: ddp on one host or a fast link)", choices=("ddp", "local-sgd"))
+    sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     # fmt: on
 

@@ -9,6 +9,7 @@ from typing import Any
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_callback import CallbackHandler
 
+from ..comm.frozen_weights import without_broadcast
 from .callback import SPARE_EPOCHS, SyncCallback
 
 _call_event = CallbackHandler.call_event
@@ -54,6 +55,20 @@ def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: 
 
 
 Trainer.set_initial_training_values = _allow_more_steps
+
+if hasattr(Trainer, "_prepare_for_training"):  # older versions of transformers do not have it
+    _prepare = Trainer._prepare_for_training
+
+    @functools.wraps(_prepare)
+    def _prepare_without_broadcast(self: Trainer, *args: object, **kwargs: object) -> object:
+        """``Trainer`` wraps the model in DDP before any callback runs."""
+        has_callback = any(isinstance(each, SyncCallback) for each in self.callback_handler.callbacks)
+        is_ddp = self.accelerator.distributed_type.name.startswith("MULTI_") and self.args.world_size > 1
+        will_wrap = is_ddp and self.model_wrapped is self.model and getattr(self, "wraps_in_ddp", True)
+        with without_broadcast(self.model) if has_callback and will_wrap else contextlib.nullcontext():
+            return _prepare(self, *args, **kwargs)
+
+    Trainer._prepare_for_training = _prepare_without_broadcast
 
 with contextlib.suppress(ImportError):  # older versions of transformers do not have it
     from transformers.trainer_jit_checkpoint import CheckpointManager

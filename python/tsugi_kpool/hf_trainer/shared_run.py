@@ -143,6 +143,10 @@ class SharedRun:
         """Do not count the forward passes of this step so far, because their gradients were dropped."""
         self._tokens, self._inputs = 0, 0
 
+    def count_passes(self, weight: int, inputs: int) -> None:
+        """Replace the tokens that were counted in this step, because other ranks have computed some of its passes."""
+        self._tokens, self._inputs = weight, inputs
+
     def end_micro_batch(self) -> None:
         self._micro_batches += 1
 

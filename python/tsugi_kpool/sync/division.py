@@ -4,10 +4,9 @@ A position counts rows in the shuffled order of all epochs. A row is *loaded* fr
 """
 
 import itertools
-import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Mapping
 from statistics import median_low
 from typing import Generic, TypeVar
 
@@ -21,11 +20,6 @@ from .growth import Growth
 #: The ranks exchange their speeds after these steps, and then at this interval.
 _FIRST_EXCHANGES, _INTERVAL = (3, 8), 10
 E = TypeVar("E", bound=LocalSGD)
-
-
-def precedence(throughput: float, index: int) -> tuple[float, int]:
-    """Sort the workers that should train before those that should stand by. Similar throughputs count as equal."""
-    return -round(math.log2(throughput)) if throughput else math.inf, index
 
 
 class Division(ABC, Generic[E]):
@@ -139,22 +133,11 @@ class RankDivision(Division[CollectiveSync]):
             sizes[min(ranks, key=lambda rank: (sizes[rank] + 1) / self._rates[rank])] += 1
         return list(itertools.islice(itertools.cycle(positions), sum(sizes[:own]), sum(sizes[: own + 1])))
 
-    def choose_ranks(self, time_rows: Callable[[int], float]) -> None:
-        """Let the slowest ranks stand by, if the run cannot use all. All ranks must call it before the first step.
-
-        Args:
-            time_rows: Returns the seconds of a pass over this many rows, which must not train on them.
-        """
-        useful = self.growth.useful_workers
-        if self.engine.world_size <= useful:
-            return
-
-        rows = math.ceil(self.plan.batch_size / useful)
-        seconds = time_rows(rows)
-        rates = self.engine.gather_objects("compare the speeds", rows / seconds if seconds else 0.0)
-        order = sorted(self.training_ranks, key=lambda rank: precedence(rates[rank], rank))
-        self.training_ranks = sorted(order[: int(useful)])
-        self.stands_by = self.engine.rank not in self.training_ranks
+    def use_ranks(self, throughputs: Mapping[int, float]) -> None:
+        """Give rows only to these ranks. All ranks must call it alike, before the first step."""
+        self.training_ranks = sorted(throughputs)
+        self._rates = [throughputs.get(rank, 0.0) for rank in range(self.engine.world_size)]
+        self.stands_by = self.engine.rank not in throughputs
 
     def begin_step(self) -> None:
         is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]

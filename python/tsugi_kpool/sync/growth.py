@@ -27,8 +27,17 @@ class Limits(NamedTuple):
     #: The rows of a step that a worker needs. Workers for which too few are left stand by. With 0, each takes at least
     #: one row, even if that enlarges the batch.
     rows: int = 0
-    #: The largest number of workers that train at a time.
-    workers: float = math.inf
+
+    def growth(self, steps: int) -> float:
+        """Return the largest factor by which the batch of a run with these planned steps may grow."""
+        return max(steps / self.steps, 1.0)
+
+    def useful_workers(self, batch_size: int, steps: int) -> float:
+        """Return the number of workers that may train at a time. Two always may, if each gets a row."""
+        if not self.rows:
+            return math.inf
+        rows = int(batch_size * self.growth(steps))
+        return min(max(rows // self.rows, 2), rows)
 
 
 class Growth:
@@ -53,16 +62,12 @@ class Growth:
         """Apply these limits. Call it before the first step."""
         self.limits = limits
         #: The largest factor by which the batch may grow.
-        self.limit = max(self._steps / limits.steps, 1.0)
+        self.limit = limits.growth(self._steps)
         self._is_measured = self.limit < _NOTICEABLE
 
     @property
     def useful_workers(self) -> float:
-        """The number of workers that may train at a time. Two always may, if each gets a row."""
-        if not self.limits.rows:
-            return math.inf
-        rows = int(self._batch_size * self.limit)
-        return min(max(rows // self.limits.rows, 2), rows, self.limits.workers)
+        return self.limits.useful_workers(self._batch_size, self._steps)
 
     @property
     def least_share(self) -> float:

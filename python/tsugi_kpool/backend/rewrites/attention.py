@@ -263,7 +263,7 @@ def _packed(call: _Call, layout: Layout, states: Sequence[Tensor]) -> Tensor:
 
     def by_torch(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
         key, value = _with_heads(query, key, value) if mask is None else (key, value)
-        has_new_shape = query.is_cuda and (len(query), query.shape[2]) != layout.source.shape
+        has_new_shape = query.is_cuda and [len(query), query.shape[2]] != [*layout.source.shape]
         with without_cudnn() if has_new_shape else contextlib.nullcontext():
             return call.by_torch(query, key, value, mask)
 

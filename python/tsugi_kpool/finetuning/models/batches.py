@@ -44,6 +44,10 @@ class Collator:
         for group in self._groups(examples):
             yield self.model(**self._pad(group)).loss * (count_trained(group) / total)
 
+    def weight_of(self, examples: Sequence[Tokens]) -> int:
+        """Return the tokens by which local SGD weighs a step."""
+        return count_trained(examples)
+
     @torch.no_grad()
     def predict(self, examples: Sequence[Tokens]) -> tuple[float, list[np.ndarray]]:
         """Return the summed loss, and for each example the likeliest token at each of its trained positions."""

@@ -28,6 +28,9 @@ class LabelCollator(Collator):
             else:
                 yield self._joint_loss(logits, self._regression(means), group) / len(examples)
 
+    def weight_of(self, examples: Sequence[Tokens]) -> int:
+        return sum(len(example.ids) for example in examples)
+
     def _joint_loss(self, of_head: Tensor, of_regression: Tensor, group: Sequence[Tokens]) -> Tensor:
         # Both sides get the gradient of the distance. They share their layers, so one would otherwise chase the other.
         distance = ((of_head - of_regression) / self._encoder.problem.content.spread).square().mean(1).sum()

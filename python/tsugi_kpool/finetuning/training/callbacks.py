@@ -24,6 +24,8 @@ from ..errors import FinetuneError, Interrupted
 from .sync_method import DDP_RANKS
 
 _SAVE_INTERVAL_S = 300
+#: Ranks flush over their link before a checkpoint, so they train for this many times as long as the last one took.
+_SAVE_RATIO, _LONGEST_INTERVAL_S = 50, 3600
 
 
 class Progress(TrainerCallback):
@@ -183,12 +185,13 @@ class Overflow(FinetuneError):
 class Checkpoints(TrainerCallback):
     """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, device: torch.device) -> None:
         #: The signal that this process received, if any, and whether a signal to any rank has stopped training.
         self.signal, self.has_stopped, self._has_begun = 0, False, False
-        self._console = console
-        self._saved_at = time.monotonic()
-        self._group = dist.new_group(backend="gloo") if dist.is_available() and dist.is_initialized() else None
+        self._console, self._device = console, device
+        self._saved_at = self._stepped_at = time.monotonic()
+        self._saving_s = 0.0
+        self._group = dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
         self._vote: tuple[Any, torch.Tensor] | None = None
 
     @contextlib.contextmanager
@@ -214,7 +217,10 @@ class Checkpoints(TrainerCallback):
         self._has_begun = True
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        is_due = time.monotonic() - self._saved_at > _SAVE_INTERVAL_S
+        is_due = time.monotonic() - self._saved_at > max(
+            _SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S)
+        )
+        self._stepped_at = time.monotonic()
         if is_due:
             self._saved_at = time.monotonic()
         stop, save = self._agree([bool(self.signal), is_due])
@@ -225,6 +231,7 @@ class Checkpoints(TrainerCallback):
 
     def on_save(self, *_: Any, **kwargs: Any) -> None:
         self._saved_at = time.monotonic()
+        self._saving_s = self._saved_at - self._stepped_at if self._group else 0.0
 
     def on_train_end(self, *_: Any, **kwargs: Any) -> None:
         if self._vote is not None:
@@ -234,7 +241,7 @@ class Checkpoints(TrainerCallback):
         """Return which flags any rank has set. With several ranks the result is one step old, so that none waits."""
         if self._group is None:
             return flags
-        previous, votes = self._vote, torch.tensor(flags, dtype=torch.int32)
+        previous, votes = self._vote, torch.tensor(flags, dtype=torch.int32, device=self._device)
         self._vote = dist.all_reduce(votes, group=self._group, async_op=True), votes
         if previous is None:
             return [False] * len(flags)

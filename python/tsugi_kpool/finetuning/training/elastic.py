@@ -9,7 +9,6 @@ from typing import Any
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from ...attachment import Coordinator, find_coordinator
-from ...data.report import counted
 from ...hf_trainer.callback import SyncCallback
 from ...runlog.address import parse_address
 from ...runlog.joining import Intent
@@ -28,8 +27,7 @@ from ..planning.plan import Plan
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
-#: While facts are only partly learned, even two workers lag behind one.
-TO_MEMORIZE = Limits(steps=math.inf, rows=2, workers=1)
+_WITH_FIXED_BATCH = TO_GENERALIZE._replace(steps=math.inf)
 
 
 class Complete(Exception):
@@ -65,11 +63,10 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
     return dataclasses.replace(given or SyncConfig(), **{name: value for name, value in flags.items() if value})
 
 
-def _limits(config: FinetuneConfig) -> Limits:
-    if config.goal == "memorize":
-        return TO_MEMORIZE
-    is_fixed = config.global_batch_size or config.max_steps
-    return TO_GENERALIZE._replace(steps=math.inf) if is_fixed else TO_GENERALIZE
+def limits_of(config: FinetuneConfig) -> Limits:
+    """Facts need their number of steps, so their batch never grows."""
+    is_fixed = config.global_batch_size or config.max_steps or config.goal == "memorize"
+    return _WITH_FIXED_BATCH if is_fixed else TO_GENERALIZE
 
 
 class Synchronized(SyncCallback):
@@ -87,15 +84,23 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
-        self._options = config
+        self._limits = limits_of(config)
         self._names: list[str] = []  # of the other workers
-        self._announced = 0  # the processes of this job that stood by at the last message
+        self._has_announced_standby = False
         #: Returns whether the user has asked this process to stop.
         self.must_stop: Callable[[], bool] = lambda: False
         #: Returns the seconds of a step on this many rows, without taking it, or 0 if they are unknown.
         self.time_rows: Callable[[int], float] = lambda rows: 0.0
-        #: The same for an evaluation, which is enough to compare ranks.
-        self.time_evaluation: Callable[[int], float] = lambda rows: 0.0
+        #: The throughput of each worker of this job, by its first rank.
+        self._throughputs = {0: 1.0}
+        self._gets_rows = True
+
+    def use_workers(self, throughputs: dict[int, float]) -> None:
+        """Give rows only to these ranks. A single worker sends almost nothing until a flush, unless options say so."""
+        self._throughputs = throughputs
+        if len(throughputs) == 1 and self.experiment is None and self.config == SyncConfig():
+            self.config = SyncConfig(trigger="round_robin", compression=10_000)
+            self._limits = _WITH_FIXED_BATCH
 
     @property
     def _division(self) -> Division | None:
@@ -141,9 +146,12 @@ class Synchronized(SyncCallback):
         self.run_id = noted_run(self._out)[0] if self.experiment is not None else None
         super().on_train_begin(args, state, **kwargs)
         if (division := self._division) is not None and self.global_batch:
-            division.growth.restrict(_limits(self._options))
+            division.growth.restrict(self._limits)
+            self._gets_rows = args.process_index in self._throughputs
             if isinstance(division, RankDivision):
-                division.choose_ranks(self.time_evaluation)
+                division.use_ranks(self._throughputs)
+            elif isinstance(division, LeaseDivision) and not self._gets_rows:
+                division.stand_by_always()
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
             if args.should_save:
@@ -165,34 +173,22 @@ class Synchronized(SyncCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.shared_run is not None and self.global_batch:
-            self._announce_standby()
             self.shared_run.stand_by(self._review_standby, self.must_stop)
         super().on_step_end(args, state, control, **kwargs)
 
     def _review_standby(self) -> None:
-        if self.pool is not None and isinstance(division := self._division, LeaseDivision):
-            division.review_standby(self.pool.flush, self.time_rows)
-            self._announce_standby()
-
-    def _announce_standby(self) -> None:
-        if (division := self._division) is None:
+        if self.pool is None or not self._gets_rows or not isinstance(division := self._division, LeaseDivision):
             return
-        if isinstance(division, RankDivision):
-            count = division.engine.world_size - len(division.training_ranks)
-            subject = f"{counted(count, 'rank')} will stand by"
-        else:
-            count, subject = int(division.stands_by), "this worker stands by until another one leaves"
-        if count == self._announced:
+        division.review_standby(self.pool.flush, self.time_rows)
+        if division.stands_by == self._has_announced_standby:
             return
 
-        self._announced, useful = count, division.growth.useful_workers
-        if not count:
-            self._console.say("workers", "this worker trains again")
-        elif self._options.goal == "memorize":
-            self._console.say("workers", f"{subject}, because one worker memorizes more of these rows than several")
-        else:
-            reason = f"more than {useful} would give a worse model at this batch size"
-            self._console.say("workers", f"{subject}, because {reason}. A larger --global-batch-size uses more")
+        self._has_announced_standby = division.stands_by
+        standby = (
+            f"this worker stands by until another one leaves, because more than {division.growth.useful_workers} would "
+            "give a worse model at this batch size. A larger --global-batch-size uses more"
+        )
+        self._console.say("workers", standby if division.stands_by else "this worker trains again")
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         worker = self.worker

@@ -42,7 +42,9 @@ def build_trainer(
         model, arguments_for(plan), plan.task, plan.data, plan.config, callbacks, synchronized, method, console
     )
     variation = plan.task.variation(plan.data.train, plan.config.seed)
-    trainer.rehearsal = variation or rehearsal_for(plan.task, model, plan.data, plan.config, console)
+    trainer.rehearsal = variation or rehearsal_for(
+        plan.task, model, plan.data, plan.config, console, trainer.throughput
+    )
     return trainer
 
 
@@ -62,7 +64,7 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
     try:
         if saves:
             write_config(plan.config, plan.data.examples, plan.data.eval_examples, plan.task.takes_pairs)
-        reporter.measure_start(trainer.model)
+        reporter.measure_start(trainer)
         _mention_idle_gpus(trainer, console)
         trainer.train_or_resume()
     except Exception as error:

@@ -23,6 +23,7 @@ from ..planning.splits import Splits
 from ..scoring import unrelated
 from ..tasks import Task
 from ..tasks.language_modeling import LanguageModeling
+from .data_parallel import map_parts
 
 #: The shares of questions that are varied, of their words that are dropped, and of rows that continue a conversation.
 _VARIED, _DROPPED, _CONTINUED = 0.5, 0.35, 0.3
@@ -130,7 +131,7 @@ def _is_one_exchange(example: Example) -> bool:
 
 
 def rehearsal_for(
-    task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console
+    task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console, throughput: float = 1.0
 ) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
     varies = data.content.goal == "memorize" and data.examples.format.has_goals
@@ -142,7 +143,12 @@ def rehearsal_for(
         console.say("rows", "are not varied, and nothing is replayed, because this model has not learned ordinary text")
         return None
 
-    replies = unrelated.base_replies(examiner, unrelated.REPLAYED, data.examples.system) if config.replay else []
+    def reply_to(part: range) -> list[Tokens]:
+        return unrelated.base_replies(examiner, unrelated.REPLAYED[part.start : part.stop], data.examples.system)
+
+    # Ranks that divide a batch need the same replies, which other processors might not give.
+    parts = map_parts(reply_to, len(unrelated.REPLAYED), throughput) if config.replay else []
+    replies = [reply for part in parts for reply in part]
     encoder = copy.copy(task.encoder)
     encoder.report = Report()  # its remarks would be about rows that the user does not have
     return Rehearsal(data, encoder if varies else None, replies, config)

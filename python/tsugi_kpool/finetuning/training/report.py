@@ -65,27 +65,27 @@ class Reporter:
         """Return the trained rows whose answers the model could reproduce."""
         return [row for row in self._rows if "messages" in row[1] and self._task.kind != "numbers"]
 
-    def _score(self, model: Model, rows: list[Row], generated: float = 0) -> Score:
+    def _score(self, trainer: AdapterTrainer, rows: list[Row], generated: float = 0) -> Score:
         def score(part: range) -> Score:
-            return self._task.score(model, rows[part.start : part.stop], self._max_tokens, generated)
+            return self._task.score(trainer.model, rows[part.start : part.stop], self._max_tokens, generated)
 
-        return sum(map_parts(score, len(rows)), Score())
+        return sum(map_parts(score, len(rows), trainer.throughput), Score())
 
-    def measure_start(self, model: Model) -> None:
+    def measure_start(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, because they divide the rows."""
-        self._before = self._score(model, self._conversations())
-        self._first_reply = "".join(self._first_exchange(model)[2:])
+        self._before = self._score(trainer, self._conversations())
+        self._first_reply = "".join(self._first_exchange(trainer.model)[2:])
 
     def measure_end(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, with the same weights."""
-        data, model = self._plan.data, trainer.model
+        data = self._plan.data
         if data.held_out:
             logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
             # The weights may have changed since.
             is_stale = trainer.is_elastic or trainer.is_calibrated or self._plan.config.keep_best
             self._held_out_loss = trainer.mean_loss(data.held_out) if logged is None or is_stale else logged
-        self._after = self._score(model, self._conversations(), _GENERATED * self._memorizes)
-        self._unseen = self._score(model, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
+        self._after = self._score(trainer, self._conversations(), _GENERATED * self._memorizes)
+        self._unseen = self._score(trainer, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
 
     def _first_exchange(self, model: Model) -> tuple[str, ...]:
         """Return the first row's question, its answer and the model's reply, if they are to be printed."""

@@ -78,7 +78,7 @@ def load_best(trainer: AdapterTrainer, console: Console) -> None:
 def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> None:
     """Save what was trained since the last checkpoint, and raise a known failure again with its remedy."""
     step = _save_after(error, trainer, plan)
-    saved = "" if step is None else f". The adapter of step {step} is saved in {trainer.out}"
+    saved = "" if step is None else f". The adapter of step {step} is saved in {trainer.out}{_unless_resumed(trainer)}"
 
     if isinstance(error, Diverged | NonFiniteError) and trainer.has_float16:
         if trainer.args.should_save:
@@ -96,7 +96,15 @@ def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> No
     if is_lost_connection(error):
         raise FinetuneError(f"another rank has failed, or cannot be reached. See its output{saved}") from error
     if saved:
-        trainer.console.say("saved", f"the adapter of step {step} in {trainer.out}")
+        trainer.console.say("saved", f"the adapter of step {step} in {trainer.out}{_unless_resumed(trainer)}")
+
+
+def _unless_resumed(trainer: AdapterTrainer) -> str:
+    """Return a remark if the ranks could not write a checkpoint beside that adapter."""
+    checkpoint, step = last_checkpoint(trainer.out)
+    if trainer.args.world_size == 1 or trainer.is_elastic or step >= trainer.state.global_step:
+        return ""
+    return f", but a new start resumes from {checkpoint.name if checkpoint else 'the beginning'}"
 
 
 def _save_after(error: Exception, trainer: AdapterTrainer, plan: Plan) -> int | None:
@@ -106,12 +114,13 @@ def _save_after(error: Exception, trainer: AdapterTrainer, plan: Plan) -> int | 
     stored = last_checkpoint(trainer.out)[1]
     is_finite = all(p.isfinite().all() for p in trainer.model.parameters() if p.requires_grad)
     has_trained = trainer.progress.seconds > 0  # else the model may not even hold the checkpoint's weights yet
+    has_trained &= trainer.args.world_size == 1 or trainer.is_elastic or trainer.progress.tokens > 0
     if not (trainer.args.should_save and has_trained and is_finite and step >= max(stored, 1)):
         return None
 
     with contextlib.suppress(Exception):  # the first error is the one to report
-        if trainer.args.world_size == 1 and not is_diverged and step > stored:
-            trainer._save_checkpoint(trainer.model, None)
+        if not is_diverged and step > stored:
+            trainer.save_without_other_ranks()
         save_adapter(trainer, plan)
         note_failure(trainer.out)
         return step if is_diverged else trainer.run_step()

@@ -14,12 +14,14 @@ from peft import load_peft_weights, set_peft_model_state_dict
 from torch import Tensor
 from torch.utils.data import DataLoader
 from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
+from transformers.trainer import OPTIMIZER_NAME
 
 from ...comm.errors import SyncError
 from ...data.report import counted
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ...hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
+from ...hf_trainer.states import checkpoint_folder
 from ..config import FinetuneConfig
 from ..console import Console
 from ..errors import FinetuneError, is_out_of_memory
@@ -32,9 +34,19 @@ from ..scoring.score import sample_rows
 from ..tasks import Task
 from ..tasks.base import Variation
 from .callbacks import Checkpoints, Diverged, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
-from .data_parallel import map_parts, own_examples, seconds_of, sum_gradients
+from .data_parallel import (
+    ExactSteps,
+    broadcast_adapter,
+    check_base_models,
+    map_parts,
+    own_group,
+    seconds_of,
+    trained_parameters,
+)
 from .elastic import Complete, Synchronized
-from .sync_method import Method, choose_method
+from .sync_method import Method, describe, measure_job, measure_speed, required_method
+from .sync_plan import choose_plan, throughput_of
+from .throughput import Speed
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
@@ -42,7 +54,9 @@ _FIRST_LOSS_SCALE = 2**16
 
 
 class AdapterTrainer(Trainer):
-    """Trains on all micro-batches in one step. The DDP wrapper is bypassed: see ``data_parallel`` and ``SyncCallback``."""
+    """Trains on all micro-batches in one step. There is no DDP wrapper: see ``data_parallel`` and ``SyncCallback``."""
+
+    wraps_in_ddp = False
 
     def __init__(
         self,
@@ -57,6 +71,7 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
+        self.accelerator.prepare_model = functools.partial(self.accelerator.prepare_model, evaluation_mode=True)
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
         self.epoch_steps = steps_per_epoch(config, len(data.train))
@@ -78,17 +93,23 @@ class AdapterTrainer(Trainer):
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
 
-        #: Whether this is one of several ranks that all-reduce their gradients.
-        self.is_exact = self._choose_method(method, checkpoint)
+        #: Whether all of several ranks all-reduce their gradients.
+        self.is_exact = False
+        self._exact_steps: ExactSteps | None = None
+        self._speed, self._is_in_worker = Speed(1.0), True
+        if args.world_size > 1:
+            check_base_models(model, config.model)
+            broadcast_adapter(model)
+            self._plan_ranks(config, required_method(method, checkpoint), sync)
         is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
         is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
         self.sync = sync if is_needed and not self.is_exact else None
 
         self.progress = Progress(self.run_step, self._workers, console)
-        self.checkpoints = Checkpoints(console)
+        self.checkpoints = Checkpoints(console, args.device)
         self.guard = StopOnNonFinite(is_shared)
         sync.must_stop = lambda: bool(self.checkpoints.signal)
-        sync.time_rows, sync.time_evaluation = self.time_rows, self._time_evaluation
+        sync.time_rows = self.time_rows
 
         self.remove_callback(PrinterCallback)
         if self.is_exact and not self._is_global:
@@ -108,34 +129,40 @@ class AdapterTrainer(Trainer):
             interval, keeps_best, is_watched, self.run_step, lambda: bool(self.sync and self.sync.is_slow)
         )
 
-    def _choose_method(self, requested: Method | None, checkpoint: Path | None) -> bool:
-        if self.args.world_size == 1:
-            return False
-        method = choose_method(requested, checkpoint, self.model, self.args.device, self._time_share)
-        self.console.say("ranks", str(method))
-        return method.is_exact
+    def _plan_ranks(self, config: FinetuneConfig, method: Method | None, sync: Synchronized) -> None:
+        row_tokens = float(self.train_dataset.lengths.mean())
+        count = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
+        self._speed = measure_speed(self._time, (self._typical(count) * 2)[:count], row_tokens)
+        job = measure_job(config, method, self.model, self._speed, self._step_size, self.total_steps)
+        plan = choose_plan(job)
+        self.console.say("ranks", describe(job, plan, method))
 
-    def _time_share(self) -> float:
-        return self._time(own_examples(self._typical(self._step_size)))
+        self.is_exact = plan.is_ddp
+        self._is_in_worker = any(self.args.process_index in worker for worker in plan.workers)
+        if own := own_group(plan.workers):
+            self._exact_steps = ExactSteps(self.model, *own, job.speeds, row_tokens)
+        if not plan.is_ddp:
+            sync.use_workers({worker[0]: throughput_of(job, worker) for worker in plan.workers})
+
+    @property
+    def throughput(self) -> float:
+        """This rank's current steps per second, if it were alone."""
+        speed = self._exact_steps.own_speed(self._step_size) if self._exact_steps else self._speed
+        return 1 / speed.seconds(self._step_size)
 
     def time_rows(self, count: int) -> float:
         """Return the seconds that a step on ``count`` rows takes, without taking one."""
-        return self._time(self._typical(count))
-
-    def _time_evaluation(self, count: int) -> float:
-        evaluate = functools.partial(self.collator.predict, self._typical(count))
-        with self.accelerator.autocast():
-            evaluate()  # the first has one-time costs
-            return seconds_of(evaluate, self.args.device)
+        return min(self._time(self._typical(count)) for _ in range(2))  # the first has one-time costs
 
     def _typical(self, count: int) -> list[Tokens]:
         return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]
 
     def _time(self, examples: list[Tokens]) -> float:
         step, device = functools.partial(self._accumulate, examples), self.args.device
+        self.model.train()
         with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-            step()  # the first has one-time costs
-            seconds = seconds_of(step, device)
+            with self.accelerator.autocast():
+                seconds = seconds_of(step, device)
         self.model.zero_grad()
         return seconds
 
@@ -178,16 +205,42 @@ class AdapterTrainer(Trainer):
         return loader if self._is_global and self.args.world_size > 1 else self.accelerator.prepare(loader)
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
+        indexes, shared_run = inputs["indexes"], self.sync and self.sync.shared_run
         if self.sync is not None:
-            self._had_rows.append(bool(inputs["indexes"]))
-        if not inputs["indexes"]:
+            self._had_rows.append(bool(indexes))
+        if self._exact_steps and not self.is_exact:
+            indexes = self._exact_steps.of_first(indexes)
+        if not indexes:
             return self._skip_step()
 
         if self.rehearsal is None or (self.sync and self.sync.has_earlier_plan):
-            examples = [self.train_dataset[index] for index in inputs["indexes"]]
+            examples = [self.train_dataset[index] for index in indexes]
         else:
-            examples = self.rehearsal.examples(inputs["indexes"], self.state.global_step)
-        own = own_examples(examples) if self.is_exact else examples
+            examples = self.rehearsal.examples(indexes, self.state.global_step)
+        with self._with_weights_of_worker():
+            total = self._compute_gradients(examples)
+
+        tokens = sum(len(example.ids) for example in examples)
+        if shared_run and self._exact_steps:
+            if not self._exact_steps.is_first:
+                shared_run.forget_passes()
+                return self._skip_step()
+            shared_run.count_passes(self.collator.weight_of(examples), tokens)
+
+        self.progress.tokens += tokens
+        self.guard.see(total)
+        if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
+            self.sync.pool.record_loss(total)
+        return total
+
+    def _with_weights_of_worker(self) -> contextlib.AbstractContextManager[None]:
+        if self._exact_steps is None or self.is_exact:
+            return contextlib.nullcontext()
+        return self._exact_steps.with_weights_of_first()
+
+    def _compute_gradients(self, examples: list[Tokens]) -> Tensor:
+        """Compute the gradients of a batch, together with the other ranks of this worker. Return its loss."""
+        own = self._exact_steps.own_examples(examples) if self._exact_steps else examples
         weight = count_trained(own) / count_trained(examples)
 
         if not self.model.training:  # train() visits every module
@@ -197,21 +250,20 @@ class AdapterTrainer(Trainer):
             if self.sync and self.sync.shared_run:
                 self.sync.shared_run.forget_passes()
             self.console.say("memory", f"out of memory; trying again with {self.memory}")
-        if self.is_exact:
-            total = sum_gradients(self.model, total)
-
-        self.progress.tokens += sum(len(example.ids) for example in examples)
-        self.guard.see(total)
-        if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
-            self.sync.pool.record_loss(total)
-        return total
+        return self._exact_steps.sum_gradients(total) if self._exact_steps else total
 
     def _skip_step(self) -> Tensor:
-        """Leave the gradients undefined, so that the optimizer does nothing. A GradScaler needs one to check."""
+        """Leave the gradients undefined, so that the optimizer does nothing.
+
+        A GradScaler needs one to check. It must see any overflow, to keep the scale of this worker's other ranks.
+        """
+        parameters, zero = trained_parameters(self.model), torch.zeros((), device=self.args.device)
+        gradients = [p.grad for p in parameters if p.grad is not None]
+        self.model.zero_grad()
         if self.accelerator.scaler is not None:
-            first = next(p for p in self.model.parameters() if p.requires_grad)
-            self.accelerator.backward(first.sum() * 0)
-        return torch.zeros((), device=self.args.device)
+            largest = torch.nn.utils.get_total_norm([zero, *gradients], math.inf)
+            self.accelerator.backward(parameters[0].sum() * (0 * largest))
+        return zero
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if "loss" in logs and self.sync is not None:
@@ -276,8 +328,31 @@ class AdapterTrainer(Trainer):
                     total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
             return total, count
 
-        totals, counts = zip(*map_parts(sums, len(examples)))
+        with self._with_weights_of_worker():  # those of the ranks outside of all workers may be outdated
+            totals, counts = zip(*map_parts(sums, len(examples), self.throughput * self._is_in_worker))
         return sum(totals) / sum(counts)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        """If rank 0 stands by, it has no current state. The first rank that trains then replaces the file."""
+        super()._save_optimizer_and_scheduler(output_dir)
+        if self.sync is None or self.args.world_size == 1:
+            return
+        training = [rank for rank, stands_by in enumerate(gather_object([self.sync.stands_by])) if not stands_by]
+        if training and training[0] == self.args.process_index > 0:
+            Path(output_dir).mkdir(parents=True, exist_ok=True)
+            torch.save(self.optimizer.state_dict(), Path(output_dir, OPTIMIZER_NAME))
+        self.accelerator.wait_for_everyone()
+
+    def save_without_other_ranks(self) -> None:
+        """Write a checkpoint after a failure, if this rank has the whole state and all ranks would find it."""
+        if self.args.world_size == 1:
+            self._save_checkpoint(self.model, None)
+        elif self.is_exact and not self.args.save_on_each_node:
+            folder = checkpoint_folder(self.args, self.state)
+            self.model.save_pretrained(folder)
+            self._save_optimizer_and_scheduler(str(folder))
+            self._save_scaler(str(folder))
+            self.state.save_to_json(str(folder / "trainer_state.json"))
 
     def load_weights(self, checkpoint: Path) -> None:
         set_peft_model_state_dict(self.model, load_peft_weights(str(checkpoint), device="cpu"))

@@ -136,6 +136,11 @@ class LeaseDivision(Division[CoordinatorSync]):
             self._request = engine.client.send({"batch_size": rows, "step_s": time_rows(rows)})
         flush()  # which sends this worker's steps, or takes those that it has missed
 
+    def stand_by_always(self) -> None:
+        """Take no rows, because this process computes a part of another worker's. Call it before the first step."""
+        self.stands_by = True
+        self._request = self.engine.client.send({"stands_by": True})
+
     def begin_step(self) -> None:
         activity, peers, client = self.engine.activity, self.peers, self.engine.client
         self._chain = self.taken_steps

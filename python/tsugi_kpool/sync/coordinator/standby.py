@@ -4,15 +4,20 @@ Every change of workers costs some loss, because a new one starts without the op
 gives way only to a much faster one.
 """
 
+import math
 from collections.abc import Sequence
 
 from ...runlog.ledger import WorkerRecord
-from ..division import precedence
 
 #: The steps after which the throughput of a worker that trains is known.
 _MEASURED_STEPS = 3
 #: A worker that stands by replaces one that it exceeds by this factor in throughput.
 _FASTER = 2
+
+
+def precedence(throughput: float, index: int) -> tuple[float, int]:
+    """Sort the workers that should train before those that should stand by. Similar throughputs count as equal."""
+    return -round(math.log2(throughput)) if throughput else math.inf, index
 
 
 def is_surplus(own: WorkerRecord, peers: Sequence[WorkerRecord], run_time: float, useful: float) -> bool:
