@@ -42,6 +42,13 @@ CLASSIFIER_DATA = {
     "mpqa": "MPQA: imbalanced polarity",
     "german": "German tweets: sentiment",
 }
+GPU_STEPS = {
+    "1B, bfloat16, A100": ("1B,16,8192", "A100"),
+    "8B, NF4, A100": ("8B,nf4,8192", "A100"),
+    "8B, NF4, half padding, A100": ("8B,nf4,8192-chat", "A100"),
+    "1B, float16, T4": ("1B,16,8192", "T4"),
+    "8B, NF4, T4": ("8B,nf4,8192", "T4"),
+}
 LINK_METHODS = {
     "one adapter, DDP": "DDP",
     "one adapter, in parts": "Local SGD",
@@ -178,9 +185,27 @@ def link_table() -> str:
     return table(["Time computing", *links], zip(LINK_METHODS.values(), *columns))
 
 
+def step_cost_table() -> str:
+    runs = json.loads((RESULTS / "layers" / "step-cost.json").read_text())["rows"]
+    times_ms = {(run["workload"], gpu, run["contender"]): ms for run in runs for gpu, ms in run["device_ms"].items()}
+    contenders = {
+        "hub": "PEFT as it loads",
+        "liger": "Liger-Kernel",
+        "no-pad": "padding-free PEFT",
+        "python": "pure Python build",
+        "train": "as in `train`",
+    }
+    rows = []
+    for label, (workload, gpu) in GPU_STEPS.items():
+        speedups = (times_ms[workload, gpu, "unfused"] / times_ms[workload, gpu, name] for name in contenders)
+        rows.append([label, *(f"{speedup:.2f}" for speedup in speedups)])
+    return table(["Speedup over unfused PEFT, 8,192 tokens", *contenders.values()], rows)
+
+
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "README.md", against_peft_table()
+    yield ROOT / "docs" / "kernels.md", step_cost_table()
     of_layers = decoders_table, encoders_table, generation_table, threads_table
     for make in *of_layers, tasks_table, classifiers_table, trigger_table, link_table:
         yield ROOT / "docs" / "benchmark.md", make()

@@ -53,7 +53,7 @@ def job_of(seed: int) -> Job:
     megabits, rows = 8 * draw.choice([3, 20]), draw.choice([8, 32])
     of_job = 2 * (1 - 1 / len(speeds)) * megabits / draw.choice([10, 50, 200, 1000, _LOOPBACK_MBIT])
     of_host = 2 * (1 - 1 / per_host) * megabits / _LOOPBACK_MBIT
-    return Job(speeds, hosts, Link(of_job, of_host), rows, rows // 2)
+    return Job(speeds, hosts, Link(of_job, of_host), rows, rows // 2, unevenness=0.35)
 
 
 def simulated_seconds(job: Job, workers: Sequence[Worker], is_ddp: bool) -> float:
@@ -101,8 +101,6 @@ _PR_SET_PDEATHSIG = 1
 
 
 class _Watch(TrainerCallback):
-    """Every other step logs its loss, for which the ranks wait for each other."""
-
     def __init__(self) -> None:
         self.starts: list[tuple[float, int]] = []
 
@@ -112,7 +110,7 @@ class _Watch(TrainerCallback):
 
 def _train(folder: Path, slowdown: float) -> dict[str, float]:
     draw, watch, losses = random.Random(0), _Watch(), Collator.losses
-    rows = [{"text": "".join(draw.choices("abc", k=draw.randint(10, 40)))} for _ in range(8 * _STEPS)]
+    rows = [{"text": "".join(draw.choices("abc", k=draw.randint(10, 40)))} for _ in range(8 * _STEPS + 40)]
 
     def slow_losses(collator: Collator, examples: Sequence[Tokens]) -> Iterator[Tensor]:
         end = time.perf_counter() + slowdown * _TOKEN_S * sum(len(example.ids) for example in examples)
@@ -120,12 +118,18 @@ def _train(folder: Path, slowdown: float) -> dict[str, float]:
         time.sleep(max(end - time.perf_counter(), 0))
 
     config = FinetuneConfig(
-        str(folder / "model"), rows, str(folder / "out"), max_steps=_STEPS + 1, lora_r=64, eval_fraction=0
+        str(folder / "model"), rows, str(folder / "out"), max_steps=_STEPS + 1, lora_r=64, eval_fraction=0.1
     )
     with mock.patch.object(Collator, "losses", slow_losses):
-        result = finetune(dataclasses.replace(config, use_cpu=True), callbacks=[watch], verbose=True)
+        result = finetune(
+            dataclasses.replace(config, use_cpu=True), callbacks=[watch], verbose=os.environ["RANK"] == "0"
+        )
     seconds = (watch.starts[-1][0] - watch.starts[_UNTIMED_STEPS][0]) / (_STEPS - _UNTIMED_STEPS)
-    return {"step_s": seconds, "start_megabytes": watch.starts[0][1] / 1e6, "loss": result.loss.get(_STEPS, 0.0)}
+    return {
+        "step_s": seconds,
+        "start_megabytes": watch.starts[0][1] / 1e6,
+        "loss": result.held_out_loss.get(_STEPS + 1, 0.0),
+    }
 
 
 def _host_main(host: int, pipe: Connection, point: Point, folder: Path) -> None:
@@ -154,7 +158,9 @@ def _run_point(point: Point) -> dict[str, float]:
         save_model(Path(folder, "model"), hidden_size=128, intermediate_size=512, head_dim=32, initializer_range=0.02)
         hosts = link.linked_hosts(link.Link.parse(point.link), len(point.slowdowns), _host_main, point, Path(folder))
         with hosts as pipes:
-            return [link.receive(pipe, host, "training") for host, pipe in enumerate(pipes)][0]
+            results = [link.receive(pipe, host, "training") for host, pipe in enumerate(pipes)]
+    fastest = (result for result, slowdown in zip(results, point.slowdowns) if slowdown == 1)
+    return results[0] | {"step_s": max(result["step_s"] for result in fastest)}
 
 
 def compare(name: str) -> dict[str, float]:

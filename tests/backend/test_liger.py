@@ -11,6 +11,7 @@ import pytest
 
 
 @pytest.mark.long("patches a model in processes of its own")
+@pytest.mark.sample(1, of="Liger and Ray")
 @pytest.mark.parametrize("patched, mode", [("instances", "train"), ("classes", "train"), ("instances", "eval")])
 def test_step_with_liger_matches_peft(patched, mode):
     pytest.importorskip("liger_kernel")

@@ -112,6 +112,7 @@ def machines(row_s, per_host=1, link_s=0.0):
     return f"""
 os.environ["LOCAL_WORLD_SIZE"] = "{per_host}"
 trainer.measure_speed = lambda *_: trainer.Speed({row_s}[int(os.environ["RANK"])])
+sync_method.time_all_reduce = lambda *_: 0.0
 sync_method.all_reduce_seconds = lambda model, device, host=None: 0.0 if host else {link_s}
 """
 

@@ -1,9 +1,11 @@
 """The plan of a job and the division of its steps follow from the ranks' speeds, the link and the batch."""
 
+import dataclasses
+
 import pytest
 
 from tsugi_kpool.finetuning.training.sync_method import describe
-from tsugi_kpool.finetuning.training.sync_plan import Job, Link, choose_plan
+from tsugi_kpool.finetuning.training.sync_plan import Job, Link, choose_plan, steps_per_exchange
 from tsugi_kpool.finetuning.training.throughput import Speed, Throughput, divide
 
 
@@ -65,3 +67,13 @@ def test_a_rank_that_was_too_slow_for_any_row_is_tried_again_at_little_cost():
         throughput.record([slowdown * bool(count) for slowdown, count in zip(slowdowns, rows)])
         times.append(max(slowdown * count for slowdown, count in zip(slowdowns, rows)))
     assert sum(times[10:1000]) < 1.03 * 8 * 990 and times[-1] == 4
+
+
+def test_a_slow_rank_is_expected_to_take_the_short_rows():
+    even, uneven = (choose_plan(job([1, 9], 0, unevenness=value)) for value in (0, 0.5))
+    assert (even.busy_ranks, uneven.busy_ranks) == (1, 2) and uneven.seconds < even.seconds
+
+
+def test_ranks_exchange_their_logs_less_often_over_a_long_distance():
+    far = dataclasses.replace(job([1, 8], 0), link=Link(60, latency=2))
+    assert steps_per_exchange(far, choose_plan(far), 0.01) == 25

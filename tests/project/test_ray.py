@@ -47,6 +47,7 @@ def unshare_command() -> list[str]:
 
 @pytest.mark.long("starts a Ray cluster")
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="Ray's dependencies are pinned for Python 3.11 and newer")
+@pytest.mark.sample(1, of="Liger and Ray")
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("version", VERSIONS.values(), ids=VERSIONS.keys())
 def test_loop_and_trainer_learn_and_agree_under_ray(version, tmp_path):

@@ -138,6 +138,8 @@ class RankDivision(Division[CollectiveSync]):
         self.training_ranks = sorted(throughputs)
         self._rates = [throughputs.get(rank, 0.0) for rank in range(self.engine.world_size)]
         self.stands_by = self.engine.rank not in throughputs
+        if len(throughputs) == 1:  # there are no speeds to compare
+            self._sizing = "fixed"
 
     def begin_step(self) -> None:
         is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]

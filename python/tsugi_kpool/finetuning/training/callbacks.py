@@ -191,6 +191,8 @@ class Checkpoints(TrainerCallback):
         self._console, self._device = console, device
         self._saved_at = self._stepped_at = time.monotonic()
         self._saving_s = 0.0
+        #: The steps between two votes of the ranks.
+        self.vote_steps = 1
         self._group = dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
         self._vote: tuple[Any, torch.Tensor] | None = None
 
@@ -217,10 +219,12 @@ class Checkpoints(TrainerCallback):
         self._has_begun = True
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._stepped_at = time.monotonic()
+        if state.global_step % self.vote_steps:
+            return
         is_due = time.monotonic() - self._saved_at > max(
             _SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S)
         )
-        self._stepped_at = time.monotonic()
         if is_due:
             self._saved_at = time.monotonic()
         stop, save = self._agree([bool(self.signal), is_due])
@@ -238,7 +242,7 @@ class Checkpoints(TrainerCallback):
             self._vote[0].wait()
 
     def _agree(self, flags: list[bool]) -> list[bool]:
-        """Return which flags any rank has set. With several ranks the result is one step old, so that none waits."""
+        """Return which flags any rank has set. With several ranks the result is one vote old, so that none waits."""
         if self._group is None:
             return flags
         previous, votes = self._vote, torch.tensor(flags, dtype=torch.int32, device=self._device)

@@ -168,13 +168,13 @@ def all_reduce_seconds(model: nn.Module, device: torch.device, group: Group = No
     """Estimate the time of summing the gradients from the link's latency and from a buffer of at most 1 MB."""
     values = sum(parameter.numel() for parameter in trained_parameters(model))
     timed = min(values, _TIMED_VALUES)
+    latency = time_all_reduce(1, device, group)
+    return latency + max(time_all_reduce(timed, device, group) - latency, 0.0) * values / timed
 
-    def seconds(size: int) -> float:
-        buffer = torch.zeros(size, device=device)
-        return statistics.median(seconds_of(lambda: dist.all_reduce(buffer, group=group), device) for _ in range(3))
 
-    latency = seconds(1)
-    return latency + max(seconds(timed) - latency, 0.0) * values / timed
+def time_all_reduce(values: int, device: torch.device, group: Group = None) -> float:
+    buffer = torch.zeros(values, device=device)
+    return statistics.median(seconds_of(lambda: dist.all_reduce(buffer, group=group), device) for _ in range(3))
 
 
 def seconds_of(function: Callable[[], object], device: torch.device) -> float:

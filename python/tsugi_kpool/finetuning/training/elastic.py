@@ -100,7 +100,6 @@ class Synchronized(SyncCallback):
         self._throughputs = throughputs
         if len(throughputs) == 1 and self.experiment is None and self.config == SyncConfig():
             self.config = SyncConfig(trigger="round_robin", compression=10_000)
-            self._limits = _WITH_FIXED_BATCH
 
     @property
     def _division(self) -> Division | None:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import torch.distributed as dist
 from accelerate.utils import gather_object
 from peft import PeftModel
@@ -18,7 +19,7 @@ from ...hf_trainer.shared_run import has_shared_progress
 from ...sync.config import SyncConfig
 from ..config import FinetuneConfig
 from ..errors import FinetuneError
-from .data_parallel import all_reduce_seconds, own_group
+from .data_parallel import all_reduce_seconds, own_group, time_all_reduce
 from .elastic import is_elastic, limits_of
 from .sync_plan import Job, Link, SyncPlan, better_batch, speedup
 from .throughput import Speed
@@ -78,16 +79,22 @@ def measure_speed(time_examples: Callable[[list[Tokens]], float], examples: list
 
 
 def measure_job(
-    config: FinetuneConfig, method: Method | None, model: PeftModel, speed: Speed, rows: int, steps: int
+    config: FinetuneConfig,
+    method: Method | None,
+    model: PeftModel,
+    speed: Speed,
+    lengths: np.ndarray,
+    rows: int,
+    steps: int,
 ) -> Job:
-    """Return the same description on all ranks, for ``steps`` steps of ``rows`` rows."""
+    """Return the same description on all ranks, for ``steps`` steps of ``rows`` rows with these ``lengths``."""
     local_rank = int(os.environ.get("LOCAL_RANK", 0)) % int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     speeds, first_ranks = zip(*gather_object([(speed, dist.get_rank() - local_rank)]))
     hosts = [tuple(ranks) for _, ranks in itertools.groupby(range(len(speeds)), first_ranks.__getitem__)]
 
     of_host = all_reduce_seconds(model, model.device, host[1]) if (host := own_group(hosts)) else 0.0
     of_job = all_reduce_seconds(model, model.device) if len(hosts) > 1 else of_host
-    link = Link(*map(max, zip(*gather_object([(of_job, of_host)]))))
+    link = Link(*map(max, zip(*gather_object([(of_job, of_host, time_all_reduce(1, model.device))]))))
 
     job = Job(
         speeds,
@@ -97,6 +104,7 @@ def measure_job(
         limits_of(config).useful_workers(rows, steps),
         "coordinator" if is_elastic(config) else None if method is None else "ddp" if method.is_exact else "local-sgd",
         has_equal_shares=bool(config.per_device_train_batch_size),
+        unevenness=float(lengths.std() / lengths.mean()),
     )
     return gather_object([job])[0]  # options that differ are reported later
 

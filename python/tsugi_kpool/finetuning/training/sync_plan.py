@@ -18,6 +18,8 @@ Worker = tuple[int, ...]
 _LOCAL_SGD_COST = 1.1
 #: Local SGD keeps its quality down to this fraction of the bytes of an all-reduce in each step.
 _LEAST_TRAFFIC = 1 / 400
+#: The blocking exchanges per step in which the workers of local SGD compare their speeds.
+_EXCHANGES = 0.2
 #: DDP is the simplest plan and follows changing speeds, so another must be faster by this factor.
 _WORTH_IT = 1.03
 
@@ -27,6 +29,8 @@ class Link(NamedTuple):
 
     of_job: float
     of_host: float = 0.0
+    #: Those of an all-reduce of one value among all ranks.
+    latency: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,8 @@ class Job:
     method: Literal["ddp", "local-sgd", "coordinator"] | None = None
     #: Whether each rank has a batch of its own, so that none can stand by.
     has_equal_shares: bool = False
+    #: The standard deviation of the rows' lengths over their mean. A slow rank can still take the shortest ones.
+    unevenness: float = 0.0
 
     @property
     def ranks(self) -> Worker:
@@ -75,6 +81,11 @@ def choose_plan(job: Job) -> SyncPlan:
 def speedup(job: Job, plan: SyncPlan) -> float:
     """Return the predicted speedup over the fastest rank."""
     return min(speed.seconds(job.rows) for speed in job.speeds) / plan.seconds
+
+
+def steps_per_exchange(job: Job, plan: SyncPlan, share: float) -> int:
+    """Return the interval at which an exchange among all ranks takes this share of the time."""
+    return max(math.ceil(job.link.latency / plan.seconds / share), 1) if len(job.hosts) > 1 else 1
 
 
 def better_batch(job: Job, plan: SyncPlan) -> tuple[int, float] | None:
@@ -118,8 +129,10 @@ def _all_reduce_s(job: Job, ranks: Worker) -> float:
 def _exact_step(job: Job, ranks: Worker, rows: int) -> tuple[float, int]:
     """Return the seconds of a step, and the number of ranks that get rows."""
     speeds = [job.speeds[rank] for rank in ranks]
-    parts = divide([1.0] * rows, speeds)
-    seconds = max(speed.seconds(len(part)) for speed, part in zip(speeds, parts))
+    reach = min(math.sqrt(3) * job.unevenness, 1.0)  # of a uniform distribution
+    sizes = [1 + reach * ((2 * row + 1) / rows - 1) for row in range(rows)]
+    parts = divide(sizes, speeds)
+    seconds = max(speed.seconds(sum(sizes[row] for row in part)) for speed, part in zip(speeds, parts))
     return seconds + _all_reduce_s(job, ranks), sum(map(bool, parts))
 
 
@@ -134,7 +147,7 @@ def _local_sgd(job: Job, workers: Sequence[Worker]) -> SyncPlan:
     # The first rank of a worker also broadcasts its weights.
     seconds = max(each + _all_reduce_s(job, worker) / 2 for each, worker in zip(times, workers))
     if len(workers) > 1:
-        seconds = max(_LOCAL_SGD_COST * seconds, _LEAST_TRAFFIC * job.link.of_job)
+        seconds = max(_LOCAL_SGD_COST * seconds + _EXCHANGES * job.link.latency, _LEAST_TRAFFIC * job.link.of_job)
     return SyncPlan(sorted(workers), seconds * job.rows / rows, sum(busy_ranks))
 
 

@@ -45,7 +45,7 @@ from .data_parallel import (
 )
 from .elastic import Complete, Synchronized
 from .sync_method import Method, describe, measure_job, measure_speed, required_method
-from .sync_plan import choose_plan, throughput_of
+from .sync_plan import choose_plan, steps_per_exchange, throughput_of
 from .throughput import Speed
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
@@ -93,6 +93,7 @@ class AdapterTrainer(Trainer):
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
 
+        self.checkpoints = Checkpoints(console, args.device)
         #: Whether all of several ranks all-reduce their gradients.
         self.is_exact = False
         self._exact_steps: ExactSteps | None = None
@@ -106,7 +107,6 @@ class AdapterTrainer(Trainer):
         self.sync = sync if is_needed and not self.is_exact else None
 
         self.progress = Progress(self.run_step, self._workers, console)
-        self.checkpoints = Checkpoints(console, args.device)
         self.guard = StopOnNonFinite(is_shared)
         sync.must_stop = lambda: bool(self.checkpoints.signal)
         sync.time_rows = self.time_rows
@@ -130,12 +130,16 @@ class AdapterTrainer(Trainer):
         )
 
     def _plan_ranks(self, config: FinetuneConfig, method: Method | None, sync: Synchronized) -> None:
-        row_tokens = float(self.train_dataset.lengths.mean())
+        lengths = self.train_dataset.lengths
+        row_tokens = float(lengths.mean())
         count = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
         self._speed = measure_speed(self._time, (self._typical(count) * 2)[:count], row_tokens)
-        job = measure_job(config, method, self.model, self._speed, self._step_size, self.total_steps)
+        job = measure_job(config, method, self.model, self._speed, lengths, self._step_size, self.total_steps)
         plan = choose_plan(job)
         self.console.say("ranks", describe(job, plan, method))
+
+        self.args.logging_steps = max(self.args.logging_steps, steps_per_exchange(job, plan, 0.01))
+        self.checkpoints.vote_steps = steps_per_exchange(job, plan, 0.5)  # which runs in the background
 
         self.is_exact = plan.is_ddp
         self._is_in_worker = any(self.args.process_index in worker for worker in plan.workers)
@@ -278,6 +282,9 @@ class AdapterTrainer(Trainer):
             return False
         after_skipping_all = _FIRST_LOSS_SCALE / 2 ** min(self.total_steps, 17)
         return not scaler.scale(torch.ones((), device=self.args.device)) > after_skipping_all
+
+    def store_flos(self) -> None:
+        """``Trainer`` sees no tokens, so the ranks need not exchange its count of operations."""
 
     def _load_scaler(self, checkpoint: str | None) -> None:
         """A run may resume in another dtype."""
