@@ -1,4 +1,4 @@
-// A library that runs the kernel KERNEL of the file SOURCE on the host executor. launches.py builds one for each kernel.
+// Runs the kernel KERNEL of the file SOURCE on the host executor. launches.py builds this for each kernel.
 
 #include SOURCE
 
@@ -7,8 +7,8 @@ void call(void (*kernel)(Parameters), void* parameters) {
   kernel(*static_cast<Parameters*>(parameters));
 }
 
-extern "C" __attribute__((visibility("default"))) int run(
-    unsigned x, unsigned y, unsigned z, unsigned threads, unsigned shared, void* parameters) {
+extern "C" __attribute__((visibility("default"))) int run(unsigned x, unsigned y, unsigned z, unsigned threads,
+                                                          unsigned shared, void* parameters) {
   const std::string fault = simt::launch({x, y, z}, {threads}, shared, 0, [&] { call(KERNEL, parameters); });
   fputs(fault.c_str(), stderr);
   return !fault.empty();
