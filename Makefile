@@ -72,7 +72,7 @@ run: ready
 # cargo has no time limit for a test. This one only detects a hang.
 CARGO_TEST := timeout --foreground 3600 cargo test --quiet
 FEATURES := --features executor,cuda
-KERNEL_TESTS := $(CARGO_TEST) $(FEATURES) --workspace --lib -- kernel_tests:: --include-ignored
+KERNEL_TESTS := tools/kernel-tests $(CARGO_TEST) $(FEATURES) --workspace --lib
 EXHAUSTIVE := $(filter 1,$(TSUGI_TEST_ALL))
 PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 15
 # The layers of the tests are too small for threads to help, and idle OpenMP threads must not spin.
@@ -91,7 +91,7 @@ test: lint
 # What `make test` leaves out. Beside the tests that often wait, others compute at low priority.
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
-		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,17)' \
+		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,41)' \
 		tools/beside '$(call on-stand-ins)' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'

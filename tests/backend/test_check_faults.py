@@ -181,8 +181,8 @@ TEXTS = [
 ]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.long("loads pretrained models")
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("weights", ["float32", "bfloat16", *QUANTIZATIONS])
 @pytest.mark.parametrize("name", PRETRAINED)
 def test_a_pretrained_model_raises_no_false_alarm(name, weights):

@@ -12,8 +12,9 @@ import pytest
 
 @pytest.mark.long("patches a model in processes of its own")
 @pytest.mark.sample(1, of="Liger and Ray")
-@pytest.mark.parametrize("patched, mode", [("instances", "train"), ("classes", "train"), ("instances", "eval")])
-def test_step_with_liger_matches_peft(patched, mode):
+@pytest.mark.parametrize("case", ["instances train", "classes train", "instances eval"])
+def test_step_with_liger_matches_peft(case):
+    patched, mode = case.split()
     pytest.importorskip("liger_kernel")
     paths = os.pathsep.join(sys.path)
     # Liger changes transformers for a whole process.

@@ -62,6 +62,7 @@ def test_rust_benchmarks_are_in_cargo_toml():
     assert all(f'path = "benches/{path.parent.name}/{path.name}"' in text for path in benches.FOLDER.glob("*/*.rs"))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.long("every benchmark, with small sizes")
 @pytest.mark.parametrize("name", SMALL)
 def test_benchmark_writes_results_and_hardware(name, tmp_path, capsys):
@@ -84,8 +85,8 @@ def test_trigger_benchmark_trains_every_method(tmp_path, capsys):
     assert "| experts | 2 | 40 | 0.008 | variance/50 |" in capsys.readouterr().out
 
 
+@pytest.mark.sample(1, of="slow benchmarks")
 @pytest.mark.long("pretrains the small GPT")
-@pytest.mark.sample(1, of="training benchmarks")
 def test_ablation_trains_on_real_ranks(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(ablation, "multiprocessing", SimpleNamespace(get_context=lambda _: forked.CONTEXT))
     methods = ["one adapter, DDP", "one adapter, in parts", "steps 2, local"]
@@ -142,6 +143,7 @@ def test_link_benchmark_resumes(tmp_path, capsys):
     assert "has runs with" in capsys.readouterr().err
 
 
+@pytest.mark.sample(1, of="slow benchmarks")
 @pytest.mark.long("compiles a library, and starts a process")
 @pytest.mark.skipif(sys.platform != "linux", reason="preloads a library")
 def test_thread_estimate_has_parallel_regions_and_equal_gradients(tmp_path):

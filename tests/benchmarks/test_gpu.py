@@ -58,7 +58,7 @@ FAULTS = {
         "layer",
     ),
     "a device that is refused": (refuse, "verify", "self_test", None),
-    "PEFT in place of ours": (refuse, "speed", "layer", None),
+    "PEFT in place of ours": (refuse, "speed", "models", None),
     "a compiler that is missing": (lambda m: m.setattr(torch, "compile", wrong), "speed", "models", "models"),
     "a wrong product": (lambda m: m.setattr(ops, "lora_linear", wrong), "speed", "a bias, ours", "variants"),
 }
@@ -68,7 +68,7 @@ FAULTS = {
 def test_failure_is_reported_and_other_results_are_kept(tmp_path, monkeypatch, fault):
     plant, call, where, kept = FAULTS[fault]
     for part in {"whole_models", "families", "curves"} - {
-        "whole_models" if kept == "models" else ""
+        "whole_models" if where == "models" else ""
     }:  # the slowest benchmarks
         monkeypatch.setattr(models, part, lambda *_: iter([]))
     plant(monkeypatch)

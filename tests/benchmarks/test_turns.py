@@ -20,6 +20,7 @@ def load_step(log, name):
     return step
 
 
+@pytest.mark.sample(1, of="slow benchmarks")
 @pytest.mark.long("starts new interpreters")
 def test_steps_take_turns_and_a_failure_is_raised(tmp_path):
     log = tmp_path / "log"

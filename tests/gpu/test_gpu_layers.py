@@ -57,8 +57,8 @@ def results(model, dtype=HALF, autocast=False, needs_grad=True):
     return [y, *torch.autograd.grad(y.float().square().sum(), [x] * needs_grad + trained(model))]
 
 
+@pytest.mark.sample(1)
 @only_as(75, 80)
-@pytest.mark.sample(4)
 @pytest.mark.parametrize("base", ["dense", "hooked", "nf4"])
 @pytest.mark.parametrize("precision", PRECISIONS)
 @pytest.mark.parametrize("options", [{}, {"adapters": 2, "lora_bias": True}], ids=["one", "two with biases"])

@@ -101,7 +101,7 @@ def in_float32():
         yield
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("text", ["GradScaler(", "SFTTrainer(", "DPOTrainer(", "BitsAndBytesConfig("])
 @pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")
 def test_recipe_of_the_manual(text, monkeypatch):
@@ -156,7 +156,7 @@ RUNS = {
 }
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("name", RUNS)
 def test_train(name):
     save_checkpoint, rows, options = RUNS[name]

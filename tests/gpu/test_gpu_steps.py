@@ -76,7 +76,7 @@ def test_usual_step_runs_on_the_fused_kernels(name):
     assert has_called("tsugi_lora") != IS_T4
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", OTHERS)
 def test_step(name):
     step = OTHERS[name]

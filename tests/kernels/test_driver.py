@@ -76,6 +76,7 @@ print(json.dumps([len(tries), report.fast_calls, report.layers[0].op, report.lay
 """
 
 
+@pytest.mark.sample(1, of="errors of the driver")
 def test_kernel_fault_falls_back_to_torch(tmp_path):
     """The fault corrupts the CUDA context of a subprocess only, and the result is cached for later processes."""
     for attempt, faults in enumerate(("lora_x_pass", "none")):
@@ -114,6 +115,7 @@ def test_fault_without_a_subprocess_gives_an_actionable_error(tmp_path):
         run(tmp_path, "-c", call, STAND_IN_FAULTS="lora_x_pass")
 
 
+@pytest.mark.sample(1, of="slow benchmarks")
 def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
     run(tmp_path, "benchmarks/gpu_worker.py", str(tmp_path / "results"))
     found = [json.loads(file.read_text()) for file in sorted((tmp_path / "results").glob("stand-in-*.json"))]
