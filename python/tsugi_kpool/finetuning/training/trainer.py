@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import functools
 import math
+import os
 from pathlib import Path
 from typing import Any
 
@@ -133,7 +134,9 @@ class AdapterTrainer(Trainer):
         lengths = self.train_dataset.lengths
         row_tokens = float(lengths.mean())
         count = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
-        self._speed = measure_speed(self._time, (self._typical(count) * 2)[:count], row_tokens)
+        is_decided = method is not None or os.environ.get("LOCAL_WORLD_SIZE") == str(self.args.world_size)
+        time_examples = self._estimate_time if is_decided else self._time
+        self._speed = measure_speed(time_examples, (self._typical(count) * 2)[:count], row_tokens)
         job = measure_job(config, method, self.model, self._speed, lengths, self._step_size, self.total_steps)
         plan = choose_plan(job)
         self.console.say("ranks", describe(job, plan, method))
@@ -160,6 +163,11 @@ class AdapterTrainer(Trainer):
 
     def _typical(self, count: int) -> list[Tokens]:
         return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]
+
+    def _estimate_time(self, examples: list[Tokens]) -> float:
+        """An evaluation takes about a third of a step, and is enough to compare the ranks."""
+        with self.accelerator.autocast():
+            return 3 * seconds_of(functools.partial(self.collator.predict, examples), self.args.device)
 
     def _time(self, examples: list[Tokens]) -> float:
         step, device = functools.partial(self._accumulate, examples), self.args.device
