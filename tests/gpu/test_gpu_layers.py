@@ -121,6 +121,15 @@ def test_small_layers_use_torchs_matmuls_and_have_second_derivatives(shape):
     assert not has_called("tsugi_lora") or not given.numel()
 
 
+@only_as(80)
+@pytest.mark.parametrize(("adapters", "is_large"), [(1, False), (2, False), (1, True)])
+def test_large_layers_and_several_adapters_use_the_kernels(adapters, is_large, monkeypatch):
+    monkeypatch.setattr("tsugi_kpool.backend.linear._SHORT", 140 * 64 * 128 - is_large)
+    use_backend(model := layers(adapter_dtype=HALF, adapters=adapters)[0], "tsugi")
+    results(model)
+    assert has_called("tsugi_lora") == (adapters > 1 or is_large)
+
+
 @only_as(75)
 @pytest.mark.parametrize("add_one", [False, True])
 def test_torchs_norm_keeps_the_dtype_and_the_digits_of_a_small_weight(add_one):

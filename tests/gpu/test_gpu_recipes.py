@@ -120,22 +120,63 @@ def test_recipe_of_the_manual(text, monkeypatch):
     assert not has_called("gemm_4bit")
 
 
-@pytest.mark.sample(1)
-@pytest.mark.parametrize("text", ["report = ", "adapter_rows(", "check_backend("])
-def test_snippet_of_the_layers(text):
+def names_of_a_snippet(dtype, has_adapter):
+    base = tiny_model(**SIZES).to(HALF).to("cuda", dtype)
     batch = {name: value[2:, :27] for name, value in on_gpu(batch_of()).items()}
+    model = peft.get_peft_model(base, peft.LoraConfig(target_modules="all-linear")) if has_adapter else None
+    return {"base": base, "model": model, "batch": batch, "loader": [batch]}
 
-    def gradients(device, dtype):
-        names = {"base": tiny_model(**SIZES).to(HALF).to(device, dtype)}
-        names["batch"] = {name: value.to(device) for name, value in batch.items()}
-        if text != "adapter_rows(":
-            names["model"] = peft.get_peft_model(names["base"], peft.LoraConfig(target_modules="all-linear"))
-        exec(block_with("layers.md", text), names := names | {"loader": [names["batch"]]})
+
+def adapter_rows_of_peft(model, names):
+    """PEFT takes ``adapter_names`` only in evaluation mode, where it still computes gradients."""
+    return mock.patch.object(model.eval(), "forward", functools.partial(model.forward, adapter_names=names))
+
+
+def with_backend(backend):
+    def get_peft_model(*arguments, create=peft.get_peft_model):
+        tsugi_kpool.use_backend(model := create(*arguments), backend)
+        for factor in trained(model):
+            factor.data /= 4  # at a pool's scale of 8, larger random factors make the model chaotic
+        return model
+
+    return mock.patch.object(peft, "get_peft_model", get_peft_model)
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("text", ["report = ", "adapter_rows("])
+def test_snippet_of_the_layers(text):
+    def gradients(dtype):
+        names = names_of_a_snippet(dtype, has_adapter=text != "adapter_rows(")
+        exec(block_with("layers.md", text), names)
         return [p.grad for p in trained(names["model"])]
 
-    ours = gradients("cuda", HALF)
-    if text != "check_backend(":  # which has compared them itself
-        assert_as_close_as_peft(ours, gradients("cpu", HALF), gradients("cpu", torch.float32))
+    with mock.patch.multiple(tsugi_kpool, use_backend=mock.DEFAULT, adapter_rows=adapter_rows_of_peft):
+        of_peft, exact = gradients(HALF), gradients(torch.float32)
+    assert_as_close_as_peft(gradients(HALF), of_peft, exact)
+
+
+@pytest.mark.exhaustive
+def test_snippet_that_checks_the_backend():
+    with paths_of_a_real_model():
+        exec(block_with("layers.md", "check_backend("), names := names_of_a_snippet(HALF, has_adapter=True))
+    assert names["check"].agrees and has_called("tsugi_gated")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("page", ["distributed.md", "pool.md"])
+def test_snippet_that_attaches(page):
+    def gradients(dtype):
+        names = names_of_a_snippet(dtype, has_adapter=False)
+        names["loader"] *= 40  # a pool holds its first gradients
+        return first_gradients(lambda: exec(block_with(page, ".attach("), names))
+
+    with with_backend("peft"):
+        of_peft, exact = gradients(HALF), gradients(torch.float32)
+    assert not has_called("tsugi_gated")
+
+    with with_backend("tsugi"):
+        assert_as_close_as_peft(gradients(HALF), of_peft, exact)
+    assert has_called("tsugi_gated")
 
 
 # ---- train -----------------------------------------------------------------------------------------------------------
