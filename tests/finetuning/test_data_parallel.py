@@ -111,7 +111,7 @@ def machines(row_s, per_host=1, link_s=0.0):
     """Return a patch after which the ranks measure these times, whatever the load of this host."""
     return f"""
 os.environ["LOCAL_WORLD_SIZE"] = "{per_host}"
-trainer.measure_speed = lambda *_: trainer.Speed({row_s}[int(os.environ["RANK"])])
+trainer.PassTimer.speed = lambda *_, **__: trainer.Speed({row_s}[int(os.environ["RANK"])])
 sync_method.time_all_reduce = lambda *_: 0.0
 sync_method.all_reduce_seconds = lambda model, device, host=None: 0.0 if host else {link_s}
 """
@@ -143,10 +143,24 @@ def test_ranks_with_different_base_models_stop(llama):
     assert "differ in 16 weights, such as model.embed_tokens.weight" in run(2, llama, "out", patch=patch, status=1)
 
 
+#: Gives each rank a GradScaler, and lets the first gradient of the last rank overflow.
+OVERFLOW = """
+import torch
+def with_scaler(self, train=trainer.AdapterTrainer.train_or_resume):
+    scaler = self.accelerator.scaler = torch.amp.GradScaler("cpu", backoff_factor=1e-3)
+    self.accelerator.unscale_gradients = lambda: scaler.unscale_(self.optimizer.optimizer)
+    errors = iter([torch.inf] * (self.args.process_index == self.args.world_size - 1))
+    trainer.trained_parameters(self.model)[1].register_hook(lambda grad: grad + next(errors, 0))
+    train(self)
+trainer.AdapterTrainer.train_or_resume = with_scaler
+"""
+
+
 @pytest.mark.sample(1, of="hosts")
-def test_the_ranks_of_each_host_are_one_worker_of_local_sgd(llama):
+@pytest.mark.parametrize("scaler", ["", OVERFLOW], ids=["float32", "overflow"])
+def test_the_ranks_of_each_host_are_one_worker_of_local_sgd(llama, scaler):
     """Without overlap, and before the ranks compare their speeds, local SGD is repeatable."""
-    repeatable = "run.sync_config = lambda *_: run.SyncConfig(overlap=False, wire_dtype='float32')"
+    repeatable = "run.sync_config = lambda *_: run.SyncConfig(overlap=False, wire_dtype='float32')" + scaler
     options = "--goal generalize --max-steps 3".split()
     assert "2 ranks use local SGD," in run(2, llama, "alone", *options, patch=machines([1] * 2, 1, 60) + repeatable)
     assert "local SGD as 2 workers" in run(4, llama, "ranks", *options, patch=machines([1] * 4, 2, 60) + repeatable)

@@ -77,3 +77,8 @@ def test_a_slow_rank_is_expected_to_take_the_short_rows():
 def test_ranks_exchange_their_logs_less_often_over_a_long_distance():
     far = dataclasses.replace(job([1, 8], 0), link=Link(60, latency=2))
     assert steps_per_exchange(far, choose_plan(far), 0.01) == 25
+
+
+def test_a_larger_batch_is_not_promised_more_workers_than_it_has_rows_for():
+    grown = job([1] * 32, 99, useful_workers=16, rows_per_worker=2)
+    assert "--global-batch-size 64 would give 29.1x" in describe(grown, choose_plan(grown), None)

@@ -29,6 +29,7 @@ from support.simulated import Process, World
 from tsugi_kpool import FinetuneConfig, FinetuneError, FinetuneResult, attachment, finetune
 from tsugi_kpool.finetuning import console, folder, run
 from tsugi_kpool.finetuning.training import loop
+from tsugi_kpool.finetuning.training.timing import PassTimer
 from tsugi_kpool.finetuning.training.trainer import AdapterTrainer
 from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker
@@ -214,7 +215,7 @@ def simulated(seed: int, **options: Any) -> Iterator[Schedule]:
             (attachment, "_coordinator_address", lambda *_: world.current.process.address),
             (AdapterTrainer, "training_step", lambda trainer, _, inputs, *more: schedule.step(trainer, inputs)),
             (AdapterTrainer, "mean_loss", _held_out_loss),
-            (AdapterTrainer, "time_rows", lambda _, count: count * schedule.current.row_s),
+            (PassTimer, "time_rows", lambda _, count: count * schedule.current.row_s),
             (run, "Reporter", mock.Mock()),
             (loop, "rehearsal_for", lambda *_: None),
             # These change the state of the process, which the simulated ones share.

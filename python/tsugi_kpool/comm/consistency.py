@@ -140,7 +140,7 @@ def compare(ranks: Ranks, facts: Facts, adapters: Sequence[Sequence[nn.Parameter
         SyncError: If a rank did not take part in time.
     """
     parts = [part.name for part in dataclasses.fields(Facts)]
-    digest = {name: _digest(getattr(facts, name)) for name in parts}
+    digest = {name: digest_of(getattr(facts, name)) for name in parts}
     digests = ranks.gather_objects("compare ranks", digest)
     refused = {name: reason for name, reason in zip(ranks.names, digests) if isinstance(reason, str)}
     if refused:
@@ -178,7 +178,7 @@ def broadcast_from_first(ranks: Ranks, adapters: Sequence[Sequence[nn.Parameter]
                 p.copy_(part)
 
 
-def _digest(part: Mapping[str, str]) -> bytes:
+def digest_of(part: Mapping[str, str]) -> bytes:
     return hashlib.blake2b(repr(sorted(part.items())).encode(), digest_size=16).digest()
 
 

@@ -1,27 +1,25 @@
 """Keeps weights that all ranks already have off the link. DistributedDataParallel would broadcast the whole model."""
 
 import contextlib
-import hashlib
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
 
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from ..util.warn import warn_user
-from .consistency import describe_tensor
+from .consistency import describe_tensor, digest_of
+from .ranks import from_all_ranks
 
-T = TypeVar("T")
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
 
 
 def differing(tensors: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the tensors that are not equal on all ranks. If there are none, only one hash is sent."""
     own = {name: describe_tensor(tensor) for name, tensor in tensors.items()}
-    if len(set(_from_all_ranks(hashlib.sha256(repr(own).encode()).digest()))) == 1:
+    if len(set(from_all_ranks(digest_of(own)))) == 1:
         return []
 
-    of_ranks = _from_all_ranks(own)
+    of_ranks = from_all_ranks(own)
     names = dict.fromkeys(name for each in of_ranks for name in each)
     return [name for name in names if len({each.get(name) for each in of_ranks}) > 1]
 
@@ -47,9 +45,3 @@ def without_broadcast(model: nn.Module) -> Iterator[None]:
         yield
     finally:
         setattr(model, _IGNORED, before)  # a weight may be unfrozen for a later wrapper
-
-
-def _from_all_ranks(value: T) -> list[T]:
-    values = [value] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing import util
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -27,6 +27,7 @@ from .errors import SyncError
 from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
 
+T = TypeVar("T")
 _PING_TIMEOUT_S = 2.0
 _CONNECT_TIMEOUT_S = 30.0
 # Largest timeout that torch and threading accept.
@@ -600,3 +601,11 @@ class CollectiveEngine:
             self.close(error)
             raise
         self.close()
+
+
+def from_all_ranks(value: T, world_size: int | None = None) -> list[T]:
+    """Gather a value in the default process group, which need not exist if ``world_size`` is 1."""
+    values = [value] * (world_size or dist.get_world_size())
+    if len(values) > 1:
+        dist.all_gather_object(values, value)
+    return values

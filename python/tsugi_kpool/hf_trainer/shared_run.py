@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import IterableDataset
 from transformers import TrainerControl, TrainerState, TrainingArguments, set_seed
 
+from ..comm.ranks import from_all_ranks
 from ..runlog.experiment import Experiment
 from ..runlog.ledger import UNKNOWN_RUN, Ledger
 from ..runlog.rows import RowSet
@@ -85,7 +86,7 @@ class SharedRun:
         self._share: DataShare | None = None
         loader, batches, start = objects["train_dataloader"], args.gradient_accumulation_steps, progress_of(state, plan)
         if (worker := sync.worker) is not None and isinstance(getattr(loader, "dataset", None), IterableDataset):
-            self._share = DataShare(_from_all_ranks(worker.worker_index, args))
+            self._share = DataShare(from_all_ranks(worker.worker_index, args.world_size))
             self._share.follow(worker.ledger)
             SharedStream(loader, self._share, 0 if state.global_step else round(worker.run_samples))
         elif (source := batch_source(loader)) is not None and plan.rows:
@@ -141,7 +142,7 @@ class SharedRun:
 
     def forget_passes(self) -> None:
         """Do not count the forward passes of this step so far, because their gradients were dropped."""
-        self._tokens, self._inputs = 0, 0
+        self.count_passes(0, 0)
 
     def count_passes(self, weight: int, inputs: int) -> None:
         """Replace the tokens that were counted in this step, because other ranks have computed some of its passes."""
@@ -193,7 +194,7 @@ class SharedRun:
             has_rows = bool(RowSet.below(self.plan.end) - division.trained)
             if has_rows:
                 review()
-            if not all(_from_all_ranks(division.stands_by and has_rows and not must_stop(), self._args)):
+            if not all(from_all_ranks(division.stands_by and has_rows and not must_stop(), self._args.world_size)):
                 return
             division.engine.clock.wait(must_stop, _STANDBY_POLL_S)
             division.engine.finish()  # which raises the errors of its connection
@@ -259,10 +260,3 @@ def resumed_folder() -> Path | None:
         frame = frame.f_back
     folder = None if frame is None else frame.f_locals.get("resume_from_checkpoint")
     return None if folder is None else Path(folder)
-
-
-def _from_all_ranks(value: int, args: TrainingArguments) -> list[int]:
-    values = [value] * args.world_size
-    if args.world_size > 1:
-        dist.all_gather_object(values, value)
-    return values

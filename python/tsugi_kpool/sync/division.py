@@ -6,7 +6,7 @@ A position counts rows in the shuffled order of all epochs. A row is *loaded* fr
 import itertools
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import median_low
 from typing import Generic, TypeVar
 
@@ -20,6 +20,15 @@ from .growth import Growth
 #: The ranks exchange their speeds after these steps, and then at this interval.
 _FIRST_EXCHANGES, _INTERVAL = (3, 8), 10
 E = TypeVar("E", bound=LocalSGD)
+
+
+def shares_of(rows: int, throughputs: Sequence[float]) -> list[int]:
+    """Give each worker a row, and each further one to the worker that would end soonest with it."""
+    shares = [1] * len(throughputs)
+    for _ in range(rows - len(shares)):
+        ends = [(share + 1) / throughput for share, throughput in zip(shares, throughputs)]
+        shares[ends.index(min(ends))] += 1
+    return shares
 
 
 class Division(ABC, Generic[E]):
@@ -126,12 +135,10 @@ class RankDivision(Division[CollectiveSync]):
         return own
 
     def _slice(self, positions: list[int]) -> list[int]:
-        """Give each rank that trains a row, and each further one to the rank that would end soonest with it."""
         ranks = self.training_ranks[: len(positions)] if self.growth.limits.rows else self.training_ranks
-        sizes, own = [int(rank in ranks) for rank in range(len(self._rates))], self.engine.rank
-        for _ in range(len(positions) - len(ranks)):
-            sizes[min(ranks, key=lambda rank: (sizes[rank] + 1) / self._rates[rank])] += 1
-        return list(itertools.islice(itertools.cycle(positions), sum(sizes[:own]), sum(sizes[: own + 1])))
+        shares = dict(zip(ranks, shares_of(len(positions), [self._rates[rank] for rank in ranks])))
+        start = sum(share for rank, share in shares.items() if rank < self.engine.rank)
+        return list(itertools.islice(itertools.cycle(positions), start, start + shares.get(self.engine.rank, 0)))
 
     def use_ranks(self, throughputs: Mapping[int, float]) -> None:
         """Give rows only to these ranks. All ranks must call it alike, before the first step."""

@@ -222,9 +222,9 @@ class Checkpoints(TrainerCallback):
         self._stepped_at = time.monotonic()
         if state.global_step % self.vote_steps:
             return
-        is_due = time.monotonic() - self._saved_at > max(
-            _SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S)
-        )
+
+        interval_s = max(_SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S))
+        is_due = time.monotonic() - self._saved_at > interval_s
         if is_due:
             self._saved_at = time.monotonic()
         stop, save = self._agree([bool(self.signal), is_due])

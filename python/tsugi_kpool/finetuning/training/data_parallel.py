@@ -102,8 +102,12 @@ class ExactSteps:
     def with_weights_of_first(self) -> Iterator[None]:
         """Under local SGD, only the first rank steps its optimizer. The others must not sync its weights."""
         own = flatten(self._parameters)
-        of_first = own.clone()
+        of_first = own if self.is_first else torch.empty_like(own)
         dist.broadcast(of_first, self.ranks[0], self._group)
+        if self.is_first:
+            yield
+            return
+
         _assign(self._parameters, of_first)
         try:
             yield

@@ -2,7 +2,6 @@
 
 import itertools
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,20 +13,17 @@ from transformers import TrainerState
 
 from ...checkpoints.state import file_of
 from ...data.report import counted
-from ...data.tokens import Tokens
 from ...hf_trainer.shared_run import has_shared_progress
 from ...sync.config import SyncConfig
 from ..config import FinetuneConfig
 from ..errors import FinetuneError
 from .data_parallel import all_reduce_seconds, own_group, time_all_reduce
 from .elastic import is_elastic, limits_of
-from .sync_plan import Job, Link, SyncPlan, better_batch, speedup
+from .sync_plan import Job, Link, MethodName, SyncPlan, Worker, better_batch, speedup
 from .throughput import Speed
 
 #: The key in a checkpoint's state that has the number of ranks and their last step, if its size depends on them.
 DDP_RANKS = "tsugi_kpool_ddp_ranks"
-#: The seconds of timing after which a rank does not repeat it.
-_TIMING_S = 2.0
 
 
 class Method(NamedTuple):
@@ -66,18 +62,6 @@ def required_method(requested: Method | None, checkpoint: Path | None) -> Method
     return requested or Method(False, "the checkpoint needs it")
 
 
-def measure_speed(time_examples: Callable[[list[Tokens]], float], examples: list[Tokens], row_tokens: float) -> Speed:
-    """Time passes over the first of several examples, and over all."""
-    batches = examples[:1], examples
-    time_examples(batches[0])  # the first has one-time costs
-    rounds: list[list[float]] = []
-    while len(rounds) < 3 and sum(map(sum, rounds)) < _TIMING_S:
-        rounds.append([*map(time_examples, batches)])
-
-    rows = (sum(len(example.ids) for example in batch) / row_tokens for batch in batches)
-    return Speed.through(*zip(rows, map(min, zip(*rounds))))
-
-
 def measure_job(
     config: FinetuneConfig,
     method: Method | None,
@@ -92,35 +76,56 @@ def measure_job(
     speeds, first_ranks = zip(*gather_object([(speed, dist.get_rank() - local_rank)]))
     hosts = [tuple(ranks) for _, ranks in itertools.groupby(range(len(speeds)), first_ranks.__getitem__)]
 
-    of_host = all_reduce_seconds(model, model.device, host[1]) if (host := own_group(hosts)) else 0.0
-    of_job = all_reduce_seconds(model, model.device) if len(hosts) > 1 else of_host
-    link = Link(*map(max, zip(*gather_object([(of_job, of_host, time_all_reduce(1, model.device))]))))
-
+    limits = limits_of(config)
     job = Job(
         speeds,
         hosts,
-        link,
+        _measure_link(model, hosts),
         rows,
-        limits_of(config).useful_workers(rows, steps),
-        "coordinator" if is_elastic(config) else None if method is None else "ddp" if method.is_exact else "local-sgd",
+        useful_workers=limits.useful_workers(rows, steps),
+        rows_per_worker=max(limits.rows, 1),
+        method=_name_of(method, config),
         has_equal_shares=bool(config.per_device_train_batch_size),
         unevenness=float(lengths.std() / lengths.mean()),
     )
     return gather_object([job])[0]  # options that differ are reported later
 
 
-def describe(job: Job, plan: SyncPlan, method: Method | None) -> str:
-    size, used = len(job.ranks), sum(map(len, plan.workers))
-    if plan.is_ddp:
-        choice = f"{size} ranks use DDP"
-    elif len(plan.workers) == 1 and method is None:
-        choice = f"{used} of {size} ranks {'takes' if used == 1 else 'take'} exact steps"
-    else:
-        choice = f"{size} ranks use local SGD" + f" as {counted(len(plan.workers), 'worker')}" * (
-            len(plan.workers) < size
-        )
+def _measure_link(model: PeftModel, hosts: list[Worker]) -> Link:
+    """Return the longest times that any rank has measured."""
+    host = own_group(hosts)
+    of_host = all_reduce_seconds(model, model.device, host[1]) if host else 0.0
+    of_job = all_reduce_seconds(model, model.device) if len(hosts) > 1 else of_host
+    latency = time_all_reduce(1, model.device)
 
-    lines = [f"{choice}, because {method.reason if method else plan.reason}"]
+    of_ranks = gather_object([Link(of_job, of_host, latency)])
+    return Link(*map(max, zip(*of_ranks)))
+
+
+def _name_of(method: Method | None, config: FinetuneConfig) -> MethodName | None:
+    if is_elastic(config):
+        return "coordinator"
+    if method is None:
+        return None
+    return "ddp" if method.is_exact else "local-sgd"
+
+
+def _describe_choice(size: int, plan: SyncPlan, is_required: bool) -> str:
+    if plan.is_ddp:
+        return f"{size} ranks use DDP"
+    if len(plan.workers) == 1 and not is_required:
+        used = len(plan.workers[0])
+        return f"{used} of {size} ranks {'takes' if used == 1 else 'take'} exact steps"
+    if len(plan.workers) < size:
+        return f"{size} ranks use local SGD as {counted(len(plan.workers), 'worker')}"
+    return f"{size} ranks use local SGD"
+
+
+def describe(job: Job, plan: SyncPlan, method: Method | None) -> str:
+    size = len(job.ranks)
+    reason = method.reason if method else plan.reason
+
+    lines = [f"{_describe_choice(size, plan, method is not None)}, because {reason}"]
     lines.append(f"expect {speedup(job, plan):.1f}x the speed of the fastest rank")
     if plan.busy_ranks < size:
         lines[-1] += f"; {counted(size - plan.busy_ranks, 'rank')} will stand by"

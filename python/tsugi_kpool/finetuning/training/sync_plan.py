@@ -11,9 +11,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from ...sync.division import shares_of
 from .throughput import Speed, divide
 
 Worker = tuple[int, ...]
+MethodName = Literal["ddp", "local-sgd", "coordinator"]
 #: The step of local SGD relative to its computation. It includes quantization, and a margin in favor of exact steps.
 _LOCAL_SGD_COST = 1.1
 #: Local SGD keeps its quality down to this fraction of the bytes of an all-reduce in each step.
@@ -41,8 +43,10 @@ class Job:
     rows: int
     #: The workers that local SGD can use without a worse model.
     useful_workers: float = math.inf
+    #: The rows of a larger batch that each of them would need.
+    rows_per_worker: int = 1
     #: What the options or the checkpoint require.
-    method: Literal["ddp", "local-sgd", "coordinator"] | None = None
+    method: MethodName | None = None
     #: Whether each rank has a batch of its own, so that none can stand by.
     has_equal_shares: bool = False
     #: The standard deviation of the rows' lengths over their mean. A slow rank can still take the shortest ones.
@@ -91,7 +95,9 @@ def steps_per_exchange(job: Job, plan: SyncPlan, share: float) -> int:
 def better_batch(job: Job, plan: SyncPlan) -> tuple[int, float] | None:
     """Return the smallest batch that would use idle ranks or make far better use of the others, and its speedup."""
     for factor in (2, 4, 8, 16):
-        larger = dataclasses.replace(job, rows=factor * job.rows, useful_workers=factor * job.useful_workers)
+        rows = factor * job.rows
+        workers = max(job.useful_workers, rows // job.rows_per_worker)
+        larger = dataclasses.replace(job, rows=rows, useful_workers=workers)
         other = choose_plan(larger)
         if speedup(larger, other) > speedup(job, plan) * (1.05 if other.busy_ranks > plan.busy_ranks else 1.5):
             return larger.rows, speedup(larger, other)
@@ -137,11 +143,8 @@ def _exact_step(job: Job, ranks: Worker, rows: int) -> tuple[float, int]:
 
 
 def _local_sgd(job: Job, workers: Sequence[Worker]) -> SyncPlan:
-    """Each worker takes a row, and the others go by throughput, as in ``RankDivision``."""
     rows = max(job.rows, len(workers))
-    rates, shares = [throughput_of(job, worker) for worker in workers], [1] * len(workers)
-    for _ in range(rows - len(workers)):
-        shares[min(range(len(workers)), key=lambda index: (shares[index] + 1) / rates[index])] += 1
+    shares = shares_of(rows, [throughput_of(job, worker) for worker in workers])
 
     times, busy_ranks = zip(*(_exact_step(job, worker, share) for worker, share in zip(workers, shares)))
     # The first rank of a worker also broadcasts its weights.

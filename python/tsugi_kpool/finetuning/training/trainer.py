@@ -31,23 +31,15 @@ from ..models.batches import count_trained
 from ..models.memory import MemoryPlan
 from ..planning.splits import Splits
 from ..planning.steps import steps_per_epoch
-from ..scoring.score import sample_rows
 from ..tasks import Task
 from ..tasks.base import Variation
 from .callbacks import Checkpoints, Diverged, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
-from .data_parallel import (
-    ExactSteps,
-    broadcast_adapter,
-    check_base_models,
-    map_parts,
-    own_group,
-    seconds_of,
-    trained_parameters,
-)
+from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, own_group, trained_parameters
 from .elastic import Complete, Synchronized
-from .sync_method import Method, describe, measure_job, measure_speed, required_method
+from .sync_method import Method, describe, measure_job, required_method
 from .sync_plan import choose_plan, steps_per_exchange, throughput_of
 from .throughput import Speed
+from .timing import PassTimer
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
@@ -88,6 +80,7 @@ class AdapterTrainer(Trainer):
         self.collator, self._head_rate = task.collator(model, 0), task.head_rate
         with self.accelerator.autocast():
             self.memory = MemoryPlan(self.collator, config, data.longest)
+        self._timer = PassTimer(data.train, self.collator, self.accelerator, self._accumulate)
 
         # This also waits for the rank that prepares the folder.
         self.has_float16 = any(gather_object([model.get_input_embeddings().weight.dtype is torch.float16]))
@@ -110,7 +103,7 @@ class AdapterTrainer(Trainer):
         self.progress = Progress(self.run_step, self._workers, console)
         self.guard = StopOnNonFinite(is_shared)
         sync.must_stop = lambda: bool(self.checkpoints.signal)
-        sync.time_rows = self.time_rows
+        sync.time_rows = self._timer.time_rows
 
         self.remove_callback(PrinterCallback)
         if self.is_exact and not self._is_global:
@@ -131,12 +124,11 @@ class AdapterTrainer(Trainer):
         )
 
     def _plan_ranks(self, config: FinetuneConfig, method: Method | None, sync: Synchronized) -> None:
+        timed_rows = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
+        is_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(self.args.world_size)
+        self._speed = self._timer.speed(timed_rows, is_relative=is_one_host or method is not None)
+
         lengths = self.train_dataset.lengths
-        row_tokens = float(lengths.mean())
-        count = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
-        is_decided = method is not None or os.environ.get("LOCAL_WORLD_SIZE") == str(self.args.world_size)
-        time_examples = self._estimate_time if is_decided else self._time
-        self._speed = measure_speed(time_examples, (self._typical(count) * 2)[:count], row_tokens)
         job = measure_job(config, method, self.model, self._speed, lengths, self._step_size, self.total_steps)
         plan = choose_plan(job)
         self.console.say("ranks", describe(job, plan, method))
@@ -147,7 +139,7 @@ class AdapterTrainer(Trainer):
         self.is_exact = plan.is_ddp
         self._is_in_worker = any(self.args.process_index in worker for worker in plan.workers)
         if own := own_group(plan.workers):
-            self._exact_steps = ExactSteps(self.model, *own, job.speeds, row_tokens)
+            self._exact_steps = ExactSteps(self.model, *own, job.speeds, float(lengths.mean()))
         if not plan.is_ddp:
             sync.use_workers({worker[0]: throughput_of(job, worker) for worker in plan.workers})
 
@@ -156,27 +148,6 @@ class AdapterTrainer(Trainer):
         """This rank's current steps per second, if it were alone."""
         speed = self._exact_steps.own_speed(self._step_size) if self._exact_steps else self._speed
         return 1 / speed.seconds(self._step_size)
-
-    def time_rows(self, count: int) -> float:
-        """Return the seconds that a step on ``count`` rows takes, without taking one."""
-        return min(self._time(self._typical(count)) for _ in range(2))  # the first has one-time costs
-
-    def _typical(self, count: int) -> list[Tokens]:
-        return [self.train_dataset[index] for index in sample_rows(range(len(self.train_dataset)), count)]
-
-    def _estimate_time(self, examples: list[Tokens]) -> float:
-        """An evaluation takes about a third of a step, and is enough to compare the ranks."""
-        with self.accelerator.autocast():
-            return 3 * seconds_of(functools.partial(self.collator.predict, examples), self.args.device)
-
-    def _time(self, examples: list[Tokens]) -> float:
-        step, device = functools.partial(self._accumulate, examples), self.args.device
-        self.model.train()
-        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
-            with self.accelerator.autocast():
-                seconds = seconds_of(step, device)
-        self.model.zero_grad()
-        return seconds
 
     @property
     def _step_size(self) -> int:
