@@ -22,7 +22,7 @@ from tsugi_kpool.finetuning.export.gguf import writer
 
 pytestmark = [pytest.mark.long("trains and merges models"), pytest.mark.filterwarnings("ignore")]
 
-CONVERTER = "python convert_hf_to_gguf.py merged --outfile merged/model.gguf"
+CONVERTER = "convert_hf_to_gguf.py merged --outfile merged/model.gguf"
 
 
 def files_of(folder):
@@ -32,9 +32,9 @@ def files_of(folder):
 def assert_refused(capsys, reason):
     assert export() == 0
     out, err = capsys.readouterr()
-    assert "gets no GGUF file" in err and reason in err and CONVERTER in err and CONVERTER in out
+    assert "gets no GGUF file" in err and reason in err and CONVERTER in out
     assert not list(Path("merged").glob("*gguf*")) and Path("merged/model.safetensors").exists()
-    assert Path("merged/Modelfile").read_text().startswith("FROM .\n")
+    assert Path("merged/Modelfile").read_text().startswith("FROM ./model.gguf\n")
 
 
 def test_precisions_leave_the_safetensors_alone(monkeypatch, capsys):
@@ -68,12 +68,20 @@ def rope(rope_type, **parameters):
         ("llama3", rope("dynamic", factor=2.0), "RoPE scaling dynamic"),
         ("qwen3", rope("yarn", factor=2.0, original_max_position_embeddings=2048, beta_fast=8), "beta_fast=8"),
         ("llama3", {"hidden_act": "gelu"}, "hidden_act is 'gelu'"),
-        ("qwen3", {"attention_bias": True}, "self_attn.k_proj.bias is unknown"),
+        ("qwen3", {"attention_bias": True}, "self_attn.q_proj.bias is unknown"),
         ("qwen2.5", {"head_dim": 16}, "head_dim is 16"),
         ("gemma2", {"final_logit_softcapping": None}, "final_logit_softcapping is None"),
         ("gemma2", {"targets": ["lm_head"]}, "no output layer apart from the embedding"),
         ("gemma3", {"layer_types": ["full_attention", "sliding_attention"] * 3}, "layer_types"),
         ("gemma3", {"use_bidirectional_attention": True}, "use_bidirectional_attention is True"),
+        ("gemma4", {"use_bidirectional_attention": "all"}, "is_causal is False"),
+        ("gemma4", {"num_kv_shared_layers": 1}, "num_kv_shared_layers is 1"),
+        ("qwen3.5", {"linear_value_head_dim": 16}, "linear_value_head_dim is 16"),
+        ("qwen3.5", {"layer_types": ["full_attention", "linear_attention"]}, "layer_types"),
+        ("lfm2", {"conv_bias": True}, "conv.conv.bias is unknown"),
+        ("smollm3", {"no_rope_layer_interval": 2}, "no_rope_layers is [1, 0, 1, 0]"),
+        ("granite4-h", {"num_local_experts": 4}, "num_local_experts is 4"),
+        ("granite4-h", {"time_step_limit": (0.0, 0.5)}, "time_step_limit"),
     ],
 )
 def test_unknown_model_gets_the_converters_command(name, fields, reason, capsys):
@@ -130,15 +138,15 @@ def test_train_checks_the_disk_before_training(train, monkeypatch):
 def test_failure_leaves_the_previous_model(error, monkeypatch):
     save_adapter("llama3")
     export("--gguf", "q8_0")
-    before, rearrange = files_of("merged"), writer.rearrange
+    before, read = files_of("merged"), writer.Tensors.__getitem__
 
-    def fail_late(name, *arguments):
+    def fail_late(tensors, name):
         assert not list(Path().glob(".*/*.gguf")), "a kill would leave a file that looks complete"
-        if name == "output.weight":
+        if name == "output_norm.weight":
             raise error
-        return rearrange(name, *arguments)
+        return read(tensors, name)
 
-    monkeypatch.setattr(writer, "rearrange", fail_late)
+    monkeypatch.setattr(writer.Tensors, "__getitem__", fail_late)
     assert export() in (1, 130)
     assert files_of("merged") == before and sorted(map(str, Path().iterdir())) == ["adapter", "base", "merged"]
 
@@ -178,3 +186,30 @@ def test_tokenizer_that_llama_cpp_only_approximates_is_reported(cause, capsys):
         del stored["model"]["merges"][-1]
         Path("base/tokenizer.json").write_text(json.dumps(stored))
     assert export() == 0 and cause in capsys.readouterr().err and Path("merged/model.gguf").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "key"),
+    [("qwen3.5", "mtp.fc.weight"), ("gemma4", "model.language_model.layers.3.self_attn.k_proj.weight")],
+)
+def test_tensors_that_transformers_does_not_load_are_left_out(name, key):
+    save_adapter(name)
+    export()
+    expected = Path("merged/model.gguf").read_bytes()
+
+    save_file(load_file("base/model.safetensors") | {key: torch.ones(2, 2)}, "base/model.safetensors", {"format": "pt"})
+    export()
+    assert Path("merged/model.gguf").read_bytes() == expected
+
+
+def test_converter_is_downloaded_only_if_it_is_missing(monkeypatch, capsys):
+    save_adapter("llama3", hidden_act="gelu")
+    monkeypatch.setenv("LLAMA_CPP", "source")
+    export()
+    assert "git clone --depth 1 https://github.com/ggml-org/llama.cpp source\n" in capsys.readouterr().out
+
+    Path("source").mkdir()
+    Path("source/convert_hf_to_gguf.py").touch()
+    export()
+    out = capsys.readouterr().out
+    assert "git clone" not in out and f"{sys.executable} source/{CONVERTER}\n" in out

@@ -2,9 +2,11 @@
 
 import json
 import random
+import re
 import unicodedata
 from pathlib import Path
 
+import gguf
 import pytest
 import torch
 from transformers import AutoTokenizer
@@ -14,6 +16,7 @@ from support.engines import llama_server, needs_llama_cpp
 from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
 from support.family_tokenizers import REAL, TEXTS
 from tsugi_kpool import FinetuneConfig, finetune
+from tsugi_kpool.__main__ import main
 from tsugi_kpool.data.templates import ChatTemplate
 from tsugi_kpool.finetuning.export.gguf.vocabulary import Vocabulary
 from tsugi_kpool.finetuning.scoring.score import Pair
@@ -31,6 +34,14 @@ DECOMPOSED = unicodedata.normalize("NFD", "Où est le café ?")
 
 def serve(*options):
     return llama_server("-m", "merged/model.gguf", "-c", 256, *options)
+
+
+def export_and_serve(capsys):
+    """Start the server with the printed options."""
+    assert export() == 0
+    out, err = capsys.readouterr()
+    assert "llama.cpp" not in err and "Modelfile" not in err
+    return serve(*re.search(r"llama-server -m merged/model.gguf (.*)", out)[1].split())
 
 
 def prompt_tokens(server, messages, **more):
@@ -68,11 +79,41 @@ def largest_error(server, lengths):
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_has_the_tokens_and_probabilities_of_transformers(name, capsys):
     save_adapter(name)
-    assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
-    with serve() as server:
+    with export_and_serve(capsys) as server:
         assert_same_tokens(server, TEXTS)
         assert differing_questions(server, TEXTS) == []
         assert largest_error(server, [5, 96]) < ROUNDING
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("name", ["smollm2", "tinyllama", "gemma3", "gemma4", "qwen3.5", "lfm2", "smollm3"])
+def test_trained_system_prompt_is_the_default(name, capsys):
+    system = 'It\'s {{ 5 }} %} {# \\n "東京"\r\n\t{% if %}\u00a0👍 SYSTEM'
+    save_adapter(name)
+    Path("adapter/chat_settings.json").write_text(json.dumps({"system": system}))
+    with export_and_serve(capsys) as server:
+        tokenizer = AutoTokenizer.from_pretrained("merged")
+        for sent in (None, "Be brief."):
+            meant = conversation("Hi", system=sent or system)
+            expected = tokenizer.apply_chat_template(meant, add_generation_prompt=True)["input_ids"]
+            assert prompt_tokens(server, conversation("Hi", system=sent)) == expected
+
+
+def test_name_of_the_file_does_not_change_its_tokens():
+    save_adapter("smollm2")
+    main(["export", "adapter", "delphi3-faq", "--mode", "merged"])
+    Path("delphi3-faq").rename("merged")
+    assert gguf.GGUFReader("merged/model.gguf").fields["general.name"].contents() == "delphi 3-faq"
+    with serve() as server:
+        assert_same_tokens(server, TEXTS)
+
+
+def test_markup_of_gemma_4s_reasoning_reaches_the_client(capsys):
+    save_adapter("gemma4")
+    token = families.tokenizer_of("gemma4").convert_tokens_to_ids("<|channel>")
+    with export_and_serve(capsys) as server:
+        reply = server.request("/completion", prompt="Hi", n_predict=1, logit_bias=[[token, 100]])
+    assert reply["content"] == "<|channel>"
 
 
 def test_long_rope_has_the_printed_context_for_short_texts_and_its_long_factors_beyond(capsys):
@@ -102,8 +143,12 @@ def test_window_that_llama_cpp_ignores_limits_the_context(capsys):
         ("qwen3", {"intermediate_size": 80}, ["--gguf", "q8_0"], 0.4),
         ("smollm2", {"targets": ["lm_head", "q_proj"], "dtype": torch.float32}, [], ROUNDING),
         pytest.param("gemma2", {"num_hidden_layers": 46, "layer_types": None}, [], 0.1, marks=pytest.mark.exhaustive),
+        *(
+            pytest.param(name, {"dtype": torch.bfloat16}, ["--gguf", "q8_0"], 0.4, marks=pytest.mark.exhaustive)
+            for name in ("qwen3.5", "gemma4", "lfm2", "granite4-h")
+        ),
+        pytest.param("lfm2", {"targets": ["lm_head"]}, [], ROUNDING, marks=pytest.mark.exhaustive),
     ],
-    ids=["bfloat16", "q8_0", "untied", "27b"],
 )
 def test_variant_has_the_probabilities_of_transformers(name, arguments, options, limit):
     save_adapter(name, **arguments)
@@ -202,7 +247,7 @@ def differing_questions(server, questions):
 
 @pytest.mark.parametrize(
     ("name", "expected"),
-    [("nemo", [HINDI, THAI, CASED]), ("phi4-mini", [HINDI, THAI, CASED]), ("llama3", [])],
+    [("nemo", [HINDI, THAI, CASED]), ("phi4-mini", [HINDI, THAI, CASED]), ("llama3", []), ("qwen3.5", [])],
 )
 def test_train_warns_of_prompts_that_llama_cpp_tokenizes_differently(name, expected):
     questions = ["Where is it?", HINDI, THAI, CASED]
@@ -214,7 +259,7 @@ def test_train_warns_of_prompts_that_llama_cpp_tokenizes_differently(name, expec
     assert warned == (["llama.cpp tokenizes 3 of 4"] if expected else [])
 
     result.merged.rename("merged")
-    with serve() as server:
+    with serve("--reasoning", "off") as server:
         assert differing_questions(server, questions) == expected
 
 
@@ -242,6 +287,7 @@ def test_export_continues_if_the_trained_rows_are_unreadable(capsys):
         *(
             pytest.param(name, file, marks=pytest.mark.exhaustive)
             for name, file in [
+                ("smollm3", "HuggingFaceTB/SmolLM3-3B"),
                 ("llama2", "mistral_common/data/tokenizer.model.v1"),
                 ("mistral", "mistral_common/data/mistral_instruct_tokenizer_240323.model.v3"),
                 ("nemo", "mistral_common/data/tekken_240718.json"),
@@ -252,9 +298,10 @@ def test_export_continues_if_the_trained_rows_are_unreadable(capsys):
     ],
 )
 def test_real_vocabulary_gives_the_tokens_of_transformers(name, real, capsys):
-    if name != "smollm2" and not REAL.exists():
+    is_on_hub = name.startswith("smollm")
+    if not is_on_hub and not REAL.exists():
         pytest.skip("run `make build/tokenizers`")
-    tokenizer = AutoTokenizer.from_pretrained(real) if name == "smollm2" else families.tokenizer_of(name, real=real)
+    tokenizer = AutoTokenizer.from_pretrained(real) if is_on_hub else families.tokenizer_of(name, real=real)
     save_adapter(name, tokenizer)
     assert export() == 0 and "llama.cpp" not in capsys.readouterr().err
     with serve() as server:

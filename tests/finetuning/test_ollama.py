@@ -37,13 +37,17 @@ def prompt_of(tokenizer, messages, **variables):
 
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("name", FAMILIES)
-def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name):
-    """Ollama 0.24 runs Qwen 3 and Gemma 3 without llama.cpp, and differs in whitespace and at a window's edge."""
-    save_adapter(name, **{"sliding_window": 512, "rope_parameters": None} if "gemma3" in name else {})
-    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[3])
+def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name, capsys):
+    """Ollama 0.24 has its own code for newer families. It differs in whitespace, marks and at a window's edge."""
+    fields = {"gemma3": {"sliding_window": 512, "rope_parameters": None}, "gemma4": {"sliding_window": 512}}
+    save_adapter(name, **fields.get(name.partition("-")[0], {}))
+    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[0 if name == "qwen3.5" else 3])
+    think = False if "--think=false" in capsys.readouterr().out else None
     ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
     # Ollama returns nothing for a token that is only a part of a character.
-    reply = ollama.chat(name, messages, {"num_predict": 4}, format={"const": 1}, logprobs=True, top_logprobs=20)
+    reply = ollama.chat(
+        name, messages, {"num_predict": 4}, format={"const": 1}, logprobs=True, top_logprobs=20, think=think
+    )
     assert reply["prompt_eval_count"] == len(ids)
     found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
     assert found == pytest.approx(log_probabilities(ids)[-1].topk(20).values.tolist(), abs=0.03)

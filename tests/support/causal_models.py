@@ -55,7 +55,7 @@ MULTIMODAL = {
 }
 
 
-def tiny_model(model_type: str = "llama", **fields):
+def tiny_model(model_type: str = "llama", /, **fields):
     torch.manual_seed(0)
     if model_type in MULTIMODAL:
         text, vision = MULTIMODAL[model_type]

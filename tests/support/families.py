@@ -28,6 +28,10 @@ MISTRAL3 = (
     "{{ bos_token }}{% for m in messages %}{% if m.role == 'user' %}[INST] {{ m.content }}[/INST]"
     "{% elif m.role == 'assistant' %} {{ m.content + eos_token }}{% endif %}{% endfor %}"
 )
+GRANITE = (
+    "{% for m in messages %}<|start_of_role|>{{ m.role }}<|end_of_role|>{{ m.content }}<|end_of_text|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|start_of_role|>assistant<|end_of_role|>{% endif %}"
+)
 
 
 class Family(NamedTuple):
@@ -62,9 +66,22 @@ _GEMMA3 = {
         "full_attention": {"rope_type": "linear", "rope_theta": 5000.0, "factor": 8.0},
     },
 }
+_GEMMA4 = {"sliding_window": 16, "global_head_dim": 64, "vocab_size_per_layer_input": 600, "initializer_range": 0.03}
+_GEMMA4_SMALL = _GEMMA4 | {"use_double_wide_mlp": True, "final_logit_softcapping": 5.0}
+_GEMMA4_LARGE = _GEMMA4 | {"hidden_size_per_layer_input": 0, "num_kv_shared_layers": 0}
+_GEMMA4_LARGE |= {"attention_k_eq_v": True, "num_global_key_value_heads": 1, "use_bidirectional_attention": "vision"}
+_GEMMA4_TOKENS = ("<|turn>", "<turn|>", "<|channel>", "<channel|>")
+_QWEN3_5 = {"head_dim": 64, "linear_key_head_dim": 32, "linear_value_head_dim": 32, "linear_num_value_heads": 6}
+_QWEN3_5 |= _rope("default", partial_rotary_factor=0.25, mrope_section=[3, 3, 2], mrope_interleaved=True)
+_GROWING = {"mscale": 1.0, "mscale_all_dim": 1.0, "llama_4_scaling_beta": 0.1}
+_MINISTRAL3 = _rope("yarn", factor=64.0, original_max_position_embeddings=64, **_GROWING) | {"model_type": "ministral3"}
+_GRANITE = {"attention_multiplier": 0.1, "embedding_multiplier": 3, "residual_multiplier": 0.5, "logits_scaling": 2}
+_GRANITE4_H = _GRANITE | {"num_local_experts": 0, "mamba_d_state": 16, "position_embedding_type": "nope"}
+_GRANITE4 = _GRANITE4_H | {"layer_types": ["attention"] * 2, "position_embedding_type": "rope"}
 _TIED, _TURNS, _INST = {"tie_word_embeddings": True}, ("<start_of_turn>", "<end_of_turn>"), ("[INST]", "[/INST]")
 _llama3 = partial(byte_level, "cl100k", ignore_merges=True)
 _tekken = partial(byte_level, "tekken", ignore_merges=True)
+_inverted = partial(byte_level, "cl100k", is_inverted=True)
 _qwen, _gemma = partial(byte_level, "qwen"), partial(sentencepiece_style, "gemma")
 _first, _legacy = partial(sentencepiece_style, "first"), partial(sentencepiece_style, "legacy")
 
@@ -81,8 +98,17 @@ FAMILIES = {
     "gemma3": Family("gemma3_text", _gemma, "gemma3", "<bos>", "<end_of_turn>", _GEMMA3, _TURNS),
     "gemma3-vision": Family("gemma3", _gemma, "gemma3", "<bos>", "<end_of_turn>", _GEMMA3 | {"head_dim": 64}, _TURNS),
     "phi3": Family("phi3", _legacy, "phi3", None, "<|endoftext|>"),
-    "phi4": Family("phi3", partial(byte_level, "cl100k", is_inverted=True), "phi4", None, "<|im_end|>"),
+    "phi4": Family("phi3", _inverted, "phi4", None, "<|im_end|>"),
     "phi4-mini": Family("phi3", partial(byte_level, "o200k"), "phi4_mini", None, "<|end|>", _PHI4_MINI | _TIED),
+    "qwen3.5": Family("qwen3_5", partial(byte_level, "qwen3.5"), "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5),
+    "gemma4": Family("gemma4", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_SMALL, _GEMMA4_TOKENS),
+    "gemma4-large": Family("gemma4_text", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_LARGE, _GEMMA4_TOKENS),
+    "lfm2": Family("lfm2", partial(byte_level, "cl100k"), "lfm2", "<|startoftext|>", "<|im_end|>"),
+    "ministral3": Family("mistral3", _tekken, MISTRAL3, "<s>", "</s>", _MINISTRAL3, _INST),
+    "smollm3": Family("smollm3", _llama3, "smollm3", None, "<|im_end|>", {"num_hidden_layers": 4}),
+    "granite3": Family("granite", partial(byte_level, "smollm"), GRANITE, None, "<|end_of_text|>", _GRANITE),
+    "granite4": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4),
+    "granite4-h": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_H | _TIED),
 }
 
 
@@ -112,7 +138,7 @@ def save_adapter(name, tokenizer=None, dtype=torch.float16, targets="all-linear"
     sizes |= {"vocab_size": len(tokenizer) + 5, "initializer_range": 0.1}
     sizes |= {"bos_token_id": tokenizer.bos_token_id, "eos_token_id": tokenizer.eos_token_id}
     model = tiny_model(family.model_type, **sizes | family.fields | fields)
-    for parameter in (each for each in model.parameters() if each.ndim == 1):
+    for parameter in (each for each in model.state_dict().values() if each.ndim == 1):
         parameter.data += 0.2 * torch.randn_like(parameter)
     model.to(dtype).save_pretrained("base")
     tokenizer.save_pretrained("base")

@@ -1,10 +1,13 @@
 """Add to a merged model what llama.cpp and Ollama need, and give the commands that run it there."""
 
 import functools
+import os
 import re
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ...data.templates import THINKING
 from ...util import shell
 from ..console import Console
 from ..models.checkpoint import Checkpoint
@@ -13,6 +16,7 @@ from ..scoring.score import sample_rows
 from ..scoring.unseen import TRAINED_ROWS, TrainedRows
 from .gguf import GGUF_FILE, UnsupportedError, convert
 from .modelfile import write_modelfile
+from .prompts import SAMPLES, render
 
 if TYPE_CHECKING:
     from .gguf.vocabulary import Vocabulary
@@ -22,6 +26,7 @@ if TYPE_CHECKING:
 _OLLAMA_CONTEXT = 4096
 #: The most trained prompts whose tokens are compared.
 _COMPARED_PROMPTS = 200
+_LLAMA_CPP, _CONVERTER = "https://github.com/ggml-org/llama.cpp", "convert_hf_to_gguf.py"
 
 
 class EngineFiles:
@@ -31,7 +36,15 @@ class EngineFiles:
         """Warn of what the base model's checkpoint already shows."""
         self._source, self._folder, self._console = source, folder, console
         self._is_quantized = gguf == "q8_0"
-        self._model = None if gguf == "none" else self._convert(base)
+        self._wants_file = gguf != "none"
+        self._model = self._convert(base) if self._wants_file else None
+
+    @property
+    def _name(self) -> str:
+        """That of the adapter's folder, if the merged model is inside it."""
+        folder = self._folder.resolve()
+        home = folder.parent if (self._folder.parent / "adapter_config.json").exists() else folder
+        return re.sub(r"[^a-z0-9]+", "-", home.name.lower()).strip("-") or "my-model"
 
     @property
     def nbytes(self) -> int:
@@ -43,29 +56,39 @@ class EngineFiles:
         if self._model is not None:
             progress = functools.partial(self._console.progress, label="GGUF", unit="tensors")
             try:
-                self._model.write(staging / GGUF_FILE, progress)
+                self._model.write(staging / GGUF_FILE, self._name, progress)
             except UnsupportedError as error:
                 self._refuse(error)
                 self._model = None
             else:
                 self._compare_tokens(self._model.vocabulary)
 
-        weights = f"./{GGUF_FILE}" if self._model else "."
+        weights = f"./{GGUF_FILE}" if self._wants_file else "."
         prefix = self._model.vocabulary.prompt_prefix if self._model else ""
         self._console.warn(*write_modelfile(staging, self._source, weights, prefix, self._context()))
 
     def commands(self) -> list[str]:
-        folder = self._folder
-        home = folder.resolve().parent if (folder.parent / "adapter_config.json").exists() else folder.resolve()
-        name = re.sub(r"[^a-z0-9]+", "-", home.name.lower()).strip("-") or "my-model"
+        if not self._wants_file:
+            return []
 
-        if self._model is None:
-            first = [self._converter_command(), f"# then change the Modelfile's first line to FROM ./{GGUF_FILE}"]
-        else:
-            context = self._context()
-            options = ["--alias", name, *(["-c", context] if context else [])]
-            first = [shell.join(["llama-server", "-m", folder / GGUF_FILE, *options])]
-        return [*first, shell.join(["ollama", "create", name, "-f", folder / "Modelfile"]), f"ollama run {name}"]
+        name, folder = self._name, self._folder
+        server: list[str | int | Path] = ["llama-server", "-m", folder / GGUF_FILE, "--alias", name]
+        chat = ["ollama", "run", name]
+        if context := self._context():
+            server += ["-c", context]
+        if self._was_trained_without_reasoning():
+            server += ["--reasoning", "off"]
+            chat += ["--think=false"]
+
+        conversion = [] if self._model else self._converter_commands()
+        creation = shell.join(["ollama", "create", name, "-f", folder / "Modelfile"])
+        return [*conversion, shell.join(server), creation, shell.join(chat)]
+
+    def _was_trained_without_reasoning(self) -> bool:
+        """Servers turn reasoning on, also where the template's default is off."""
+        tokenizer = self._source.tokenizer
+        is_off_by_default = render(tokenizer, SAMPLES[0]) != render(tokenizer, SAMPLES[0], None, **THINKING)
+        return is_off_by_default and not self._source.chat_settings().get("enable_thinking")
 
     def _convert(self, checkpoint: Checkpoint) -> "GgufModel | None":
         try:
@@ -103,12 +126,22 @@ class EngineFiles:
     def _refuse(self, error: UnsupportedError) -> None:
         self._console.warn(
             f"the merged model gets no GGUF file, which llama.cpp and Ollama need, because {error}. "
-            f"Try llama.cpp's converter: `{self._converter_command()}`"
+            f"llama.cpp's {_CONVERTER} may support it; its commands are printed after the merge"
         )
 
-    def _converter_command(self) -> str:
-        options = ["--outfile", self._folder / GGUF_FILE, *(["--outtype", "q8_0"] if self._is_quantized else [])]
-        return shell.join(["python", "convert_hf_to_gguf.py", self._folder, *options])
+    def _converter_commands(self) -> list[str]:
+        """The converter needs llama.cpp's source. Its own requirements file would replace torch and transformers."""
+        home = Path(os.environ.get("LLAMA_CPP") or "llama.cpp")
+        commands: list[list[str | Path]] = []
+        if not (home / _CONVERTER).exists():
+            commands.append(["git", "clone", "--depth", "1", _LLAMA_CPP, home])
+
+        precision = ["--outtype", "q8_0"] if self._is_quantized else []
+        commands.append([sys.executable, "-m", "pip", "install", "sentencepiece", "protobuf"])
+        commands.append(
+            [sys.executable, home / _CONVERTER, self._folder, "--outfile", self._folder / GGUF_FILE, *precision]
+        )
+        return [shell.join(command) for command in commands]
 
     def _context(self) -> int | None:
         """Return the context length that the model needs, if a server's default may differ from it.

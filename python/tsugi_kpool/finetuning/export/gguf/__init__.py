@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from ...models.checkpoint import Checkpoint
 from ...models.source import ModelSource
-from .families import UnsupportedError
+from .errors import UnsupportedError
 
 if TYPE_CHECKING:
     from .writer import GgufModel

@@ -1,78 +1,133 @@
-"""Translate a decoder's config to GGUF's metadata."""
+"""Translate a decoder's config to GGUF's metadata, and arrange its weights as llama.cpp expects them."""
 
-import math
+import copy
+from collections.abc import Mapping, Sequence
 
-from transformers import PretrainedConfig
+import torch
+from torch import Tensor
+from transformers import AutoModelForCausalLM, PretrainedConfig
 
-from .families import Family, UnsupportedError
+from .errors import UnsupportedError
 from .rope import read_rope
 
-_SLIDING, _FULL = "sliding_attention", "full_attention"
+SLIDING, FULL = "sliding_attention", "full_attention"
+#: The keys after ``ARCHITECTURE.``. A list has a value for each layer.
+Metadata = dict[str, int | float | str | Sequence[int]]
 
 
 class Decoder:
-    """The decoder as llama.cpp computes it."""
+    """A decoder as llama.cpp computes it. Each family is a subclass, which overrides what differs."""
 
-    def __init__(self, config: PretrainedConfig, family: Family):
-        self.config, self.family = config, family
-        heads = config.num_attention_heads
-        self.head_dim: int = getattr(config, "head_dim", None) or config.hidden_size // heads
-        if self.head_dim * heads != config.hidden_size and not family.has_head_dim:
+    #: llama.cpp's name of the architecture.
+    architecture: str
+    #: Values of the config that llama.cpp assumes.
+    assumed: Mapping[str, object] = {"hidden_act": "silu"}
+    #: The modules, by their GGUF names, whose bias llama.cpp reads.
+    biases: tuple[str, ...] = ()
+    rope_types: tuple[str, ...] = ("default", "linear", "yarn")
+    #: Parameters of RoPE that only this family has.
+    rope_parameters: tuple[str, ...] = ()
+    #: Whether llama.cpp rotates neighboring channels of a head, where transformers rotates its two halves.
+    interleaves_rope = False
+    #: Whether the heads together may be wider or narrower than the hidden state.
+    has_head_dim = True
+    has_output_layer = True
+    #: What transformers adds to the weight of a norm.
+    norm_offset = 0.0
+    #: The name of the norms' epsilon in the config, and that of the MLP's last module in a layer.
+    epsilon_name, down_projection = "rms_norm_eps", "mlp.down_proj"
+
+    def __init__(self, config: PretrainedConfig):
+        self.config = config
+        self.require({"is_causal": True, **self.assumed})
+        with torch.device("meta"):
+            model = AutoModelForCausalLM.from_config(copy.deepcopy(config), trust_remote_code=False)
+        #: The tensors that transformers would load, without values.
+        self.weights: dict[str, Tensor] = model.state_dict()
+
+        if self.head_dim * config.num_attention_heads != config.hidden_size and not self.has_head_dim:
             raise UnsupportedError(f"head_dim is {self.head_dim}, which is not hidden_size / num_attention_heads")
-        self.rope = read_rope(config, family, self.head_dim)
+        self.rope = read_rope(config, self.head_dim, self.rope_types, self.rope_parameters)
 
         #: What the user should know.
         self.warnings: list[str] = []
         self.context: int = config.max_position_embeddings
-        #: The keys after ``ARCHITECTURE.``.
-        self.metadata: dict[str, int | float | str] = {
-            "block_count": config.num_hidden_layers,
-            "embedding_length": config.hidden_size,
-            "feed_forward_length": config.intermediate_size,
-            "attention.head_count": heads,
-            "attention.head_count_kv": config.num_key_value_heads,
-            "attention.key_length": self.head_dim,
-            "attention.value_length": self.head_dim,
-            "attention.layer_norm_rms_epsilon": float(config.rms_norm_eps),
-        }
-        self.metadata |= {f"rope.{key}": value for key, value in self.rope.metadata.items()}
-        self._add_window()
-        self._add_soft_caps()
+        self.metadata = self._common_metadata() | self.own_metadata()
+        if self.window and not self.has_same_windows():
+            self._limit_context()
         self.metadata["context_length"] = self.context
 
     @property
-    def query_scale(self) -> float:
-        """The factor for the queries that turns llama.cpp's fixed scale of attention into the config's."""
+    def layers(self) -> range:
+        return range(self.config.num_hidden_layers)
+
+    @property
+    def head_dim(self) -> int:
         config = self.config
-        if self.family.layers_of_27b is None:
-            return 1.0
-        is_27b = config.num_hidden_layers == self.family.layers_of_27b
-        assumed = config.hidden_size // config.num_attention_heads if is_27b else self.head_dim
-        return math.sqrt(assumed / config.query_pre_attn_scalar)
+        return getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
 
-    def _add_window(self) -> None:
-        config, period = self.config, self.family.window_period
-        window: int = getattr(config, "sliding_window", None) or 0
-        layers = range(config.num_hidden_layers)
-        types = list(getattr(config, "layer_types", None) or [_SLIDING if window else _FULL for _ in layers])
-        has_window = _SLIDING in types and 0 < window < self.context
+    @property
+    def window(self) -> int | None:
+        """The sliding window, if any layer has one that is shorter than the context."""
+        window = getattr(self.config, "sliding_window", None)
+        is_used = SLIDING in (getattr(self.config, "layer_types", None) or [SLIDING])
+        return window if is_used and window and window < self.config.max_position_embeddings else None
 
-        if period:
-            self.metadata["attention.sliding_window"] = window if has_window else self.context
-        if period and types == [_SLIDING if (layer + 1) % period else _FULL for layer in layers]:
-            return
-        if "freq_base_swa" in self.rope.metadata:  # the layers would also get each other's frequencies
-            raise UnsupportedError(f"layer_types does not have full attention in every {period}th layer")
-        if has_window:
-            self.context = window
-            self.warnings.append(
-                f"llama.cpp ignores this model's sliding window, so the GGUF file has a context of {window:,} tokens"
-            )
+    def has_same_windows(self) -> bool:
+        """Return whether llama.cpp gives the same layers a sliding window."""
+        return False
 
-    def _add_soft_caps(self) -> None:
-        for name in ("attn_logit_softcapping", "final_logit_softcapping"):
-            cap = getattr(self.config, name, None)
-            if cap is None and self.family.architecture == "gemma2":
-                raise UnsupportedError(f"{name} is None, and llama.cpp always caps the logits of Gemma 2")
-            if cap is not None and self.family.architecture.startswith("gemma"):
-                self.metadata[name] = float(cap)
+    def key_value_heads(self) -> int | list[int]:
+        return self.config.num_key_value_heads
+
+    def own_metadata(self) -> Metadata:
+        """Return what only this family has, or raise UnsupportedError for a variant that llama.cpp lacks."""
+        return {}
+
+    def parts(self, name: str, tensor: Tensor) -> dict[str, Tensor]:
+        """Rename or split one of ``weights``, if the name map of the ``gguf`` package does not know it."""
+        return {name: tensor}
+
+    def rearrange(self, module: str, tensor: Tensor) -> Tensor:
+        """Return the weight or bias of a module such as ``attn_q`` as llama.cpp reads it."""
+        if module.endswith("norm"):
+            return tensor.float() + self.norm_offset
+        if module in ("attn_q", "attn_k") and self.interleaves_rope:
+            halves = tensor.unflatten(0, (-1, 2, self.head_dim // 2))
+            return halves.transpose(1, 2).flatten(0, 2)
+        return tensor
+
+    def shape_of(self, layer: int, module: str) -> torch.Size:
+        return self.weights[f"model.layers.{layer}.{module}.weight"].shape
+
+    def is_every_nth(self, period: int, flags: Sequence[bool]) -> bool:
+        return list(flags) == [(layer + 1) % period == 0 for layer in self.layers]
+
+    def require(self, values: Mapping[str, object]) -> None:
+        for name, value in values.items():
+            found = getattr(self.config, name, value)
+            if found != value and (found or value):
+                raise UnsupportedError(
+                    f"{name} is {found!r}, and {self.config.model_type} converts only with {value!r}"
+                )
+
+    def _common_metadata(self) -> Metadata:
+        config = self.config
+        widths = [self.shape_of(layer, self.down_projection)[1] for layer in self.layers]
+        return {
+            "block_count": config.num_hidden_layers,
+            "embedding_length": config.hidden_size,
+            "feed_forward_length": widths if len(set(widths)) > 1 else widths[0],
+            "attention.head_count": config.num_attention_heads,
+            "attention.head_count_kv": self.key_value_heads(),
+            "attention.key_length": self.head_dim,
+            "attention.value_length": self.head_dim,
+            "attention.layer_norm_rms_epsilon": float(getattr(config, self.epsilon_name)),
+            **{f"rope.{key}": value for key, value in self.rope.metadata.items()},
+        }
+
+    def _limit_context(self) -> None:
+        self.context = self.config.sliding_window
+        self.warnings.append(
+            f"llama.cpp ignores this model's sliding window, so the GGUF file has a context of {self.context:,} tokens"
+        )

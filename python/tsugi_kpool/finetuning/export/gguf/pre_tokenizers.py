@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from tokenizers import Regex
 from tokenizers.pre_tokenizers import ByteLevel, PreTokenizer, Sequence, Split
 
-from .families import UnsupportedError
+from .errors import UnsupportedError
 
 #: The name for SentencePiece's BPE, which runs on the whole text, with "▁" for each space.
 SENTENCEPIECE = "default"
@@ -20,6 +20,7 @@ _SYMBOLS, _PATHS = r" ?[^\s\p{L}\p{N}]+[\r\n]*", r" ?[^\s\p{L}\p{N}]+[\r\n/]*"
 
 CL100K = "|".join([_CONTRACTION, _WORD, r"\p{N}{1,3}", _SYMBOLS, *_SPACES])
 QWEN = "|".join([_CONTRACTION, _WORD, r"\p{N}", _SYMBOLS, *_SPACES])
+QWEN_WITH_MARKS = QWEN.replace(r"\p{L}+", r"[\p{L}\p{M}]+").replace(r"\s\p{L}", r"\s\p{L}\p{M}")
 TEKKEN = "|".join([*_CASED_WORDS, r"\p{N}", _PATHS, *_SPACES])
 O200K = "|".join([*(f"{word}{_CONTRACTION}?" for word in _CASED_WORDS), r"\p{N}{1,3}", _PATHS, *_SPACES])
 
@@ -31,6 +32,8 @@ _NAMES = {
     (CL100K, "bytes"): "dbrx",
     (QWEN, "bytes"): "qwen2",
     ("NFC", QWEN, "bytes"): "qwen2",  # llama.cpp does not normalize, and most text is NFC already
+    (QWEN_WITH_MARKS, "bytes"): "qwen35",
+    ("NFC", QWEN_WITH_MARKS, "bytes"): "qwen35",
     (TEKKEN, "bytes", "ignore_merges"): "tekken",
     (O200K, "bytes"): "gpt-4o",
     ("spaces", "byte_fallback"): SENTENCEPIECE,

@@ -1,55 +1,83 @@
-"""Find GGUF's name for each tensor of a checkpoint, and rearrange its values as llama.cpp expects them."""
+"""The tensors of a checkpoint under GGUF's names."""
 
 import re
 
+import gguf
+import torch
 from torch import Tensor
 
 from ...models.checkpoint import Checkpoint
 from .decoder import Decoder
-from .families import UnsupportedError
+from .errors import UnsupportedError
 
 EMBEDDING, OUTPUT = "token_embd.weight", "output.weight"
+_ARCHITECTURES = {name: architecture for architecture, name in gguf.MODEL_ARCH_NAMES.items()}
 _PREFIX = re.compile(r"^(model\.|language_model\.)+")
-#: A vision encoder, and a buffer that old versions of transformers saved.
-_IGNORED = re.compile(r"(vision_tower|multi_modal_projector)\..*|.*rotary_emb\.inv_freq")
+#: What a checkpoint may have although the language model does not load it.
+_IGNORED = (
+    r"(vision_tower|visual|audio_tower|multi_modal_projector|embed_vision|embed_audio)\..*",
+    r"mtp\..*",  # Qwen3.5's layer for speculative decoding
+    r"layers\.\d+\.self_attn\.(k_proj|k_norm|v_proj)\.weight",  # in the layers of Gemma 4 that reuse keys and values
+    r".*rotary_emb\.inv_freq",  # which old versions of transformers saved
+)
 
 
-def name_tensors(checkpoint: Checkpoint, decoder: Decoder, is_tied: bool) -> dict[str, str]:
-    """Return the checkpoint's key for each of GGUF's names."""
-    known = _known_names(decoder)
+def module_of(name: str) -> str:
+    """Return ``attn_q`` for ``blk.0.attn_q.weight``."""
+    return re.sub(r"^blk\.\d+\.|\.(weight|bias)$", "", name)
+
+
+class Tensors:
+    """Knows all names and shapes without reading a weight, and converts each tensor when it is asked for."""
+
+    def __init__(self, checkpoint: Checkpoint, decoder: Decoder, is_tied: bool):
+        self._checkpoint, self._decoder = checkpoint, decoder
+        self._name_map = gguf.get_tensor_name_map(_ARCHITECTURES[decoder.architecture], len(decoder.layers))
+        self._keys = _find_keys(checkpoint, decoder, is_tied)
+
+        self.shapes = {name: tensor.shape for name, tensor in decoder.rope.tensors.items()}
+        #: For each of GGUF's names, that of the weight in transformers.
+        self._weights: dict[str, str] = {}
+        for weight in self._keys:
+            for name, empty in self._convert(weight, decoder.weights[weight]).items():
+                self._weights[name] = weight
+                self.shapes[name] = empty.shape
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._checkpoint.stored(self._keys[self._weights[EMBEDDING]]).dtype
+
+    def __getitem__(self, name: str) -> Tensor:
+        if name not in self._weights:
+            return self._decoder.rope.tensors[name]
+
+        weight = self._weights[name]
+        tensor, expected = self._checkpoint[self._keys[weight]], self._decoder.weights[weight].shape
+        if tensor.shape != expected:
+            raise UnsupportedError(f"{weight} has the shape {[*tensor.shape]}, but the config implies {[*expected]}")
+        return self._convert(weight, tensor)[name]
+
+    def _convert(self, weight: str, tensor: Tensor) -> dict[str, Tensor]:
+        converted = {}
+        for part, values in self._decoder.parts(weight, tensor).items():
+            name = OUTPUT if part == "lm_head.weight" else self._name_map.get_name(part, (".weight", ".bias"))
+            if name is None or (name.endswith(".bias") and module_of(name) not in self._decoder.biases):
+                raise UnsupportedError(f"the tensor {weight} is unknown")
+            converted[name] = self._decoder.rearrange(module_of(name), values)
+        return converted
+
+
+def _find_keys(checkpoint: Checkpoint, decoder: Decoder, is_tied: bool) -> dict[str, str]:
+    """Return the checkpoint's key for each of the decoder's weights."""
+    unused = {_PREFIX.sub("", key): key for key in checkpoint.keys}
     keys = {}
-    for key in checkpoint.keys:
-        plain = _PREFIX.sub("", key)
-        if plain in known:
-            keys[known[plain]] = key
-        elif not _IGNORED.fullmatch(plain):
+    for weight in decoder.weights:
+        if key := unused.pop(_PREFIX.sub("", weight), None):
+            keys[weight] = key
+        elif not (weight == "lm_head.weight" and is_tied):
+            raise UnsupportedError(f"the checkpoint has no tensor {weight}")
+
+    for plain, key in unused.items():
+        if not any(re.fullmatch(pattern, plain) for pattern in _IGNORED):
             raise UnsupportedError(f"the tensor {key} is unknown")
-
-    for plain, name in known.items():
-        if name not in keys and not name.endswith(".bias") and not (name == OUTPUT and is_tied):
-            raise UnsupportedError(f"the checkpoint has no tensor {plain}")
-    return {name: keys[name] for name in known.values() if name in keys}
-
-
-def _known_names(decoder: Decoder) -> dict[str, str]:
-    names = {"embed_tokens.weight": EMBEDDING}
-    for layer in range(decoder.config.num_hidden_layers):
-        for module, name in decoder.family.modules.items():
-            for kind in ("weight", "bias") if name in decoder.family.biases else ("weight",):
-                names[f"layers.{layer}.{module}.{kind}"] = f"blk.{layer}.{name}.{kind}"
-    return names | {"norm.weight": "output_norm.weight", "lm_head.weight": OUTPUT}
-
-
-def rearrange(name: str, tensor: Tensor, decoder: Decoder) -> Tensor:
-    family, module = decoder.family, name.split(".")[-2]
-    if module.endswith("norm"):
-        tensor = tensor.float() + family.norm_offset
-
-    if module in ("attn_q", "attn_k") and family.interleaves_rope:
-        halves = tensor.unflatten(0, (-1, 2, decoder.head_dim // 2))
-        tensor = halves.transpose(1, 2).flatten(0, 2)
-
-    last_of_queries = "attn_q_norm" if "attn_q_norm" in family.modules.values() else "attn_q"
-    if module == last_of_queries and decoder.query_scale != 1:
-        tensor = tensor.float() * decoder.query_scale
-    return tensor
+    return keys

@@ -12,12 +12,14 @@ from transformers import PreTrainedTokenizerBase
 
 from ....data.tokens import any_of
 from ..prompts import SAMPLES, adds_bos, render
-from .families import UnsupportedError
+from .errors import UnsupportedError
 from .pre_tokenizers import SENTENCEPIECE, as_in_llama_cpp, pre_tokenizer_name
 
 #: llama.cpp strips the whitespace after special tokens only in a model with this name, which must have these tokens.
 #: It keeps the whitespace after all but the last of them.
 _STRIPPING_NAME, _STRIPPING_NEEDS = "Phi-3", ("<unk>", "<s>", "<|endoftext|>", "</s>")
+#: Gemma 4's special tokens around reasoning and tool calls, which a server must find in the generated text.
+_VISIBLE = re.compile(r'<\|(channel|tool_call|tool_response)>|<(channel|tool_call|tool_response)\|>|<\|"\|>')
 _TEXT = "Hello, world. It is 12:30."
 
 
@@ -49,8 +51,7 @@ class Vocabulary:
         if self.is_sentencepiece:
             self._check_sentencepiece()
         strips = any(token["rstrip"] and token["special"] for token in self._added.values())
-        #: The model's name in the file, if it needs one.
-        self.name = _STRIPPING_NAME if strips and all(token in self._ids for token in _STRIPPING_NEEDS) else None
+        self._strips = strips and all(token in self._ids for token in _STRIPPING_NEEDS)
         #: Whether llama.cpp puts a space before the text and after each special token, and what must precede a prompt.
         self.adds_spaces, self.prompt_prefix = self._choose_spaces()
 
@@ -61,6 +62,12 @@ class Vocabulary:
         for rank, (left, right) in enumerate(self.merges):
             ranks.setdefault(left + right, rank)
         return [-float(ranks.get(token, len(self.merges))) for token in self.tokens]
+
+    def model_name(self, name: str) -> str:
+        """Return the closest name with which llama.cpp tokenizes correctly. It has rules for some parts of a name."""
+        if self._strips:
+            return f"{name} ({_STRIPPING_NAME})"
+        return re.sub(r"(?i)(?<=phi)-?(?=3)|(?<=modern)-(?=bert)", " ", name)
 
     def has_same_tokens(self, question: str) -> bool:
         """Return whether llama.cpp tokenizes the prompt for this question as transformers does."""
@@ -74,7 +81,7 @@ class Vocabulary:
             return TokenType.BYTE
         if token not in self._added:
             return TokenType.NORMAL
-        if self._added[token]["special"]:
+        if self._added[token]["special"] and not _VISIBLE.fullmatch(token):
             return TokenType.CONTROL
         # Gemma lists its runs of spaces as added tokens, but only the merges can turn spaces into them.
         is_spaces = self.is_sentencepiece and "▁" in token and token in self._made
@@ -127,7 +134,7 @@ class Vocabulary:
         for part in re.split(f"({any_of(whole).pattern})", text):
             if part in whole:
                 ids.append(self._ids[part])
-                strips = self.name is not None and part not in _STRIPPING_NEEDS[:-1]
+                strips = self._strips and part not in _STRIPPING_NEEDS[:-1]
             elif part := part.lstrip() if strips else part:
                 if self.is_sentencepiece:
                     words = [(" " * adds_spaces + part).replace(" ", "▁")]

@@ -1,24 +1,25 @@
 """Write a GGUF file, one tensor at a time."""
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import gguf
 import numpy as np
 import torch
-from torch import Tensor
 
 from ...models.checkpoint import Checkpoint
 from ...models.source import ModelSource
-from .decoder import Decoder
-from .families import UnsupportedError, family_of
-from .tensors import EMBEDDING, OUTPUT, name_tensors, rearrange
+from .errors import UnsupportedError
+from .families import decoder_of
+from .template import chat_templates
+from .tensors import EMBEDDING, OUTPUT, Tensors, module_of
 from .vocabulary import Vocabulary
 
 _Type = gguf.GGMLQuantizationType
 _DTYPES = {_Type.F32: torch.float32, _Type.F16: torch.float16, _Type.BF16: torch.bfloat16}
+#: Matrices that llama.cpp takes only in float32, as it does all vectors.
+_FLOAT32 = ("ssm_a", "ssm_d", "ssm_conv1d", "shortconv.conv")
 #: The values that are converted at once. Quantizing takes about 30 bytes for each.
 _CHUNK = 2**20
 #: A generous size of a token with its type, and its score or merges.
@@ -29,13 +30,12 @@ class GgufModel:
     """A model that is known to convert. Its matrices get Q8_0 if ``is_quantized``, and otherwise 16 bits."""
 
     def __init__(self, source: ModelSource, checkpoint: Checkpoint, is_quantized: bool):
-        self._source, self._checkpoint = source, checkpoint
-        self.decoder = Decoder(source.config.get_text_config(), family_of(source))
-        self._keys = name_tensors(checkpoint, self.decoder, source.config.tie_word_embeddings)
+        self._source = source
+        self.decoder = decoder_of(source.config, source.trust_remote_code)
+        self._tensors = Tensors(checkpoint, self.decoder, source.config.tie_word_embeddings)
+        self.vocabulary = Vocabulary(source.tokenizer, self._tensors.shapes[EMBEDDING][0])
 
-        embedding = checkpoint.stored(self._keys[EMBEDDING])
-        self.vocabulary = Vocabulary(source.tokenizer, embedding.shape[0])
-        self._half = _Type.BF16 if embedding.dtype == torch.bfloat16 else _Type.F16
+        self._half = _Type.BF16 if self._tensors.dtype == torch.bfloat16 else _Type.F16
         self._matrix_type = _Type.Q8_0 if is_quantized else self._half
 
     @property
@@ -45,14 +45,14 @@ class GgufModel:
     @property
     def nbytes(self) -> int:
         """About the size of the file."""
-        shapes = (self._checkpoint.stored(key).shape for key in self._keys.values())
-        return sum(map(self._bytes_of, shapes)) + _TOKEN_BYTES * len(self.vocabulary.tokens)
+        return sum(map(self._bytes_of, self._tensors.shapes)) + _TOKEN_BYTES * len(self.vocabulary.tokens)
 
-    def write(self, path: Path, progress: Callable[[Iterable[str], int], Iterable[str]]) -> None:
+    def write(self, path: Path, name: str, progress: Callable[[Iterable[str], int], Iterable[str]]) -> None:
         """Write the file under a temporary name, and rename it once it is complete."""
         partial = path.with_name(f"{path.name}.partial")
         try:
-            with contextlib.closing(gguf.GGUFWriter(partial, self.decoder.family.architecture)) as writer:
+            with contextlib.closing(gguf.GGUFWriter(partial, self.decoder.architecture)) as writer:
+                writer.add_name(self.vocabulary.model_name(name))
                 self._add_decoder(writer)
                 self._add_vocabulary(writer)
                 self._add_chat(writer)
@@ -64,11 +64,9 @@ class GgufModel:
     def _write_with_tensors(
         self, writer: gguf.GGUFWriter, progress: Callable[[Iterable[str], int], Iterable[str]]
     ) -> None:
-        rope, keys = self.decoder.rope.tensors, self._without_tied_output()
-        shapes = {name: tuple(tensor.shape) for name, tensor in rope.items()}
-        shapes |= {name: self._checkpoint.stored(key).shape for name, key in keys.items()}
+        shapes = self._without_tied_output()
         for name, shape in shapes.items():
-            writer.add_tensor_info(name, shape, np.dtype("f"), self._bytes_of(shape), self._type_of(shape))
+            writer.add_tensor_info(name, shape, np.dtype("f"), self._bytes_of(name), self._type_of(name))
 
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
@@ -79,32 +77,32 @@ class GgufModel:
         (file,) = writer.fout
         writer.write_padding(file, file.tell())
         for name in progress(shapes, len(shapes)):
-            tensor = rope[name] if name in rope else rearrange(name, self._checkpoint[keys[name]], self.decoder)
-            file.writelines(self._encode(name, tensor))
+            file.writelines(self._encode(name))
             writer.write_padding(file, file.tell())
 
-    def _without_tied_output(self) -> dict[str, str]:
+    def _without_tied_output(self) -> dict[str, torch.Size]:
         """Some checkpoints hold a copy of the embedding as their output layer."""
-        keys, family = dict(self._keys), self.decoder.family
-        if OUTPUT in keys and torch.equal(self._checkpoint[keys[OUTPUT]], self._checkpoint[keys[EMBEDDING]]):
-            del keys[OUTPUT]
-        if OUTPUT in keys and not family.has_output_layer:
-            raise UnsupportedError(f"llama.cpp's {family.architecture} has no output layer apart from the embedding")
-        return keys
+        shapes, decoder = dict(self._tensors.shapes), self.decoder
+        if OUTPUT in shapes and torch.equal(self._tensors[OUTPUT], self._tensors[EMBEDDING]):
+            del shapes[OUTPUT]
+        if OUTPUT in shapes and not decoder.has_output_layer:
+            raise UnsupportedError(f"llama.cpp's {decoder.architecture} has no output layer apart from the embedding")
+        return shapes
 
-    def _type_of(self, shape: tuple[int, ...]) -> gguf.GGMLQuantizationType:
-        if len(shape) == 1:
+    def _type_of(self, name: str) -> gguf.GGMLQuantizationType:
+        shape = self._tensors.shapes[name]
+        if len(shape) == 1 or module_of(name) in _FLOAT32:
             return _Type.F32
         block, _ = gguf.GGML_QUANT_SIZES[self._matrix_type]
         return self._half if shape[-1] % block else self._matrix_type
 
-    def _bytes_of(self, shape: tuple[int, ...]) -> int:
-        block, size = gguf.GGML_QUANT_SIZES[self._type_of(shape)]
-        return math.prod(shape) // block * size
+    def _bytes_of(self, name: str) -> int:
+        block, size = gguf.GGML_QUANT_SIZES[self._type_of(name)]
+        return self._tensors.shapes[name].numel() // block * size
 
-    def _encode(self, name: str, tensor: Tensor) -> Iterator[bytes]:
-        kind = self._type_of(tuple(tensor.shape))
-        for chunk in tensor.flatten().split(_CHUNK):
+    def _encode(self, name: str) -> Iterator[bytes]:
+        kind = self._type_of(name)
+        for chunk in self._tensors[name].flatten().split(_CHUNK):
             values = chunk.to(_DTYPES.get(kind, torch.float32))
             if not values.isfinite().all():
                 raise UnsupportedError(f"{name} has values that are not finite in {kind.name}")
@@ -118,28 +116,25 @@ class GgufModel:
         writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{self._matrix_type.name}"])
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         for name, value in self.decoder.metadata.items():
-            key = f"{self.decoder.family.architecture}.{name}"
-            if isinstance(value, str):
-                writer.add_string(key, value)
-            elif isinstance(value, float):
-                writer.add_float32(key, value)
-            else:
-                writer.add_uint32(key, value)
+            kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+            writer.add_key_value(f"{self.decoder.architecture}.{name}", value, kind)
 
     def _add_vocabulary(self, writer: gguf.GGUFWriter) -> None:
-        vocabulary = self.vocabulary
-        if vocabulary.name is not None:
-            writer.add_name(vocabulary.name)
+        """For Gemma 4, Ollama reads the merges, and has a template of its own that begins with the BOS token."""
+        vocabulary, is_gemma4 = self.vocabulary, self.decoder.architecture == "gemma4"
+        is_bos_in_prompt = is_gemma4 and bool(self._source.tokenizer.chat_template)
+
         writer.add_tokenizer_model("llama" if vocabulary.is_sentencepiece else "gpt2")
         writer.add_tokenizer_pre(vocabulary.pre_tokenizer)
         writer.add_token_list(vocabulary.tokens)
         writer.add_token_types([int(kind) for kind in vocabulary.types])
         if vocabulary.is_sentencepiece:
             writer.add_token_scores(vocabulary.scores)
-        else:  # llama.cpp needs a merge, and "▁" is not a byte-level token
+        if not vocabulary.is_sentencepiece or is_gemma4:
+            # llama.cpp needs a merge, and "▁" is not a byte-level token.
             writer.add_token_merges([" ".join(merge) for merge in vocabulary.merges or [("▁", "▁")]])
         writer.add_add_space_prefix(vocabulary.adds_spaces)
-        writer.add_add_bos_token(vocabulary.adds_bos)
+        writer.add_add_bos_token(vocabulary.adds_bos and not is_bos_in_prompt)
         writer.add_add_eos_token(False)
 
     def _add_chat(self, writer: gguf.GGUFWriter) -> None:
@@ -159,8 +154,7 @@ class GgufModel:
             if token is not None and token < size:
                 add(token)
 
-        templates = tokenizer.chat_template or {}
-        templates = templates if isinstance(templates, dict) else {"default": templates}
-        prefix = self.vocabulary.prompt_prefix and f"{{{{ '{self.vocabulary.prompt_prefix}' }}}}"
-        writer.add_chat_template([{"name": name, "template": prefix + text} for name, text in templates.items()])
+        system = self._source.chat_settings().get("system")
+        templates = chat_templates(tokenizer, system, self.vocabulary.prompt_prefix)
+        writer.add_chat_template([{"name": name, "template": text} for name, text in templates.items()])
         writer.add_sampling_temp(0.0)
