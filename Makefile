@@ -26,7 +26,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
-	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed and loss"
+	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
 	@echo "make test          lints and the short tests, in about 5 minutes once set up"
 	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, and a sample of PEFT's LoRA suite"
 	@echo "make test-all      both, with every case of the sweeps, and the fuzzers"
@@ -63,7 +63,10 @@ ready:
 packages:
 	@sh tools/python tools/setup.py --venv "$(VENV_DIR)" --no-native
 
-demo doctor: ready
+demo: ready
+	@$(PY) -m tsugi_kpool demo --compact --pool-adapters 4 $(ARGS)
+
+doctor: ready
 	@$(PY) -m tsugi_kpool $@ $(ARGS)
 
 run: ready

@@ -15,8 +15,9 @@ from support.peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import demo, doctor, workload
-from tsugi_kpool.cli.demo import attached, comparison
+from tsugi_kpool.cli.demo import attached, comparison, passes
 from tsugi_kpool.cli.demo.comparison import PEFT, TSUGI
+from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.ops import selftest
 
 pytestmark = pytest.mark.long("runs the demo")
@@ -32,6 +33,7 @@ def small_load(model_name, texts, device, dtype):
 @pytest.fixture
 def run(request, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(demo, "load", small_load)
+    monkeypatch.setattr(demo, "load_tokenizer", lambda _: lambda text: [len(word) for word in text.split()])
     # Spawning processes is slow; test_local_sgd_beats_one_process runs the real function.
     monkeypatch.setattr(demo, "train_local_sgd", lambda *_: attached.LocalSGDRun(4.0, 3.0, 2.0, 1.0, 30.0))
     if not request.node.get_closest_marker("plots"):
@@ -51,8 +53,8 @@ def run(request, tmp_path, monkeypatch, capsys):
 def test_backends_agree_and_all_outputs_are_written(run):
     status, printed, out = run("--experts", "4")
     assert status == 0, printed.err
-    assert printed.out.count("[ok]") == 11
-    assert "14 of 14 LoRA layers accelerated" in printed.out and "tsugi_kpool.use_backend(model)" in printed.out
+    assert printed.out.count("[ok]") == 13
+    assert "14 of 14 LoRA layers accelerated" in printed.out and "tsugi_kpool.use_backend(model" in printed.out
     results = json.loads((out / "results.json").read_text())
     assert list(results["runs"]) == ["LoRA", "K=1", "K=2", "K=4", "MoE"]
     assert [each["batch"] for each in results["runs"].values()] == ["32 x 16", *["1 x 16"] * 4]
@@ -101,6 +103,28 @@ def test_baseline_is_the_fastest_peft_dtype(run, monkeypatch, loaded, short, ful
     assert not (out / "exported").exists()
 
 
+@pytest.mark.parametrize("fastest", [passes.split_by_length, passes.padding_free])
+def test_chat_rows_are_compared_with_pefts_fastest_batching(run, monkeypatch, fastest):
+    step, seconds = comparison.Runner.step, {passes.padded: 1.0, fastest: 2.0}
+    monkeypatch.setattr(comparison.Runner, "step", lambda self, *x: (step(self, *x)[0], seconds.get(self.passes, 3.0)))
+    status, printed, out = run("--compact")
+    assert status == 0, printed.err
+
+    results = json.loads((out / "results.json").read_text())
+    assert results["chat"]["ratio"] == 2 and results["chat"]["largest_difference"] < 1e-4
+    assert "Chat rows in float32: 2.00x" in printed.out and "Dense text in float32: as fast" in printed.out
+    assert "packing into one row" in printed.out
+    assert list(results["runs"]) == ["LoRA"] and {"together", "pool"} <= results.keys()
+
+
+def test_peak_memory_has_the_weights_and_the_temporary_tensors_of_its_own_block():
+    model = torch.nn.Embedding(1000, 5000)
+    torch.ones(50_000_000)
+    with peak_memory(model) as peak:
+        torch.ones(25_000_000)
+    assert peak.megabytes == pytest.approx(120, abs=10)
+
+
 def test_local_sgd_beats_one_process(run, monkeypatch):
     monkeypatch.setattr(demo, "train_local_sgd", attached.train_local_sgd)
     if not sampling.EXHAUSTIVE:
@@ -115,7 +139,7 @@ def test_local_sgd_beats_one_process(run, monkeypatch):
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
-    "arguments, skipped", [(["--dtype", "bfloat16"], 1), (["--dropout", "0.1"], 4)], ids=["bfloat16", "dropout"]
+    "arguments, skipped", [(["--dtype", "bfloat16"], 1), (["--dropout", "0.1"], 5)], ids=["bfloat16", "dropout"]
 )
 def test_inapplicable_checks_are_skipped(run, arguments, skipped):
     status, printed, _ = run(*arguments)
@@ -138,7 +162,7 @@ def test_diverging_backends_fail(run, monkeypatch, loaded):
     step = comparison.Runner.step
 
     def disturbed(self, batch, active):
-        return step(self, batch.flip(-1) if self.backend == TSUGI else batch, active)
+        return step(self, batch.flip(-1) if self.backend == TSUGI and torch.is_tensor(batch) else batch, active)
 
     monkeypatch.setattr(comparison.Runner, "step", disturbed)
     status, printed, _ = run("--quick", "--model", loaded)

@@ -236,14 +236,18 @@ def add_predict(parser: argparse.ArgumentParser) -> None:
     "demo",
     summary="fine-tune a model with PEFT's layers and with ours, and compare speed and loss",
     description="Train one LoRA adapter twice from the same seed: with tsugi-kpool on the model as it is loaded, and "
-    "with PEFT in its fastest dtype on this machine. Print and plot loss and step time, and check that "
+    "with PEFT in its fastest dtype and batching on this machine. Do so on dense text and on chat rows of uneven "
+    "length. Print and plot loss, step time and peak memory, and check that "
     "both runs learn the same. Shorter runs then show several active adapters, MoE, local SGD on two "
     "processes (CPU only) and a K-of-N pool. Exit with 1 if a check fails.",
-    examples=["--quick", "--model path/or/name --text mine.txt --steps 200"],
+    examples=["--compact", "--model path/or/name --text mine.txt --steps 200"],
     usage="%(prog)s [options]",
 )
 def add_demo(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--quick", action="store_true", help="stop after the single-adapter comparison")
+    parser.add_argument("--quick", action="store_true", help="stop after the comparisons of one adapter")
+    parser.add_argument(
+        "--compact", action="store_true", help="leave out several adapters and MoE, and shorten all runs but the chat"
+    )
     data = parser.add_argument_group("model and data")
     data.add_argument("--model", default=MODEL, help="causal language model: Hub name, folder or .gguf file")
     data.add_argument("--text", nargs="+", metavar="FILE", help="text files (default: plays by Shakespeare)")
@@ -264,7 +268,7 @@ def add_demo(parser: argparse.ArgumentParser) -> None:
     training.add_argument(
         "--batch",
         type=positive,
-        help="sequences per step (default: enough for 512 tokens for the single adapter, 1 for the other runs)",
+        help="sequences per step (default: 6 chat rows, enough dense text for 512 tokens, and 1 for the other runs)",
     )
     training.add_argument("--length", type=positive, default=128, help="tokens per sequence")
     training.add_argument("--lr", type=from_zero, default=2e-3, help="AdamW learning rate")

@@ -9,7 +9,7 @@ import io
 import math
 import sys
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -43,10 +43,8 @@ def load(
 
     silence_transformers()
 
-    # Earlier releases called the default model and texts "built-in".
-    model_name, texts = MODEL if model_name == "built-in" else model_name, None if texts == ["built-in"] else texts
-    path = Path(model_name)
-    source, gguf = (path.parent, {"gguf_file": path.name}) if path.suffix == ".gguf" else (model_name, {})
+    texts = None if texts == ["built-in"] else texts
+    path, source, gguf = _locate(model_name)
     print(f"loading {path.name} ...", flush=True)
     # Show progress bars only on a terminal. Failures still raise.
     quiet = contextlib.nullcontext() if sys.stderr.isatty() else contextlib.redirect_stderr(io.StringIO())
@@ -69,6 +67,21 @@ def load(
     encode = functools.partial(tokenizer, return_tensors="pt", verbose=False)
     tokens = {title: encode(read(file)).input_ids[0].to(device) for title, file in paths.items()}
     return model, tokens, (path.name, compared)
+
+
+def _locate(model_name: str) -> tuple[Path, str | Path, dict[str, str]]:
+    """Return the model's path, and the arguments that load it. Earlier releases called the defaults "built-in"."""
+    name = MODEL if model_name == "built-in" else model_name
+    path = Path(name)
+    return (path, path.parent, {"gguf_file": path.name}) if path.suffix == ".gguf" else (path, name, {})
+
+
+def load_tokenizer(model_name: str) -> Callable[[str], list[int]]:
+    """Return the function that tokenizes a part of a text for a model that :func:`load` has accepted."""
+    from transformers import AutoTokenizer
+
+    _, source, gguf = _locate(model_name)
+    return functools.partial(AutoTokenizer.from_pretrained(source, **gguf).encode, add_special_tokens=False)
 
 
 def small_moe(experts: int, tokens: Tensor, dtype: str) -> tuple[nn.Module, Tensor]:

@@ -1,7 +1,7 @@
 """``tsugi-kpool demo``: fine-tune a model with PEFT's layers and with ours, and compare speed and loss.
 
-The main comparison trains one LoRA adapter on the model as it is loaded, against PEFT's fastest dtype. Shorter runs follow:
-several active adapters, MoE, local SGD on two processes, and a K-of-N pool.
+The main comparisons train one LoRA adapter against PEFT's fastest configuration, on dense text and on chat rows. Shorter
+runs follow: several active adapters, MoE, local SGD on two processes, and a K-of-N pool.
 """
 
 import argparse
@@ -20,18 +20,34 @@ from torch import Tensor
 
 from ... import ops
 from ..._version import __version__
+from ...backend.swap import use_backend
 from ...ops.selftest import dtype_name
 from ...pool.members import member_names
 from ..common import CommandError, first_line
 from ..doctor import fallback_reason
 from ..machine import machine
-from ..workload import DTYPES, Data, load, share_weights, small_moe
+from ..workload import DTYPES, Data, load, load_tokenizer, share_weights, small_moe
 from .attached import WORLD_SIZE, train_local_sgd, train_pool
-from .comparison import PEFT, TOLERANCE, TSUGI, WARMUP_STEPS, Comparison, Runner, choose_baseline, compare
+from .chat_rows import ChatRows
+from .comparison import (
+    PEFT,
+    TOLERANCE,
+    TSUGI,
+    WARMUP_STEPS,
+    Comparison,
+    Runner,
+    choose_baseline,
+    choose_passes,
+    compare,
+)
 from .plots import plot_comparisons, plot_pool
 
 SINGLE, MOE = "LoRA", "MoE"  # keys of "runs" in results.json
+CHAT = "chat"  # a key beside "runs"
 TOKENS_PER_STEP = 512  # default for the single adapter
+CHAT_ROWS = 6
+#: With --compact: the tokens of a dense step, the most steps of the runs other than the chat, and the length in the last two.
+COMPACT_TOKENS, COMPACT_STEPS, COMPACT_LENGTH = 256, 4, 32
 
 
 def main(options: argparse.Namespace) -> int:
@@ -40,17 +56,19 @@ def main(options: argparse.Namespace) -> int:
     print(f"tsugi-kpool {__version__} on {machine(options.device)}", flush=True)
     demo = Demo(options)
     demo.single_adapter()
+    demo.chat()
     written = "demo.png, results.json, lora/ (the adapter)"
-    if not options.quick:
+    if not (options.quick or options.compact):
         demo.several_adapters()
-        if options.device == "cpu":
-            demo.local_sgd()
-        demo.pool()
-        written += f", adapters/ ({options.adapters} adapters), pool.png, exported/ (the pool as one adapter)"
+        written += f", adapters/ ({options.adapters} adapters)"
+    if not options.quick:
+        demo.attached_runs()
+        written += ", pool.png, exported/ (the pool as one adapter)"
     demo.write_results()
+
     print(f"\nFinished in {time.perf_counter() - started:.0f} s. Wrote to {options.out}: {written}")
-    print(f"\n{demo.headline}. To use it, add after get_peft_model:\n")
-    print("    import tsugi_kpool; tsugi_kpool.use_backend(model)\n")
+    print(f"\n{demo.headline(CHAT)}.\n{demo.headline(SINGLE)}.\nTo use it, add after get_peft_model:\n")
+    print("    import tsugi_kpool; tsugi_kpool.use_backend(model, packing=True, logits=False)\n")
     for failure in demo.failures:
         print(f"demo: check failed: {failure}", file=sys.stderr)
     return 1 if demo.failures else 0
@@ -91,7 +109,11 @@ class Demo:
             options.model, options.text, options.device, options.dtype
         )
         self.tokens = self.texts[title] if title in self.texts else torch.cat(list(self.texts.values()))
-        self.single_batch = options.batch or math.ceil(TOKENS_PER_STEP / options.length)
+        self.single_batch = options.batch or math.ceil(
+            (COMPACT_TOKENS if options.compact else TOKENS_PER_STEP) / options.length
+        )
+        self.chat_batch = options.batch or CHAT_ROWS
+        self.other_steps = min(options.steps, COMPACT_STEPS) if options.compact else options.steps
         # The later stages are small, and run in float32 so that their checks can be tight.
         defaults = {"batch": options.batch or 1, "dtype": options.dtype or "float32"}
         self.options = argparse.Namespace(**vars(options) | defaults)
@@ -109,16 +131,21 @@ class Demo:
             "reloaded_logits_identical": True,
         }  # fmt: skip
 
-    @property
-    def headline(self) -> str:
-        run = self.runs[SINGLE]
+    def headline(self, title: str) -> str:
+        run = self.runs[title]
         speed = "as fast as" if run.speedup == "as fast" else f"{run.speedup} the speed of"
-        return f"One LoRA adapter in {run.ours.dtype}: {speed} PEFT in {run.peft.dtype}"
+        data, batching = ("Chat rows", f", {self.batching}") if title == CHAT else ("Dense text", "")
+        text = f"{data} in {run.ours.dtype}: {speed} PEFT ({run.peft.dtype}{batching})"
+        if run.ours.peak_mb and run.peft.peak_mb:
+            text += f", in {run.ours.peak_mb / run.peft.peak_mb:.0%} of its memory"
+        return text
 
     def single_adapter(self) -> None:
         options, data = self.options, self._data(self.tokens, self.single_batch)
         ours = Runner(TSUGI, self.base, ["default"], options)
-        print(f"\n== One LoRA adapter: r={options.r}, {options.targets}, {data} tokens per step, {ours.dtype}")
+        print(
+            f"\n== One LoRA adapter on dense text: r={options.r}, {options.targets}, {data} tokens per step, {ours.dtype}"
+        )
         if not ours.report.accelerated:
             print(ours.report)
             raise CommandError("no LoRA layer of this model can be accelerated; see the reasons above")
@@ -128,8 +155,7 @@ class Demo:
         print(f"A PEFT step on {self.baseline.tokens} tokens takes {times}.")
         print(f"Baseline: PEFT in {self.baseline.dtype}, {why}.", flush=True)
         peft = Runner(PEFT, share_weights(self.base, DTYPES[self.baseline.dtype]), ours.names, options)
-        run = compare(SINGLE, peft, ours, data, 1, options.steps)
-        print(ours.report)
+        run = compare(SINGLE, peft, ours, data, 1, self.other_steps)
         self.results |= {
             "layers_accelerated": len(ours.report.accelerated),
             "layers": len(ours.report.layers),
@@ -137,6 +163,23 @@ class Demo:
             "bfloat16": self.baseline.bfloat16,
         }
         self._record({SINGLE: run}, ours, ours.save_and_reload(data, 1, options.out / "lora"))
+
+    def chat(self) -> None:
+        options = self.options
+        rows = ChatRows(self._data(self.tokens, self.chat_batch), load_tokenizer(options.model))
+        print(f"\n== The same on chat rows: {rows.describe(options.steps)}", flush=True)
+        peft, ours = self._runners(self.base, ["default"], options)
+        ours.report = use_backend(ours.model, packing=True, logits=False)
+
+        seconds = choose_passes(peft, next(rows.batches(1)))
+        self.batching = min(seconds, key=seconds.__getitem__)
+        self.results["baseline"]["chat"] = seconds
+        print("A PEFT step takes", ", ".join(f"{value:.2f} s {name}" for name, value in seconds.items()) + ".")
+        print(f"Baseline: PEFT in {peft.dtype}, {self.batching}.", flush=True)
+
+        run = compare(CHAT, peft, ours, rows, 1, options.steps)
+        print(ours.report)
+        self._record({CHAT: run}, ours)
 
     def several_adapters(self) -> None:
         options, data = self.options, self._data(self.tokens, self.options.batch)
@@ -156,15 +199,26 @@ class Demo:
             runs[MOE] = compare(MOE, *runners, self._data(tokens, options.batch), 1, options.short_steps)
         self._record(runs, ours, reloads)
 
-    def local_sgd(self) -> None:
-        print(f"\n== Local SGD: {WORLD_SIZE} processes train one adapter for {self.options.steps} steps", flush=True)
-        run = train_local_sgd(self.base, self.tokens, self.options)
+    def attached_runs(self) -> None:
+        options = argparse.Namespace(**vars(self.options) | {"steps": self.other_steps})
+        if options.compact:
+            options.length = min(options.length, COMPACT_LENGTH)
+            options.pool_steps = min(options.pool_steps, COMPACT_STEPS)
+        self.base = share_weights(self.base, DTYPES[options.dtype])
+
+        if options.device == "cpu":
+            self.local_sgd(options)
+        self.pool(options)
+
+    def local_sgd(self, options: argparse.Namespace) -> None:
+        print(f"\n== Local SGD: {WORLD_SIZE} processes train one adapter for {options.steps} steps", flush=True)
+        run = train_local_sgd(self.base, self.tokens, options)
         print(f"Held-out loss: {run.before:.4f} -> {run.together:.4f} (one process: {run.alone:.4f})")
         print(f"Sent per process: {run.megabytes:.1f} MB (DDP: {run.ddp_megabytes:.1f} MB)")
         self.results["together"] = vars(run)
 
-    def pool(self) -> None:
-        options, texts = self.options, self.texts
+    def pool(self, options: argparse.Namespace) -> None:
+        texts = self.texts
         if len(texts) == 1:
             texts = {f"part {i + 1}": part for i, part in enumerate(self.tokens.tensor_split(4))}
         print(f"\n== Pool: {options.pool_active} of {options.pool_adapters} adapters active, {options.routing} routing")
@@ -192,8 +246,10 @@ class Demo:
             }
             for title, run in self.runs.items()
         }
+        self.results[CHAT] = self.results["runs"].pop(CHAT)
         (self.options.out / "results.json").write_text(json.dumps(self.results, indent=1) + "\n")
-        plot_comparisons(self.runs, f"{self.model_name}. {self.headline}", self.results, self.options)
+        chat_first = {CHAT: self.runs[CHAT]} | self.runs
+        plot_comparisons(chat_first, f"{self.model_name}. {self.headline(CHAT)}", self.results, self.options)
 
     def _data(self, tokens: Tensor, batch: int) -> Data:
         return Data(tokens, batch=batch, length=self.options.length, seed=self.options.seed)
@@ -203,20 +259,22 @@ class Demo:
         dtype = "float32" if dtype_name(base.dtype) == "float32" else self.baseline.dtype
         return Runner(PEFT, share_weights(base, DTYPES[dtype]), names, options), Runner(TSUGI, base, names, options)
 
-    def _record(self, runs: dict[str, Comparison], ours: Runner, reloads: bool) -> None:
+    def _record(self, runs: dict[str, Comparison], ours: Runner, reloads: bool | None = None) -> None:
         """Print, check and store the comparisons of one stage."""
         self.runs |= runs
         self.results["calls_by_tsugi"] += ours.report.fast_calls
         self.results["calls_by_peft"].update(ours.report.fallback_calls)
-        self.results["reloaded_logits_identical"] &= reloads
-        print(f"\n{'':6}{'backend':<13}{'dtype':<10}{'steps':>5}  {'held-out loss':<18}{'s/step':>8}{'speedup':>9}")
+        print(
+            f"\n{'':6}{'backend':<13}{'dtype':<10}{'steps':>5}  {'held-out loss':<18}{'peak MB':>8}{'s/step':>8}{'speedup':>9}"
+        )
         stalled = []
         for title, run in runs.items():
             for name, curve in run.curves.items():
                 before, after = curve.ends
                 label, speedup = (title, "") if name == PEFT else ("", run.speedup)
                 row = f"{label:<6}{name:<13}{curve.dtype:<10}{len(curve.loss):>5}  {f'{before:.4f} -> {after:.4f}':<18}"
-                print(f"{row}{curve.step_time:8.2f}{speedup:>9}".rstrip())
+                peak = "" if curve.peak_mb is None else f"{curve.peak_mb:,.0f}"
+                print(f"{row}{peak:>8}{curve.step_time:8.2f}{speedup:>9}".rstrip())
                 stalled += [] if after < before else [f"{name} at {title}"]
         print(f"Median wall-clock times, after {WARMUP_STEPS} warmup steps.")
         self._check(not stalled, f"held-out loss decreases{', except for ' + ', '.join(stalled) if stalled else ''}")
@@ -226,7 +284,9 @@ class Demo:
                 print(f"[--] {text}; not checked, since their dropout masks differ")
             else:
                 self._check(run.difference <= run.tolerance, f"{text} (tolerance {run.tolerance:g})")
-        self._check(reloads, "saved and reloaded adapters give bitwise equal logits")
+        if reloads is not None:
+            self.results["reloaded_logits_identical"] &= reloads
+            self._check(reloads, "saved and reloaded adapters give bitwise equal logits")
 
     def _check(self, passed: bool, text: str) -> None:
         print(f"[{'ok' if passed else 'FAILED'}] {text}", flush=True)

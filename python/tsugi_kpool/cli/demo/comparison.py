@@ -13,12 +13,16 @@ import torch
 from peft import PeftModel, get_peft_model
 from torch import Tensor, nn
 
+from ...backend.frozen import SLOW_DTYPES
 from ...backend.swap import use_backend
 from ...ops.selftest import dtype_name
 from ...pool.config import KPoolLoraConfig
 from ...pool.whole import whole_pool
 from ..common import CommandError, first_line
+from ..peak_memory import Peak, peak_memory
 from ..workload import DTYPES, Data, finite, lora_config, progress, share_weights
+from .chat_rows import ChatRows
+from .passes import Batch, Passes, candidates_for, padded
 
 PEFT, TSUGI = "PEFT", "tsugi-kpool"
 #: Largest allowed difference between the losses of two float32 runs, which differ only in summation order.
@@ -38,6 +42,7 @@ class Curve:
     loss: list[float] = field(default_factory=list)
     seconds: list[float] = field(default_factory=list)
     held_out: dict[int, float] = field(default_factory=dict)  # by completed steps
+    peak_mb: float | None = None  # the weights, and the most that the first step adds
 
     @property
     def step_time(self) -> float:
@@ -106,6 +111,7 @@ class Runner:
         self.parameters = [p for name, p in self.model.named_parameters() if "lora_" in name]
         self.initial = [p.detach().clone() for p in self.parameters]
         self.initial_loss: float | None = None
+        self.passes: Passes = padded
         self.reset()
 
     def reset(self) -> None:
@@ -115,18 +121,22 @@ class Runner:
         self.optimizer = torch.optim.AdamW(self.parameters, lr=self.options.lr)
         torch.manual_seed(self.options.seed)
 
-    def step(self, batch: Tensor, active: list[str]) -> tuple[float, float]:
+    def step(self, batch: Tensor | Batch, active: list[str]) -> tuple[float, float]:
         """Run one training step. Return its loss and its wall-clock time."""
         self.model.train()
         self.model.base_model.set_adapter(active)
-        start = _now(batch.device)
-        loss = self.model(input_ids=batch, labels=batch).loss
-        loss.backward()
+        inputs = batch if isinstance(batch, dict) else {"input_ids": batch, "labels": batch}
+        device, losses = inputs["input_ids"].device, []
+
+        start = _now(device)
+        for loss in self.passes(self.model, inputs):
+            loss.backward()
+            losses.append(loss.detach())
         self.optimizer.step()
         self.optimizer.zero_grad()
-        return loss.item(), _now(batch.device) - start
+        return float(sum(losses)), _now(device) - start
 
-    def held_out_loss(self, data: Data, k: int) -> float:
+    def held_out_loss(self, data: Data | ChatRows, k: int) -> float:
         with all_adapters(self.model, k, len(self.names)):
             return data.held_out_loss(self.model)
 
@@ -182,13 +192,32 @@ def choose_baseline(base: Any, batch: Tensor, options: argparse.Namespace) -> Ba
     seconds = {dtype: measure(PEFT, dtype, short) for dtype in dict.fromkeys(["float32", "bfloat16", loaded])}
     bfloat16 = {PEFT: seconds["bfloat16"], TSUGI: measure(TSUGI, "bfloat16", short)}
     close = [dtype for dtype in seconds if seconds[dtype] < 3 * min(seconds.values())]
+    if options.compact and batch.is_cpu:  # an emulated dtype only falls further behind on a full batch
+        close = [dtype for dtype in close if DTYPES[dtype] not in SLOW_DTYPES] or close
     if loaded == "float32" or len(close) == 1:
         return Baseline(loaded if loaded == "float32" else close[0], short.numel(), seconds, bfloat16)
     seconds = {dtype: measure(PEFT, dtype, batch) for dtype in close}  # a short step is dominated by overhead
     return Baseline(min(seconds, key=seconds.__getitem__), batch.numel(), seconds, bfloat16)
 
 
-def compare(title: str, peft: Runner, ours: Runner, data: Data, k: int, steps: int) -> Comparison:
+def choose_passes(peft: Runner, batch: Batch) -> dict[str, float]:
+    """Give the runner its fastest way to avoid padding. Return the seconds of each that has the first one's loss."""
+    candidates, losses, seconds = candidates_for(peft.base), list[float](), dict[str, float]()
+    for name, passes in candidates.items():
+        peft.passes = passes
+        loss, time_s = peft.step(batch, peft.names)
+        peft.reset()
+
+        losses.append(loss)
+        is_exact = peft.dtype == "float32"
+        if not abs(loss - losses[0]) > (TOLERANCE if is_exact else TOLERANCE_16_BIT):
+            seconds[name] = time_s
+
+    peft.passes = candidates[min(seconds, key=seconds.__getitem__)]
+    return seconds
+
+
+def compare(title: str, peft: Runner, ours: Runner, data: Data | ChatRows, k: int, steps: int) -> Comparison:
     """Train both runners on the same batches with ``k`` active adapters, alternating which runs first."""
     runs = [(runner, Curve(runner.dtype)) for runner in (peft, ours)]
     evaluations = {steps, steps // 2} if steps >= 12 else {steps}
@@ -201,7 +230,10 @@ def compare(title: str, peft: Runner, ours: Runner, data: Data, k: int, steps: i
     for step, batch in enumerate(bar):
         active = [ours.names[(step * k + i) % len(ours.names)] for i in range(k)]
         for runner, curve in reversed(runs) if step % 2 else runs:
-            loss, seconds = runner.step(batch, active)
+            # Measuring the memory slows a step, so it happens during the warmup.
+            with peak_memory(runner.model) if step == 0 else contextlib.nullcontext(Peak(curve.peak_mb)) as peak:
+                loss, seconds = runner.step(batch, active)
+            curve.peak_mb = peak.megabytes
             curve.loss.append(finite(loss, f"the loss with {runner.backend}", step))
             curve.seconds.append(seconds)
             if step + 1 in evaluations:

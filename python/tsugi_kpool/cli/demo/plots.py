@@ -1,12 +1,15 @@
 """The demo's plots."""
 
 import argparse
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ..._version import __version__
 from ...util.figures import styled_figure
 from .attached import PoolRun
 from .comparison import PEFT, TSUGI, WARMUP_STEPS, Comparison
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
 
 INK, SOFT = "#22262e", "#6b7280"
 TEXT_COLORS = "#0067a5", "#b84700", "#00755a", "#99366f", "#806000", "#555b63"
@@ -14,10 +17,11 @@ BACKEND_COLORS = {PEFT: "#e39b4b", TSUGI: "#1d6fa5"}
 
 
 def plot_comparisons(runs: dict[str, Comparison], title: str, results: dict, options: argparse.Namespace) -> None:
-    """Plot the first run's loss curves and their difference on the left, and the step times of all runs on the right."""
+    """Plot the first run's loss curves and their difference beside the step times and the memory."""
     main, steps = next(iter(runs.values())), range(1, options.steps + 1)
-    with styled_figure(figsize=(11.5, 6.0), dpi=160, layout="constrained") as figure:
-        axes = figure.subplot_mosaic([["loss", "time"], ["gap", "time"]], width_ratios=(1.1, 1), height_ratios=(3.2, 1))
+    with styled_figure(figsize=(13, 6.0), dpi=160, layout="constrained") as figure:
+        layout = [["loss", "time", "memory"], ["gap", "time", "memory"]]
+        axes = figure.subplot_mosaic(layout, width_ratios=(4, 1 + 0.75 * len(runs), 2.5), height_ratios=(3.2, 1))
         loss, gap = axes["loss"], axes["gap"]
         gap.sharex(loss)
         for (name, curve), width, size in zip(main.curves.items(), (4.5, 1.2), (11, 5.5)):  # ours is drawn on top
@@ -26,7 +30,7 @@ def plot_comparisons(runs: dict[str, Comparison], title: str, results: dict, opt
             held_out = zip(*curve.held_out.items(), strict=True)
             dashed = dict(ls="--", lw=1, marker="o", ms=size, mec="white")
             loss.plot(*held_out, color=color, label=f"{name}, held-out", **dashed)
-        loss.set(title="Loss of one LoRA adapter", ylabel="loss")
+        loss.set(title="Loss on chat rows", ylabel="loss")
         loss.legend(frameon=False, ncols=2, fontsize=8.5)
         loss.tick_params(labelbottom=False)
 
@@ -41,7 +45,8 @@ def plot_comparisons(runs: dict[str, Comparison], title: str, results: dict, opt
             gap.text(1, main.tolerance, f"tolerance {main.tolerance:g}", fontsize=8.5, **position)
 
         _plot_times(axes["time"], runs)
-        figure.suptitle(title, x=0.01, ha="left", fontsize=14, weight="bold")
+        _plot_memory(axes["memory"], dict([*runs.items()][:2]))
+        figure.suptitle(title, x=0.01, ha="left", fontsize=13, weight="bold")
         setup = f"{results['text']}, r={options.r}, {options.targets}, dropout {options.dropout:g}"
         caption = f"{setup}; tsugi-kpool {__version__}; steps interleaved\n{results['machine']}"
         figure.supxlabel(caption, x=0.01, ha="left", fontsize=8.5, color=SOFT)
@@ -60,10 +65,24 @@ def _plot_times(axes: Any, runs: dict[str, Comparison]) -> None:
             jitter = [x + 0.2 * ((i * 0.618) % 1 - 0.5) for i in range(len(timed))]
             axes.scatter(jitter, timed, s=7, color=INK, alpha=0.35, lw=0, zorder=3)
         axes.text(group, 0.94 * top, run.speedup, ha="center", weight="bold", fontsize=13)
-    axes.set(ylim=(0, top), title="Seconds per step (median) and speedup")
-    axes.set_xticks(range(len(runs)), [f"{title}\n{run.batch}" for title, run in runs.items()])
+    axes.set(ylim=(0, top), title="Seconds per step (median)")
+    axes.set_xticks(range(len(runs)), _labels(runs))
     axes.grid(axis="x", visible=False)
     axes.legend(frameon=False, ncols=2, loc="upper left", bbox_to_anchor=(0, -0.1), fontsize=9)
+
+
+def _plot_memory(axes: "Axes", runs: dict[str, Comparison]) -> None:
+    for group, run in enumerate(runs.values()):
+        for x, (name, curve) in zip((group - 0.2, group + 0.2), run.curves.items(), strict=True):
+            bar = axes.bar(x, curve.peak_mb or 0, 0.36, color=BACKEND_COLORS[name], alpha=0.8)
+            axes.bar_label(bar, [f"{curve.peak_mb:,.0f}" if curve.peak_mb else "unknown"], padding=4, fontsize=8.5)
+    axes.set_title("Peak MB, with the weights")
+    axes.set_xticks(range(len(runs)), _labels(runs))
+    axes.grid(axis="x", visible=False)
+
+
+def _labels(runs: dict[str, Comparison]) -> list[str]:
+    return [f"{title.replace('LoRA', 'dense')}\n{run.batch}" for title, run in runs.items()]
 
 
 def plot_pool(run: PoolRun, name: str, options: argparse.Namespace) -> None:
