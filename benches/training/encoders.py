@@ -1,7 +1,8 @@
 """A training step of pretrained encoders, encoder-decoders and GPT-2, against eager PEFT in float32.
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
-The others add ``packing=True``, and matmul precision "medium" or a 16-bit dtype. Loss and gradients are
+The others add ``packing=True``, and matmul precision "medium" or a 16-bit dtype. Padded rows are also timed in PEFT
+in two passes, split by length, and each speedup is over the faster of the two. Loss and gradients are
 checked without dropout before anything is timed. They may be twice as far off as PEFT's gradient in bfloat16.
 """
 
@@ -19,6 +20,7 @@ from sklearn.datasets import load_sample_images
 from torch import Tensor
 
 from benches import measure
+from benches.training.families import split_by_length
 from benches.training.step import text_tokens
 from benches.turns import Turns
 from tsugi_kpool import use_backend
@@ -38,6 +40,7 @@ MODELS = {
 #: The dtype and the matmul precision of each contender.
 CONTENDERS = {
     "PEFT": (torch.float32, "highest"),
+    "PEFT split": (torch.float32, "highest"),
     "as loaded": (torch.float32, "highest"),
     "medium": (torch.float32, "medium"),
     "bfloat16": (torch.bfloat16, "highest"),
@@ -71,7 +74,8 @@ def batch_for(name: str) -> dict[str, Tensor]:
 class Contender:
     model: transformers.PreTrainedModel
     precision: str
-    batch: dict[str, Tensor]
+    #: Parts with equal numbers of rows, whose gradients are accumulated.
+    batches: list[dict[str, Tensor]]
 
     @classmethod
     def load(cls, name: str, contender: str, batch: dict[str, Tensor]) -> "Contender":
@@ -88,16 +92,22 @@ class Contender:
                     torch.randn(parameter.shape, generator=generator) * (0.003 if "lora_B" in key else 0.02)
                 )
 
-        is_tuned = contender not in ("PEFT", "as loaded")
-        use_backend(model, "peft" if contender == "PEFT" else "auto", packing=is_tuned or None)
-        return cls(model, precision, {k: v.to(dtype) if v.is_floating_point() else v for k, v in batch.items()})
+        is_peer = contender.startswith("PEFT")
+        is_tuned = not is_peer and contender != "as loaded"
+        use_backend(model, "peft" if is_peer else "auto", packing=is_tuned or None)
+
+        batch = {key: value.to(dtype) if value.is_floating_point() else value for key, value in batch.items()}
+        return cls(model, precision, split_by_length(batch, 2) if contender == "PEFT split" else [batch])
 
     def step(self, scale: float = 1.0) -> Tensor:
         torch.set_float32_matmul_precision(self.precision)
         self.model.zero_grad()
-        loss = self.model(**self.batch).loss
-        (scale * loss).backward()
-        return loss.detach()
+        total = torch.zeros(())
+        for batch in self.batches:
+            loss = self.model(**batch).loss / len(self.batches)
+            (scale * loss).backward()
+            total += loss.detach()
+        return total
 
     def answer(self) -> dict[str, Tensor]:
         self.model.eval()
@@ -120,22 +130,26 @@ def error_of_peft(name: str, batch: dict[str, Tensor], exact: dict[str, Tensor])
 
 def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterator[dict[str, object]]:
     batch = batch_for(name)
-    answers = {each: Contender.load(name, each, batch).answer() for each in ("PEFT", *names)}
+    is_padded = len(set(MODELS[name][2])) > 1
+    peers = ["PEFT", "PEFT split"] if is_padded else ["PEFT"]
+    answers = {each: Contender.load(name, each, batch).answer() for each in (*peers, *names)}
     rounding = error_of_peft(name, batch, answers["PEFT"]) if names != ["as loaded"] else 0.0
-    for each in names:
-        limit = 1e-3 if each == "as loaded" else 2 * rounding + 0.015  # int8 input gradients add up to 0.013
+    for each in answers:
+        is_exact = CONTENDERS[each] == CONTENDERS["PEFT"]
+        limit = 1e-3 if is_exact else 2 * rounding + 0.015  # int8 input gradients add up to 0.013
         measure.check(f"{name}, {each}", answers[each], answers["PEFT"], limit)
 
     times = turns.time({each: functools.partial(load_step, name, each) for each in answers}, seconds)
+    fastest = min((times[peer] for peer in peers), key=measure.median_ms)
     for each, own in times.items():
         error = measure.relative_error(answers[each]["gradient"], answers["PEFT"]["gradient"])
-        speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(times["PEFT"], own)}
+        speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(fastest, own)}
         yield {"model": name, "contender": each, **speed, "gradient_error": error}
 
 
 def main(arguments: list[str] | None = None) -> None:
     parser = measure.make_parser("encoders", __doc__, seconds=15.0)
-    ours = [*CONTENDERS][1:]
+    ours = [name for name in CONTENDERS if not name.startswith("PEFT")]
     parser.add_argument("--models", nargs="+", default=[*MODELS], choices=MODELS)
     parser.add_argument("--contenders", nargs="+", default=ours, choices=ours, metavar="CONTENDER")
     options: argparse.Namespace = parser.parse_args(arguments)

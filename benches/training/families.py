@@ -3,13 +3,15 @@
 "as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, and "tuned" is bfloat16 with
 ``packing=True, logits=False``. "peft_tuned" is the best that plain PEFT gets for free: the rows split by length, and
 Mamba-2 in chunks of 32 tokens. For generation, that is a merged model. Gradients are checked without dropout, and
-steps are timed with it. The weights are random (``family_models.py``), so nothing is downloaded.
+steps are timed with it. Peak memory is the weights and the most that a step adds. The weights are random
+(``family_models.py``), so nothing is downloaded.
 """
 
 import argparse
 import copy
 import functools
 import itertools
+import math
 import statistics
 import time
 import warnings
@@ -26,6 +28,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from benches import measure
 from benches.training.family_models import FAMILIES, Batch, Family, adapted_model, batch_for, loaded_as
 from tsugi_kpool import use_backend
+from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import silence_transformers
 
 #: The tokens of each row. 35% to 38% of either batch is padding.
@@ -64,6 +67,12 @@ class Contender:
         found = (each.grad for name, each in self.model.named_parameters() if "lora_" in name)
         return {"gradient": torch.cat([each.flatten() for each in found if each is not None])}
 
+    def peak_megabytes(self) -> float:
+        self.model.zero_grad()
+        with peak_memory(self.model) as peak:
+            self.step()
+        return peak.megabytes or math.nan
+
     def saved_megabytes(self) -> float:
         """Return the size of the activations that a forward pass keeps for its backward pass."""
         weights = {each.untyped_storage().data_ptr() for each in self.model.parameters()}
@@ -80,9 +89,8 @@ class Contender:
 
 
 def split_by_length(batch: Batch, parts: int) -> list[Batch]:
-    """The rows are sorted by length."""
     rows, found = len(batch["input_ids"]), []
-    for chosen in torch.arange(rows).tensor_split(parts):
+    for chosen in batch["attention_mask"].sum(1).argsort(descending=True).tensor_split(parts):
         length = int(batch["attention_mask"][chosen].sum(1).max())
         part = {name: value.unflatten(0, (rows, -1))[chosen].flatten(0, 1) for name, value in batch.items()}
         per_token = (name for name, value in batch.items() if value.shape == batch["input_ids"].shape)
@@ -115,12 +123,14 @@ def compare_steps(family: Family, models: Mapping[str, PeftModel], batch: Batch,
     saved = {name: contenders[name].saved_megabytes() for name in ("PEFT", "tuned")}
 
     ratios = speedups({name: each.step for name, each in contenders.items()}, rounds)
-    best_peer = max(ratio for name, ratio in ratios.items() if name.startswith("PEFT"))
+    best_peer = max((name for name in ratios if name.startswith("PEFT")), key=ratios.__getitem__)
     return {
         "as_loaded": ratios["as_loaded"],
         "tuned": ratios["tuned"],
-        "peft_tuned": best_peer,
-        "over_peft_tuned": ratios["tuned"] / best_peer,
+        "peft_tuned": ratios[best_peer],
+        "over_peft_tuned": ratios["tuned"] / ratios[best_peer],
+        "peak_mb": contenders["tuned"].peak_megabytes(),
+        "peft_tuned_peak_mb": contenders[best_peer].peak_megabytes(),
         "saved_mb": saved["tuned"],
         "peft_saved_mb": saved["PEFT"],
     }

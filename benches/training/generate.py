@@ -1,4 +1,4 @@
-"""Tokens per second of greedy generation with a LoRA adapter, against PEFT and against llama.cpp in Ollama.
+"""Tokens per second of greedy generation with a LoRA adapter, against PEFT's merged model and llama.cpp in Ollama.
 
 This package runs as in ``tsugi-kpool chat``, and also under a plain ``generate`` after ``use_backend``. Ollama serves
 the merged model in bfloat16 (``make build/ollama``). It chooses its own instruction set, whatever the variables that
@@ -122,7 +122,7 @@ def main(arguments: list[str] | None = None) -> None:
         with Ollama().serving(temporary, parallel=max(options.rows)) as server:
             server.create("merged", merged / "Modelfile")
             contenders = {
-                "PEFT": in_process(load(options.model, torch.float32), tokenizer, options.tokens),
+                "PEFT": in_process(load(options.model, torch.float32).merge_and_unload(), tokenizer, options.tokens),
                 "use_backend": in_process(ours, tokenizer, options.tokens),
                 "chat": in_process(ours, tokenizer, options.tokens, as_chat=True),
                 "llama.cpp": in_ollama(server, options.tokens),

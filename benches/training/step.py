@@ -2,7 +2,8 @@
 
 r=16 on all linear layers. PEFT runs in float32, and in bfloat16 too if this CPU has instructions for it (or with --emulated). This
 package runs in bfloat16, as ``from_pretrained`` loads most models, also with ``prepack=True`` or TSUGI_KPOOL_INT8=all, and in
-float32 with matmul precision "high". On padded rows it gets ``packing=True, logits=False``. With --compile, every decoder layer and the loss are
+float32 with matmul precision "high". On padded rows it gets ``packing=True, logits=False``, and PEFT gets one row
+without padding, with logits only for its trained tokens. With --compile, every decoder layer and the loss are
 also timed under ``torch.compile``, in each backend's fastest dtype. Loss and gradients are checked before anything is timed.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 Peak memory is the weights plus the growth of the resident set during a step, so it includes native scratch memory.
@@ -11,13 +12,10 @@ Peak memory is the weights plus the growth of the resident set during a step, so
 from __future__ import annotations
 
 import argparse
-import ctypes
 import functools
-import re
 import warnings
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -31,6 +29,8 @@ from benches import measure
 from benches.turns import Turns
 from tsugi_kpool import _native, ops, use_backend
 from tsugi_kpool.backend import quantized
+from tsugi_kpool.cli.demo.passes import Passes, padded, padding_free
+from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import packaged_text, read, silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M"
@@ -99,6 +99,7 @@ class Contender:
     model: Any
     precision: str
     int8: str = quantized.INT8
+    passes: Passes = padded
 
     @classmethod
     def named(cls, name: str, workload: str, seed: int = 0) -> Contender:
@@ -113,13 +114,15 @@ class Contender:
             base.loss_function = torch.compile(transformers.loss.loss_utils.ForCausalLMLoss)
             for layer in base.model.layers:
                 layer.compile()
-        return cls(model, "high" if backend == "tsugi" else "highest", "all" if "int8" in options else cls.int8)
+        precision = "high" if backend == "tsugi" else "highest"
+        passes = padding_free if (backend, workload) == ("peft", "padded") else padded
+        return cls(model, precision, "all" if "int8" in options else cls.int8, passes)
 
     def step(self, batch: dict[str, Tensor]) -> Tensor:
         torch.set_float32_matmul_precision(self.precision)
         self.model.zero_grad()
         with mock.patch.object(quantized, "INT8", self.int8):
-            loss = self.model(**batch).loss
+            (loss,) = self.passes(self.model, batch)
             loss.backward()
         return loss.detach()
 
@@ -141,16 +144,11 @@ class Contender:
         loss = self.step(batch)
         return loss, torch.cat([p.grad.flatten() for p in self.model.parameters() if p.requires_grad])
 
-    def peak_mb(self, batch: dict[str, Tensor]) -> float:
-        def kilobytes(field: str) -> int:
-            return int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
-
+    def peak_mb(self, batch: dict[str, Tensor]) -> float | None:
         self.model.zero_grad()
-        ctypes.CDLL(None).malloc_trim(0)
-        Path("/proc/self/clear_refs").write_text("5")  # resets VmHWM
-        before = kilobytes("VmRSS")
-        self.step(batch)
-        return ((kilobytes("VmHWM") - before) * 1024 + sum(p.nbytes for p in self.model.parameters())) / 1e6
+        with peak_memory(self.model) as peak:
+            self.step(batch)
+        return peak.megabytes
 
 
 def speedups(times: dict[str, list[float]]) -> dict[str, dict[str, Any]]:

@@ -3,7 +3,8 @@
 FOLDER holds PolyAI's data (CC BY 4.0, https://github.com/PolyAI-LDN/task-specific-datasets): banking77-train.csv and
 banking77-test.csv as published, banking77-10shot.csv with 10 training rows for each label, and restaurants-train.jsonl
 and restaurants-test.jsonl, which are RESTAURANTS-8K with the columns question, context and answer, a JSON object. The
-tables of facts need no folder. A language model wrote the questions in benches/tables/unseen.
+tables of facts need no folder. A language model wrote the questions in benches/tables/unseen. The recipe was chosen on
+the "reworded" and the "general" ones, and must not be tuned on the "fresh" ones.
 
 Seconds and peak memory are those of the whole ``train`` command. A classifier's merged model must give the same labels
 in transformers' pipeline as its adapter does in ``predict``.
@@ -92,7 +93,7 @@ def score_unseen(adapter: Path, test: Path) -> Result:
 def score_faq(adapter: Path) -> Result:
     """Count the replies that contain their key fact, and the exact answers in conversations of six questions."""
     result: Result = {}
-    for name, file in ("reworded", "faq.csv"), ("general", "general.csv"):
+    for name, file in ("reworded", "faq.csv"), ("fresh", "fresh.csv"), ("general", "general.csv"):
         rows = tsugi_kpool.predict(adapter, UNSEEN / file, max_new_tokens=20)
         result[name] = statistics.fmean(str(row["key"]).lower() in str(row["prediction"]).lower() for row in rows)
 
