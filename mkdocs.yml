@@ -34,6 +34,7 @@ nav:
   - Home: index.md
   - Guides:
       - getting-started.md
+      - how-to.md
       - train.md
       - labels.md
       - data.md

@@ -1,4 +1,4 @@
-"""Regenerates the tables of the manual from benches/results/: .venv/bin/python -m tools.tables"""
+"""Regenerates the manual's tables and README's chart from benches/results/: .venv/bin/python -m tools.tables"""
 
 import functools
 import json
@@ -8,9 +8,11 @@ from pathlib import Path
 from statistics import mean
 
 from tools import markdown
+from tools.chart import chart
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
+CHART = ROOT / "docs" / "images" / "families.svg"
 
 DECODERS = {
     "full": "SmolLM2-135M, 2 × 256 tokens",
@@ -41,6 +43,8 @@ CLASSIFIER_DATA = {
     "sick": "SICK: entailment of pairs",
     "mpqa": "MPQA: imbalanced polarity",
     "german": "German tweets: sentiment",
+    "emotion": "TweetEval: 4 emotions, not tuned on",
+    "reviews": "Customer reviews, not tuned on",
 }
 GPU_STEPS = {
     "1B, bfloat16, A100": ("1B,16,8192", "A100"),
@@ -83,7 +87,7 @@ def against_peft_table() -> str:
         minutes = f"{ours['seconds'] / 60:.1f} ({peft['seconds'] / 60:.1f})"
         memory = f"{ours['peak_gb']:.1f} ({peft['peak_gb']:.1f})"
         rows.append([label, accuracy, minutes, memory])
-    return table(["Task", "Accuracy (PEFT)", "Minutes (PEFT)", "Peak GB (PEFT)"], rows)
+    return table(["Whole command", "Accuracy (PEFT)", "Minutes (PEFT)", "Peak GB (PEFT)"], rows)
 
 
 def tasks_table() -> str:
@@ -130,16 +134,42 @@ def encoders_table() -> str:
     return table(["Model and batch", *contenders], rows)
 
 
+def families() -> dict[str, dict[str, float]]:
+    rows = json.loads((RESULTS / "layers" / "families-skylake.json").read_text())["families"]
+    return {row.pop("family"): row for row in rows}
+
+
+def families_table() -> str:
+    rows = []
+    for name, result in families().items():
+        speedups = result["as_loaded"] / result["peft_tuned"], result["over_peft_tuned"], result["tuned"]
+        peaks = f"{result['peak_mb']:,.0f} ({result['peft_tuned_peak_mb']:,.0f})"
+        generation = times(result["generate"] / result["peft_merged"]) if "generate" in result else ""
+        rows.append([name, *map(times, speedups), peaks, generation])
+    return table(["Family", "As loaded", "Tuned", "Tuned, over padded PEFT", "Peak MB (PEFT)", "`generate`"], rows)
+
+
+def plans_table() -> str:
+    rows = [
+        [name, f"{result['speedup']:.2f}×", f"{result['start_megabytes']:.1f}"]
+        for name, result in read_lines("sync/plans.jsonl")
+    ]
+    return table(["Hosts and link", "Speedup over the best host", "MB before the first step"], rows)
+
+
 def generation_table() -> str:
     rows = []
     for contender in ("use_backend", "chat"):
         ratios = (
-            figure("generate-zen3", f"over_{peer}", rows=count, contender=contender)
+            figure("generate-skylake", f"over_{peer}", rows=count, contender=contender)
             for count in (1, 8)
             for peer in ("PEFT", "llama.cpp")
         )
         rows.append([f"`{contender}`", *map(times, ratios)])
-    return table(["Tokens per second", "1 row, PEFT", "1 row, llama.cpp", "8 rows, PEFT", "8 rows, llama.cpp"], rows)
+    return table(
+        ["Tokens per second", "1 row, merged PEFT", "1 row, llama.cpp", "8 rows, merged PEFT", "8 rows, llama.cpp"],
+        rows,
+    )
 
 
 def threads_table() -> str:
@@ -204,14 +234,14 @@ def step_cost_table() -> str:
 
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
-    yield ROOT / "README.md", against_peft_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
-    of_layers = decoders_table, encoders_table, generation_table, threads_table
-    for make in *of_layers, tasks_table, classifiers_table, trigger_table, link_table:
+    of_layers = decoders_table, encoders_table, families_table, generation_table, threads_table
+    for make in *of_layers, against_peft_table, tasks_table, classifiers_table, plans_table, trigger_table, link_table:
         yield ROOT / "docs" / "benchmark.md", make()
 
 
 def main() -> None:
+    CHART.write_text(chart(families()), encoding="utf-8")
     for page, new in tables():
         first_cell = new[: new.index("|", 1) + 1]
         (old,) = re.findall(rf"^{re.escape(first_cell)}.*\n(?:\|.*\n)*", page.read_text(), re.MULTILINE)

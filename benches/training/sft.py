@@ -4,7 +4,7 @@ All commands train SmolLM2-135M-Instruct on the same chat rows, each a speech fr
 settings, schedule and loss mask. For DPO, the rejected reply is that of another row. The commands run in their own processes, on
 one thread, and take turns after every step. Speed is the tokens of the examples, without padding, per second of CPU time, after
 the first step. The contender "manual" is the recipe of docs/frameworks.md as it stands, except that it gets the same LoRA
-alpha and learning rate as the others. Plain PEFT in float32 then evaluates every saved adapter, which must have learned about as
+alpha as the others. Plain PEFT in float32 then evaluates every saved adapter, which must have learned about as
 much as TRL's. GRPO samples 8 completions of up to 64 tokens for each step. Those differ between contenders, so each accelerated
 one instead compares the loss and the gradient of its first batch with PEFT's.
 """
@@ -39,7 +39,9 @@ from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transfo
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 HELD_OUT = 50
 REPLIES = ("chosen", "rejected")
-SHARED = "--learning_rate 2e-4 --warmup_steps 1 --lora_r 16 --lora_alpha 32 --lora_dropout 0 --lora_target_modules all-linear"
+SHARED = "--warmup_steps 1 --lora_r 16 --lora_alpha 32 --lora_dropout 0 --lora_target_modules all-linear"
+#: Those of SFT and DPO are the manual's.
+LEARNING_RATES = {"sft": "2e-4", "dpo": "5e-5", "grpo": "2e-4"}
 TUNED = "--bf16 false --gradient_checkpointing false"
 #: Options that spare TRL some padding. Packed rows hold about as many tokens per step as 8 examples do.
 BATCHING = {
@@ -96,6 +98,7 @@ def command(name: str, method: str, folder: Path, steps: int | None) -> list[str
     if name == "manual":
         return [name, method, str(folder), str(steps or 0)]
     options = [*SHARED.split(), *CONTENDERS[name].split(), "--use_cpu", "--num_train_epochs", "1"]
+    options += ["--learning_rate", LEARNING_RATES[method]]
     options += ["--output_dir", str(folder / name), *(["--max_steps", str(steps)] if steps else [])]
     if name.startswith("train"):
         return ["tsugi_kpool", "train", MODEL, str(folder / "data"), "--eval-fraction", "0", *options]
@@ -118,7 +121,7 @@ def run_manual(method: str, folder: str, steps: str) -> None:
     rows = datasets.Dataset.from_json("data/train.jsonl")
     names = {"texts": rows, "pairs": rows, "tokenizer": transformers.AutoTokenizer.from_pretrained(MODEL)}
     names["base"] = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
-    schedule = f"max_steps={int(steps) or -1}, num_train_epochs=1, learning_rate=2e-4, warmup_steps=1"
+    schedule = f"max_steps={int(steps) or -1}, num_train_epochs=1, warmup_steps=1"
     recipe = block_with("frameworks.md", f"{method.upper()}Trainer(")
     exec(recipe.replace("max_steps=100", schedule).replace("r=16", "r=16, lora_alpha=32"), names)
 

@@ -32,6 +32,7 @@ RESULTS = ROOT / "benches" / "results"
 GUIDES = [ROOT / f"{name}.md" for name in ("CONTRIBUTING", "CHANGELOG", "SECURITY", "RELEASING")]
 EXTERNAL_FILES = {
     "adapter_config.json",
+    "convert_hf_to_gguf.py",
     "convert_lora_to_gguf.py",
     "train_results.json",
     "train_rows.json",
@@ -40,6 +41,8 @@ EXTERNAL_FILES = {
 
 
 BLOCKS = {f"{page.name}:{line}": (page, line, block) for page in PAGES for line, block in blocks_of(page)}
+#: tests/gpu and test_how_to.py run the others.
+ON_TINY_MODELS = [name for name, (page, _, block) in BLOCKS.items() if '"cuda"' not in block and page.stem != "how-to"]
 
 
 class Sentences(Dataset):
@@ -154,7 +157,7 @@ def job():
 
 
 @pytest.mark.long("trains with each code block")
-@pytest.mark.parametrize("name", [name for name in BLOCKS if '"cuda"' not in BLOCKS[name][2]])  # tests/gpu has the rest
+@pytest.mark.parametrize("name", ON_TINY_MODELS)
 @pytest.mark.filterwarnings("ignore")
 def test_code_block_runs(name, offline, request):
     page, line, block = BLOCKS[name]
@@ -254,10 +257,13 @@ def test_memory_table_matches_results():
         assert case == row["case"] and peak.startswith(f"{row.get('reserved_gib') or row['resident_gb']:.1f} ")
 
 
-def test_readme_headline_matches_results():
-    decoder = tables.figure("step-zen3", "speedup", workload="full", contender="tsugi bfloat16")
-    encoder = tables.figure("encoders-zen3", "speedup", model="bert", contender="as loaded")
-    assert re.findall(r"([\d.]+)\stimes", (ROOT / "README.md").read_text()) == [f"{decoder:.1f}", f"{encoder:.1f}"]
+def test_readme_chart_and_its_caption_match_results():
+    families, labels = tables.families(), re.compile(r">([^<]+)</text>")
+    drawn = labels.findall(tables.CHART.read_text())
+    assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.chart(families))
+
+    speedups = [result["over_peft_tuned"] for result in families.values()]
+    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
 
 
 def test_generated_tables_match_results():

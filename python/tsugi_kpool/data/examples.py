@@ -28,8 +28,9 @@ Source = str | os.PathLike[str] | Iterable[Any]
 #: Some files have a different key in every row.
 _MAX_IGNORED = 100
 _MEDIA_COLUMN = re.compile(r"(image|img|audio|video)s?(_(url|path|file)s?)?")
-#: The table that ships in the package, so that the quickstart needs no file.
+#: The tables that ship in the package, so that the manual's examples need no file. A language model wrote them.
 BUILTIN = "builtin:faq"
+_BUILTIN_FILES = {BUILTIN: "faq.csv", "builtin:inbox": "inbox.csv", "builtin:bookings": "bookings.jsonl"}
 
 
 def read_examples(
@@ -210,9 +211,9 @@ def _rows(source: Source, sources: Sources, config: str | None, exclude: Path | 
     split = sources.split
     if not isinstance(source, (str, os.PathLike)):
         return read_rows(source[split] if isinstance(source, Mapping) and split in source else source, sources)
-    if source == BUILTIN:
-        file = Path(__file__).with_name("faq.csv")
-        return ((where.replace(str(file), BUILTIN), *row) for where, *row in sources.file(file))  # type: ignore[misc]
+    if name := _BUILTIN_FILES.get(str(source)):
+        file = Path(__file__).with_name(name)
+        return ((where.replace(str(file), str(source)), *row) for where, *row in sources.file(file))  # type: ignore[misc]
     path = Path(source).expanduser()
     if path.is_dir():
         return sources.folder(path, exclude)
