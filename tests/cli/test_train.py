@@ -403,7 +403,8 @@ def test_pulled_folder_answers_and_merges_as_the_workers(model, coordinator, cap
 
     for name in ("adapter", "pulled"):
         assert main(["chat", name, "Box 2?"]) == 0 and capsys.readouterr().out == "Shelf C.\n"
-        assert main(["export", name, f"{name}-merged", "--mode", "merged"]) == 0
+        assert main(["export", name, "merged", "--mode", "merged"]) == 0  # the GGUF file has its folder's name
+        Path("merged").rename(f"{name}-merged")
         capsys.readouterr()
     for name in ("Modelfile", "model.gguf", "generation_config.json"):
         assert Path("pulled-merged", name).read_bytes() == Path("adapter-merged", name).read_bytes()
