@@ -162,12 +162,15 @@ def test_diverging_backends_fail(run, monkeypatch, loaded):
     step = comparison.Runner.step
 
     def disturbed(self, batch, active):
-        return step(self, batch.flip(-1) if self.backend == TSUGI and torch.is_tensor(batch) else batch, active)
+        if self.backend == TSUGI:
+            batch = batch.flip(-1) if torch.is_tensor(batch) else batch | {"input_ids": batch["input_ids"].flip(-1)}
+        return step(self, batch, active)
 
     monkeypatch.setattr(comparison.Runner, "step", disturbed)
     status, printed, _ = run("--quick", "--model", loaded)
     assert status == 1
     assert "check failed: LoRA: the losses of the two backends differ by" in printed.err
+    assert "check failed: chat: the losses of the two backends differ by" in printed.err
 
 
 @pytest.mark.sample(1, of="checks of the full demo")

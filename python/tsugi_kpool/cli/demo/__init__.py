@@ -46,6 +46,8 @@ SINGLE, MOE = "LoRA", "MoE"  # keys of "runs" in results.json
 CHAT = "chat"  # a key beside "runs"
 TOKENS_PER_STEP = 512  # default for the single adapter
 CHAT_ROWS = 6
+#: Training amplifies rounding, so after some dozen steps, even two batchings of PEFT can exceed the tolerance.
+CHECKED_CHAT_STEPS = 16
 #: With --compact: the tokens of a dense step, the most steps of the runs other than the chat, and the length in the last two.
 COMPACT_TOKENS, COMPACT_STEPS, COMPACT_LENGTH = 256, 4, 32
 
@@ -178,6 +180,8 @@ class Demo:
         print(f"Baseline: PEFT in {peft.dtype}, {self.batching}.", flush=True)
 
         run = compare(CHAT, peft, ours, rows, 1, options.steps)
+        if options.steps > CHECKED_CHAT_STEPS:
+            run.checked_steps = CHECKED_CHAT_STEPS
         print(ours.report)
         self._record({CHAT: run}, ours)
 
@@ -280,6 +284,8 @@ class Demo:
         self._check(not stalled, f"held-out loss decreases{', except for ' + ', '.join(stalled) if stalled else ''}")
         for title, run in runs.items():
             text = f"{title}: the losses of the two backends differ by at most {run.difference:.1e}"
+            if run.checked_steps:
+                text += f" in the first {run.checked_steps} steps"
             if run.tolerance is None:
                 print(f"[--] {text}; not checked, since their dropout masks differ")
             else:

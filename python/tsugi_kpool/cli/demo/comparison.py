@@ -53,6 +53,9 @@ class Curve:
         """Held-out loss before and after training."""
         return self.held_out[min(self.held_out)], self.held_out[max(self.held_out)]
 
+    def losses_until(self, steps: int) -> list[float]:
+        return self.loss[:steps] + [loss for step, loss in self.held_out.items() if step <= steps]
+
 
 @dataclass
 class Comparison:
@@ -62,6 +65,7 @@ class Comparison:
     ours: Curve
     batch: str = ""  # its shape, for display
     dropout: float = 0.0
+    checked_steps: int | None = None  # None for all
 
     @property
     def curves(self) -> dict[str, Curve]:
@@ -69,8 +73,8 @@ class Comparison:
 
     @property
     def difference(self) -> float:
-        """The largest difference in any training or held-out loss."""
-        losses = ([*curve.loss, *curve.held_out.values()] for curve in (self.peft, self.ours))
+        """The largest difference in any training or held-out loss of the checked steps."""
+        losses = (curve.losses_until(self.checked_steps or len(curve.loss)) for curve in (self.peft, self.ours))
         return max(abs(a - b) for a, b in zip(*losses, strict=True))
 
     @property
