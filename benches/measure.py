@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import statistics
 import subprocess
 import time
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 
 from tsugi_kpool.backend.quantized import BUILD_INFO
 from tsugi_kpool.cli.machine import processor
+from tsugi_kpool.cli.peak_memory import resident_bytes
 
 
 def make_parser(name: str, about: str | None, seconds: float = 6.0) -> argparse.ArgumentParser:
@@ -89,8 +89,7 @@ def median_ms(times: list[float]) -> float:
 
 def peak_mb(pid: int) -> float:
     """Return the peak of a process's resident memory. Needs Linux."""
-    (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(kibibytes) * 1024 / 1e6
+    return resident_bytes("VmHWM", pid) / 1e6
 
 
 def commit() -> str:

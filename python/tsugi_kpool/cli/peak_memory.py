@@ -25,7 +25,7 @@ def peak_memory(model: nn.Module) -> Iterator[Peak]:
     yield peak
 
     if before is not None:
-        highest = torch.cuda.max_memory_allocated(device) if device.type == "cuda" else _resident_bytes("VmHWM")
+        highest = torch.cuda.max_memory_allocated(device) if device.type == "cuda" else resident_bytes("VmHWM")
         weights = sum(parameter.nbytes for parameter in model.parameters())
         peak.megabytes = (weights + highest - before) / 1e6
 
@@ -44,9 +44,11 @@ def _reset(device: torch.device) -> int | None:
         clear_refs.write_text("5", encoding="ascii")
     except OSError:
         return None
-    return _resident_bytes("VmRSS")
+    return resident_bytes("VmRSS")
 
 
-def _resident_bytes(field: str) -> int:
-    (kibibytes,) = re.findall(rf"{field}:\s*(\d+)".encode(), Path("/proc/self/status").read_bytes())
+def resident_bytes(field: str, pid: int | None = None) -> int:
+    """Return a field of a process's status on Linux, by default of this one."""
+    status = Path("/proc", str(pid or "self"), "status").read_bytes()
+    (kibibytes,) = re.findall(rf"{field}:\s*(\d+)".encode(), status)
     return 1024 * int(kibibytes)

@@ -37,9 +37,10 @@ from .comparison import (
     Comparison,
     Runner,
     choose_baseline,
-    choose_passes,
     compare,
+    time_passes,
 )
+from .passes import candidates_for
 from .plots import plot_comparisons, plot_pool
 
 SINGLE, MOE = "LoRA", "MoE"  # keys of "runs" in results.json
@@ -111,9 +112,8 @@ class Demo:
             options.model, options.text, options.device, options.dtype
         )
         self.tokens = self.texts[title] if title in self.texts else torch.cat(list(self.texts.values()))
-        self.single_batch = options.batch or math.ceil(
-            (COMPACT_TOKENS if options.compact else TOKENS_PER_STEP) / options.length
-        )
+        dense_tokens = COMPACT_TOKENS if options.compact else TOKENS_PER_STEP
+        self.single_batch = options.batch or math.ceil(dense_tokens / options.length)
         self.chat_batch = options.batch or CHAT_ROWS
         self.other_steps = min(options.steps, COMPACT_STEPS) if options.compact else options.steps
         # The later stages are small, and run in float32 so that their checks can be tight.
@@ -173,8 +173,10 @@ class Demo:
         peft, ours = self._runners(self.base, ["default"], options)
         ours.report = use_backend(ours.model, packing=True, logits=False)
 
-        seconds = choose_passes(peft, next(rows.batches(1)))
+        candidates = candidates_for(peft.base)
+        seconds = time_passes(peft, candidates, next(rows.batches(1)))
         self.batching = min(seconds, key=seconds.__getitem__)
+        peft.passes = candidates[self.batching]
         self.results["baseline"]["chat"] = seconds
         print("A PEFT step takes", ", ".join(f"{value:.2f} s {name}" for name, value in seconds.items()) + ".")
         print(f"Baseline: PEFT in {peft.dtype}, {self.batching}.", flush=True)

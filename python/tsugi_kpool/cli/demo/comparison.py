@@ -19,10 +19,10 @@ from ...ops.selftest import dtype_name
 from ...pool.config import KPoolLoraConfig
 from ...pool.whole import whole_pool
 from ..common import CommandError, first_line
-from ..peak_memory import Peak, peak_memory
+from ..peak_memory import peak_memory
 from ..workload import DTYPES, Data, finite, lora_config, progress, share_weights
 from .chat_rows import ChatRows
-from .passes import Batch, Passes, candidates_for, padded
+from .passes import Batch, Passes, padded
 
 PEFT, TSUGI = "PEFT", "tsugi-kpool"
 #: Largest allowed difference between the losses of two float32 runs, which differ only in summation order.
@@ -204,20 +204,20 @@ def choose_baseline(base: Any, batch: Tensor, options: argparse.Namespace) -> Ba
     return Baseline(min(seconds, key=seconds.__getitem__), batch.numel(), seconds, bfloat16)
 
 
-def choose_passes(peft: Runner, batch: Batch) -> dict[str, float]:
-    """Give the runner its fastest way to avoid padding. Return the seconds of each that has the first one's loss."""
-    candidates, losses, seconds = candidates_for(peft.base), list[float](), dict[str, float]()
+def time_passes(peft: Runner, candidates: dict[str, Passes], batch: Batch) -> dict[str, float]:
+    """Return the seconds of a step with each candidate, except those whose loss differs from the first one's."""
+    tolerance = TOLERANCE if peft.dtype == "float32" else TOLERANCE_16_BIT
+    losses: list[float] = []
+    seconds: dict[str, float] = {}
     for name, passes in candidates.items():
         peft.passes = passes
         loss, time_s = peft.step(batch, peft.names)
         peft.reset()
 
         losses.append(loss)
-        is_exact = peft.dtype == "float32"
-        if not abs(loss - losses[0]) > (TOLERANCE if is_exact else TOLERANCE_16_BIT):
+        differs = abs(loss - losses[0]) > tolerance  # not for NaN, which the training run reports
+        if not differs:
             seconds[name] = time_s
-
-    peft.passes = candidates[min(seconds, key=seconds.__getitem__)]
     return seconds
 
 
@@ -234,10 +234,12 @@ def compare(title: str, peft: Runner, ours: Runner, data: Data | ChatRows, k: in
     for step, batch in enumerate(bar):
         active = [ours.names[(step * k + i) % len(ours.names)] for i in range(k)]
         for runner, curve in reversed(runs) if step % 2 else runs:
-            # Measuring the memory slows a step, so it happens during the warmup.
-            with peak_memory(runner.model) if step == 0 else contextlib.nullcontext(Peak(curve.peak_mb)) as peak:
+            if step == 0:  # measuring the memory slows a step, so it happens during the warmup
+                with peak_memory(runner.model) as peak:
+                    loss, seconds = runner.step(batch, active)
+                curve.peak_mb = peak.megabytes
+            else:
                 loss, seconds = runner.step(batch, active)
-            curve.peak_mb = peak.megabytes
             curve.loss.append(finite(loss, f"the loss with {runner.backend}", step))
             curve.seconds.append(seconds)
             if step + 1 in evaluations:
