@@ -15,6 +15,7 @@ import secrets
 import statistics
 import string
 import tempfile
+import time
 from pathlib import Path
 
 import transformers
@@ -83,9 +84,12 @@ def run(folder: Path, public: Path, model: str, task: str, group: str, seed: int
     arguments = [model or folder / "model", *data, "--seed", str(seed), "--use-cpu"]
 
     out = folder / f"{task}-{group.replace(' ', '-')}-{seed}"
+    start = time.perf_counter()
     train(group, arguments, out)
+    command_s = round(time.perf_counter() - start, 1)
+
     results = json.loads((out / "train_results.json").read_text(encoding="utf-8"))
-    found = {"score": results["reproduced"], "seconds": round(results["seconds"], 1)}
+    found = {"score": results["reproduced"], "seconds": round(results["seconds"], 1), "command_s": command_s}
     if known and known.test:
         found["score"] = tasks.score_unseen(out, public / known.test)["model"]
     elif task == "chat":
@@ -124,12 +128,13 @@ def main(arguments: list[str] | None = None) -> None:
         runs = (result for *job, seed, result in rows if tuple(job) == cell and seed in options.seeds)
         return [result.get(name, math.nan) for result in runs]
 
-    print("| task | workers | by seed | of one process | steps end sooner by |\n| --- | --- | --- | ---: | ---: |")
+    print("| task | workers | by seed | of one process | steps end sooner by | the command ends sooner by |")
+    print("| --- | --- | --- | ---: | ---: | ---: |")
     for model, task, group in cells:
-        score, seconds = (
+        score, seconds, command_s = (
             statistics.fmean(values(name, model, task, group))
             / statistics.fmean(values(name, model, task, "1 process"))
-            for name in ("score", "seconds")
+            for name in ("score", "seconds", "command_s")
         )
         by_seed = ", ".join(f"{each:.4g}" for each in values("score", model, task, group))
-        print(f"| {task} | {group} | {by_seed} | {score:.1%} | {1 / seconds:.2f}x |")
+        print(f"| {task} | {group} | {by_seed} | {score:.1%} | {1 / seconds:.2f}x | {1 / command_s:.2f}x |")
