@@ -24,6 +24,7 @@ from torch import Tensor
 
 from ..util.warn import warn_user
 from .errors import SyncError
+from .interfaces import address_towards, is_loopback, reachable_gloo
 from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
 
@@ -81,11 +82,13 @@ class Ranks:
         self._in_flight: set[int] = set()  # sequence numbers of collectives not yet waited for
         deadline = time.monotonic() + self._timeout_s
         name = f"{_rendezvous_prefix(self.names)}/{self._token()}"
+        self._address = own_address(dist.distributed_c10d._get_default_store())
         self._lines = self._rendezvous(name, max(deadline - time.monotonic(), 1.0))
         # Without close(), notify peers at process exit or garbage collection. Does not run in forked children.
         self._finalizer = util.Finalize(self, _notify_exit, (self._lines,), exitpriority=100)
         try:
-            self._make_groups(group, name, device or torch.device("cpu"))
+            with reachable_gloo(self._address):
+                self._make_groups(group, name, device or torch.device("cpu"))
         except BaseException as error:
             self.leave(error)
             raise
@@ -118,12 +121,12 @@ class Ranks:
             raise self._rendezvous_error(RendezvousError((lowest,), Failure(lowest, ENDED, silent=True))) from None
         return int(token)
 
-    def _rendezvous(self, name: str, seconds: float) -> PeerMonitor:
+    def _rendezvous(self, name: str, seconds: float, may_repeat: bool = True) -> PeerMonitor:
         """Wait for all ranks and open a liveness connection to each."""
         store = dist.distributed_c10d._get_default_store()
         token = secrets.token_hex(16)
         me = self.me
-        with listen(own_address(store)) as server:
+        with listen(self._address) as server:
             value = json.dumps([*server.getsockname()[:2], token])
             try:
                 came = Rendezvous(store, name, self.names, me, _has_exited).hold(value, seconds)
@@ -131,6 +134,13 @@ class Ranks:
                 raise self._rendezvous_error(absence) from None
             others = {r: json.loads(v) for r, v in came.items()}
             addresses = {r: (host, port) for r, (host, port, _) in others.items()}
+
+            # The host of the store may know its own name only as loopback. The other hosts show it the right interface.
+            remote = [host for host, _ in addresses.values() if not is_loopback(host)]
+            if may_repeat and 0 < len(remote) < self.size:
+                self._address = address_towards(remote[0]) if is_loopback(self._address) else self._address
+                return self._rendezvous(f"{name}/again", seconds, may_repeat=False)
+
             tokens = {r: t for r, (_, _, t) in others.items()}
             sockets, without = connect_all(me, addresses, server, tokens, min(_CONNECT_TIMEOUT_S, self._timeout_s))
         if without:

@@ -12,6 +12,7 @@ from dataclasses import astuple, dataclass
 from typing import Any
 
 from ..util import system
+from .interfaces import address_towards
 from .liveness import Failure, reason_of
 
 _PROBE_INTERVAL_S = 0.5
@@ -166,10 +167,4 @@ def own_address(store: Any) -> str:
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     host = getattr(store, "host", None) or os.environ.get("MASTER_ADDR") or socket.gethostname()
-    try:
-        family, _, _, _, target = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
-    except socket.gaierror:  # like gloo, fall back to loopback if the hostname does not resolve
-        return "127.0.0.1"
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect(target)  # sends nothing
-        return probe.getsockname()[0]
+    return address_towards(host)
