@@ -89,6 +89,22 @@ def test_other_models_give_the_adapter_of_one_process(kind):
     assert_same_run("ranks", tolerance=2e-2 if kind == "encoder" else 1e-3)
 
 
+@pytest.mark.sample(1, of="hosts")
+def test_a_slow_rank_does_not_fit_the_head_of_a_classifier():
+    patch = """
+from tsugi_kpool.finetuning.models import fastest_rank
+from tsugi_kpool.finetuning.tasks import head
+fastest_rank.timeit.repeat = lambda *_, **__: [4.0 if os.environ["RANK"] == "0" else 1.0]
+if os.environ["RANK"] == "0":
+    del head.fit
+"""
+    model, rows = save_encoder("model"), labeled_rows(70)
+    run(1, model, "alone", rows=rows)
+    run(2, model, "ranks", rows=rows, patch=patch)
+    assert_same_run("ranks", tolerance=2e-2)
+    torch.testing.assert_close(*(load_file(f"{out}/train_start.safetensors") for out in ("ranks", "alone")))
+
+
 @pytest.mark.sample(1, of="resuming")
 def test_run_resumes_on_another_number_of_ranks(llama):
     run(1, llama, "alone")
@@ -223,6 +239,20 @@ def test_the_step_that_is_saved_when_another_rank_dies_is_resumed(llama):
     assert "another rank has failed" in output and "adapter of step 3 is saved" in output
     assert "resuming after step 3" in run(2, llama, "out")
     assert_same_run("out")
+
+
+@pytest.mark.sample(1, of="resuming")
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_no_step_is_lost_when_a_host_that_stands_by_dies(llama, ranks):
+    options, patch = "--goal generalize --eval-fraction 0".split(), machines([1, 20], 1, 60)
+    death = "at_step(2, lambda: os.environ['RANK'] == '1' and os._exit(9))"
+    run(1, llama, "alone", *options)
+    output = run(2, llama, "out", *options, patch=patch + death, status=1)
+    assert "1 rank will stand by" in output
+
+    step = re.search(r"adapter of step (\d) is saved", output)[1]
+    assert f"resuming after step {step}" in run(ranks, llama, "out", *options, patch=patch * (ranks > 1))
+    assert_same_run("out", tolerance=1e-2)
 
 
 def test_ddp_excludes_the_options_of_local_sgd(train):

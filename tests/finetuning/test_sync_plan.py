@@ -48,6 +48,11 @@ def test_the_description_has_the_speedup_and_a_batch_that_would_use_the_ranks(gi
     assert all(part in line for part, line in zip(lines, found, strict=True)), found
 
 
+def test_a_larger_batch_is_suggested_for_facts_only_with_its_cost():
+    given = job([1] * 16, 0)
+    assert describe(given, choose_plan(given), None, memorizes=True).endswith("steps, which learn fewer facts")
+
+
 def test_speed_survives_a_timing_in_which_more_rows_were_faster():
     assert Speed.through((1, 3.0), (4, 6.0)) == (1, 2)
     noisy = Speed.through((1, 7.0), (4, 6.0))

@@ -28,6 +28,7 @@ from ..dataset import Examples
 from ..errors import FinetuneError, loading
 from ..folder import LABELS
 from ..goal import Content, answers_of, as_labels
+from ..models.fastest_rank import on_fastest_rank
 from ..models.model import check_weights, load_finite
 from ..models.source import ModelSource, find_file
 from ..models.targets import encoder_targets
@@ -53,6 +54,8 @@ _MAX_SCRAMBLED_ROWS = 400
 #: The scrambled copies to which the head is fitted.
 _FITTED_COPIES = 512
 _CALIBRATION_ROWS = 1000
+#: The rows on which the ranks compare their speeds before one of them fits the head.
+_TIMED_ROWS = 8
 
 
 class Classification(Task):
@@ -197,23 +200,34 @@ class Classification(Task):
             task_type="SEQ_CLS",
         )
 
-        examples = head.sample_of(train)
-        if scrambled := self._scrambled(train, config.seed):
-            examples += scrambled.copies([index % len(train) for index in range(_FITTED_COPIES)], 0)
-        passes = self.collator(base, config.micro_batch_tokens or 1024).passes(examples)
-        passes = console.progress(passes, len(examples), "fitting", lambda each: len(each[0]))
-        regression = head.fit(list(layers.values()), passes, self.encoder, self._inverse_penalty(len(train)))
-        self._start = {
-            f"{name}.{key}": value.to("cpu", copy=True)
-            for name, layer in layers.items()
-            for key, value in layer.state_dict().items()
-        }
-        self._start |= dict(zip(_REGRESSION, regression))
+        collator = self.collator(base, config.micro_batch_tokens or 1024)
+        fit = functools.partial(self._fit_head, collator, layers, train, config.seed, console)
+        sample = functools.partial(collator.logits, head.sample_of(train, _TIMED_ROWS))
+        self._start = on_fastest_rank(fit, sample, key=(self.labels, self.source.width))
+        base.load_state_dict(self._start, strict=False)
+
         try:
             return get_peft_model(base, lora)
         except ValueError as error:
             names = " ".join(config.lora_target_modules)
             raise FinetuneError(f"--lora-target-modules {names}: {first_line(error)}") from error
+
+    def _fit_head(
+        self, collator: LabelCollator, layers: dict[str, nn.Linear], train: TokenStore, seed: int, console: Console
+    ) -> dict[str, Tensor]:
+        """Return the weights of the head and of the regression."""
+        examples = head.sample_of(train)
+        if scrambled := self._scrambled(train, seed):
+            examples += scrambled.copies([index % len(train) for index in range(_FITTED_COPIES)], 0)
+
+        passes = console.progress(collator.passes(examples), len(examples), "fitting", lambda each: len(each[0]))
+        regression = head.fit(list(layers.values()), passes, self.encoder, self._inverse_penalty(len(train)))
+        weights = {
+            f"{name}.{key}": value.to("cpu", copy=True)
+            for name, layer in layers.items()
+            for key, value in layer.state_dict().items()
+        }
+        return weights | dict(zip(_REGRESSION, regression))
 
     @property
     def _regression(self) -> head.Regression | None:

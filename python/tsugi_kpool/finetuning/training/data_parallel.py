@@ -140,7 +140,7 @@ def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
 
 
 def check_base_models(model: nn.Module, name: str) -> None:
-    """Raise on all ranks unless they have the same frozen weights. Each has fitted a classifier's head by itself."""
+    """Raise on all ranks unless they have the same frozen weights. A classifier's original head is never used."""
     frozen = {key: p.data for key, p in model.named_parameters() if not (p.requires_grad or "original_module" in key)}
     if unequal := differing(frozen):
         raise FinetuneError(

@@ -93,13 +93,14 @@ class Synchronized(SyncCallback):
         self.time_rows: Callable[[int], float] = lambda rows: 0.0
         #: The throughput of each worker of this job, by its first rank.
         self._throughputs = {0: 1.0}
-        self._gets_rows = True
+        self._gets_rows, self._only_flushes = True, False
 
     def use_workers(self, throughputs: dict[int, float]) -> None:
-        """Give rows only to these ranks. A single worker sends almost nothing until a flush, unless options say so."""
+        """Give rows only to these ranks. A single worker sends nothing until a flush, unless options say so."""
         self._throughputs = throughputs
-        if len(throughputs) == 1 and self.experiment is None and self.config == SyncConfig():
-            self.config = SyncConfig(trigger="round_robin", compression=10_000)
+        self._only_flushes = len(throughputs) == 1 and self.experiment is None and self.config == SyncConfig()
+        if self._only_flushes:
+            self.config = SyncConfig(trigger="round_robin")
 
     @property
     def _division(self) -> Division | None:
@@ -149,6 +150,7 @@ class Synchronized(SyncCallback):
             self._gets_rows = args.process_index in self._throughputs
             if isinstance(division, RankDivision):
                 division.use_ranks(self._throughputs)
+                division.engine.only_flushes = self._only_flushes
             elif isinstance(division, LeaseDivision) and not self._gets_rows:
                 division.stand_by_always()
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:

@@ -3,6 +3,7 @@
 import signal
 import zlib
 
+from accelerate.utils import gather_object
 from peft import PeftModel
 from transformers import TrainerCallback, TrainingArguments
 
@@ -75,7 +76,8 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
         load_best(trainer, console)
     # The workers of an elastic run keep its weights, which `pull` also gives.
     if plan.data.held_out and plan.data.is_unseen and not (checkpoints.has_stopped or trainer.is_elastic):
-        trainer.is_calibrated = plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
+        is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
+        trainer.is_calibrated = any(gather_object([is_calibrated]))  # the others get rank 0's weights for the report
     saved = save_adapter(trainer, plan) if saves else []
     trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
 

@@ -121,7 +121,7 @@ def _describe_choice(size: int, plan: SyncPlan, is_required: bool) -> str:
     return f"{size} ranks use local SGD"
 
 
-def describe(job: Job, plan: SyncPlan, method: Method | None) -> str:
+def describe(job: Job, plan: SyncPlan, method: Method | None, memorizes: bool = False) -> str:
     size = len(job.ranks)
     reason = method.reason if method else plan.reason
 
@@ -131,6 +131,7 @@ def describe(job: Job, plan: SyncPlan, method: Method | None) -> str:
         lines[-1] += f"; {counted(size - plan.busy_ranks, 'rank')} will stand by"
     if not job.has_equal_shares and (better := better_batch(job, plan)):
         lines.append(f"--global-batch-size {better[0]} would give {better[1]:.1f}x, in fewer steps")
+        lines[-1] += ", which learn fewer facts" * memorizes
     return "\n".join(lines)
 
 

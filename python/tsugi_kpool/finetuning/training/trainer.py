@@ -90,6 +90,8 @@ class AdapterTrainer(Trainer):
         self.checkpoints = Checkpoints(console, args.device)
         #: Whether all of several ranks all-reduce their gradients.
         self.is_exact = False
+        #: Whether this rank leads the only worker of several ranks, so that its weights have all trained rows.
+        self._has_whole_state = False
         self._exact_steps: ExactSteps | None = None
         self._speed, self._is_in_worker = Speed(1.0), True
         if args.world_size > 1:
@@ -131,12 +133,14 @@ class AdapterTrainer(Trainer):
         lengths = self.train_dataset.lengths
         job = measure_job(config, method, self.model, self._speed, lengths, self._step_size, self.total_steps)
         plan = choose_plan(job)
-        self.console.say("ranks", describe(job, plan, method))
+        self.console.say("ranks", describe(job, plan, method, memorizes=config.goal == "memorize"))
 
         self.args.logging_steps = max(self.args.logging_steps, steps_per_exchange(job, plan, 0.01))
         self.checkpoints.vote_steps = steps_per_exchange(job, plan, 0.5)  # which runs in the background
 
         self.is_exact = plan.is_ddp
+        first_ranks = [worker[0] for worker in plan.workers]
+        self._has_whole_state = first_ranks == [self.args.process_index] and not self.is_elastic
         self._is_in_worker = any(self.args.process_index in worker for worker in plan.workers)
         if own := own_group(plan.workers):
             self._exact_steps = ExactSteps(self.model, *own, job.speeds, float(lengths.mean()))
@@ -333,10 +337,10 @@ class AdapterTrainer(Trainer):
         """Write a checkpoint after a failure, if this rank has the whole state and all ranks would find it."""
         if self.args.world_size == 1:
             self._save_checkpoint(self.model, None)
-        elif self.is_exact and not self.args.save_on_each_node:
+        elif self._has_whole_state and not self.args.save_on_each_node:
             folder = checkpoint_folder(self.args, self.state)
             self.model.save_pretrained(folder)
-            self._save_optimizer_and_scheduler(str(folder))
+            super()._save_optimizer_and_scheduler(str(folder))
             self._save_scaler(str(folder))
             self.state.save_to_json(str(folder / "trainer_state.json"))
 
