@@ -44,6 +44,8 @@ from .timing import PassTimer
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
 _FIRST_LOSS_SCALE = 2**16
+#: Logging may take 1% of the time, in which the ranks need three exchanges.
+_LOGGING_SHARE = 0.01 / 3
 
 
 class AdapterTrainer(Trainer):
@@ -135,7 +137,7 @@ class AdapterTrainer(Trainer):
         plan = choose_plan(job)
         self.console.say("ranks", describe(job, plan, method, memorizes=config.goal == "memorize"))
 
-        self.args.logging_steps = max(self.args.logging_steps, steps_per_exchange(job, plan, 0.01))
+        self.args.logging_steps = max(self.args.logging_steps, steps_per_exchange(job, plan, _LOGGING_SHARE))
         self.checkpoints.vote_steps = steps_per_exchange(job, plan, 0.5)  # which runs in the background
 
         self.is_exact = plan.is_ddp
