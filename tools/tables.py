@@ -149,6 +149,20 @@ def families_table() -> str:
     return table(["Family", "As loaded", "Tuned", "Tuned, over padded PEFT", "Peak MB (PEFT)", "`generate`"], rows)
 
 
+def workers_table() -> str:
+    results = {(task, group): result for _, task, group, _, result in read_lines("sync/workers.jsonl")}
+    labels = {task: TASKS[task] for task in ("encoder-10", "encoder-all")} | {"facts-201": "201 facts, SmolLM2-135M"}
+    groups = {"2 ddp": "Two ranks of DDP", "2 workers": "Two workers at a coordinator"}
+
+    def cell(task: str, group: str) -> str:
+        alone, result = results[task, "1 process"], results[task, group]
+        steps = f"{alone['seconds'] / result['seconds']:.2f}×"
+        return f"{steps} ({alone['command_s'] / result['command_s']:.2f}×)" if "command_s" in result else steps
+
+    rows = [[label, *(cell(task, group) for group in groups)] for task, label in labels.items()]
+    return table(["Speedup of the steps (of the whole command)", *groups.values()], rows)
+
+
 def plans_table() -> str:
     rows = [
         [name, f"{result['speedup']:.2f}×", f"{result['start_megabytes']:.1f}"]
@@ -236,7 +250,8 @@ def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     of_layers = decoders_table, encoders_table, families_table, generation_table, threads_table
-    for make in *of_layers, against_peft_table, tasks_table, classifiers_table, plans_table, trigger_table, link_table:
+    of_sync = workers_table, plans_table, trigger_table, link_table
+    for make in *of_layers, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
 
 
