@@ -147,7 +147,15 @@ def test_window_that_llama_cpp_ignores_limits_the_context(capsys):
             pytest.param(name, {"dtype": torch.bfloat16}, ["--gguf", "q8_0"], 0.4, marks=pytest.mark.exhaustive)
             for name in ("qwen3.5", "gemma4", "lfm2", "granite4-h")
         ),
-        pytest.param("lfm2", {"targets": ["lm_head"]}, [], ROUNDING, marks=pytest.mark.exhaustive),
+        *(
+            pytest.param(name, arguments, [], ROUNDING, marks=pytest.mark.exhaustive)
+            for name, arguments in [
+                ("lfm2", {"targets": ["lm_head"]}),
+                ("smollm3", {"rope_parameters": {"rope_type": "linear", "rope_theta": 500.0, "factor": 4.0}}),
+                ("smollm3", FAMILIES["qwen2.5"].fields),  # YaRN
+                ("granite3", {"attention_bias": True, "mlp_bias": True}),
+            ]
+        ),
     ],
 )
 def test_variant_has_the_probabilities_of_transformers(name, arguments, options, limit):

@@ -32,6 +32,10 @@ class Decoder:
     #: Whether the heads together may be wider or narrower than the hidden state.
     has_head_dim = True
     has_output_layer = True
+    #: Whether Ollama reads the merges even of a SentencePiece vocabulary.
+    needs_merges = False
+    #: Whether Ollama has a chat template of its own for this family, which begins with the BOS token.
+    has_bos_in_template = False
     #: What transformers adds to the weight of a norm.
     norm_offset = 0.0
     #: The name of the norms' epsilon in the config, and that of the MLP's last module in a layer.

@@ -79,6 +79,8 @@ class Gemma4(_Gemma):
     assumed: Mapping[str, object] = {**_GELU, "enable_moe_block": False}
     rope_types = ("proportional",)
     rope_parameters = (PARTIAL,)
+    needs_merges = True
+    has_bos_in_template = True
 
     @property
     def head_dim(self) -> int:

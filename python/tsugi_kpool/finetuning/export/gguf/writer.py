@@ -120,9 +120,8 @@ class GgufModel:
             writer.add_key_value(f"{self.decoder.architecture}.{name}", value, kind)
 
     def _add_vocabulary(self, writer: gguf.GGUFWriter) -> None:
-        """For Gemma 4, Ollama reads the merges, and has a template of its own that begins with the BOS token."""
-        vocabulary, is_gemma4 = self.vocabulary, self.decoder.architecture == "gemma4"
-        is_bos_in_prompt = is_gemma4 and bool(self._source.tokenizer.chat_template)
+        vocabulary = self.vocabulary
+        is_bos_in_prompt = self.decoder.has_bos_in_template and bool(self._source.tokenizer.chat_template)
 
         writer.add_tokenizer_model("llama" if vocabulary.is_sentencepiece else "gpt2")
         writer.add_tokenizer_pre(vocabulary.pre_tokenizer)
@@ -130,7 +129,7 @@ class GgufModel:
         writer.add_token_types([int(kind) for kind in vocabulary.types])
         if vocabulary.is_sentencepiece:
             writer.add_token_scores(vocabulary.scores)
-        if not vocabulary.is_sentencepiece or is_gemma4:
+        if not vocabulary.is_sentencepiece or self.decoder.needs_merges:
             # llama.cpp needs a merge, and "▁" is not a byte-level token.
             writer.add_token_merges([" ".join(merge) for merge in vocabulary.merges or [("▁", "▁")]])
         writer.add_add_space_prefix(vocabulary.adds_spaces)
