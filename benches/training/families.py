@@ -1,10 +1,11 @@
 """A training step and a generated token of 16 popular model families, against eager PEFT in float32.
 
 "as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, and "tuned" is bfloat16 with
-``packing=True, logits=False``. "peft_tuned" is the best that plain PEFT gets for free: the rows split by length, and
-Mamba-2 in chunks of 32 tokens. For generation, that is a merged model. Gradients are checked without dropout, and
-steps are timed with it. Peak memory is the weights and the most that a step adds. The weights are random
-(``family_models.py``), so nothing is downloaded.
+``packing=True, logits=False``. "peft_tuned" is the best that plain PEFT gets for free: the fastest of padded rows,
+rows split by length and one padding-free row, with Mamba-2 in chunks of 32 tokens. ``--compile`` adds "peft_compiled",
+which is the fastest under ``torch.compile``. For generation, the baseline is a merged model. Gradients are checked
+without dropout, and steps are timed with it. Peak memory is the weights and the most that a step adds. The weights are
+random (``family_models.py``), so nothing is downloaded.
 """
 
 import argparse
@@ -15,8 +16,8 @@ import math
 import statistics
 import time
 import warnings
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -28,6 +29,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from benches import measure
 from benches.training.family_models import FAMILIES, Batch, Family, adapted_model, batch_for, loaded_as
 from tsugi_kpool import use_backend
+from tsugi_kpool.cli.demo.passes import candidates_for, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import silence_transformers
 
@@ -42,8 +44,11 @@ class Contender:
     model: PeftModel
     #: Their gradients are accumulated.
     batches: list[Batch]
+    is_padding_free: bool = False
 
     def loss(self, batch: Batch) -> Tensor:
+        if self.is_padding_free:
+            return next(padding_free(self.model, batch))
         if self.family.task != "embedding":
             return self.model(**batch, use_cache=False).loss
         mask = batch["attention_mask"]
@@ -107,14 +112,45 @@ def speedups(timers: Mapping[str, Callable[[], float]], rounds: int) -> dict[str
     return {name: measure.ratio(times["PEFT"], own) for name, own in times.items()}
 
 
-def compare_steps(family: Family, models: Mapping[str, PeftModel], batch: Batch, rounds: int) -> dict[str, float]:
-    contenders = {name: Contender(family, model, [batch]) for name, model in models.items()}
-    peer, rows = loaded_as(models["PEFT"], torch.float32), len(batch["input_ids"])
-    for module in peer.modules():
+def peers_of(plain: Contender) -> dict[str, Contender]:
+    """Return the ways in which PEFT can avoid padding. Some families would let joined rows attend to each other."""
+    model, (batch,) = loaded_as(plain.model, torch.float32), plain.batches
+    for module in model.modules():
         if "chunk_size" in vars(module):
             module.chunk_size = 32
-    for parts in {min(rows, 2), rows}:
-        contenders[f"PEFT in {parts} parts"] = Contender(family, peer, split_by_length(batch, parts))
+
+    rows = len(batch["input_ids"])
+    peers = {
+        f"PEFT in {parts} parts": Contender(plain.family, model, split_by_length(batch, parts))
+        for parts in {min(rows, 2), rows}
+    }
+    if plain.family.task == "text" and "padding-free" in candidates_for(model.get_base_model()):
+        labels = F.pad(batch["labels"][:, 1:], (1, 0), value=-100)  # no row predicts the start of the next
+        joined = Contender(plain.family, model, [batch | {"labels": labels}], is_padding_free=True)
+        found, expected = joined.gradient()["gradient"], plain.gradient()["gradient"]
+        if (found - expected).norm() < _LIMITS[torch.float32] * expected.norm():
+            peers["PEFT padding-free"] = joined
+    return peers
+
+
+def compile_fastest(peers: Iterable[Contender]) -> Contender:
+    """The shapes are dynamic, because real batches differ in their lengths."""
+    fastest = min(peers, key=lambda peer: min(peer.step() for _ in range(2)))
+    torch.compiler.reset()
+    compiled = replace(fastest, model=torch.compile(fastest.model, dynamic=True))
+    compiled.model.train()
+    compiled.step()
+    return compiled
+
+
+def compare_steps(
+    family: Family, models: Mapping[str, PeftModel], batch: Batch, rounds: int, compiles: bool
+) -> dict[str, float | str]:
+    contenders = {name: Contender(family, model, [batch]) for name, model in models.items()}
+    peers = peers_of(contenders["PEFT"])
+    contenders |= peers
+    if compiles:
+        contenders["compiled"] = compile_fastest(peers.values())
 
     answers = {name: each.gradient() for name, each in contenders.items()}
     for name, answer in answers.items():
@@ -127,7 +163,9 @@ def compare_steps(family: Family, models: Mapping[str, PeftModel], batch: Batch,
     return {
         "as_loaded": ratios["as_loaded"],
         "tuned": ratios["tuned"],
+        "peer": best_peer,
         "peft_tuned": ratios[best_peer],
+        **({"peft_compiled": ratios["compiled"]} if compiles else {}),
         "over_peft_tuned": ratios["tuned"] / ratios[best_peer],
         "peak_mb": contenders["tuned"].peak_megabytes(),
         "peft_tuned_peak_mb": contenders[best_peer].peak_megabytes(),
@@ -170,7 +208,7 @@ def compare_generation(theirs: PeftModel, ours: PeftModel, rounds: int) -> dict[
     return {name: ratio for name, ratio in ratios.items() if name != "PEFT"}
 
 
-def compare(name: str, lengths: list[int] | None, rounds: int) -> dict[str, object]:
+def compare(name: str, lengths: list[int] | None, rounds: int, compiles: bool) -> dict[str, object]:
     family = FAMILIES[name]
     models = {"PEFT": adapted_model(family)}
     models["as_loaded"] = loaded_as(models["PEFT"], family.dtype)
@@ -179,7 +217,7 @@ def compare(name: str, lengths: list[int] | None, rounds: int) -> dict[str, obje
     use_backend(models["tuned"], packing=True, logits=False)
 
     lengths = sorted(lengths or (_IMAGE_ROWS if family.task == "image" else _TEXT_ROWS), reverse=True)
-    results = compare_steps(family, models, batch_for(family, lengths), rounds)
+    results = compare_steps(family, models, batch_for(family, lengths), rounds, compiles)
     if family.task in ("text", "image"):
         results |= compare_generation(models["PEFT"], models["as_loaded"], rounds)
     return {"family": name, **results}
@@ -190,11 +228,12 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--families", nargs="+", default=[*FAMILIES], choices=FAMILIES)
     parser.add_argument("--lengths", nargs="+", type=int, help="the tokens of each row")
     parser.add_argument("--rounds", type=int, default=5, help="timed steps of each contender (default: 5)")
+    parser.add_argument("--compile", action="store_true", help="also compile the fastest way to run PEFT")
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
     silence_transformers()
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that logits=False has no effect on an encoder
-        rows = (compare(name, options.lengths, options.rounds) for name in options.families)
+        rows = (compare(name, options.lengths, options.rounds, options.compile) for name in options.families)
         measure.write(options.json, {"families": measure.print_rows(rows)})
