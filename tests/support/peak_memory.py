@@ -6,7 +6,6 @@ import ctypes
 import json
 import math
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from support import stand_in
 from support.llamas import SHAPES
 from tsugi_kpool import FinetuneConfig, finetune
+from tsugi_kpool.cli.peak_memory import resident_bytes
 from tsugi_kpool.finetuning.scoring.causality import sees_later_tokens
 from tsugi_kpool.finetuning.tasks import language_modeling
 
@@ -56,9 +56,7 @@ class Peak(transformers.TrainerCallback):
             found |= {"allocated_gib": torch.cuda.max_memory_allocated() / 2**30, "waits": waits - self.waits}
             found["reserved_gib"], self.waits = torch.cuda.max_memory_reserved() / 2**30, waits
         else:
-            found["resident_gb"] = (
-                int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) * 1024 / 1e9
-            )
+            found["resident_gb"] = resident_bytes("VmHWM") / 1e9
         if state.global_step == 2:
             print(json.dumps(found), file=self.channel, flush=True)
             os._exit(0)

@@ -246,7 +246,9 @@ def add_predict(parser: argparse.ArgumentParser) -> None:
 def add_demo(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--quick", action="store_true", help="stop after the comparisons of one adapter")
     parser.add_argument(
-        "--compact", action="store_true", help="leave out several adapters and MoE, and shorten all runs but the chat"
+        "--compact",
+        action="store_true",
+        help="leave out several adapters and MoE, and cap the steps and the length of all runs but the chat",
     )
     data = parser.add_argument_group("model and data")
     data.add_argument("--model", default=MODEL, help="causal language model: Hub name, folder or .gguf file")

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
+from ...backend.rewrites.callers import IGNORED
 from ..workload import Data
-from .passes import IGNORED, Batch
+from .passes import Batch
 
 #: The text before the question, and that before the answer. A base model has no chat template.
 _MARKUP = ("System: You are a helpful assistant. Continue the user's text.\n\nUser: ", "\n\nAssistant: ")

@@ -7,7 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-IGNORED = -100
+from ...backend.rewrites.callers import IGNORED
+
 Batch = dict[str, Tensor]
 Passes = Callable[[nn.Module, Batch], Iterator[Tensor]]
 
