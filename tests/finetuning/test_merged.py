@@ -11,7 +11,7 @@ import peft
 import pytest
 import torch
 import transformers
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from support.causal_models import load_own_class, save_model, tiny_model
 from support.chat_models import TEMPLATE, byte_tokenizer
@@ -137,3 +137,15 @@ def test_merged_model_is_loaded_frozen(train):
     config = dataclasses.replace(train(merge=True).config, model="adapter/merged")
     model = load_base(open_model(config), config, torch.device("cpu"))
     assert not any(parameter.requires_grad for parameter in model.parameters())
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_the_stored_masks_of_gpt2_are_left_out():
+    save_model("base", "gpt2")
+    weights = {key: value.clone() for key, value in load_file("base/model.safetensors").items()}
+    mask = {"transformer.h.0.attn.bias": torch.ones(1, 1, 8, 8).tril()}
+    save_file(weights | mask, "base/model.safetensors", {"format": "pt"})
+
+    expected, _ = save_adapter("base")
+    torch.testing.assert_close(export(), expected, atol=1e-3, rtol=1e-3)
+    assert load_file("merged/model.safetensors").keys() == weights.keys()

@@ -20,6 +20,8 @@ from ..models.model import load_adapter, model_class
 from ..models.source import ModelSource
 
 _SHARD_BYTES = 2**30
+#: Old checkpoints of GPT-2 store its causal masks. transformers ignores them, but llama.cpp's converter fails on them.
+_STORED_MASKS = (".attn.bias", ".attn.masked_bias")
 
 
 def base_checkpoint(source: ModelSource, dtype: torch.dtype | None) -> Checkpoint:
@@ -118,7 +120,8 @@ class Merger:
         return weights
 
     def _tensors(self) -> Iterator[tuple[str, Tensor]]:
-        done = set[str]()
+        is_gpt2 = self._base.config.model_type == "gpt2"
+        done = {key for key in self.checkpoint.keys if is_gpt2 and key.endswith(_STORED_MASKS)}
         for key in (key for key in self.checkpoint.keys if key not in done):
             tensors = self._updates[key]() if key in self._updates else {key: self.checkpoint[key]}
             done.update(tensors)
