@@ -29,7 +29,7 @@ def chart(families: Mapping[str, Mapping[str, float]]) -> str:
 
 
 def _draw_shares(axes: Axes, title: str, names: Sequence[str], shares: Sequence[float]) -> None:
-    axes.barh(names, 1, color=_PEFT, label="PEFT with the rows split by length (100%)")
+    axes.barh(names, 1, color=_PEFT, label="PEFT with its fastest batching (100%)")
     bars = axes.barh(names, shares, color=_OURS, label="with tsugi-kpool (less is better)")
     axes.bar_label(bars, [f"{share:.0%}" for share in shares], padding=-28, color="white", fontsize=9)
 

@@ -145,8 +145,11 @@ def families_table() -> str:
         speedups = result["as_loaded"] / result["peft_tuned"], result["over_peft_tuned"], result["tuned"]
         peaks = f"{result['peak_mb']:,.0f} ({result['peft_tuned_peak_mb']:,.0f})"
         generation = times(result["generate"] / result["peft_merged"]) if "generate" in result else ""
-        rows.append([name, *map(times, speedups), peaks, generation])
-    return table(["Family", "As loaded", "Tuned", "Tuned, over padded PEFT", "Peak MB (PEFT)", "`generate`"], rows)
+        compiled = times(result["tuned"] / result["peft_compiled"]) if "peft_compiled" in result else "not run"
+        rows.append([name, *map(times, speedups), compiled, peaks, generation])
+
+    of_steps = "As loaded", "Tuned", "Tuned, over padded PEFT", "Tuned, over compiled PEFT"
+    return table(["Family", *of_steps, "Peak MB (PEFT)", "`generate`"], rows)
 
 
 def workers_table() -> str:
