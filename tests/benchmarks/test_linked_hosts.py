@@ -1,0 +1,38 @@
+"""On the emulated link, hosts whose names resolve to loopback find each other without a setting for Gloo."""
+
+import os
+import socket
+import traceback
+import warnings
+
+import pytest
+import torch.distributed as dist
+
+from benches.training import link
+from tsugi_kpool.comm.ranks import Ranks
+
+
+def host(rank, pipe):
+    """The default group stands in for NCCL, which finds its own interface. Rank 0 reaches its store over loopback."""
+    try:
+        link.connect(rank, pipe)
+        store = link.address_of(0) if rank else "127.0.0.1"
+        dist.init_process_group("gloo", f"tcp://{store}:29400", rank=rank, world_size=2)
+        del os.environ["GLOO_SOCKET_IFNAME"]
+        socket.gethostname = lambda: "localhost"
+        warnings.simplefilter("error", UserWarning)  # such as that of a missing liveness connection
+
+        ranks = Ranks(None, 20.0)
+        found = ranks.gather_objects("compare", rank)
+        ranks.close()
+        pipe.send(("ran", found))
+        pipe.recv()
+    except Exception:
+        pipe.send(("error", traceback.format_exc()))
+
+
+@pytest.mark.long("starts two network namespaces")
+@pytest.mark.skipif(link.unavailable() is not None, reason="network namespaces need root")
+def test_ranks_on_two_hosts_need_no_setting_for_gloo():
+    with link.linked_hosts(link.Link.parse("1000/1"), 2, host) as pipes:
+        assert [link.receive(pipe, rank, "attach") for rank, pipe in enumerate(pipes)] == [[0, 1]] * 2
