@@ -76,9 +76,10 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
         load_best(trainer, console)
     # The workers of an elastic run keep its weights, which `pull` also gives.
     if plan.data.held_out and plan.data.is_unseen and not (checkpoints.has_stopped or trainer.is_elastic):
-        is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
-        trainer.is_calibrated = any(gather_object([is_calibrated]))  # the others get rank 0's weights for the report
+        max_tokens = trainer.collator.max_tokens
+        trainer.is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, max_tokens)
     saved = save_adapter(trainer, plan) if saves else []
+    trainer.is_calibrated = any(gather_object([trainer.is_calibrated]))  # all ranks score rank 0's weights
     trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
 
     if (checkpoints.has_stopped or trainer.is_elastic) and trainer.run_step() < trainer.total_steps:
