@@ -125,8 +125,7 @@ def peers_of(plain: Contender) -> dict[str, Contender]:
         for parts in {min(rows, 2), rows}
     }
     if plain.family.task == "text" and "padding-free" in candidates_for(model.get_base_model()):
-        labels = F.pad(batch["labels"][:, 1:], (1, 0), value=-100)  # no row predicts the start of the next
-        joined = Contender(plain.family, model, [batch | {"labels": labels}], is_padding_free=True)
+        joined = Contender(plain.family, model, [batch], is_padding_free=True)
         found, expected = joined.gradient()["gradient"], plain.gradient()["gradient"]
         if (found - expected).norm() < _LIMITS[torch.float32] * expected.norm():
             peers["PEFT padding-free"] = joined

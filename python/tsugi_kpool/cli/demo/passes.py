@@ -30,7 +30,8 @@ def padding_free(model: nn.Module, batch: Batch) -> Iterator[Tensor]:
     is_token = batch["attention_mask"].bool()
     ids, targets = batch["input_ids"][is_token], batch["labels"][is_token][1:]
     positions = (is_token.cumsum(1) - 1)[is_token]
-    (kept,) = torch.where(targets != IGNORED)
+    is_in_same_row = positions[1:] > 0
+    (kept,) = torch.where((targets != IGNORED) & is_in_same_row)
 
     logits = model(input_ids=ids[None], position_ids=positions[None], logits_to_keep=kept, use_cache=False).logits
     yield F.cross_entropy(logits[0].float(), targets[kept])
