@@ -89,15 +89,27 @@ def test_other_models_give_the_adapter_of_one_process(kind):
     assert_same_run("ranks", tolerance=2e-2 if kind == "encoder" else 1e-3)
 
 
-@pytest.mark.sample(1, of="hosts")
-def test_a_slow_rank_does_not_fit_the_head_of_a_classifier():
-    patch = """
+SLOW_FIRST_RANK = """
 from tsugi_kpool.finetuning.models import fastest_rank
 from tsugi_kpool.finetuning.tasks import head
-fastest_rank.timeit.repeat = lambda *_, **__: [4.0 if os.environ["RANK"] == "0" else 1.0]
-if os.environ["RANK"] == "0":
-    del head.fit
+from tsugi_kpool.finetuning.training import loop
+is_first = os.environ["RANK"] == "0"
+fastest_rank.timeit.repeat = lambda *_, **__: [4.0 if is_first else 1.0]
 """
+
+
+@pytest.mark.sample(1, of="hosts")
+@pytest.mark.parametrize(("stage", "is_saved"), [("head.fit", False), ("loop.gather_object", True)])
+def test_a_rank_that_dies_before_or_after_training_is_reported(stage, is_saved):
+    patch = f"{SLOW_FIRST_RANK}if not is_first: {stage} = lambda *_: os._exit(9)"
+    output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=1)
+    assert "another rank has failed" in output and "Traceback" not in output
+    assert Path("out/adapter_model.safetensors").exists() == is_saved
+
+
+@pytest.mark.sample(1, of="hosts")
+def test_a_slow_rank_does_not_fit_the_head_of_a_classifier():
+    patch = f"{SLOW_FIRST_RANK}if is_first: del head.fit"
     model, rows = save_encoder("model"), labeled_rows(70)
     run(1, model, "alone", rows=rows)
     run(2, model, "ranks", rows=rows, patch=patch)

@@ -24,7 +24,7 @@ from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import trackers
 from .training.callbacks import Overflow
-from .training.data_parallel import broadcast_adapter
+from .training.data_parallel import broadcast_adapter, explaining_lost_ranks
 from .training.elastic import has_earlier_classifier, sync_config
 from .training.loading import load
 from .training.loop import arguments_for, build_trainer, train
@@ -68,7 +68,7 @@ def _run(
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
     lock = claim(out, plan.settings, given.overwrite) if args.should_save else contextlib.nullcontext()
-    with lock, explaining_full_disk(out), fast_matmuls():
+    with lock, explaining_full_disk(out), explaining_lost_ranks(), fast_matmuls():
         device = torch.device("cpu") if args.use_cpu else args.device
         plan, model = load(plan, args, device, console)
         if given.merge and args.should_save:

@@ -28,6 +28,7 @@ from .sync_plan import Worker
 from .throughput import Speed, Throughput, divide
 
 T = TypeVar("T")
+LOST_RANK = "another rank has failed, or cannot be reached. See its output"
 Group: TypeAlias = "dist.ProcessGroup | None"
 #: The most values of an all-reduce that times the link.
 _TIMED_VALUES = 2**18
@@ -126,6 +127,16 @@ def own_group(parts: Sequence[Worker]) -> tuple[Worker, Group] | None:
 def is_lost_connection(error: Exception) -> bool:
     """NCCL has its own exception, and Gloo names its source file."""
     return isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo/transport" in str(error))
+
+
+@contextlib.contextmanager
+def explaining_lost_ranks() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        if isinstance(error, FinetuneError) or not is_lost_connection(error):
+            raise
+        raise FinetuneError(LOST_RANK) from error
 
 
 def map_parts(function: Callable[[range], T], count: int, throughput: float = 1.0) -> list[T]:
