@@ -23,6 +23,7 @@ import torch.distributed as dist
 
 from . import ops
 from .comm.errors import SyncError, format_ranks
+from .comm.interfaces import reachable_from
 from .comm.ranks import process_group
 from .comm.rendezvous import Rendezvous, RendezvousError, own_address, restarts
 
@@ -158,6 +159,7 @@ class Sideband:
             raise ValueError(f"this process (rank {rank}) is not in group, which has ranks {ranks}")
         rendezvous = _Rendezvous(ranks, rank, self._timeout_s)
         hello: dict[str, Any] = {"host": _host_identity(), "has_key_file": self._psk_file is not None, **self._times}
+        hello["address"] = own_address(dist.distributed_c10d._get_default_store())
         if rank == first:
             hello["epoch"] = restarts()  # restart counts can differ between hosts, so use the first rank's
             hello["job"] = secrets.token_hex(16)
@@ -174,17 +176,26 @@ class Sideband:
         node = list(leaders).index(hello["host"])
         if leaders[hello["host"]] == rank:
             key, job, epoch = hellos[first].get("key"), self._job + hellos[first]["job"], hellos[first]["epoch"]
-            self._start_as_leader(rendezvous, node, list(leaders.values()), key, job, epoch)
+            addresses = [each["address"] for each in hellos.values() if "address" in each]  # earlier releases send none
+            reachable = reachable_from(addresses, hello["address"])
+            self._start_as_leader(rendezvous, node, list(leaders.values()), key, job, epoch, reachable)
         self.node = node
 
     def _start_as_leader(
-        self, rendezvous: _Rendezvous, node: int, leaders: list[int], key: str | None, job: str, epoch: int
+        self,
+        rendezvous: _Rendezvous,
+        node: int,
+        leaders: list[int],
+        key: str | None,
+        job: str,
+        epoch: int,
+        reachable: str,
     ) -> None:
         """Start this host's agent, and publish its address or its error so that the other hosts do not hang."""
         try:
             if self._psk_file is not None:  # a key file always overrides a key from the store
                 key = read_sideband_key(self._psk_file)
-            agent, address = self._listen(alone=len(leaders) == 1)
+            agent, address = self._listen(reachable, alone=len(leaders) == 1)
         except (ValueError, OSError) as error:
             rendezvous.exchange("address", json.dumps({"address": "", "failure": str(error)}), leaders)
             raise
@@ -200,11 +211,11 @@ class Sideband:
         if key is not None:  # always true here; narrows the type
             self._run(agent, node, [answer["address"] for answer in answers], key, job, epoch)
 
-    def _listen(self, alone: bool) -> tuple[SidebandAgent, str]:
+    def _listen(self, reachable: str, alone: bool) -> tuple[SidebandAgent, str]:
         """Listen on an address that other hosts can reach, using a free port if the requested one is taken."""
         host, port = self._address
         if host in ("127.0.0.1", "localhost", "::1", "0.0.0.0", "::") and not alone:
-            host = _reachable_host()
+            host = reachable
         try:
             agent = SidebandAgent(_format_address(host, port))
         except ValueError:
@@ -355,11 +366,6 @@ def _positive_int(name: str, value: int) -> int:
 
 def _format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def _reachable_host() -> str:
-    """Return the address at which the job's other hosts can reach this host."""
-    return own_address(dist.distributed_c10d._get_default_store())
 
 
 def _host_identity() -> str:

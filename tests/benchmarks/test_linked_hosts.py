@@ -2,6 +2,7 @@
 
 import os
 import socket
+import time
 import traceback
 import warnings
 
@@ -10,6 +11,14 @@ import torch.distributed as dist
 
 from benches.training import link
 from tsugi_kpool.comm.ranks import Ranks
+from tsugi_kpool.sideband import STATES, Sideband
+
+
+def state_of_peer(sideband):
+    deadline = time.monotonic() + 20
+    while (state := STATES[sideband.snapshot()["state"][0]]) != "alive" and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return state
 
 
 def host(rank, pipe):
@@ -23,7 +32,8 @@ def host(rank, pipe):
         warnings.simplefilter("error", UserWarning)  # such as that of a missing liveness connection
 
         ranks = Ranks(None, 20.0)
-        found = ranks.gather_objects("compare", rank)
+        with Sideband() as sideband:
+            found = ranks.gather_objects("compare", (rank, state_of_peer(sideband)))
         ranks.close()
         pipe.send(("ran", found))
         pipe.recv()
@@ -33,6 +43,7 @@ def host(rank, pipe):
 
 @pytest.mark.long("starts two network namespaces")
 @pytest.mark.skipif(link.unavailable() is not None, reason="network namespaces need root")
-def test_ranks_on_two_hosts_need_no_setting_for_gloo():
+def test_ranks_and_sidebands_on_two_hosts_need_no_setting_for_gloo():
     with link.linked_hosts(link.Link.parse("1000/1"), 2, host) as pipes:
-        assert [link.receive(pipe, rank, "attach") for rank, pipe in enumerate(pipes)] == [[0, 1]] * 2
+        for rank, pipe in enumerate(pipes):
+            assert dict(link.receive(pipe, rank, "attach")) == {0: "alive", 1: "alive"}

@@ -114,9 +114,8 @@ def test_report_step_defaults():
         ("127.0.0.3", [0, 2], "127.0.0.3"),
     ],
 )
-def test_listens_on_reachable_host_and_free_port(monkeypatch, given, leaders, host):
+def test_listens_on_reachable_host_and_free_port(given, leaders, host):
     """``leaders`` has one rank per host. The requested port is already in use."""
-    monkeypatch.setattr(sideband_worker.module, "_reachable_host", lambda: "127.0.0.2")
     with socket.socket() as taken:
         taken.bind((host, 0))
         taken.listen()
@@ -124,7 +123,7 @@ def test_listens_on_reachable_host_and_free_port(monkeypatch, given, leaders, ho
         sideband, began = Sideband(f"{given}:{port}"), []
         sideband._run = lambda agent, *known: (began.append(known), agent.stop())
         meeting = SimpleNamespace(exchange=lambda what, answer, ranks: dict.fromkeys(ranks, answer))
-        sideband._start_as_leader(meeting, 0, leaders, "a key", "a job", 3)
+        sideband._start_as_leader(meeting, 0, leaders, "a key", "a job", 3, "127.0.0.2")
     ((node, nodes, key, job, epoch),) = began
     assert (node, key, job, epoch) == (0, "a key", "a job", 3) and len(nodes) == len(leaders) and len(set(nodes)) == 1
     name, _, number = nodes[0].rpartition(":")

@@ -4,7 +4,7 @@ import contextlib
 import ipaddress
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import psutil
 
@@ -24,6 +24,15 @@ def address_towards(host: str) -> str:
             return probe.getsockname()[0]
     except OSError:
         return "127.0.0.1"
+
+
+def reachable_from(others: Iterable[str], own: str) -> str:
+    """Return ``own``, unless it is loopback and one of the ``others`` shows the interface that leads to another host.
+
+    The host of a job's store may know its own name only as loopback.
+    """
+    remote = next((address for address in others if not is_loopback(address)), None)
+    return address_towards(remote) if remote and is_loopback(own) else own
 
 
 @contextlib.contextmanager

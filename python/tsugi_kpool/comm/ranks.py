@@ -24,7 +24,7 @@ from torch import Tensor
 
 from ..util.warn import warn_user
 from .errors import SyncError
-from .interfaces import address_towards, is_loopback, reachable_gloo
+from .interfaces import is_loopback, reachable_from, reachable_gloo
 from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
 
@@ -135,10 +135,9 @@ class Ranks:
             others = {r: json.loads(v) for r, v in came.items()}
             addresses = {r: (host, port) for r, (host, port, _) in others.items()}
 
-            # The host of the store may know its own name only as loopback. The other hosts show it the right interface.
             remote = [host for host, _ in addresses.values() if not is_loopback(host)]
             if may_repeat and 0 < len(remote) < self.size:
-                self._address = address_towards(remote[0]) if is_loopback(self._address) else self._address
+                self._address = reachable_from(remote, self._address)
                 return self._rendezvous(f"{name}/again", seconds, may_repeat=False)
 
             tokens = {r: t for r, (_, _, t) in others.items()}
