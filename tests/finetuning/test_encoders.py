@@ -66,6 +66,9 @@ def test_evaluate_repeats_the_scores_of_training(train, bert, capsys):
     assert [each.name for each in result.scores.values()] == ["this model", "frozen encoder", "TF-IDF"]
     assert result.scores["model"].loss == pytest.approx(result.held_out_loss[3], abs=1e-4)
 
+    assert main(["evaluate", "adapter", write("new.jsonl", NEW)]) == 0
+    assert " per row\n" in capsys.readouterr().out
+
     def evaluate(model, rows):
         assert main(["evaluate", model, write("new.jsonl", rows), "--json"]) == 0
         return json.loads(capsys.readouterr().out)

@@ -43,6 +43,8 @@ class _Result(NamedTuple):
     score: Score
     kind: Kind
     scores: dict[str, Metrics]
+    #: A server reports no loss.
+    loss_unit: str | None = None
 
 
 @explained
@@ -97,7 +99,7 @@ def _show(result: _Result, rows: _Rows, console: Console) -> None:
         console.say("expected", shorten(failure.expected.strip(), 200))
         console.say("answer", shorten(failure.answer, 200))
     if score.loss is not None:
-        console.say("loss", f"{score.loss:.3f} per trained token")
+        console.say("loss", f"{score.loss:.3f} per {result.loss_unit}")
     if score.answers and can_be_exact:
         more = "; --json lists all others" * (len(score.failures) > _SHOWN)
         console.say("answers", f"{score.reproduced} of {score.answers} reproduced{more}")
@@ -142,7 +144,7 @@ def _score_model(
 
             conversations = [row for row in examples.select(rows.unseen) if "messages" in row[1]]
             scores = task.compare(model, conversations, new, kind, known.pairs if known else (), max_tokens)
-    return _Result(new + old, kind, scores)
+    return _Result(new + old, kind, scores, task.LOSS_UNIT)
 
 
 def _score_server(

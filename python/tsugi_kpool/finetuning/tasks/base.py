@@ -65,6 +65,8 @@ class Task(abc.ABC):
 
     #: The name of the model before training, in tables of scores.
     UNTRAINED: str
+    #: What the loss is averaged over.
+    LOSS_UNIT: str
     #: The learning rate of the modules that are trained in full, relative to that of LoRA.
     head_rate = 1.0
     #: Whether the two texts of a pair stay apart.

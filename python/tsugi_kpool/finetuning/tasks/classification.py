@@ -62,6 +62,7 @@ class Classification(Task):
     """docs/benchmark.md has the data on which this recipe was chosen."""
 
     UNTRAINED = "frozen encoder"
+    LOSS_UNIT = "row"
     COLLATOR = LabelCollator
     MAX_EPOCHS = 40
     takes_pairs = True

@@ -44,6 +44,7 @@ _OTHER_MODELS = (
 
 class LanguageModeling(Task):
     UNTRAINED = "untrained model"
+    LOSS_UNIT = "trained token"
     encoder: Encoder
 
     def __init__(self, source: ModelSource, report: Report, run_format: RunFormat):
