@@ -36,13 +36,15 @@ TASKS = {
     "decoder-10": "77 intents, 770 rows, SmolLM2-135M",
     "slots": "restaurant slots as JSON, SmolLM2-135M",
 }
-CLASSIFIER_DATA = {
+TUNED_DATA = {
     "banking": "BANKING77: 77 intents",
     "trec": "TREC: 6 kinds of question",
     "sst2": "SST-2: sentiment of short sentences",
     "sick": "SICK: entailment of pairs",
     "mpqa": "MPQA: imbalanced polarity",
     "german": "German tweets: sentiment",
+}
+UNTOUCHED_DATA = {
     "emotion": "TweetEval: 4 emotions, not tuned on",
     "reviews": "Customer reviews, not tuned on",
 }
@@ -103,16 +105,23 @@ def tasks_table() -> str:
 def classifiers_table() -> str:
     runs = read_lines("train/classifiers-skylake.jsonl")
 
-    def cell(*case: str) -> str:
-        results = [result for *job, _, result in runs if job == ["test", *case]]
-        if not results:
+    def percent(key: str, data_sets: list[list[dict[str, float]]]) -> float:
+        return 100 * mean(mean(result[key] for result in seeds) for seeds in data_sets)
+
+    def cell(model: str, size: str, names: list[str]) -> str:
+        data_sets = [[result for *job, _, result in runs if job == ["test", model, size, name]] for name in names]
+        if not all(data_sets):
             return "not run"
-        ours, textbook, frozen = (100 * mean(each[key] for each in results) for key in ("train", "textbook", "frozen"))
+        ours, textbook, frozen = (percent(key, data_sets) for key in ("train", "textbook", "frozen"))
         return f"{ours:.1f} ({textbook:.1f}, {frozen:.1f})"
 
     sizes = {"1000": "1,000 rows", "8x": "8 per label"}
     columns = [(model, size) for size in sizes for model in ("MiniLM", "DistilBERT")]
-    rows = [[label, *(cell(*column, data) for column in columns)] for data, label in CLASSIFIER_DATA.items()]
+    groups = {label: [data] for data, label in TUNED_DATA.items()}
+    groups["**Mean of these six**"] = [*TUNED_DATA]
+    groups |= {label: [data] for data, label in UNTOUCHED_DATA.items()}
+
+    rows = [[label, *(cell(*column, names) for column in columns)] for label, names in groups.items()]
     return table(["Accuracy in % (textbook, frozen)", *(f"{model}, {sizes[size]}" for model, size in columns)], rows)
 
 
