@@ -1,5 +1,6 @@
 """On the emulated link, hosts whose names resolve to loopback find each other without a setting for Gloo."""
 
+import functools
 import os
 import socket
 import time
@@ -21,12 +22,13 @@ def state_of_peer(sideband):
     return state
 
 
-def host(rank, pipe):
-    """The default group stands in for NCCL, which finds its own interface. Rank 0 reaches its store over loopback."""
+def host(owner, rank, pipe):
+    """The default group stands in for NCCL, which finds its own interface. ``owner`` reaches its store on loopback."""
     try:
         link.connect(rank, pipe)
-        store = link.address_of(0) if rank else "127.0.0.1"
-        dist.init_process_group("gloo", f"tcp://{store}:29400", rank=rank, world_size=2)
+        address = "127.0.0.1" if rank == owner else link.address_of(owner)
+        store = dist.TCPStore(address, 29400, 2, is_master=rank == owner)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
         del os.environ["GLOO_SOCKET_IFNAME"]
         socket.gethostname = lambda: "localhost"
         warnings.simplefilter("error", UserWarning)  # such as that of a missing liveness connection
@@ -43,7 +45,8 @@ def host(rank, pipe):
 
 @pytest.mark.long("starts two network namespaces")
 @pytest.mark.skipif(link.unavailable() is not None, reason="network namespaces need root")
-def test_ranks_and_sidebands_on_two_hosts_need_no_setting_for_gloo():
-    with link.linked_hosts(link.Link.parse("1000/1"), 2, host) as pipes:
+@pytest.mark.parametrize("owner", [0, 1])
+def test_ranks_and_sidebands_on_two_hosts_need_no_setting_for_gloo(owner):
+    with link.linked_hosts(link.Link.parse("1000/1"), 2, functools.partial(host, owner)) as pipes:
         for rank, pipe in enumerate(pipes):
             assert dict(link.receive(pipe, rank, "attach")) == {0: "alive", 1: "alive"}
