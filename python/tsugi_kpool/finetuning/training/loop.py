@@ -79,8 +79,9 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Cons
         max_tokens = trainer.collator.max_tokens
         trainer.is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, max_tokens)
     saved = save_adapter(trainer, plan) if saves else []
-    trainer.is_calibrated = any(gather_object([trainer.is_calibrated]))  # all ranks score rank 0's weights
-    trainer.accelerator.wait_for_everyone()  # torchrun ends all ranks once one exits with an error status
+
+    # All ranks score rank 0's weights. They also wait for the save here, as torchrun ends all once one of them fails.
+    trainer.is_calibrated = any(gather_object([trainer.is_calibrated]))
 
     if (checkpoints.has_stopped or trainer.is_elastic) and trainer.run_step() < trainer.total_steps:
         console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
