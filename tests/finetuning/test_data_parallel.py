@@ -13,6 +13,7 @@ from support import forked
 from support.causal_models import facts, save_model
 from support.encoders import labeled_rows, save_encoder
 from tsugi_kpool import FinetuneError, open_run
+from tsugi_kpool.finetuning.training.data_parallel import explaining_lost_ranks
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs train on several ranks")
@@ -105,6 +106,11 @@ def test_a_rank_that_dies_before_or_after_training_is_reported(stage, is_saved):
     output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=1)
     assert "another rank has failed" in output and "Traceback" not in output
     assert Path("out/adapter_model.safetensors").exists() == is_saved
+
+
+def test_an_error_of_nccl_keeps_its_message():
+    with pytest.raises(FinetuneError, match="communicate: NCCL error: invalid usage. If"), explaining_lost_ranks():
+        raise torch.distributed.DistBackendError("NCCL error: invalid usage\nException raised from create")
 
 
 @pytest.mark.sample(1, of="hosts")

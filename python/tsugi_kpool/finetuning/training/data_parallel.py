@@ -23,12 +23,12 @@ from ...data.report import counted
 from ...data.tokens import Tokens
 from ...sync.batch_sizer import StepTimer
 from ...util.tensors import flatten, unflatten
+from ...util.texts import first_line
 from ..errors import FinetuneError
 from .sync_plan import Worker
 from .throughput import Speed, Throughput, divide
 
 T = TypeVar("T")
-LOST_RANK = "another rank has failed, or cannot be reached. See its output"
 Group: TypeAlias = "dist.ProcessGroup | None"
 #: The most values of an all-reduce that times the link.
 _TIMED_VALUES = 2**18
@@ -129,6 +129,14 @@ def is_lost_connection(error: Exception) -> bool:
     return isinstance(error, dist.DistError) or (isinstance(error, RuntimeError) and "gloo/transport" in str(error))
 
 
+def describe_lost_connection(error: Exception) -> str:
+    """NCCL raises the same exception for a fault on this rank, so its own message is kept."""
+    if isinstance(error, dist.DistBackendError):
+        cause = first_line(error).rstrip(".")
+        return f"the ranks cannot communicate: {cause}. If another rank has failed, see its output"
+    return "another rank has failed, or cannot be reached. See its output"
+
+
 @contextlib.contextmanager
 def explaining_lost_ranks() -> Iterator[None]:
     try:
@@ -136,7 +144,7 @@ def explaining_lost_ranks() -> Iterator[None]:
     except RuntimeError as error:
         if isinstance(error, FinetuneError) or not is_lost_connection(error):
             raise
-        raise FinetuneError(LOST_RANK) from error
+        raise FinetuneError(describe_lost_connection(error)) from error
 
 
 def map_parts(function: Callable[[range], T], count: int, throughput: float = 1.0) -> list[T]:

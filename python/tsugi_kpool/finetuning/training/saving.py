@@ -17,7 +17,7 @@ from ..errors import FinetuneError, is_out_of_memory
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in, last_checkpoint, note_failure
 from ..planning.plan import Plan
 from .callbacks import Diverged, Overflow
-from .data_parallel import LOST_RANK, is_lost_connection
+from .data_parallel import describe_lost_connection, is_lost_connection
 from .trainer import AdapterTrainer
 
 
@@ -94,7 +94,7 @@ def explain_failure(error: Exception, trainer: AdapterTrainer, plan: Plan) -> No
     if is_out_of_memory(error):
         raise FinetuneError(f"{trainer.args.device} is out of memory. {trainer.memory.remedy()}{saved}") from error
     if is_lost_connection(error):
-        raise FinetuneError(f"{LOST_RANK}{saved}") from error
+        raise FinetuneError(f"{describe_lost_connection(error)}{saved}") from error
     if saved:
         trainer.console.say("saved", f"the adapter of step {step} in {trainer.out}{_unless_resumed(trainer)}")
 
