@@ -21,7 +21,7 @@ from torch import Tensor
 
 from benches import measure
 from benches.training.families import split_by_length
-from benches.training.step import text_tokens
+from benches.training.step import Float32Matmuls, text_tokens
 from benches.turns import Turns
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import silence_transformers
@@ -125,7 +125,9 @@ def error_of_peft(name: str, batch: dict[str, Tensor], exact: dict[str, Tensor])
     """Return the relative error of PEFT's own gradient in bfloat16."""
     peer = Contender.load(name, "bfloat16", batch)
     use_backend(peer.model, "peft")
-    return measure.relative_error(peer.answer()["gradient"], exact["gradient"])
+    with Float32Matmuls():
+        rounded = peer.answer()
+    return measure.relative_error(rounded["gradient"], exact["gradient"])
 
 
 def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterator[dict[str, object]]:

@@ -104,6 +104,7 @@ def methods(mbit: float = 1.0) -> dict[str, Any]:
         "torchft DiLoCo, averaging": partial(torchft, every=16, momentum=False),
         "torchft DiLoCo, every 32": partial(torchft, every=32, momentum=True),
         "torchft DiLoCo, every 32, averaging": partial(torchft, every=32, momentum=False),
+        "torchft DiLoCo, every 64, averaging": partial(torchft, every=64, momentum=False),
     }
 
 
