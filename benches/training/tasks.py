@@ -136,9 +136,11 @@ def show(runs: Sequence[list]) -> None:
     for name, options in dict.fromkeys((name, options) for name, options, *_ in runs):
         results = [result for *job, _, result in runs if job == [name, options]]
         print(f"\n{name} {options}")
-        for key in (key for key in results[0] if key not in ("commit", "processor")):
+        keys = dict.fromkeys(key for result in results for key in result if key not in ("commit", "processor"))
+        for key in keys:
             layout = "," if key in ("seconds", "peak_gb", "threads") else ".1%"
-            print(f"  {key:<17}", *(f"{result[key]:>7{layout}}" for result in results))
+            cells = (f"{result[key]:>7{layout}}" if key in result else "not run" for result in results)
+            print(f"  {key:<17}", *cells)
 
 
 def main(arguments: list[str] | None = None) -> None:

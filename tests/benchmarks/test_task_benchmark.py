@@ -44,3 +44,8 @@ def test_each_kind_of_task_is_trained_and_scored(tmp_path, monkeypatch, capsys):
     with pytest.raises(SystemExit):
         benches.main(["tasks", "--tasks", "labels"])
     assert "must hold train.csv" in capsys.readouterr().err
+
+
+def test_a_score_is_shown_although_some_runs_lack_it(capsys):
+    tasks.show([["faq", "", 1, {"general": 0.8}], ["faq", "", 2, {"fresh": 0.5}]])
+    assert " ".join(capsys.readouterr().out.split()) == "faq general 80.0% not run fresh not run 50.0%"
