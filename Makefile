@@ -27,7 +27,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
-	@echo "make test          lints and the short tests, in about 5 minutes once set up"
+	@echo "make test          lints and the short tests, in about 6 minutes once set up"
 	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, and a sample of PEFT's LoRA suite"
 	@echo "make test-all      both, with every case of the sweeps, and the fuzzers"
 	@echo "make test-latest   the manual's recipes on the newest torch, transformers, PEFT and TRL (downloads about 3 GB)"
@@ -82,9 +82,11 @@ PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 
 test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_NUM_THREADS ?= 1
 test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
-# $(call on-stand-ins,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
-on-stand-ins = $(foreach gpu,75 80 90,$(STAGE) "steps as sm_$(gpu)" \
-	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(1) -m pytest -q tests/gpu &&) true
+# sm_80 and sm_90 run the same kernels, so the seed selects one of them for CI.
+NEWER_GPUS = $(if $(EXHAUSTIVE),80 90,$(shell echo $$((80 + $(or $(TSUGI_TEST_SEED),0) / 120 % 2 * 10))))
+# $(call on-stand-ins,GPUS,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
+on-stand-ins = $(foreach gpu,$(1),$(STAGE) "steps as sm_$(gpu)" \
+	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(2) -m pytest -q tests/gpu &&) true
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
 test: lint
@@ -95,7 +97,8 @@ test: lint
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
-		tools/beside '$(call on-stand-ins)' \
+		tools/beside '$(call on-stand-ins,75)' \
+		tools/beside '$(call on-stand-ins,$(NEWER_GPUS))' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
@@ -204,12 +207,12 @@ test-kernels: setup
 	TSUGI_TEST_ALL=1 $(KERNEL_TESTS)
 
 test-stand-in: setup
-	$(call on-stand-ins)
+	$(call on-stand-ins,75 80 90)
 
 gpu-coverage: export TSUGI_TEST_ALL := 1
 gpu-coverage: setup build/coverage
 	rm -f build/coverage/gpu.data
-	$(call on-stand-ins,-m coverage run --append --data-file build/coverage/gpu.data --source python)
+	$(call on-stand-ins,75 80 90,-m coverage run --append --data-file build/coverage/gpu.data --source python)
 	PYTHONPATH=build/coverage $(PY) -m tools.gpu_coverage build/coverage/gpu.data
 
 # maturin builds its own native library, so this needs only the packages.

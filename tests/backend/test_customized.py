@@ -10,6 +10,7 @@ from tsugi_kpool import use_backend
 pytestmark = [pytest.mark.usefixtures("device_kind"), pytest.mark.filterwarnings("ignore:use_backend|tsugi_kpool")]
 
 
+@pytest.mark.long("trains many tiny models")
 @pytest.mark.sample(len(REASONS))
 @pytest.mark.parametrize("when", ["before", "after a step"])
 @pytest.mark.parametrize("change", REASONS, ids=lambda change: change.__name__)

@@ -185,6 +185,7 @@ def test_a_step_draws_the_dropout_masks_of_the_separate_layers(targets):
     assert fused_steps(report) == 2
 
 
+@pytest.mark.long("builds a deep model")
 def test_the_probe_holds_at_the_depth_and_head_width_of_gemma_4():
     layers = dict(num_hidden_layers=36, layer_types=["sliding_attention", "full_attention"] * 18)
     model = adapted("gemma4_text", lora={"target_modules": ["q_proj"]}, head_dim=256, global_head_dim=512, **layers)

@@ -156,6 +156,7 @@ def test_wide_mlp_runs_in_slices(monkeypatch, device_kind):  # noqa: F811
     assert rows == ([43, 43, 42] if device_kind == "kernels" else [128]) * 2
 
 
+@pytest.mark.long("profiles whole steps")
 @pytest.mark.parametrize("model_type, is_fused", [("llama", True), ("qwen3", True), ("glm4", False)])
 def test_cpu_kernels_run_for_accelerated_models_only(model_type, is_fused, device_kind):  # noqa: F811
     """GLM pairs neighboring features in its RoPE."""

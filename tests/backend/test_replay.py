@@ -97,6 +97,7 @@ def enable(model, kind):
         apply_activation_checkpointing(model, check_fn=lambda module: "is_causal" in vars(module))
 
 
+@pytest.mark.long("trains many tiny models")
 @pytest.mark.pairwise
 @pytest.mark.parametrize("kind", ["reentrant", "not reentrant", "torch's wrapper", "nested", "whole model"])
 @pytest.mark.parametrize("place", [*PLACES, "everything", "operations"])

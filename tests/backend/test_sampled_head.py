@@ -64,6 +64,7 @@ def compare(model, loss_of=own_loss, limit=0.01):
     return names
 
 
+@pytest.mark.long("trains models with a large vocabulary")
 @pytest.mark.parametrize(
     ("model_type", "fields", "without_logits"),
     [

@@ -73,7 +73,7 @@ def test_benchmark_writes_results_and_hardware(name, tmp_path, capsys):
 
 
 @pytest.mark.long("pretrains the small GPT")
-@pytest.mark.sample(1, of="training benchmarks")
+@pytest.mark.sample(1, of="slow benchmarks")
 def test_trigger_benchmark_trains_every_method(tmp_path, capsys):
     arguments = (
         "trigger --tasks experts --ranks 2 --steps 40 --seeds 0 --methods DDP round_robin/50 variance/50".split()
@@ -128,7 +128,7 @@ def test_cli_needs_a_checkout(monkeypatch, tmp_path, capsys):
 
 @pytest.mark.long("every benchmark, with small sizes")
 @pytest.mark.skipif(link.unavailable() is not None, reason="network namespaces need root")
-@pytest.mark.sample(1, of="training benchmarks")
+@pytest.mark.sample(1, of="slow benchmarks")
 def test_link_benchmark_resumes(tmp_path, capsys):
     arguments = "link --adapters 2 --rows 1 --steps 2 --links 200/2 --results".split() + [str(tmp_path), "--methods"]
     benches.main([*arguments, "no communication"])

@@ -20,6 +20,7 @@ def command(*arguments, module=None):
     return output.getvalue()
 
 
+@pytest.mark.sample(1, of="slow benchmarks")
 @pytest.mark.long("runs of train")
 @pytest.mark.usefixtures("brief_report")
 def test_each_kind_of_task_is_trained_and_scored(tmp_path, monkeypatch, capsys):

@@ -341,6 +341,7 @@ def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypat
     assert "Traceback" in Path(err.split()[-1]).read_text()
 
 
+@pytest.mark.sample(2, of="slow elastic runs")
 def test_result_that_an_outage_kept_back_is_sent_on_the_next_start(model, tmp_path, monkeypatch, capsys):
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef", state=tmp_path / "state")
     arguments = command(model, "--max-steps", "8", "--coordinator", address := f"127.0.0.1:{server.port}#{key.hex()}")

@@ -40,6 +40,7 @@ def weights(out="adapter"):
     return load_file(f"{out}/adapter_model.safetensors")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "family", [*list(FAMILIES)[:4], *(pytest.param(name, marks=pytest.mark.exhaustive) for name in list(FAMILIES)[4:])]
 )

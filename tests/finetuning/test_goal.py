@@ -93,6 +93,7 @@ def test_numbers_are_their_own_indexes():
     assert content_of([{"text": word(n), "label": n % 12} for n in range(24)]).labels == tuple(map(str, range(12)))
 
 
+@pytest.mark.long("plans many large tables")
 @pytest.mark.parametrize("question", ["Who is {}?", "Write a poem that has {} {} {} and {} in it."])
 def test_a_tenth_more_rows_change_the_plan_little(question):
     rows = table(220, lambda n: question.format(*sentence(n, 4).split()), lambda n: sentence(-n, 400))

@@ -76,6 +76,7 @@ def largest_error(server, lengths):
     return max(errors)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_has_the_tokens_and_probabilities_of_transformers(name, capsys):
     save_adapter(name)

@@ -40,6 +40,7 @@ def pipeline():
     return transformers.pipeline("text-classification", "adapter/merged", truncation=True)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("names", "columns", "texts"),
     [

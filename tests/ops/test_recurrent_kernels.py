@@ -88,6 +88,7 @@ def test_strong_decay_keeps_even_its_own_small_gradient(rule, least):
     assert_scan_is_right(rule, inputs, TREE)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.long("the reference takes 8,192 steps")
 @pytest.mark.parametrize("rule", RULES)
 def test_8192_tokens_with_any_decay(rule):

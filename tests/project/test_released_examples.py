@@ -80,6 +80,7 @@ def check(name):
     globals()[f"check_{name}"](importlib.import_module("example"))
 
 
+@pytest.mark.sample(7)
 @pytest.mark.long("trains with each version of each example")
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_released_example_runs(name, tmp_path, monkeypatch):

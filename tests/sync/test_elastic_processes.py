@@ -59,6 +59,7 @@ class Worker:
         return torch.cat([p.detach().flatten() for p in self.params])
 
 
+@pytest.mark.sample(2, of="slow elastic runs")
 def test_workers_take_over_aggregation_on_a_bucket(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(SeaweedFS(tmp_path))

@@ -89,6 +89,7 @@ def test_batch_grows_with_more_workers_than_rows(trainer_world, tmp_path, caplog
     assert {mean_size(each) for each in workers} == {1} and "grown from 2 to about 4" in caplog.text
 
 
+@pytest.mark.sample(2, of="slow elastic runs")
 def test_batch_grows_on_a_link_that_is_too_slow_for_shorter_steps(trainer_world, tmp_path, caplog):
     trainer_world.latency_s = 1.5
     workers = run(trainer_world, *(worker(tmp_path, 3200, cost=0.02, logging_steps=1000) for _ in "ab"))

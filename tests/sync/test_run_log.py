@@ -75,6 +75,7 @@ def names(world, part):
 # ---- Exactly once ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long("simulates many schedules")
 @pytest.mark.parametrize("first", [0, *(pytest.param(i, marks=pytest.mark.exhaustive) for i in (20, 40, 60))])
 def test_each_delta_is_counted_once_under_faults(first):
     for seed in range(first, first + 20):

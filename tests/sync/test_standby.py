@@ -48,7 +48,7 @@ def test_surplus_workers_stand_by_and_get_the_result(seed, options, count, usefu
     assert sum("this worker stands by" in call.args[1] for call in say.call_args_list) >= count - useful
 
 
-@pytest.mark.sample(1)
+@pytest.mark.sample(2, of="slow elastic runs")
 @pytest.mark.parametrize("ending", ["kill", "interrupt"])
 def test_one_worker_replaces_one_that_leaves(ending):
     with simulated(1, global_batch_size=4) as schedule:

@@ -13,6 +13,7 @@ from ctypes import c_char_p, c_int, c_void_p
 from pathlib import Path
 
 import torch
+from filelock import FileLock
 
 from support.stand_in import HERE
 from support.stand_in.values import at_address, variable
@@ -87,12 +88,13 @@ def _kernel(name):
     """Return the function that runs a kernel, which is compiled on its first use in a checkout."""
     digest = hashlib.sha256(b"".join(map(Path.read_bytes, _SOURCES))).hexdigest()[:16]
     library = _ROOT / "build" / "stand-in" / digest / f"{name}.so"
-    if not library.exists():
-        library.parent.mkdir(parents=True, exist_ok=True)
-        partial = library.with_suffix(f".{os.getpid()}")
-        macros = f'-DSOURCE="{_source_of(name)}"', f"-DKERNEL={name}"
-        subprocess.run([*_COMPILER, *macros, "-shared", "-o", partial, HERE / "kernel.cpp"], check=True)
-        partial.replace(library)
+    library.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(library.with_suffix(".lock")):  # several GPUs are tested at once
+        if not library.exists():
+            partial = library.with_suffix(".partial")
+            macros = f'-DSOURCE="{_source_of(name)}"', f"-DKERNEL={name}"
+            subprocess.run([*_COMPILER, *macros, "-shared", "-o", partial, HERE / "kernel.cpp"], check=True)
+            partial.replace(library)
     return ctypes.PyDLL(str(library)).run  # keeps the GIL, so that one kernel runs at a time
 
 
