@@ -57,8 +57,9 @@ GPU_STEPS = {
 }
 LINK_METHODS = {
     "one adapter, DDP": "DDP",
-    "one adapter, in parts": "Local SGD",
-    "torchft DiLoCo, every 32, averaging": "torchft's DiLoCo",
+    "one adapter, in parts": "local SGD",
+    "torchft DiLoCo, every 32, averaging": "torchft's DiLoCo, every 32 steps",
+    "torchft DiLoCo, every 64, averaging": "torchft's DiLoCo, every 64 steps",
 }
 table = functools.partial(markdown.table, is_numeric=True)
 
@@ -126,19 +127,20 @@ def classifiers_table() -> str:
 
 
 def decoders_table() -> str:
-    files = {"Zen 3": "step-zen3", "Zen 4": "step", "Skylake, 2 threads": "step-skylake"}
     rows = []
     for workload, label in DECODERS.items():
-        speedups = (figure(name, "speedup", workload=workload, contender="tsugi bfloat16") for name in files.values())
-        rows.append([label, *map(times, speedups)])
-    return table(["Decoder and batch", *files], rows)
+        result = functools.partial(figure, "step-skylake", workload=workload)
+        speedup = result("speedup", contender="tsugi bfloat16")
+        ours, theirs = (result("peak_mb", contender=each) for each in ("tsugi bfloat16", "peft float32"))
+        rows.append([label, times(speedup), f"{ours:,.0f} ({theirs:,.0f})"])
+    return table(["Decoder and batch", "Speedup", "Peak MB (PEFT)"], rows)
 
 
 def encoders_table() -> str:
     contenders = {"As loaded": "as loaded", '`"medium"`': "medium", "bfloat16": "bfloat16"}
     rows = []
     for model, label in ENCODERS.items():
-        speedups = (figure("encoders-zen3", "speedup", model=model, contender=each) for each in contenders.values())
+        speedups = (figure("encoders-skylake", "speedup", model=model, contender=each) for each in contenders.values())
         rows.append([label, *map(times, speedups)])
     return table(["Model and batch", *contenders], rows)
 
@@ -229,16 +231,18 @@ def trigger_table() -> str:
 
 
 def link_table() -> str:
-    links = {"50 Mbit/s, 20 ms": "link-50-20", "10 Mbit/s, 100 ms": "link-10-100"}
-    columns = []
-    for file in links.values():
-        shares = {
-            method: mean(host["compute_seconds"] / host["seconds"] for host in hosts)
-            for method, _, hosts in read_lines(f"sync/link-epyc/{file}.jsonl")
-        }
-        alone = shares["one adapter, no communication"]
-        columns.append([f"{shares[method] / alone:.0%}" if method in shares else "not run" for method in LINK_METHODS])
-    return table(["Time computing", *links], zip(LINK_METHODS.values(), *columns))
+    def computing(hosts: list[dict[str, float]]) -> float:
+        return mean(host["compute_seconds"] / host["seconds"] for host in hosts)
+
+    rows = []
+    for link, file in ("50 Mbit/s, 20 ms", "link-50-20"), ("10 Mbit/s, 100 ms", "link-10-100"):
+        runs = {method: hosts for method, _, hosts in read_lines(f"sync/link-skylake/{file}.jsonl")}
+        alone = computing(runs.pop("one adapter, no communication"))
+        for method, hosts in runs.items():
+            share = computing(hosts) / alone
+            sent, loss = (mean(host[key] for host in hosts) for key in ("training_megabytes", "loss"))
+            rows.append([f"{link}: {LINK_METHODS[method]}", f"{share:.0%}", f"{sent:.1f}", f"{loss:.3f}"])
+    return table(["Link and method", "Time computing", "MB sent", "Held-out loss"], rows)
 
 
 def step_cost_table() -> str:
