@@ -82,8 +82,6 @@ PYTEST := $(PY) -m pytest -q --dist loadfile --no-loadscope-reorder --durations 
 test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_NUM_THREADS ?= 1
 test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
-# sm_80 and sm_90 run the same kernels, so the seed selects one of them for CI.
-NEWER_GPUS = $(if $(EXHAUSTIVE),80 90,$(shell echo $$((80 + $(or $(TSUGI_TEST_SEED),0) / 120 % 2 * 10))))
 # $(call on-stand-ins,GPUS,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
 on-stand-ins = $(foreach gpu,$(1),$(STAGE) "steps as sm_$(gpu)" \
 	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(2) -m pytest -q tests/gpu &&) true
@@ -98,7 +96,8 @@ test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
 		tools/beside '$(call on-stand-ins,75)' \
-		tools/beside '$(call on-stand-ins,$(NEWER_GPUS))' \
+		tools/beside '$(call on-stand-ins,80)' \
+		tools/beside '$(call on-stand-ins,90)' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
