@@ -44,10 +44,7 @@ def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name, c
     tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[0 if name == "qwen3.5" else 3])
     think = False if "--think=false" in capsys.readouterr().out else None
     ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
-    # Ollama returns nothing for a token that is only a part of a character.
-    reply = ollama.chat(
-        name, messages, {"num_predict": 4}, format={"const": 1}, logprobs=True, top_logprobs=20, think=think
-    )
+    reply = ollama.first_token(name, ollama.render(name, messages, think=think))
     assert reply["prompt_eval_count"] == len(ids)
     found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
     assert found == pytest.approx(log_probabilities(ids)[-1].topk(20).values.tolist(), abs=0.03)

@@ -82,5 +82,14 @@ class Ollama(Server):
         options = {"num_predict": 1} | (options or {})
         return self.request("/api/chat", model=model, messages=messages, stream=False, options=options, **more)
 
+    def first_token(self, model, prompt):
+        """Return a reply with the 20 likeliest first tokens.
+
+        Ollama reports nothing for a token that is only a part of a character, so the format forces a digit. The chat
+        endpoint would ignore the format until a reasoning model has finished reasoning.
+        """
+        fields = {"format": {"const": 1}, "logprobs": True, "top_logprobs": 20, "options": {"num_predict": 4}}
+        return self.request("/api/generate", model=model, prompt=prompt, raw=True, stream=False, **fields)
+
     def render(self, model, messages, **more):
         return self.chat(model, messages, _debug_render_only=True, **more)["_debug_info"]["rendered_template"]
