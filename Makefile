@@ -64,7 +64,7 @@ packages:
 	@sh tools/python tools/setup.py --venv "$(VENV_DIR)" --no-native
 
 demo: ready
-	@$(PY) -m tsugi_kpool demo --compact --pool-adapters 4 $(ARGS)
+	@$(PY) -m tsugi_kpool demo --compact --steps 6 --pool-adapters 4 $(ARGS)
 
 doctor: ready
 	@$(PY) -m tsugi_kpool $@ $(ARGS)

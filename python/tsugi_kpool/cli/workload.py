@@ -158,11 +158,11 @@ class Data:
 
     HELD_OUT_WINDOWS = 4
 
-    def __init__(self, tokens: Tensor, *, batch: int, length: int, seed: int):
+    def __init__(self, tokens: Tensor, *, batch: int, length: int, seed: int, held_out_windows: int = HELD_OUT_WINDOWS):
         self.batch, self.length, self.seed = batch, length, seed
         split = len(tokens) * 9 // 10
         self.training, held_out = tokens[:split], tokens[split:]
-        count = min(self.HELD_OUT_WINDOWS, len(held_out) // self.length)
+        count = min(held_out_windows, len(held_out) // self.length)
         if count < 1 or split <= self.length:
             raise CommandError(
                 f"the text has {len(tokens)} tokens, {len(held_out)} of them held out: too few for --length "

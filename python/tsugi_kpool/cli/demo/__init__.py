@@ -27,7 +27,7 @@ from ..common import CommandError, first_line
 from ..doctor import fallback_reason
 from ..machine import machine
 from ..workload import DTYPES, Data, load, load_tokenizer, share_weights, small_moe
-from .attached import WORLD_SIZE, train_local_sgd, train_pool
+from .attached import STEPS_PER_TEXT, WORLD_SIZE, train_local_sgd, train_pool
 from .chat_rows import ChatRows
 from .comparison import (
     PEFT,
@@ -219,7 +219,8 @@ class Demo:
     def local_sgd(self, options: argparse.Namespace) -> None:
         print(f"\n== Local SGD: {WORLD_SIZE} processes train one adapter for {options.steps} steps", flush=True)
         run = train_local_sgd(self.base, self.tokens, options)
-        print(f"Held-out loss: {run.before:.4f} -> {run.together:.4f} (one process: {run.alone:.4f})")
+        alone = "" if run.alone is None else f" (one process: {run.alone:.4f})"
+        print(f"Held-out loss: {run.before:.4f} -> {run.together:.4f}{alone}")
         print(f"Sent per process: {run.megabytes:.1f} MB (DDP: {run.ddp_megabytes:.1f} MB)")
         self.results["together"] = vars(run)
 
@@ -227,6 +228,9 @@ class Demo:
         texts = self.texts
         if len(texts) == 1:
             texts = {f"part {i + 1}": part for i, part in enumerate(self.tokens.tensor_split(4))}
+        if options.compact:
+            trained = math.ceil(options.pool_steps / STEPS_PER_TEXT)
+            texts = dict(list(texts.items())[:trained])
         print(f"\n== Pool: {options.pool_active} of {options.pool_adapters} adapters active, {options.routing} routing")
         run = train_pool(self.base, texts, options)
         for title in run.before:
@@ -258,7 +262,9 @@ class Demo:
         plot_comparisons(chat_first, f"{self.model_name}. {self.headline(CHAT)}", self.results, self.options)
 
     def _data(self, tokens: Tensor, batch: int) -> Data:
-        return Data(tokens, batch=batch, length=self.options.length, seed=self.options.seed)
+        options = self.options
+        windows = 1 if options.compact else Data.HELD_OUT_WINDOWS
+        return Data(tokens, batch=batch, length=options.length, seed=options.seed, held_out_windows=windows)
 
     def _runners(self, base: Any, names: list[str], options: argparse.Namespace) -> tuple[Runner, Runner]:
         """Return PEFT's runner and ours. For a 16-bit model, PEFT runs in the baseline's dtype."""

@@ -32,7 +32,7 @@ class LocalSGDRun:
     """Results of local SGD. The field names are keys of results.json."""
 
     before: float  # held-out loss
-    alone: float  # held-out loss after training in one process
+    alone: float | None  # held-out loss after training in one process, which --compact leaves out
     together: float  # after the same number of steps in each of WORLD_SIZE processes
     megabytes: float  # sent per process
     ddp_megabytes: float  # what DDP would send: float32 gradients on every step
@@ -41,13 +41,13 @@ class LocalSGDRun:
 def train_local_sgd(base: nn.Module, tokens: Tensor, options: argparse.Namespace) -> LocalSGDRun:
     """Train one adapter in this process, then in ``WORLD_SIZE`` processes. Moves ``base`` to shared memory."""
     base.share_memory()
-    alone, before, _, _ = _train(base, tokens, options, rank=0)
+    alone = None if options.compact else _train(base, tokens, options, rank=0)[0]
     with tempfile.TemporaryDirectory() as folder:
         try:
             spawn(_worker, (Path(folder), base, tokens, options), WORLD_SIZE)
         except ProcessException as error:
             raise CommandError(f"distributed training failed: {first_line(error)}") from error
-        together, _, sent, parameters = torch.load(Path(folder, "result"))
+        together, before, sent, parameters = torch.load(Path(folder, "result"))
     ddp = 2 * (WORLD_SIZE - 1) / WORLD_SIZE * 4 * parameters * options.steps
     return LocalSGDRun(before, alone, together, sent / 1e6, ddp / 1e6)
 
