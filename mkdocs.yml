@@ -70,6 +70,7 @@ plugins:
           options:
             docstring_section_style: list
             docstring_options: { returns_multiple_items: false, returns_named_value: false, warn_unknown_params: false }
+            extensions: [griffe_sphinx]  # reads the "#:" comments of fields
             heading_level: 3
             line_length: 80
             members_order: source

@@ -12,9 +12,13 @@ _DOCS_URL = r"https://(?:github|raw\.githubusercontent)\.com/tsugiai/tsugi-kpool
 _INTERNAL = "begin|end|abandon|drop_gradients|holds_what_is_saved_nowhere|is_open|select|see_output|adapter_params"
 #: mkdocstrings options of the public names that do not use the defaults.
 _OPTIONS = {
-    "Pool": f'show_signature: false, filters: ["!^_", "!^({_INTERNAL})$"]',
-    **dict.fromkeys(("BackendReport", "AggregationDecision", "Exported", "FinetuneResult"), "show_signature: false"),
-    "FinetuneConfig": "show_signature: false",
+    "Pool": f'merge_init_into_class: false, filters: ["!^_", "!^({_INTERNAL})$"]',
+    **dict.fromkeys(("BackendReport", "AggregationDecision", "Exported"), "merge_init_into_class: false"),
+    "FinetuneConfig": "merge_init_into_class: false, members: [from_dict, from_yaml]",
+    # One comment describes several of their fields.
+    **dict.fromkeys(
+        ("FinetuneResult", "Metrics"), 'merge_init_into_class: false, show_if_no_docstring: true, filters: ["!^_"]'
+    ),
 }
 
 
@@ -47,4 +51,6 @@ def on_page_markdown(markdown: str, page, config, files) -> str:
 
 def on_page_content(html: str, page, config, files) -> str:
     """Rewrite Sphinx roles such as :func:`name`, which Markdown would show verbatim."""
+    if re.search(r"(<blockquote>\s*){3}", html):
+        raise ValueError(f'{page.file.src_uri} shows >>> as a quotation; name the section of the docstring "Examples:"')
     return re.sub(r":(?:attr|class|data|func|meth|mod):(?=<code>)", "", html)

@@ -77,7 +77,7 @@ def attach(
         TypeError: If an argument has the wrong type, or the model is wrapped in FSDP1.
         ValueError: If the model has no adapter, the arguments do not match it, or they differ between ranks.
 
-    Example:
+    Examples:
         >>> sync = tsugi_kpool.attach(model, optimizer=opt)
         >>> for batch in loader:
         ...     with sync.step():
@@ -149,7 +149,7 @@ def keep_ddp_local(ddp: nn.parallel.DistributedDataParallel, pooled: Iterable[nn
         ddp: The wrapper. For a pool, it needs ``find_unused_parameters=True`` and no static graph.
         pooled: The parameters to exclude; by default the pool's, or all of them if the model has no pool.
 
-    Example:
+    Examples:
         >>> ddp = DistributedDataParallel(model, find_unused_parameters=True)
         >>> tsugi_kpool.keep_ddp_local(ddp)
     """

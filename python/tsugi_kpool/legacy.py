@@ -25,7 +25,7 @@ def plesio_init(model: nn.Module, config: LoraConfig, sender_id: str | None = No
 
     Raises RuntimeError if the model has no pool or is already attached.
 
-    Example:
+    Examples:
         >>> plesio_init(model, config)
         >>> active = apply_kpool_step(model, step)
         >>> with pre_forward_step(model, step, active):

@@ -64,7 +64,7 @@ class Sideband:
         job: Job name. Nodes of other jobs are rejected. A random suffix is added when the store is used.
         timeout_s: How long :meth:`start` waits for the other ranks.
 
-    Example:
+    Examples:
         >>> with Sideband() as sideband:  # on every rank, after init_process_group()
         ...     sideband.report_step(0)
         ...     drift = sideband.max_drift_ms_across_peers()

@@ -32,7 +32,7 @@ def lora_tensors(layers: dict[str, Factors]) -> dict[str, Tensor]:
 class Exported:
     """One or more LoRA adapters in PEFT's checkpoint format. The tensors are copies.
 
-    Example:
+    Examples:
         ```python
         exported = tsugi_kpool.merge(["law", "medicine"], r=16)
         print(exported)  # rank, size and retained energy

@@ -47,7 +47,7 @@ def merge(
         ValueError: An argument is invalid, the adapters belong to different base models, or one has a config field or
             tensor that cannot be merged without the base model. The message names it.
 
-    Example:
+    Examples:
         ```python
         merged = tsugi_kpool.merge(["law", "medicine"], [1.0, 0.5], "law-medicine", r=16)
         print(merged.energy)

@@ -59,7 +59,7 @@ class BackendReport:
     Every access inspects the model again, through a weak reference. ``print`` and notebooks show a table that groups
     similar layers. As a context manager, the report restores the previous backend on exit and keeps its last state.
 
-    Example:
+    Examples:
         >>> with tsugi_kpool.use_backend(model) as report:
         ...     model(**batch).loss.backward()
         >>> report.fallback_calls

@@ -244,7 +244,7 @@ def adapter_rows(model: nn.Module, names: Sequence[str]) -> Iterator[None]:
         ValueError: From PEFT, for an unknown name or, in the forward pass, a wrong number of names.
         RuntimeError: If the model uses gradient checkpointing and the block ends before the backward pass.
 
-    Example:
+    Examples:
         >>> model.base_model.set_adapter(["fr", "de"])  # makes both trainable
         >>> with tsugi_kpool.adapter_rows(model, ["fr", "de", "de", "__base__"]):
         ...     model(**batch).loss.backward()

@@ -71,7 +71,7 @@ def use_backend(
         RuntimeError: With ``"tsugi"``, if a LoRA layer cannot be accelerated. The model is left unchanged. A later
             forward call that would fall back raises too.
 
-    Example:
+    Examples:
         >>> model = peft.get_peft_model(base_model, peft.LoraConfig(r=16))
         >>> print(tsugi_kpool.use_backend(model))
     """

@@ -13,7 +13,7 @@ class SyncError(RuntimeError):
         left: Rank -> reason, for ranks that announced their exit.
         first: The first rank known to have failed, or None if all ranks are alive.
 
-    Example:
+    Examples:
         >>> try:
         ...     pool.flush()
         ... except SyncError as error:
@@ -39,7 +39,7 @@ class NonFiniteError(FloatingPointError):
 
     The ranks stay in sync, so training can continue; the error is raised again while the condition lasts.
 
-    Example:
+    Examples:
         >>> try:
         ...     train(model, pool)
         ... except NonFiniteError:

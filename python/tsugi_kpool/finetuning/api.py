@@ -43,7 +43,7 @@ def finetune(
             until then is saved.
         KeyboardInterrupt: Ctrl-C or SIGTERM stopped the run after a checkpoint.
 
-    Example:
+    Examples:
         >>> rows = [{"question": "When are you open?", "answer": "From 9 to 5."}]
         >>> result = finetune(FinetuneConfig("HuggingFaceTB/SmolLM2-135M-Instruct", rows, out="my-adapter"))
         >>> result.reproduced, result.answers

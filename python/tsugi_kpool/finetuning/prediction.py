@@ -68,7 +68,7 @@ def predict(
         DataError: The data is invalid.
         FinetuneError: The model cannot be loaded, or ``out`` cannot take the result.
 
-    Example:
+    Examples:
         >>> predict("intents", ["My card has not arrived."])
         [{'text': 'My card has not arrived.', 'prediction': 'card_arrival', 'confidence': 0.93}]
     """

@@ -50,7 +50,7 @@ class Pool(ABC):
     For an ordinary adapter, "adapter" below means one of its fragments, and all of them are always active. With
     ``torch.distributed``, all ranks must call ``step``, ``flush``, ``finish``, ``save``, ``load`` and ``close`` alike.
 
-    Example:
+    Examples:
         >>> with tsugi_kpool.attach(model, optimizer=opt) as sync:
         ...     for batch in loader:
         ...         with sync.step():
@@ -360,7 +360,7 @@ class Pool(ABC):
             finish: See :meth:`state_dict`.
             extra: Your own numbers and strings to store.
 
-        Example:
+        Examples:
             >>> sync.save("checkpoint")
             >>> model.save_pretrained("checkpoint")
         """

@@ -57,7 +57,7 @@ class SyncCallback(TrainerCallback):
             its length, and refuses a worker that differs. With ``global_batch``, the default is taken from the arguments.
         overwrite: Start a new elastic run instead of continuing a stopped one, or taking the result of a finished one.
 
-    Example:
+    Examples:
         >>> Trainer(model=model, args=args, train_dataset=data, callbacks=[SyncCallback()]).train()
     """
 

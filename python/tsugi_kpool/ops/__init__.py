@@ -198,7 +198,7 @@ def lora_linear(
         y [..., O] in x's dtype, differentiable to any order in x, bias, A, B and row_weights. The only activations
             saved are x, if an A requires grad, and h [M, R], if a B or row_weights does.
 
-    Example:
+    Examples:
         >>> y = ops.lora_linear(x, W, None, [A], [B], [2.0], dropout_p=0.1, rng=ops.draw_rng())
     """
     kernel = autograd.lora_linear if _plain_eager() else torch.ops.tsugi.lora_linear.default
@@ -220,7 +220,7 @@ def lora_delta(
     ``base`` is [..., O] with x's leading sizes and dtype, and is not modified. The result is differentiable to any
     order in base, x, A, B and row_weights. See :func:`lora_linear` for the other arguments.
 
-    Example:
+    Examples:
         >>> y = ops.lora_delta(quantized_layer(x), x, [A], [B], [2.0])
     """
     kernel = autograd.lora_delta if _plain_eager() else torch.ops.tsugi.lora_delta.default
@@ -254,7 +254,7 @@ def lora_experts(
         [M, O] in x's dtype, differentiable to any order in base, x, A, B and row_weights. Saves the same activations as
             :func:`lora_linear`. The gradients of dense A and B have the same strides as A and B.
 
-    Example:
+    Examples:
         >>> ends = torch.tensor([3, 8])  # two experts with 3 and 5 rows
         >>> y = ops.lora_experts(base, x, ends, [torch.randn(2, 4, 64)], [torch.randn(2, 32, 4)], [2.0])
     """
@@ -265,7 +265,8 @@ def lora_experts(
 def lora_shrink(x: Tensor, A: Sequence[Tensor], dropout_p: float = 0.0, rng: Tensor | None = None) -> Tensor:
     """Compute h = drop(x) A_cat^T [..., R], the down projection of K adapters. Differentiable in x and A.
 
-    >>> h = ops.lora_shrink(x, [A])
+    Examples:
+        >>> h = ops.lora_shrink(x, [A])
     """
     return torch.ops.tsugi.lora_shrink.default(x, A, dropout_p, rng)
 
@@ -273,7 +274,8 @@ def lora_shrink(x: Tensor, A: Sequence[Tensor], dropout_p: float = 0.0, rng: Ten
 def lora_expand_(y: Tensor, h: Tensor, B: Sequence[Tensor], scaling: Sequence[float]) -> None:
     """Compute y += h diag(s) B_cat^T in place. Not differentiable: raises if an argument needs a gradient.
 
-    >>> ops.lora_expand_(y, h, [B], [2.0])
+    Examples:
+        >>> ops.lora_expand_(y, h, [B], [2.0])
     """
     torch.ops.tsugi.lora_expand_.default(y, h, B, scaling)
 
@@ -294,7 +296,8 @@ def lora_backward(
     With dH_k = s_k grad B_k: dB_k = s_k grad^T h_k, dA_k = dH_k^T drop_k(x), dx = grad W + sum_k mask_k(dH_k A_k). dx
     has x's dtype and omits the first term without ``weight``. The lists dA and dB have the adapters' dtype.
 
-    >>> dx, dA, dB = ops.lora_backward(grad, x, ops.lora_shrink(x, [A]), W, [A], [B], [2.0])
+    Examples:
+        >>> dx, dA, dB = ops.lora_backward(grad, x, ops.lora_shrink(x, [A]), W, [A], [B], [2.0])
     """
     return torch.ops.tsugi.lora_backward.default(grad, x, h, weight, A, B, scaling, dropout_p, rng)
 
@@ -314,7 +317,7 @@ def sideband_accumulate_(
         weight: w, the snapshot's number of tokens or samples. Must be finite and positive.
         zero_grad: Whether to also zero ``grad``.
 
-    Example:
+    Examples:
         >>> S, stats = [torch.zeros(4, 64)], torch.zeros(8, dtype=torch.float64)
         >>> ops.sideband_accumulate_(S, stats, [A.grad])
     """
@@ -356,7 +359,7 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
         The uint8 message and the new float32 residual. The unpacked message plus the residual equals ``sum`` + ``rest``
             bitwise. A block of 64 elements that contains a non-finite value unpacks as NaN.
 
-    Example:
+    Examples:
         >>> message, residual = ops.wire_pack(delta, torch.zeros_like(delta), 4)
         >>> dequantized = ops.wire_unpack(message[None], delta.numel(), 4)
     """
@@ -386,7 +389,7 @@ def sparse_pack(values: Tensor, nbytes: int) -> tuple[Tensor, Tensor]:
         The uint8 message, and float32 [3]: the mean square of ``values``, the threshold, and the number of blocks in the
             message. If a value is not finite, the threshold is NaN and the message is empty.
 
-    Example:
+    Examples:
         >>> message, _ = ops.sparse_pack(delta, 64)
         >>> ops.sparse_add_(delta, message, -1.0)  # delta is now the residual
     """

@@ -82,7 +82,7 @@ class Aggregator(CollectiveEngine):
         TypeError: If parameters are sharded (FSDP).
         SyncError: If another rank timed out or had invalid arguments.
 
-    Example:
+    Examples:
         >>> aggregator = Aggregator(adapters, config)
         >>> aggregator.before_step(step, active)
         >>> loss.backward()

@@ -108,7 +108,7 @@ class KPoolLoraConfig(LoraConfig):
         sideband_psk_file: The file with the shared key; defaults to ``KPOOL_PSK_FILE``.
         diagnostics_dir: A folder for logs that ``tsugi-kpool report`` plots.
 
-    Example:
+    Examples:
         >>> model = get_peft_model(base, KPoolLoraConfig(r=16, n_adapters=8, k_active=2))
         >>> pool = tsugi_kpool.attach(model, optimizer=opt)
     """
@@ -323,7 +323,7 @@ def recommend_buffer_convergence_eps(samples: Iterable[float], *, quantile: floa
         quantile: From 0 to 1, with linear interpolation.
         floor: The smallest result, also returned if no sample is finite; above 0.
 
-    Example:
+    Examples:
         >>> recommend_buffer_convergence_eps([1e-4, 2e-4, 3e-4])
         0.0002
     """

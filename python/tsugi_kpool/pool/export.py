@@ -72,7 +72,7 @@ def export(
         ValueError: An argument is invalid, there is no pool, or the pool is not plain LoRA (DoRA, other variants,
             ``lora_bias``). The message names the field or layer.
 
-    Example:
+    Examples:
         ```python
         tsugi_kpool.export(model, "lora", mode="svd", r=16)
         served = PeftModel.from_pretrained(base_model, "lora")

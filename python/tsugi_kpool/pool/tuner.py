@@ -35,7 +35,7 @@ __all__ = ["KPoolLoraConfig", "KPoolModel"]
 class KPoolModel(PoolTuner):
     """PEFT tuner that builds and manages the N adapters of each pool.
 
-    Example:
+    Examples:
         >>> model = get_peft_model(base, KPoolLoraConfig(n_adapters=8, k_active=2))
         >>> model.base_model.active_members
         ['adapter_0', 'adapter_1']
@@ -156,7 +156,7 @@ class KPoolModel(PoolTuner):
         Raises:
             ValueError: If a pool does not exist, or they differ in n_adapters, scaling, r or layers. Nothing is copied.
 
-        Example:
+        Examples:
             >>> model.add_adapter("ref", model.peft_config["default"])
             >>> model.base_model.copy_pool("default", "ref")
         """

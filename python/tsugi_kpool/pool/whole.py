@@ -28,7 +28,7 @@ def whole_pool(model: nn.Module, config: KPoolLoraConfig | None = None) -> Itera
         model: A model with a pool.
         config: K and N of a manually built pool, unless ``attach`` was given them.
 
-    Example:
+    Examples:
         >>> with tsugi_kpool.whole_pool(model), torch.no_grad():
         ...     loss = model(**batch).loss
     """

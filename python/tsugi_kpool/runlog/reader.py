@@ -28,7 +28,7 @@ _ATTEMPTS = 5  # a live run may compact its log during a read
 class Run:
     """One elastic run, as :func:`tsugi_kpool.open_run` returns it. It never writes to the store.
 
-    Example:
+    Examples:
         >>> with tsugi_kpool.open_run(address) as run:
         ...     if run.status().state == "finished":
         ...         run.pull("my-lora")
@@ -120,7 +120,7 @@ def open_run(
         ValueError: If the address is malformed, or ``run`` names no single run.
         SyncError: If the store is unreachable or has no run, or the key is missing or wrong.
 
-    Example:
+    Examples:
         >>> with tsugi_kpool.open_run("s3://my-bucket/first#4188fb6dc4b0...") as run:
         ...     print(run.status().steps)
     """

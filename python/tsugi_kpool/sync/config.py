@@ -57,7 +57,7 @@ class SyncConfig:
         sideband_heartbeat_ms: The interval between messages to a peer.
         sideband_psk_file: The file with the shared key; defaults to ``KPOOL_PSK_FILE``.
 
-    Example:
+    Examples:
         >>> sync = tsugi_kpool.attach(model, optimizer=opt, config=tsugi_kpool.SyncConfig(max_mbit_s=20))
     """
 

@@ -38,7 +38,7 @@ class BalancedBatchSampler(torch.utils.data.Sampler[list[int]]):
         TypeError: If ``sync`` is not a local SGD handle, or the dataset has no length.
         ValueError: If the dataset is empty, or a size is not a positive integer.
 
-    Example:
+    Examples:
         >>> sampler = tsugi_kpool.BalancedBatchSampler(dataset, 16, sync)
         >>> for batch in DataLoader(dataset, batch_sampler=sampler):
         ...     with sampler.step(len(batch["input_ids"])):  # in place of sync.step()

@@ -40,7 +40,7 @@ def check_backend(model: nn.Module, batch: Mapping[str, object] | Tensor) -> Bac
         TypeError: If ``model`` is not a module, or ``batch`` is neither a mapping nor a tensor.
         ValueError: If the model has no LoRA layer, or the loss has no finite gradient.
 
-    Example:
+    Examples:
         >>> batch = tokenizer(texts, return_tensors="pt", padding=True)
         >>> batch["labels"] = batch.input_ids.masked_fill(batch.attention_mask == 0, -100)
         >>> assert tsugi_kpool.check_backend(model, batch).agrees
