@@ -83,8 +83,9 @@ test test-long test-latest test-python test-peft test-stand-in gpu-coverage test
 test test-long test-latest test-python test-peft test-stand-in gpu-coverage test-windows: export OMP_WAIT_POLICY ?= passive
 test-long test-rust: export SIDEBAND_NETWORKS ?= $(if $(EXHAUSTIVE),10000,1000)
 # $(call on-stand-ins,GPUS,OPTIONS) runs tests/gpu as each GPU, with these options of Python.
+# The time limit of a test allows for the low priority that it has in test-long.
 on-stand-ins = $(foreach gpu,$(1),$(STAGE) "steps as sm_$(gpu)" \
-	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(2) -m pytest -q tests/gpu &&) true
+	env PYTHONPATH="$$PYTHONPATH:tests:build/coverage" $(PY) -m support.stand_in $(gpu) $(2) -m pytest -q --timeout 3600 tests/gpu &&) true
 SERVERS := build/seaweedfs build/llama.cpp build/ollama build/ray
 
 test: lint
@@ -94,15 +95,16 @@ test: lint
 # What `make test` leaves out. Beside the tests that often wait, others compute at low priority.
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
-		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
+		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every 34' \
 		tools/beside '$(call on-stand-ins,75)' \
 		tools/beside '$(call on-stand-ins,80)' \
 		tools/beside '$(call on-stand-ins,90)' \
 		sh -c '$(STAGE) "sideband tests" $(CARGO_TEST) $(FEATURES) --workspace --test "*" -- --include-ignored && \
 			$(STAGE) "long Python tests" $(PYTEST) -n 3 -m long'
 
+# The stages run in turn. At low priority beside all Python tests, the others would exceed their time limits.
 test-all: build/tokenizers
-	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory test test-long fuzz
+	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all test-python test-rust test-peft test-stand-in fuzz
 
 # The checkout's native library works with every torch, so only the other packages need an environment of their own.
 LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography pytest pytest-timeout

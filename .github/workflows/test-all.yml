@@ -9,7 +9,7 @@ concurrency: { group: "${{ github.workflow }}", cancel-in-progress: true }
 jobs:
   test-all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
         with: { persist-credentials: false }
