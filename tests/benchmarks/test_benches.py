@@ -167,5 +167,6 @@ def test_encoder_benchmark_checks_its_gradients(tmp_path):
         str(tmp_path / "out.json"),
     ]
     assert benches.main(["encoders", *arguments]) == 0
-    _, ours = json.loads((tmp_path / "out.json").read_text())["rows"]
+    *peers, ours = json.loads((tmp_path / "out.json").read_text())["rows"]
+    assert [peer["contender"] for peer in peers] == ["PEFT", "PEFT split"]
     assert 0 < ours["gradient_error"] < 1e-3
