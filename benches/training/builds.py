@@ -1,8 +1,8 @@
 """A padded step and a pass of TRL on the installed build, native or pure Python, against eager PEFT in float32.
 
 The model is SmolLM2-135M-Instruct in bfloat16, as it loads. The padded step has ``packing=True, logits=False``, and TRL
-has the manual's settings and 8 rows of ``builtin:faq``. For the Windows wheel, run
-``python -m tools.windows.wine -m benches builds --cases padded``.
+has the manual's settings and 8 rows of ``builtin:faq``. In both, PEFT gets one padding-free row. For the Windows wheel,
+run ``python -m tools.windows.wine -m benches builds --cases padded``.
 """
 
 import argparse
@@ -23,6 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benches import measure
 from benches.training.families import speedups
 from tsugi_kpool import ops, use_backend
+from tsugi_kpool.cli.demo.passes import padding_free
 from tsugi_kpool.cli.workload import silence_transformers
 
 _MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -32,11 +33,14 @@ Loss = Callable[[], Tensor]
 
 
 def padded_loss(model: PeftModel, is_ours: bool) -> Loss:
-    if is_ours:
-        use_backend(model, packing=True, logits=False)
     ids = torch.randint(100, 20000, (4, 96), generator=torch.Generator().manual_seed(0))
     mask = torch.arange(96) < torch.tensor([[96], [66], [44], [28]])
-    return lambda: model(input_ids=ids, attention_mask=mask.long(), labels=ids.masked_fill(~mask, -100)).loss
+    batch = {"input_ids": ids, "attention_mask": mask.long(), "labels": ids.masked_fill(~mask, -100)}
+    if not is_ours:
+        return lambda: next(padding_free(model, batch))
+
+    use_backend(model, packing=True, logits=False)
+    return lambda: model(**batch).loss
 
 
 def trl_loss(model: PeftModel, is_ours: bool) -> Loss:
@@ -49,10 +53,11 @@ def trl_loss(model: PeftModel, is_ours: bool) -> Loss:
         [{"role": "user", "content": row["question"]}, {"role": "assistant", "content": row["answer"]}]
         for row in csv.DictReader(lines[:9])
     ]
+    cpu = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False}
     with tempfile.TemporaryDirectory() as folder:
         trainer = SFTTrainer(
             model,
-            SFTConfig(folder, use_cpu=True, bf16=False, gradient_checkpointing=False),
+            SFTConfig(folder, padding_free=not is_ours, max_length=None, **cpu),
             train_dataset=Dataset.from_dict({"messages": chats}),
             processing_class=AutoTokenizer.from_pretrained(model.name_or_path),
         )
