@@ -21,6 +21,7 @@ DECODERS = {
     "nf4": "2 × 256 tokens in NF4",
     "1b": "2 layers of Llama-3.2-1B",
 }
+BUILDS = {"linux": "Linux, native", "wine": "Windows, native", "python": "Linux, pure Python"}
 ENCODERS = {
     "minilm": "MiniLM, 16 short rows",
     "bert": "BERT, 16 short rows",
@@ -134,6 +135,19 @@ def decoders_table() -> str:
         ours, theirs = (result("peak_mb", contender=each) for each in ("tsugi bfloat16", "peft float32"))
         rows.append([label, times(speedup), f"{ours:,.0f} ({theirs:,.0f})"])
     return table(["Decoder and batch", "Speedup", "Peak MB (PEFT)"], rows)
+
+
+def builds_table() -> str:
+    def cell(build: str, case: str) -> str:
+        file = RESULTS / "layers" / f"builds-{build}.json"
+        results = json.loads(file.read_text())["cases"] if file.exists() else []
+        return next((times(result["speedup"]) for result in results if result["case"] == case), "not run")
+
+    rows = [
+        [label, cell(build, "padded"), cell(f"{build}-avx2", "padded"), cell(build, "TRL")]
+        for build, label in BUILDS.items()
+    ]
+    return table(["Build", "Padded step", "The same with AVX2", "TRL on chat rows"], rows)
 
 
 def encoders_table() -> str:
@@ -265,7 +279,7 @@ def step_cost_table() -> str:
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "kernels.md", step_cost_table()
-    of_layers = decoders_table, encoders_table, families_table, generation_table, threads_table
+    of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table
     for make in *of_layers, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
