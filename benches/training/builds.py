@@ -53,11 +53,13 @@ def trl_loss(model: PeftModel, is_ours: bool) -> Loss:
         [{"role": "user", "content": row["question"]}, {"role": "assistant", "content": row["answer"]}]
         for row in csv.DictReader(lines[:9])
     ]
-    cpu = {"use_cpu": True, "bf16": False, "gradient_checkpointing": False}
     with tempfile.TemporaryDirectory() as folder:
+        config = SFTConfig(
+            folder, use_cpu=True, bf16=False, gradient_checkpointing=False, padding_free=not is_ours, max_length=None
+        )
         trainer = SFTTrainer(
             model,
-            SFTConfig(folder, padding_free=not is_ours, max_length=None, **cpu),
+            config,
             train_dataset=Dataset.from_dict({"messages": chats}),
             processing_class=AutoTokenizer.from_pretrained(model.name_or_path),
         )
