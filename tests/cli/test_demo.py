@@ -137,6 +137,18 @@ def test_local_sgd_beats_one_process(run, monkeypatch):
     assert 0 < both["megabytes"] < both["ddp_megabytes"] / 10
 
 
+@pytest.mark.exhaustive
+def test_compact_demo_leaves_out_the_single_process_and_untrained_texts(run, monkeypatch):
+    monkeypatch.setattr(demo, "train_local_sgd", attached.train_local_sgd)
+    status, printed, out = run("--compact", "--pool-steps", "3")
+    assert status == 0, printed.err
+
+    results = json.loads((out / "results.json").read_text())
+    assert results["together"]["alone"] is None and "one process" not in printed.out
+    assert results["together"]["together"] < results["together"]["before"]
+    assert list(results["pool"]["after"]) == ["sevens"]
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "arguments, skipped", [(["--dtype", "bfloat16"], 1), (["--dropout", "0.1"], 5)], ids=["bfloat16", "dropout"]

@@ -248,7 +248,7 @@ def add_demo(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--compact",
         action="store_true",
-        help="leave out several adapters and MoE, and cap the steps and the length of all runs but the chat",
+        help="leave out several adapters and MoE, evaluate less, and shorten all runs but the chat",
     )
     data = parser.add_argument_group("model and data")
     data.add_argument("--model", default=MODEL, help="causal language model: Hub name, folder or .gguf file")

@@ -39,7 +39,7 @@ class LocalSGDRun:
 
 
 def train_local_sgd(base: nn.Module, tokens: Tensor, options: argparse.Namespace) -> LocalSGDRun:
-    """Train one adapter in this process, then in ``WORLD_SIZE`` processes. Moves ``base`` to shared memory."""
+    """Train one adapter in ``WORLD_SIZE`` processes, and alone unless compact. Moves ``base`` to shared memory."""
     base.share_memory()
     alone = None if options.compact else _train(base, tokens, options, rank=0)[0]
     with tempfile.TemporaryDirectory() as folder:
