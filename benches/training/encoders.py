@@ -2,8 +2,9 @@
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
 The others add ``packing=True``, and matmul precision "medium" or a 16-bit dtype. Padded rows are also timed in PEFT
-in two passes, split by length, and each speedup is over the faster of the two. Loss and gradients are
-checked without dropout before anything is timed. They may be twice as far off as PEFT's gradient in bfloat16.
+in two passes, split by length, and each speedup is over the faster of the two. ``--compile`` adds PEFT with every layer
+under ``torch.compile``, and padded rows split. Loss and gradients are checked without dropout before anything is timed.
+They may be twice as far off as PEFT's gradient in bfloat16.
 """
 
 import argparse
@@ -18,6 +19,7 @@ import transformers
 from peft import LoraConfig, get_peft_model
 from sklearn.datasets import load_sample_images
 from torch import Tensor
+from transformers.modeling_layers import GradientCheckpointingLayer
 
 from benches import measure
 from benches.training.families import split_by_length
@@ -41,6 +43,7 @@ MODELS = {
 CONTENDERS = {
     "PEFT": (torch.float32, "highest"),
     "PEFT split": (torch.float32, "highest"),
+    "PEFT compiled": (torch.float32, "highest"),
     "as loaded": (torch.float32, "highest"),
     "medium": (torch.float32, "medium"),
     "bfloat16": (torch.bfloat16, "highest"),
@@ -70,6 +73,21 @@ def batch_for(name: str) -> dict[str, Tensor]:
     return {"input_ids": ids, "attention_mask": mask.long(), "labels": labels}
 
 
+def is_padded(name: str) -> bool:
+    return len(set(MODELS[name][2])) > 1
+
+
+def compile_layers(model: transformers.PreTrainedModel, is_dynamic: bool) -> None:
+    """Layers share their compiled code, so this takes a fraction of the time that the whole model would."""
+    torch.compiler.reset()
+    torch._dynamo.config.recompile_limit = 64
+    model.config.use_cache = False  # a cache would give each layer its own code
+    layers = [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
+    assert layers, f"{type(model).__name__} has no layers to compile"
+    for layer in layers:
+        layer.compile(dynamic=is_dynamic)
+
+
 @dataclass
 class Contender:
     model: transformers.PreTrainedModel
@@ -95,9 +113,12 @@ class Contender:
         is_peer = contender.startswith("PEFT")
         is_tuned = not is_peer and contender != "as loaded"
         use_backend(model, "peft" if is_peer else "auto", packing=is_tuned or None)
+        if contender == "PEFT compiled":
+            compile_layers(base, is_padded(name))
 
         batch = {key: value.to(dtype) if value.is_floating_point() else value for key, value in batch.items()}
-        return cls(model, precision, split_by_length(batch, 2) if contender == "PEFT split" else [batch])
+        is_split = is_padded(name) and contender in ("PEFT split", "PEFT compiled")
+        return cls(model, precision, split_by_length(batch, 2) if is_split else [batch])
 
     def step(self, scale: float = 1.0) -> Tensor:
         torch.set_float32_matmul_precision(self.precision)
@@ -132,8 +153,7 @@ def error_of_peft(name: str, batch: dict[str, Tensor], exact: dict[str, Tensor])
 
 def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterator[dict[str, object]]:
     batch = batch_for(name)
-    is_padded = len(set(MODELS[name][2])) > 1
-    peers = ["PEFT", "PEFT split"] if is_padded else ["PEFT"]
+    peers = ["PEFT", "PEFT split"] if is_padded(name) else ["PEFT"]
     answers = {each: Contender.load(name, each, batch).answer() for each in (*peers, *names)}
     rounding = error_of_peft(name, batch, answers["PEFT"]) if names != ["as loaded"] else 0.0
     for each in answers:
@@ -154,9 +174,11 @@ def main(arguments: list[str] | None = None) -> None:
     ours = [name for name in CONTENDERS if not name.startswith("PEFT")]
     parser.add_argument("--models", nargs="+", default=[*MODELS], choices=MODELS)
     parser.add_argument("--contenders", nargs="+", default=ours, choices=ours, metavar="CONTENDER")
+    parser.add_argument("--compile", action="store_true", help="also time PEFT under torch.compile")
     options: argparse.Namespace = parser.parse_args(arguments)
+    names = options.contenders + ["PEFT compiled"] * options.compile
     silence_transformers()
     with warnings.catch_warnings(), Turns() as turns:
         warnings.simplefilter("ignore")  # that packing has no effect on some models
-        rows = (row for name in options.models for row in compare(name, options.contenders, turns, options.seconds))
+        rows = (row for name in options.models for row in compare(name, names, turns, options.seconds))
         measure.write(options.json, {"rows": measure.print_rows(rows)})
