@@ -95,7 +95,7 @@ test: lint
 # What `make test` leaves out. Beside the tests that often wait, others compute at low priority.
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
-		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every 34' \
+		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
 		tools/beside '$(call on-stand-ins,75)' \
 		tools/beside '$(call on-stand-ins,80)' \
 		tools/beside '$(call on-stand-ins,90)' \
