@@ -1,9 +1,9 @@
-"""A training step of pretrained encoders, encoder-decoders and GPT-2, against eager PEFT in float32.
+"""A training step of pretrained encoders, encoder-decoders and GPT-2, against PEFT in float32.
 
 r=16 on all linear layers, with each model's own dropout. "as loaded" is ``use_backend(model)`` on the float32 model.
 The others add ``packing=True``, and matmul precision "medium" or a 16-bit dtype. Padded rows are also timed in PEFT
-in two passes, split by length, and each speedup is over the faster of the two. ``--compile`` adds PEFT with every layer
-under ``torch.compile``, and padded rows split. Loss and gradients are checked without dropout before anything is timed.
+in two passes, split by length. ``--compile`` adds PEFT with every layer under ``torch.compile``, and padded rows split.
+Each speedup is over the fastest of these. Loss and gradients are checked without dropout before anything is timed.
 They may be twice as far off as PEFT's gradient in bfloat16.
 """
 
@@ -19,9 +19,9 @@ import transformers
 from peft import LoraConfig, get_peft_model
 from sklearn.datasets import load_sample_images
 from torch import Tensor
-from transformers.modeling_layers import GradientCheckpointingLayer
 
 from benches import measure
+from benches.training.compiled import compile_layers
 from benches.training.families import split_by_length
 from benches.training.step import Float32Matmuls, text_tokens
 from benches.turns import Turns
@@ -77,17 +77,6 @@ def is_padded(name: str) -> bool:
     return len(set(MODELS[name][2])) > 1
 
 
-def compile_layers(model: transformers.PreTrainedModel, is_dynamic: bool) -> None:
-    """Layers share their compiled code, so this takes a fraction of the time that the whole model would."""
-    torch.compiler.reset()
-    torch._dynamo.config.recompile_limit = 64
-    model.config.use_cache = False  # a cache would give each layer its own code
-    layers = [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
-    assert layers, f"{type(model).__name__} has no layers to compile"
-    for layer in layers:
-        layer.compile(dynamic=is_dynamic)
-
-
 @dataclass
 class Contender:
     model: transformers.PreTrainedModel
@@ -114,7 +103,7 @@ class Contender:
         is_tuned = not is_peer and contender != "as loaded"
         use_backend(model, "peft" if is_peer else "auto", packing=is_tuned or None)
         if contender == "PEFT compiled":
-            compile_layers(base, is_padded(name))
+            compile_layers(base, dynamic=is_padded(name))
 
         batch = {key: value.to(dtype) if value.is_floating_point() else value for key, value in batch.items()}
         is_split = is_padded(name) and contender in ("PEFT split", "PEFT compiled")
@@ -162,7 +151,7 @@ def compare(name: str, names: list[str], turns: Turns, seconds: float) -> Iterat
         measure.check(f"{name}, {each}", answers[each], answers["PEFT"], limit)
 
     times = turns.time({each: functools.partial(load_step, name, each) for each in answers}, seconds)
-    fastest = min((times[peer] for peer in peers), key=measure.median_ms)
+    fastest = min((own for each, own in times.items() if each.startswith("PEFT")), key=measure.median_ms)
     for each, own in times.items():
         error = measure.relative_error(answers[each]["gradient"], answers["PEFT"]["gradient"])
         speed = {"ms": measure.median_ms(own), "speedup": measure.ratio(fastest, own)}

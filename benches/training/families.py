@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from benches import measure
+from benches.training.compiled import compile_layers
 from benches.training.family_models import FAMILIES, Batch, Family, adapted_model, batch_for, loaded_as
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.demo.passes import candidates_for, padding_free
@@ -135,8 +136,8 @@ def peers_of(plain: Contender) -> dict[str, Contender]:
 def compile_fastest(peers: Iterable[Contender]) -> Contender:
     """The shapes are dynamic, because real batches differ in their lengths."""
     fastest = min(peers, key=lambda peer: min(peer.step() for _ in range(2)))
-    torch.compiler.reset()
-    compiled = replace(fastest, model=torch.compile(fastest.model, dynamic=True))
+    compiled = replace(fastest, model=loaded_as(fastest.model, torch.float32))
+    compile_layers(compiled.model.get_base_model(), dynamic=True)
     compiled.model.train()
     compiled.step()
     return compiled
@@ -159,18 +160,21 @@ def compare_steps(
 
     ratios = speedups({name: each.step for name, each in contenders.items()}, rounds)
     best_peer = max((name for name in ratios if name.startswith("PEFT")), key=ratios.__getitem__)
-    return {
+    results: dict[str, float | str] = {
         "as_loaded": ratios["as_loaded"],
         "tuned": ratios["tuned"],
         "peer": best_peer,
         "peft_tuned": ratios[best_peer],
-        **({"peft_compiled": ratios["compiled"]} if compiles else {}),
         "over_peft_tuned": ratios["tuned"] / ratios[best_peer],
         "peak_mb": contenders["tuned"].peak_megabytes(),
         "peft_tuned_peak_mb": contenders[best_peer].peak_megabytes(),
         "saved_mb": saved["tuned"],
         "peft_saved_mb": saved["PEFT"],
     }
+    if compiles:
+        results["peft_compiled"] = ratios["compiled"]
+        results["peft_compiled_peak_mb"] = contenders["compiled"].peak_megabytes()
+    return results
 
 
 def generate(model: PeftModel) -> tuple[Tensor, float]:

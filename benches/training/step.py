@@ -26,6 +26,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benches import measure
+from benches.training.compiled import compile_layers
 from benches.turns import Turns
 from tsugi_kpool import _native, ops, use_backend
 from tsugi_kpool.backend import quantized
@@ -110,10 +111,7 @@ class Contender:
             settings = {"packing": True, "logits": False} if workload == "padded" else {}
             use_backend(model, "tsugi", prepack="prepacked" in options, **settings)
         if "compiled" in options:
-            base = model.get_base_model()
-            base.loss_function = torch.compile(transformers.loss.loss_utils.ForCausalLMLoss)
-            for layer in base.model.layers:
-                layer.compile()
+            compile_layers(model.get_base_model(), dynamic=False)
         precision = "high" if backend == "tsugi" else "highest"
         passes = padding_free if (backend, workload) == ("peft", "padded") else padded
         return cls(model, precision, "all" if "int8" in options else cls.int8, passes)
@@ -206,8 +204,6 @@ def check_decode(workload: str, contenders: dict[str, Contender], batch: dict[st
 
 
 def load_step(name: str, workload: str, batch: dict[str, Tensor]) -> Callable[[], Tensor]:
-    torch.compiler.reset()
-    torch._dynamo.config.recompile_limit = 64
     contender = Contender.named(name, workload)
     contender.randomize_adapter()
     return functools.partial(contender.step, batch)
@@ -253,7 +249,6 @@ def rows(o: argparse.Namespace, turns: Turns) -> Iterator[dict[str, Any]]:
             eager = names + ["peft bfloat16"] * bool(native)
             fastest = "peft bfloat16" if native and not o.emulated else "peft float32"
             compiled = [f"{name} compiled" for name in (fastest, "tsugi bfloat16") if o.compile]
-            torch.compiler.reset()
             chosen = [*eager, "tsugi bfloat16 prepacked", "tsugi bfloat16 int8", *compiled]
             yield from steps(workload, [name for name in chosen if name not in o.without], tokens, turns, o.seconds)
 
@@ -266,6 +261,6 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--emulated", action="store_true", help="time PEFT in bfloat16 even if this CPU emulates it")
     o = parser.parse_args(arguments)
     silence_transformers()
-    with warnings.catch_warnings(), torch._dynamo.config.patch(recompile_limit=64), Turns() as turns:
+    with warnings.catch_warnings(), Turns() as turns:
         warnings.simplefilter("ignore")  # of PEFT and bitsandbytes
         measure.write(o.json, {"rows": measure.print_rows(rows(o, turns))})
