@@ -32,6 +32,7 @@ import transformers
 from torch import Tensor
 
 from benches import measure
+from benches.training.compiled import compile_layers
 from support.manual import block_with
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transformers
@@ -49,8 +50,10 @@ BATCHING = {
     " grouped": "--train_sampling_strategy group_by_length",
     " packed": "--packing --max_length 224 --per_device_train_batch_size 3",
     " padding-free": "--padding_free --max_length None",
-    " compiled": "--train_sampling_strategy group_by_length --torch_compile",
 }
+#: The end of the name of a contender whose layers are compiled. TRL's --torch_compile would compile in timed steps.
+COMPILED = " compiled"
+BATCHING |= {COMPILED: BATCHING[" grouped"], " packed" + COMPILED: BATCHING[" packed"]}
 #: The options of each contender. TRL needs --use_cpu to start without a GPU.
 CONTENDERS = {"manual": "", "train": "", "train float32": "--dtype float32", "trl defaults": ""}
 CONTENDERS |= {
@@ -103,7 +106,7 @@ def command(name: str, method: str, folder: Path, steps: int | None) -> list[str
     if name.startswith("train"):
         return ["tsugi_kpool", "train", MODEL, str(folder / "data"), "--eval-fraction", "0", *options]
     inputs = ["--model_name_or_path", MODEL, "--dataset_name", str(folder / "data"), "--use_peft"]
-    inputs += ["--remove_unused_columns", "false"] * (method == "dpo" and "grouped" in name)
+    inputs += ["--remove_unused_columns", "false"] * (method == "dpo" and "group_by_length" in options)
     inputs += ["--reward_funcs", f"{__name__}.brevity", "--max_completion_length", "64"] * (method == "grpo")
     return [f"trl.scripts.{method}", *inputs, *options]
 
@@ -166,8 +169,11 @@ def run_stepwise() -> None:
                 tokens = trainer.progress.tokens if hasattr(trainer, "progress") else of_trl
                 print(int(tokens), time.process_time(), file=channel, flush=True)
                 sys.stdin.readline()
+                torch.compiler.set_stance("fail_on_recompile")
 
         trainer.add_callback(Pause())
+        if trainer.args.output_dir.endswith(COMPILED):
+            compile_layers(trainer.model.get_base_model(), dynamic=True)
         if trainer.args.output_dir.endswith(ACCELERATED):
             use_backend(trainer.model)
             if "GRPO" in type(trainer).__name__:
