@@ -1,0 +1,39 @@
+"""A compiled contender runs compiled code, and leaves the eager ones as they are."""
+
+import pytest
+import torch
+from torch._dynamo.testing import CompileCounter
+
+from benches.training import families
+from benches.training.compiled import compile_layers
+from benches.training.family_models import Family, adapted_model, batch_for
+
+SIZES = dict(hidden_size=16, intermediate_size=16, num_attention_heads=2, num_hidden_layers=4, vocab_size=4096)
+
+
+@pytest.fixture
+def compiler():
+    """Counts the graphs, and runs them without generating code."""
+    counter = CompileCounter()
+    with torch.compiler.set_stance(force_backend=counter), torch._dynamo.config.patch(recompile_limit=8):
+        yield counter
+    torch.compiler.reset()
+
+
+@pytest.mark.long("traces a model")
+@pytest.mark.parametrize(("model_type", "task", "graphs"), [("llama", "text", 3), ("mpnet", "embedding", 2)])
+def test_layers_and_lengths_share_their_graphs(compiler, model_type, task, graphs):
+    """The first layer has its own graph, because its input needs no gradient. So has the loss of a decoder."""
+    family = Family(model_type, SIZES, task)
+    batches = [batch_for(family, [11, 5, 5]), batch_for(family, [7, 5, 5])]
+    eager = families.Contender(family, adapted_model(family), batches)
+    compiled = families.compile_fastest([eager])
+
+    expected = eager.gradient()
+    assert compiler.frame_count == graphs
+    torch.testing.assert_close(compiled.gradient(), expected)
+
+
+def test_model_without_layers_is_refused():
+    with pytest.raises(ValueError, match="model is a Linear"):
+        compile_layers(torch.nn.Linear(2, 2), dynamic=False)
