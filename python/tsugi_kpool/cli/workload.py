@@ -169,6 +169,7 @@ class Data:
                 f"{self.length}; use more text or a smaller --length"
             )
         starts = torch.linspace(0, len(held_out) - self.length, count).long().tolist()
+        self.held_out_text = held_out
         self.held_out = torch.stack([held_out[start : start + self.length] for start in starts])
 
     def __str__(self) -> str:

@@ -25,7 +25,7 @@ class ChatRows:
     def __init__(self, windows: Data, encode: Callable[[str], list[int]]):
         self._windows = windows
         self._markup = [windows.training.new_tensor(encode(text)) for text in _MARKUP]
-        self._held_out = self._batch(windows.held_out.flatten(), _HELD_OUT_ROWS, random.Random(windows.seed))
+        self._held_out = self._batch(windows.held_out_text, _HELD_OUT_ROWS, random.Random(windows.seed))
 
     def __str__(self) -> str:
         return f"{self._windows.batch} rows"
