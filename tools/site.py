@@ -9,10 +9,21 @@ from pathlib import Path
 README = Path(__file__).resolve().parent.parent / "README.md"
 GITHUB = "https://github.com/tsugiai/tsugi-kpool/blob/main/"
 _DOCS_URL = r"https://(?:github|raw\.githubusercontent)\.com/tsugiai/tsugi-kpool/(?:blob/)?main/docs/"
-_INTERNAL = "begin|end|abandon|drop_gradients|holds_what_is_saved_nowhere|is_open|select|see_output|adapter_params"
+#: Members of public names that only the package itself uses.
+_INTERNAL = {
+    "Pool": (
+        "begin|end|abandon|drop_gradients|holds_what_is_saved_nowhere|is_open|select|see_output|adapter_params|"
+        "state_is_saved|has_loss|remove_on_close"
+    ),
+    "SyncConfig": "__getattr__",
+    "SyncCallback": "shared_run|run_id|is_binding|show_summary|add_scalars|on_log",
+    "KPoolLoraConfig": "names_wire|learning|set_default_wire|ignored_fields",
+}
+_FILTERS = {name: f'filters: ["!^_", "!^({members})$"]' for name, members in _INTERNAL.items()}
 #: mkdocstrings options of the public names that do not use the defaults.
 _OPTIONS = {
-    "Pool": f'merge_init_into_class: false, filters: ["!^_", "!^({_INTERNAL})$"]',
+    **_FILTERS,
+    "Pool": f"merge_init_into_class: false, {_FILTERS['Pool']}",
     **dict.fromkeys(("BackendReport", "AggregationDecision", "Exported"), "merge_init_into_class: false"),
     "FinetuneConfig": "merge_init_into_class: false, members: [from_dict, from_yaml]",
     # One comment describes several of their fields.
