@@ -37,6 +37,8 @@ from tsugi_kpool.cli.workload import silence_transformers
 #: The tokens of each row. 35% to 38% of either batch is padding.
 _TEXT_ROWS, _IMAGE_ROWS = [112, 76, 54, 38], [232, 68]
 _LIMITS = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.08}
+#: Model types that torch 2.11 fails to compile with dynamic shapes. Static shapes favor the peer.
+_STATIC_SHAPES = {"granitemoehybrid"}
 
 
 @dataclass
@@ -137,7 +139,7 @@ def compile_fastest(peers: Iterable[Contender]) -> Contender:
     """The shapes are dynamic, because real batches differ in their lengths."""
     fastest = min(peers, key=lambda peer: min(peer.step() for _ in range(2)))
     compiled = replace(fastest, model=loaded_as(fastest.model, torch.float32))
-    compile_layers(compiled.model.get_base_model(), dynamic=True)
+    compile_layers(compiled.model.get_base_model(), dynamic=fastest.family.model_type not in _STATIC_SHAPES)
     compiled.model.train()
     compiled.step()
     return compiled
