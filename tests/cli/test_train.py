@@ -146,6 +146,14 @@ def test_options_train(model, options):
     assert after < before - 0.2
 
 
+@pytest.mark.parametrize("flags", [["--use-cpu"], ["--load-in-4bit", "--use-cpu", "--trust-remote-code"]], ids=len)
+def test_next_command_loads_the_model_as_it_was_trained(model, flags, capsys):
+    assert main(command(model, "--max-steps", "1", *flags)) == 0
+    printed = capsys.readouterr().out.rpartition("tsugi-kpool ")[2].split()
+    assert printed == ["chat", "adapter", *flags]
+    assert main([*printed, "Is 0 big?", "--max-new-tokens", "2"]) == 0
+
+
 def test_text_trains_a_model_without_packing_or_template(capsys):
     tiny_model("gpt_neox", max_position_embeddings=64).save_pretrained("base")
     byte_tokenizer(None).save_pretrained("base")

@@ -110,7 +110,17 @@ def _run(
 
 
 def _next_commands(plan: Plan, out: Path) -> list[str]:
-    commands = [f"tsugi-kpool predict {shell.quote(out)} NEW_ROWS.csv"] if plan.data.content.is_closed else []
+    """Repeat the flags without which the model may not load or not fit."""
+    flags = {
+        "--load-in-4bit": plan.config.load_in_4bit,
+        "--use-cpu": plan.config.use_cpu,
+        "--trust-remote-code": plan.config.trust_remote_code,
+    }
+    given = [flag for flag, is_set in flags.items() if is_set]
+
+    commands = []
+    if plan.data.content.is_closed:
+        commands.append(shell.join(["tsugi-kpool", "predict", out, "NEW_ROWS.csv", *given]))
     if writes_text(plan.source):
-        commands.append(f"tsugi-kpool chat {shell.quote(out)}")
+        commands.append(shell.join(["tsugi-kpool", "chat", out, *given]))
     return commands
