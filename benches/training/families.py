@@ -40,7 +40,7 @@ _LIMITS = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.08}
 #: Compiled by torch 2.11, plain PEFT's gradient is 2% off in the first vision layer of SmolVLM, and 0.4% overall.
 _COMPILED_LIMIT = 1e-2
 #: Model types that torch 2.11 fails to compile with dynamic shapes. Static shapes favor the peer.
-_STATIC_SHAPES = {"granitemoehybrid"}
+_STATIC_SHAPES = {"granitemoehybrid", "qwen3_5_text"}
 
 
 @dataclass

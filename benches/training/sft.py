@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -24,7 +25,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import peft
 import torch
@@ -51,7 +52,7 @@ BATCHING = {
     " packed": "--packing --max_length 224 --per_device_train_batch_size 3",
     " padding-free": "--padding_free --max_length None",
 }
-#: The end of the name of a contender whose layers are compiled. TRL's --torch_compile would compile in timed steps.
+#: The end of the name of a contender whose layers are compiled. It has the batching of an eager contender.
 COMPILED = " compiled"
 BATCHING |= {COMPILED: BATCHING[" grouped"], " packed" + COMPILED: BATCHING[" packed"]}
 #: The options of each contender. TRL needs --use_cpu to start without a GPU.
@@ -67,6 +68,24 @@ CONTENDERS |= {
     name + ACCELERATED: CONTENDERS[name]
     for name in ("trl defaults", "trl float32", "trl bfloat16", "trl bfloat16 grouped")
 }
+
+
+class Progress(NamedTuple):
+    """The totals of a command after a step."""
+
+    tokens: float
+    cpu_seconds: float
+    compiled_graphs: float
+
+
+def tokens_per_second(steps: list[Progress]) -> float:
+    """Leave out the first step, and those that compiled, as one with a single row does."""
+    timed = [(start, end) for start, end in itertools.pairwise(steps) if start.compiled_graphs == end.compiled_graphs]
+    if not timed:
+        raise ValueError(f"none of the {len(steps)} steps can be timed; pass more --rows or --steps")
+
+    tokens = sum(end.tokens - start.tokens for start, end in timed)
+    return tokens / sum(end.cpu_seconds - start.cpu_seconds for start, end in timed)
 
 
 def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str = "sft") -> list[dict[str, Any]]:
@@ -159,7 +178,7 @@ def check_first_batch(trainer: transformers.Trainer) -> None:
 
 
 def run_stepwise() -> None:
-    """Run the command in ``sys.argv``. After each step, print its tokens and CPU time so far, and wait for a line."""
+    """Run the command in ``sys.argv``. After each step, print its ``Progress``, and wait for a line."""
     channel, sys.stdout, train = sys.stdout, sys.stderr, transformers.Trainer.train
 
     def stepwise_train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -167,9 +186,9 @@ def run_stepwise() -> None:
             def on_step_end(self, *_: Any, **__: Any) -> None:
                 of_trl = getattr(trainer, "_total_train_tokens", 0) or trainer.state.num_input_tokens_seen
                 tokens = trainer.progress.tokens if hasattr(trainer, "progress") else of_trl
-                print(int(tokens), time.process_time(), file=channel, flush=True)
+                graphs = torch._dynamo.utils.counters["stats"]["unique_graphs"]
+                print(int(tokens), time.process_time(), graphs, file=channel, flush=True)
                 sys.stdin.readline()
-                torch.compiler.set_stance("fail_on_recompile")
 
         trainer.add_callback(Pause())
         if trainer.args.output_dir.endswith(COMPILED):
@@ -187,12 +206,12 @@ def run_stepwise() -> None:
         runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 
 
-def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[tuple[float, ...]]]:
-    """Run the commands one step at a time. Return the tokens and CPU seconds of each after every step."""
+def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[Progress]]:
+    """Run the commands one step at a time. Return the progress of each after every step."""
     program = [sys.executable, "-c", "from benches.training.sft import run_stepwise; run_stepwise()"]
     options: dict[str, Any] = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
     options |= dict(cwd=Path(__file__).parents[2], env=os.environ | {"OMP_NUM_THREADS": "1"})
-    steps: dict[str, list[tuple[float, ...]]] = {name: [] for name in commands}
+    steps: dict[str, list[Progress]] = {name: [] for name in commands}
     processes: dict[str, Any] = {}
     with contextlib.ExitStack() as stack:
         while waiting := [name for name in commands if name not in processes or processes[name].returncode is None]:
@@ -207,7 +226,7 @@ def take_turns(commands: dict[str, list[str]], folder: Path) -> dict[str, list[t
                     )
                     stack.callback(processes[name].kill)
                 if line := processes[name].stdout.readline():
-                    steps[name].append(tuple(map(float, line.split())))
+                    steps[name].append(Progress(*map(float, line.split())))
                 elif processes[name].wait():
                     raise RuntimeError(f"{name} failed:\n{log.read_text()[-3000:]}")
     return steps
@@ -261,12 +280,11 @@ def compare(o: argparse.Namespace) -> Iterator[dict[str, Any]]:
         before = mean_loss(untrained, untrained)
         check_learning(before, losses)
         yield {"contender": "untrained", column: before}
-    spans = {name: [end - start for start, end in zip(own[0], own[-1])] for name, own in steps.items()}
-    speeds = {name: tokens / seconds for name, (tokens, seconds) in spans.items()}
+    speeds = {name: tokens_per_second(own) for name, own in steps.items()}
     fastest = max(map(speeds.__getitem__, filter(is_peer, speeds)), default=None)
     for name, speed in speeds.items():
-        row = {"contender": name, "steps": len(steps[name]), "tokens": int(steps[name][-1][0]), "tokens_per_s": speed}
-        row |= {"over_fastest_trl": fastest and speed / fastest}
+        row = {"contender": name, "steps": len(steps[name]), "tokens": int(steps[name][-1].tokens)}
+        row |= {"tokens_per_s": speed, "over_fastest_trl": fastest and speed / fastest}
         yield row | ({column: losses[name]} if losses else {})
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch._dynamo.testing import CompileCounter
 
-from benches.training import families
+from benches.training import families, sft
 from benches.training.compiled import compile_layers
 from benches.training.family_models import Family, adapted_model, batch_for
 
@@ -37,3 +37,10 @@ def test_layers_and_lengths_share_their_graphs(compiler, model_type, task, graph
 def test_model_without_layers_is_refused():
     with pytest.raises(ValueError, match="model is a Linear"):
         compile_layers(torch.nn.Linear(2, 2), dynamic=False)
+
+
+def test_steps_that_compile_are_not_timed():
+    steps = [sft.Progress(100, 60, 2), sft.Progress(200, 62, 2), sft.Progress(210, 99, 4), sft.Progress(310, 102, 4)]
+    assert sft.tokens_per_second(steps) == 200 / 5
+    with pytest.raises(ValueError, match="none of the 2 steps"):
+        sft.tokens_per_second(steps[1:3])
