@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 #: Each kind of layer is compiled for each contender, with and without dropout. Past the limit, layers run eagerly.
@@ -25,7 +25,15 @@ def compile_layers(model: PreTrainedModel, dynamic: bool) -> None:
 
     model.loss_function = torch.compile(model.loss_function, dynamic=dynamic)
     for layer in layers:
+        layer.register_forward_pre_hook(_make_contiguous)
         layer.compile(dynamic=dynamic)
+
+
+@torch.compiler.disable
+def _make_contiguous(_: nn.Module, arguments: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """torch 2.11 compiles wrong gradients for transposed hidden states, which Whisper and SmolVLM have."""
+    hidden, *others = arguments
+    return hidden.contiguous(), *others
 
 
 def _layers_of(module: nn.Module) -> Iterator[nn.Module]:

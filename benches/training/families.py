@@ -37,10 +37,6 @@ from tsugi_kpool.cli.workload import silence_transformers
 #: The tokens of each row. 35% to 38% of either batch is padding.
 _TEXT_ROWS, _IMAGE_ROWS = [112, 76, 54, 38], [232, 68]
 _LIMITS = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.08}
-#: Compiled by torch 2.11, plain PEFT's gradient is 2% off in the first vision layer of SmolVLM, and 0.4% overall.
-_COMPILED_LIMIT = 1e-2
-#: Model types that torch 2.11 fails to compile with dynamic shapes. Static shapes favor the peer.
-_STATIC_SHAPES = {"granitemoehybrid", "qwen3_5_text"}
 
 
 @dataclass
@@ -141,7 +137,13 @@ def compile_fastest(peers: Iterable[Contender]) -> Contender:
     """The shapes are dynamic, because real batches differ in their lengths."""
     fastest = min(peers, key=lambda peer: min(peer.step() for _ in range(2)))
     compiled = replace(fastest, model=loaded_as(fastest.model, torch.float32))
-    compile_layers(compiled.model.get_base_model(), dynamic=fastest.family.model_type not in _STATIC_SHAPES)
+
+    # torch 2.11 fails to compile Qwen3.5's linear attention, and Granite with dynamic shapes.
+    for name, module in compiled.model.named_modules():
+        if name.endswith(".linear_attn"):
+            module.forward = torch.compiler.disable(module.forward)
+    compile_layers(compiled.model.get_base_model(), dynamic=fastest.family.model_type != "granitemoehybrid")
+
     compiled.model.train()
     compiled.step()
     return compiled
@@ -159,7 +161,7 @@ def compare_steps(
     answers = {name: each.gradient() for name, each in contenders.items()}
     for name, answer in answers.items():
         dtype = {"as_loaded": family.dtype, "tuned": torch.bfloat16}.get(name, torch.float32)
-        measure.check(name, answer, answers["PEFT"], _COMPILED_LIMIT if name == "compiled" else _LIMITS[dtype])
+        measure.check(name, answer, answers["PEFT"], _LIMITS[dtype])
     saved = {name: contenders[name].saved_megabytes() for name in ("PEFT", "tuned")}
 
     ratios = speedups({name: each.step for name, each in contenders.items()}, rounds)
