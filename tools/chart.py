@@ -15,8 +15,8 @@ _SVG = {"svg.fonttype": "none", "svg.hashsalt": "tsugi-kpool"}
 
 def chart(families: Mapping[str, Mapping[str, float]]) -> str:
     """Return an SVG image of each family's time and memory, as shares of those of PEFT."""
-    times = [1 / result["over_peft_tuned"] for result in families.values()]
-    peaks = [result["peak_mb"] / result["peft_tuned_peak_mb"] for result in families.values()]
+    times = [result["baseline"] / result["tuned"] for result in families.values()]
+    peaks = [result["peak_mb"] / result["baseline_peak_mb"] for result in families.values()]
 
     image = io.StringIO()
     with matplotlib.rc_context(_SVG), styled_figure(figsize=(9, 4.4), layout="constrained") as figure:
@@ -29,7 +29,7 @@ def chart(families: Mapping[str, Mapping[str, float]]) -> str:
 
 
 def _draw_shares(axes: Axes, title: str, names: Sequence[str], shares: Sequence[float]) -> None:
-    axes.barh(names, 1, color=_PEFT, label="PEFT with its fastest batching (100%)")
+    axes.barh(names, 1, color=_PEFT, label="the better of eager and compiled PEFT (100%)")
     bars = axes.barh(names, shares, color=_OURS, label="with tsugi-kpool (less is better)")
     axes.bar_label(bars, [f"{share:.0%}" for share in shares], padding=-28, color="white", fontsize=9)
 

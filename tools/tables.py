@@ -81,11 +81,9 @@ def times(ratio: float) -> str:
 
 
 def against_peft_table() -> str:
-    results = {(task, options): result for task, options, _, result in read_lines("train/tasks-zen3.jsonl")}
+    results = {(task, options): result for task, options, _, result in read_lines("train/commands-skylake.jsonl")}
     rows = []
-    for task, label in TASKS.items():
-        if (task, "--peft") not in results:
-            continue
+    for task, label in {"encoder-10": TASKS["encoder-10"], "faq": "30 trained facts, SmolLM2-135M"}.items():
         ours, peft = results[task, ""], results[task, "--peft"]
         accuracy = f"{ours['model']:.0%} ({peft['model']:.0%})"
         minutes = f"{ours['seconds'] / 60:.1f} ({peft['seconds'] / 60:.1f})"
@@ -160,21 +158,36 @@ def encoders_table() -> str:
 
 
 def families() -> dict[str, dict[str, float]]:
+    """Return the results, with the better of eager and compiled PEFT as the baseline of speed and of memory."""
     rows = json.loads((RESULTS / "layers" / "families-skylake.json").read_text())["families"]
+    for row in rows:
+        row["baseline"] = max(row["peft_tuned"], row["peft_compiled"])
+        row["baseline_peak_mb"] = min(row["peft_tuned_peak_mb"], row["peft_compiled_peak_mb"])
     return {row.pop("family"): row for row in rows}
 
 
 def families_table() -> str:
     rows = []
     for name, result in families().items():
-        speedups = result["as_loaded"] / result["peft_tuned"], result["over_peft_tuned"], result["tuned"]
-        peaks = f"{result['peak_mb']:,.0f} ({result['peft_tuned_peak_mb']:,.0f})"
+        speedups = [result[each] / result["baseline"] for each in ("as_loaded", "tuned")]
+        speedups += [result["over_peft_tuned"], result["tuned"]]
+        peaks = f"{result['peak_mb']:,.0f} ({result['baseline_peak_mb']:,.0f})"
         generation = times(result["generate"] / result["peft_merged"]) if "generate" in result else ""
-        compiled = times(result["tuned"] / result["peft_compiled"]) if "peft_compiled" in result else "not run"
-        rows.append([name, *map(times, speedups), compiled, peaks, generation])
+        rows.append([name, *map(times, speedups), peaks, generation])
 
-    of_steps = "As loaded", "Tuned", "Tuned, over padded PEFT", "Tuned, over compiled PEFT"
+    of_steps = "As loaded", "Tuned", "Tuned, over eager PEFT", "Tuned, over eager, padded PEFT"
     return table(["Family", *of_steps, "Peak MB (PEFT)", "`generate`"], rows)
+
+
+def trl_table() -> str:
+    def cell(method: str, contender: str) -> str:
+        return times(figure(f"{method}-skylake", "over_fastest_trl", contender=contender))
+
+    rows = [
+        ["`use_backend` with TRL's defaults", cell("sft", "trl defaults + tsugi"), "not run"],
+        ["[the manual's recipes](frameworks.md#trl)", cell("sft", "manual"), cell("dpo", "manual")],
+    ]
+    return table(["Speedup over TRL", "SFT", "DPO"], rows)
 
 
 def workers_table() -> str:
@@ -281,7 +294,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table
-    for make in *of_layers, against_peft_table, tasks_table, classifiers_table, *of_sync:
+    for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
 
 

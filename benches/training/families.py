@@ -3,7 +3,7 @@
 "as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, and "tuned" is bfloat16 with
 ``packing=True, logits=False``. "peft_tuned" is the best that plain PEFT gets for free: the fastest of padded rows,
 rows split by length and one padding-free row, with Mamba-2 in chunks of 32 tokens. ``--compile`` adds "peft_compiled",
-which is the fastest under ``torch.compile``. For generation, the baseline is a merged model. Gradients are checked
+which is the fastest with compiled layers. For generation, the baseline is a merged model. Gradients are checked
 without dropout, and steps are timed with it. Peak memory is the weights and the most that a step adds. The weights are
 random (``family_models.py``), so nothing is downloaded.
 """

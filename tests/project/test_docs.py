@@ -262,7 +262,7 @@ def test_readme_chart_and_its_caption_match_results():
     drawn = labels.findall(tables.CHART.read_text())
     assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.chart(families))
 
-    speedups = [result["over_peft_tuned"] for result in families.values()]
+    speedups = [result["tuned"] / result["baseline"] for result in families.values()]
     assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
 
 
