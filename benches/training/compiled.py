@@ -32,6 +32,8 @@ def compile_layers(model: PreTrainedModel, dynamic: bool) -> None:
 @torch.compiler.disable
 def _make_contiguous(_: nn.Module, arguments: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
     """torch 2.11 compiles wrong gradients for transposed hidden states, which Whisper and SmolVLM have."""
+    if not arguments:
+        return arguments
     hidden, *others = arguments
     return hidden.contiguous(), *others
 

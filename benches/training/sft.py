@@ -79,7 +79,7 @@ class Progress(NamedTuple):
 
 
 def tokens_per_second(steps: list[Progress]) -> float:
-    """Leave out the first step, and those that compiled, as one with a single row does."""
+    """Leave out the first step, and every step that compiled a graph, such as a last one with a single row."""
     timed = [(start, end) for start, end in itertools.pairwise(steps) if start.compiled_graphs == end.compiled_graphs]
     if not timed:
         raise ValueError(f"none of the {len(steps)} steps can be timed; pass more --rows or --steps")
