@@ -142,7 +142,8 @@ def compile_fastest(peers: Iterable[Contender]) -> Contender:
     for name, module in compiled.model.named_modules():
         if name.endswith(".linear_attn"):
             module.forward = torch.compiler.disable(module.forward)
-    compile_layers(compiled.model.get_base_model(), dynamic=fastest.family.model_type != "granitemoehybrid")
+    is_granite = fastest.family.model_type == "granitemoehybrid"
+    compile_layers(compiled.model.get_base_model(), dynamic=not is_granite)
 
     compiled.model.train()
     compiled.step()

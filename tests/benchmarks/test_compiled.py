@@ -13,7 +13,7 @@ SIZES = dict(hidden_size=16, intermediate_size=16, num_attention_heads=2, num_hi
 
 @pytest.fixture
 def compiler():
-    """Counts the graphs, and runs them without generating code."""
+    """Counts the graphs, and runs them without generating code. Restores the limit that ``compile_layers`` sets."""
     counter = CompileCounter()
     with torch.compiler.set_stance(force_backend=counter), torch._dynamo.config.patch(recompile_limit=8):
         yield counter
