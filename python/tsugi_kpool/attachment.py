@@ -19,6 +19,7 @@ from .handle.registry import find_pool
 from .runlog import COORDINATOR_VARIABLES
 from .sync.config import SyncConfig
 from .sync.handle import Sync
+from .util.launchers import size_variable
 from .util.warn import warn_user
 from .util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
 
@@ -209,11 +210,11 @@ def _coordinator_address(coordinator: Coordinator, is_local_sgd: bool, group: An
 
 
 def _warn_if_not_training(handle: Pool, address: Any) -> None:
-    count = os.environ.get("WORLD_SIZE", "1")
-    if address is None and count.isdecimal() and int(count) > 1 and not (dist.is_available() and dist.is_initialized()):
+    variable = size_variable()
+    if address is None and variable and not (dist.is_available() and dist.is_initialized()):
         warn_user(
-            f"attach: {count} processes were started (WORLD_SIZE), but torch.distributed is not initialized, so each "
-            "trains alone. Call torch.distributed.init_process_group() before attach"
+            f"attach: {os.environ[variable]} processes were started ({variable}), but torch.distributed is not "
+            "initialized, so each trains alone. Call torch.distributed.init_process_group() before attach"
         )
     if not any(p.requires_grad for own in handle.adapter_params.values() for p in own):
         warn_user(

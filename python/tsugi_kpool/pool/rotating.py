@@ -173,6 +173,8 @@ class RotatingPool(Pool):
         if self.config.aggregation_mode != "synchronous":
             window = self.scalars()["kpool/window"]
             updates = f"{self.counts['fire']:,} updates, each from {window:.1f} steps on average"
+            if not self.counts["fire"]:
+                updates = "no update has fired"
             rows.insert(
                 len(rows) - (self.world_size > 1), ("gradients", f"{updates}; held {self.counts['hold']:,} times")
             )
