@@ -213,7 +213,7 @@ def test_bad_data_is_reported_before_the_model_and_any_example(capsys):
 def test_errors_name_the_fix(model, options, message, capsys):
     Path("taken").mkdir()
     Path("taken/adapter_config.json").write_text("{}")
-    with folder.claim(Path("locked"), {}, False):
+    with folder.locked(Path("locked")):
         assert main(command(model, *options)) == 1
     assert message in capsys.readouterr().err
 
@@ -344,7 +344,7 @@ def test_unforeseen_failure_is_one_line_and_keeps_its_traceback(model, monkeypat
     )
     assert main(command(model)) == 1
     out, err = capsys.readouterr()
-    assert "saved     the adapter of step 2 in adapter" in out
+    assert "the adapter of step 2 is saved in adapter; run the same command to resume" in out
     assert "train: ZeroDivisionError" in err and "Traceback" not in err
     assert "Traceback" in Path(err.split()[-1]).read_text()
 

@@ -23,6 +23,7 @@ from tsugi_kpool.comm.consistency import LOCAL_FIELDS, plain
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.comm.fingerprint import adapter_fingerprint, as_record_field
 from tsugi_kpool.comm.fingerprint import fingerprint as bits_of
+from tsugi_kpool.comm.stored_values import stored_bits
 from tsugi_kpool.pool import aggregator as aggregator_
 from tsugi_kpool.sync import Aggregator
 
@@ -139,6 +140,7 @@ def frozen(model: nn.Module) -> nn.Parameter:
     return next(p for p in model.parameters() if not p.requires_grad)
 
 
+OTHER_BASE = "the base models of ranks 0 and 1 differ in 1 weight, such as first.base_layer.weight"
 # name -> (change on rank 1, expected message fragment or None)
 APART = {
     "lr": (lambda m: adamw(m, lr=1e-2), "lr of the optimizer's group 0: rank 0 has 0.001, rank 1 has 0.01"),
@@ -153,9 +155,9 @@ APART = {
     "groups": (two_groups, "parameter groups: rank 0 has 1, rank 1 has 2"),
     "no optimizer": (lambda m: "none", "optimizer: rank 0 has AdamW, rank 1 has none"),
     "state": (with_state, "the optimizer's exp_avg of"),
-    "base": (lambda m: done(frozen(m).data.view(-1)[-1].add_(1e-3)), "weight: rank 0 has float32"),
+    "base": (lambda m: done(frozen(m).data.view(-1)[-1].add_(1e-3)), OTHER_BASE),
     "base at an odd address": (lambda m: setattr(frozen(m), "data", misaligned(frozen(m))), None),
-    "another at an odd address": (lambda m: setattr(frozen(m), "data", misaligned(-frozen(m))), "weight: rank 0 has float32"),
+    "another at an odd address": (lambda m: setattr(frozen(m), "data", misaligned(-frozen(m))), OTHER_BASE),
     "base dtype": (lambda m: setattr(frozen(m), "data", frozen(m).data.bfloat16()), "has bfloat16"),
     "unfrozen": (lambda m: done(frozen(m).requires_grad_(True)), "requires grad"),
     "scaling": (lambda m: lora_layer(m).scaling.update({"adapter_1": 9.0}), "scaling['adapter_1'] of base_model.model.first: rank 0 has 1.66"),
@@ -168,8 +170,9 @@ APART = {
     "all adapters": (lambda m: done([p.data.mul_(2.0) for p in m.parameters() if p.requires_grad]), "warned: 4 of 4"),
 }  # fmt: skip
 
-#: One case per outcome runs on real ranks; all cases run in a single process.
-ON_RANKS = ("lr", "no optimizer", "state", "backend", "cache", "one adapter", "all adapters")
+#: One case per outcome runs on real ranks, as do those of the base model. The others run in a single process.
+OF_BASE = ("base", "base at an odd address", "another at an odd address")
+ON_RANKS = ("lr", "no optimizer", "state", "backend", "cache", "one adapter", "all adapters", *OF_BASE)
 
 # Config fields and attach arguments that differ on rank 1.
 SETTINGS = {
@@ -244,7 +247,7 @@ def models_apart(rank: int) -> dict[str, tuple[str, str]]:
     return results
 
 
-@pytest.mark.parametrize("name", APART)
+@pytest.mark.parametrize("name", [name for name in APART if name not in OF_BASE])
 def test_model_and_optimizer_differences(name):
     expected, facts = APART[name][1], []
     for other in (False, True):
@@ -283,7 +286,7 @@ def test_parameter_facts_include_optimizer_group():
     end = "of 0 of adapter 1"
     assert facts.optimizer_state == {
         f"the optimizer's step {end}": "3",
-        f"the optimizer's momentum_buffer {end}": consistency._bits(torch.ones(2)),
+        f"the optimizer's momentum_buffer {end}": stored_bits(torch.ones(2)),
     }
     alone = consistency.facts_of(adapters, SimpleNamespace(r=3, _own=4), model=None, optimizer=None, settings={})
     assert alone.model == {f"parameter 0 of adapter {i}": layout for i in (0, 1)}
@@ -388,30 +391,26 @@ def test_norm_accounts_for_residual(before, left):
 
 def test_bits_of_special_tensors():
     plain_ = torch.arange(6.0)
-    assert consistency._bits(plain_) == consistency._bits(nn.Parameter(plain_)) != consistency._bits(plain_ + 1)
-    assert consistency._bits(plain_.to("meta")) == consistency._bits(torch.zeros(3, device="meta")) == "without memory"
-    assert "not initialised" in consistency._bits(nn.LazyLinear(3).weight)
+    assert stored_bits(plain_) == stored_bits(nn.Parameter(plain_)) != stored_bits(plain_ + 1)
+    assert stored_bits(plain_.to("meta")) == stored_bits(torch.zeros(3, device="meta")) == "without memory"
+    assert "not initialised" in stored_bits(nn.LazyLinear(3).weight)
     for other in (plain_.to_sparse(), plain_.view(2, 3).to_sparse_csr(), plain_.to_mkldnn()):
-        assert (
-            consistency._bits(other)
-            == consistency._bits(other.to_dense())
-            == consistency._bits(plain_.view(other.shape))
-        )
+        assert stored_bits(other) == stored_bits(other.to_dense()) == stored_bits(plain_.view(other.shape))
     freed = torch.ones(2)
     freed.untyped_storage().resize_(0)
     with pytest.warns(
         UserWarning, match=r"a Tensor of layout torch.strided cannot be compared between ranks, .*\(RuntimeError: "
     ):
-        assert "not inspected" in consistency._bits(freed)
-    assert consistency._bits(torch.complex(plain_, -plain_)) == consistency._bits(torch.complex(plain_, plain_).conj())
-    assert consistency._bits(torch._neg_view(plain_)) == consistency._bits(-plain_)
-    assert consistency._bits(plain_.expand(4, 6)) == consistency._bits(plain_.repeat(4, 1))
-    assert all(re.fullmatch("[0-9a-f]{16}", consistency._bits(torch.tensor(float(i)))) for i in range(8))
+        assert "not inspected" in stored_bits(freed)
+    assert stored_bits(torch.complex(plain_, -plain_)) == stored_bits(torch.complex(plain_, plain_).conj())
+    assert stored_bits(torch._neg_view(plain_)) == stored_bits(-plain_)
+    assert stored_bits(plain_.expand(4, 6)) == stored_bits(plain_.repeat(4, 1))
+    assert all(re.fullmatch("[0-9a-f]{16}", stored_bits(torch.tensor(float(i)))) for i in range(8))
     one, two = (TwoTensor(plain_, plain_ + i) for i in (1, 2))  # a wrapper subclass, as in torchao
-    assert consistency._bits(one) == consistency._bits(TwoTensor(plain_, plain_ + 1)) != consistency._bits(two)
-    assert consistency._bits(packed(1.0)) == consistency._bits(packed(1.0)) != consistency._bits(packed(2.0))
+    assert stored_bits(one) == stored_bits(TwoTensor(plain_, plain_ + 1)) != stored_bits(two)
+    assert stored_bits(packed(1.0)) == stored_bits(packed(1.0)) != stored_bits(packed(2.0))
     assert torch.equal(quantised(0.5).int_repr(), quantised(0.25).int_repr())
-    assert consistency._bits(quantised(0.5)) == consistency._bits(quantised(0.5)) != consistency._bits(quantised(0.25))
+    assert stored_bits(quantised(0.5)) == stored_bits(quantised(0.5)) != stored_bits(quantised(0.25))
 
 
 class At(nn.Module):

@@ -13,7 +13,9 @@ from support import forked
 from support.causal_models import facts, save_model
 from support.encoders import labeled_rows, save_encoder
 from tsugi_kpool import FinetuneError, open_run
-from tsugi_kpool.finetuning.training.data_parallel import explaining_lost_ranks
+from tsugi_kpool.comm.job import all_ranks
+from tsugi_kpool.comm.liveness import PeerMonitor
+from tsugi_kpool.finetuning.training.failures import explaining_failures
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs train on several ranks")
@@ -100,7 +102,7 @@ fastest_rank.timeit.repeat = lambda *_, **__: [4.0 if is_first else 1.0]
 
 
 @pytest.mark.sample(1, of="hosts")
-@pytest.mark.parametrize(("stage", "is_saved"), [("head.fit", False), ("loop.gather_object", True)])
+@pytest.mark.parametrize(("stage", "is_saved"), [("head.fit", False), ("loop.from_all_ranks", True)])
 def test_a_rank_that_dies_before_or_after_training_is_reported(stage, is_saved):
     patch = f"{SLOW_FIRST_RANK}if not is_first: {stage} = lambda *_: os._exit(9)"
     output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=1)
@@ -109,7 +111,13 @@ def test_a_rank_that_dies_before_or_after_training_is_reported(stage, is_saved):
 
 
 def test_an_error_of_nccl_keeps_its_message():
-    with pytest.raises(FinetuneError, match="communicate: NCCL error: invalid usage. If"), explaining_lost_ranks():
+    ranks = all_ranks()
+    ranks._lines = PeerMonitor(0, {})
+    with (
+        pytest.raises(FinetuneError, match="all ranks are alive.*NCCL error: invalid usage$"),
+        explaining_failures(Path("out"), "resume"),
+        ranks._guarded("sum the gradients", 1),
+    ):
         raise torch.distributed.DistBackendError("NCCL error: invalid usage\nException raised from create")
 
 
@@ -147,7 +155,7 @@ def machines(row_s, per_host=1, link_s=0.0):
 os.environ["LOCAL_WORLD_SIZE"] = "{per_host}"
 trainer.PassTimer.speed = lambda *_, **__: trainer.Speed({row_s}[int(os.environ["RANK"])])
 sync_method.time_all_reduce = lambda *_: 0.0
-sync_method.all_reduce_seconds = lambda model, device, host=None: 0.0 if host else {link_s}
+sync_method.all_reduce_seconds = lambda model, group: 0.0 if group.size == {per_host} else {link_s}
 """
 
 
@@ -175,6 +183,57 @@ def test_ranks_with_different_base_models_stop(llama):
     save_model("other", initializer_range=0.1)
     patch = "sys.argv[2] = sys.argv[2] if os.environ['RANK'] == '0' else 'other'"
     assert "differ in 16 weights, such as model.embed_tokens.weight" in run(2, llama, "out", patch=patch, status=1)
+
+
+@pytest.mark.sample(1, of="hosts")
+@pytest.mark.parametrize("method", ["ddp", "local-sgd"])
+def test_ranks_may_quantize_on_different_numbers_of_threads(method):
+    """The mean of NF4's scales is summed in parallel from 2^21 weights."""
+    model = save_model("model", hidden_size=512, intermediate_size=4352, initializer_range=0.02)
+    patch = "import torch; torch.set_num_threads(1 + int(os.environ['RANK'])); os.environ['OMP_NUM_THREADS'] = '1'"
+    options = f"--load-in-4bit --max-steps 1 --lora-r 2 --sync-method {method}".split()
+    assert "differ" not in run(2, model, "out", *options, patch=patch, rows=[{"text": "one two"}] * 8)
+
+
+@pytest.mark.sample(1, of="hosts")
+def test_ranks_agree_on_a_default_dtype(llama):
+    patch = """
+import torch
+from tsugi_kpool.backend.quantized import KERNELS
+KERNELS[torch.bfloat16] = "float32 GEMM" if os.environ["RANK"] == "1" else "torch"
+sys.argv = [each for each in sys.argv if each not in ("--dtype", "float32")]
+"""
+    assert "float32 on all ranks, because their defaults differ" in run(2, llama, "ranks", patch=patch)
+    run(1, llama, "alone")
+    assert_same_run("ranks")
+
+
+@pytest.mark.sample(1, of="hosts")
+def test_the_unused_head_of_a_classifier_may_differ():
+    run(1, save_encoder("model"), "first", rows=labeled_rows(70))
+    Path("first/train_start.safetensors").unlink()
+    patch = "import torch; torch.manual_seed(int(os.environ['RANK']))"
+    assert "use local SGD" in run(2, "first", "out", "--sync-method", "local-sgd", patch=patch, rows=labeled_rows(70))
+
+
+@pytest.mark.sample(1, of="hosts")
+def test_a_rank_that_waits_for_the_head_says_so_and_obeys_ctrl_c():
+    patch = f"""{SLOW_FIRST_RANK}
+from tsugi_kpool.comm import job, waiting
+def press_ctrl_c(record):
+    if "fit the head" in record.getMessage():
+        print(record.getMessage())
+        signal.raise_signal(signal.SIGINT)
+def stall(*_):
+    while not job.all_ranks()._lines.departures:
+        time.sleep(0.05)
+    os._exit(9)
+signal.signal(signal.SIGINT, signal.default_int_handler)
+waiting._log.addFilter(press_ctrl_c)
+waiting._FIRST_NOTICE_S, head.fit = 1, stall
+"""
+    output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=130)
+    assert "s for rank 1, in order to fit the head" in output
 
 
 #: Gives each rank a GradScaler, and lets the first gradient of the last rank overflow.
@@ -223,8 +282,8 @@ def test_a_host_that_cannot_help_stands_by_and_saves_the_state_of_the_other(llam
     assert f"{per_host} of {size} ranks take" in output and "will stand by" in output
 
     assert "resuming after step 4" in run(size, llama, "ranks", *options, patch=patch)
-    assert results("ranks")["tokens"] == 0
-    assert_same_run("ranks", tolerance=1e-2)
+    assert results("ranks")["tokens"] > 0 and " 0 tokens/s" not in output
+    assert_same_run("ranks")
 
 
 @pytest.mark.exhaustive
@@ -270,7 +329,7 @@ def test_no_step_is_lost_when_a_host_that_stands_by_dies(llama, ranks):
 
     step = re.search(r"adapter of step (\d) is saved", output)[1]
     assert f"resuming after step {step}" in run(ranks, llama, "out", *options, patch=patch * (ranks > 1))
-    assert_same_run("out", tolerance=1e-2)
+    assert_same_run("out")
 
 
 def test_ddp_excludes_the_options_of_local_sgd(train):

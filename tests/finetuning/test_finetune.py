@@ -233,9 +233,59 @@ def test_out_of_memory_saves_a_checkpoint(train, monkeypatch, error):
     torch.testing.assert_close(weights(), weights("whole"))
 
 
+@pytest.mark.parametrize("bad_steps", [(1,), (3, 4), (6,)])
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_a_step_that_is_not_finite_costs_only_itself(train, monkeypatch, bad_steps, value):
+    def drop_gradients(args, state, *_, model, **__):
+        if state.global_step + 1 in bad_steps:
+            model.zero_grad()
+
+    train(out="without", max_steps=6, on_pre_optimizer_step=drop_gradients)
+    steps = iter(range(1, 7))
+    fail_from(monkeypatch, 1, lambda loss: loss * (value if next(steps) in bad_steps else 1))
+    result = train(max_steps=6)
+
+    torch.testing.assert_close(weights(), weights("without"), rtol=0, atol=0)
+    assert (result.steps, result.nonfinite_steps) == (6 - len(bad_steps), len(bad_steps))
+    assert result.loss.keys() == {*range(1, 7)} - {*bad_steps}
+    assert train(max_steps=6).nonfinite_steps == len(bad_steps)
+
+
+def test_weights_that_are_not_finite_get_no_checkpoint(train):
+    def spoil(args, state, *_, model, **__):
+        if state.global_step == 2:
+            trainer.trained_parameters(model)[0].data.fill_(math.nan)
+
+    with pytest.raises(FinetuneError, match="weights are not finite at step 3.* step 2 is saved"):
+        train(max_steps=6, save_steps=1, on_optimizer_step=spoil)
+    assert folder.last_checkpoint(Path("adapter"))[1] == 2
+    torch.testing.assert_close(weights(), weights("adapter/checkpoints/checkpoint-2"))
+
+
+@pytest.mark.parametrize(("event", "saved"), [("on_step_begin", 2), ("on_optimizer_step", 3)])
+def test_a_second_ctrl_c_saves_the_last_complete_step(train, event, saved):
+    def press_twice(args, state, *_, **__):
+        for _ in range(2 * (state.global_step == 2)):
+            signal.raise_signal(signal.SIGINT)
+
+    train(out="whole", max_steps=6)
+    with pytest.raises(KeyboardInterrupt):
+        train(max_steps=6, **{event: press_twice})
+    assert folder.last_checkpoint(Path("adapter"))[1] == saved
+    train(max_steps=6)
+    torch.testing.assert_close(weights(), weights("whole"))
+
+
+def test_an_overwritten_run_that_ends_before_its_first_checkpoint_can_start_again(train):
+    train()
+    with pytest.raises(KeyboardInterrupt):
+        train(overwrite=True, on_train_begin=lambda *_, **__: signal.raise_signal(signal.SIGINT))
+    assert train().steps == 3 and "failed" not in folder.settings_in(Path("adapter"))
+
+
 def test_nan_loss_saves_the_last_good_weights(train, monkeypatch):
     train(out="good", lr_scheduler_type="constant")
-    with monkeypatch.context() as patch, pytest.raises(FinetuneError, match="nan at step 5.* step 3 is saved"):
+    with monkeypatch.context() as patch, pytest.raises(FinetuneError, match="nan at step 9.* step 3 is saved"):
         fail_from(patch, 5, lambda loss: loss * math.nan)
         train(max_steps=9, lr_scheduler_type="constant")
     torch.testing.assert_close(weights(), weights("good"))
@@ -248,7 +298,7 @@ def test_worker_whose_loss_is_always_nan_stops(train, monkeypatch, steps):
     fail_from(monkeypatch, 1, lambda loss: loss * 0 + math.nan)
     server = Server("127.0.0.1", 0, key := b"0123456789abcdef")
     try:
-        with pytest.raises(FinetuneError, match=f"the loss is nan at step {min(steps, 3)}"):
+        with pytest.raises(FinetuneError, match=f"the loss is nan at step {min(steps, 5)}"):
             train(max_steps=steps, coordinator=f"127.0.0.1:{server.port}#{key.hex()}")
     finally:
         server.close()
@@ -320,6 +370,7 @@ def test_adapter_whose_weights_have_other_names_is_refused(train):
 def test_torchrun_without_a_process_group_is_refused(train, monkeypatch):
     """On a Mac's GPU, accelerate starts no group, and every rank would train alone into the same folder."""
     monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setattr("accelerate.PartialState._prepare_backend", lambda *_: (None, "NO"))
     monkeypatch.setattr("transformers.TrainingArguments.world_size", 1)
     monkeypatch.setattr("transformers.TrainingArguments._setup_devices", torch.device("cpu"))
     with pytest.raises(FinetuneError, match="torchrun started 2 processes, but they cannot form a group on cpu"):

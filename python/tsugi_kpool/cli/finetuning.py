@@ -2,7 +2,6 @@
 
 import argparse
 import dataclasses
-import errno
 import functools
 import io
 import sys
@@ -13,6 +12,7 @@ from pathlib import Path
 
 from ..data import DataError
 from ..finetuning.config import FinetuneConfig
+from ..finetuning.disk import is_full_disk
 from ..finetuning.errors import FinetuneError, is_out_of_memory
 from ..util import system
 from .common import CommandError, first_line
@@ -58,7 +58,7 @@ def explained(command: Command) -> Command:
 def _describe(error: Exception) -> str:
     if is_out_of_memory(error):
         return "out of memory. Pass --load-in-4bit or --dtype bfloat16, or choose a smaller model"
-    if "No space left" in str(error) or getattr(error, "errno", None) == errno.EDQUOT:
+    if is_full_disk(error):
         return "No space left on device. Free some space, and run the same command again"
     if isinstance(error, OSError) and error.filename:
         if system.is_open_elsewhere(target := Path(str(error.filename2 or error.filename))):

@@ -1,7 +1,7 @@
 """Checks at ``attach`` that all ranks have the same settings, model and optimizer, and gives them the same adapter weights.
 
 Everything that can be read from the objects is compared: all configuration fields, optimizer hyperparameters, modules,
-parameters and buffers. Only the exceptions are listed here.
+parameters and buffers. Only the exceptions are listed here. ``base_model.py`` compares the values of frozen weights.
 """
 
 import dataclasses
@@ -15,15 +15,16 @@ from typing import Any
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
-from torch.nn.parameter import UninitializedTensorMixin  # type: ignore[attr-defined]
 
 from .._version import __version__
 from ..util.tensors import flatten, unflatten
 from ..util.warn import warn_user
 from ..util.wrappers import FSDP1, group_indices
+from .base_model import BaseModel, describe_base, differing_weights
 from .errors import format_ranks
 from .fingerprint import adapter_fingerprint, fingerprint
 from .ranks import Ranks
+from .stored_values import as_hex, stored_bits
 
 #: Fields of the configuration that may differ between ranks: this host's paths, addresses and bandwidth; the origin of the
 #: model, whose parameters are compared instead; and PEFT's settings for loading.
@@ -92,9 +93,9 @@ def facts_of(
             where = "" if optimizer is None else f", group {groups.get(id(p))} of the optimizer"
             facts.model[f"parameter {name}"] = _layout(p) + where
             for key, value in states.get(p, {}).items():
-                bits = _bits(value) if isinstance(value, Tensor) else plain(value)
+                bits = stored_bits(value) if isinstance(value, Tensor) else plain(value)
                 facts.optimizer_state[f"the optimizer's {key} of {name}"] = bits
-        facts.adapters[f"adapter {i}"] = _hex(adapter_fingerprint(parameters))
+        facts.adapters[f"adapter {i}"] = as_hex(adapter_fingerprint(parameters))
     if model is not None:
         _add_model(facts, model, {id(p) for parameters in adapters for p in parameters})
     return facts
@@ -123,16 +124,34 @@ def check_ranks_match(
             if ranks.size == 1:
                 return
             facts = facts_of(adapters, config, model=model, optimizer=optimizer, settings=more, local_sgd=local_sgd)
+            base = None if model is None else describe_base(model, {id(p) for each in adapters for p in each})
         except Exception as error:
             ranks.gather_objects("compare ranks", f"{type(error).__name__}: {error}")
             raise
-        compare(ranks, facts, adapters)
+        compare(ranks, facts, adapters, base)
     except BaseException as error:
         ranks.close(None if isinstance(error, (ValueError, TypeError)) else error)  # all ranks raise these
         raise
 
 
-def compare(ranks: Ranks, facts: Facts, adapters: Sequence[Sequence[nn.Parameter]]) -> None:
+def base_model_difference(ranks: Ranks, own: BaseModel) -> str | None:
+    """Describe, alike on all ranks, how their frozen weights differ. Equal descriptions stay off the link."""
+    what = "compare the base models"
+    if len(set(ranks.gather_objects(what, digest_of({"base": repr(own)})))) == 1:
+        return None
+
+    first, *others = ranks.gather_objects(what, own)
+    for rank, other in zip(ranks.names[1:], others):
+        if names := differing_weights(first, other):
+            weights = f"{len(names)} weight{'s' * (len(names) > 1)}"
+            example = names[0].removeprefix("base_model.model.")
+            return f"ranks {ranks.names[0]} and {rank} differ in {weights}, such as {example}"
+    return None
+
+
+def compare(
+    ranks: Ranks, facts: Facts, adapters: Sequence[Sequence[nn.Parameter]], base: BaseModel | None = None
+) -> None:
     """Compare all ranks' facts. If only the adapters' weights differ, broadcast those of the first rank.
 
     Raises:
@@ -147,13 +166,14 @@ def compare(ranks: Ranks, facts: Facts, adapters: Sequence[Sequence[nn.Parameter
         first, reason = next(iter(refused.items()))
         raise ValueError(f"{format_ranks(list(refused))} could not attach. Rank {first}: {reason}")
     differing = [name for name in parts if any(each[name] != digests[0][name] for each in digests)]
-    if not differing:
-        return
-    gathered = ranks.gather_objects("compare ranks", {name: getattr(facts, name) for name in differing})
+    own = {name: getattr(facts, name) for name in differing}
+    gathered = ranks.gather_objects("compare ranks", own) if differing else []
     differences = {name: _differences([each[name] for each in gathered], ranks.names) for name in differing}
     remarks, unequal = differences.pop("remarks", {}), differences.pop("adapters", {})
     if any(differences.values()):
         raise ValueError(_mismatch_message(differences))
+    if base is not None and (difference := base_model_difference(ranks, base)):
+        raise ValueError(f"the base models of {difference}: {_ADVICE['model']}")
     if ranks.rank == 0:
         for name, who in remarks.items():
             warn_user(f"the ranks differ in {name}: {who}; check that this is intended")
@@ -219,7 +239,7 @@ def plain(value: Any) -> str:
     if isinstance(value, Enum):
         return plain(value.value)
     if isinstance(value, Tensor):
-        return plain(value.tolist()) if value.numel() <= 16 else _hex(fingerprint(value))
+        return plain(value.tolist()) if value.numel() <= 16 else as_hex(fingerprint(value))
     if isinstance(value, Mapping):
         return "{" + ", ".join(sorted(f"{plain(k)}: {plain(v)}" for k, v in value.items())) + "}"
     if isinstance(value, (set, frozenset)):  # their order varies between processes
@@ -243,10 +263,6 @@ def _without_addresses(text: str) -> str:
     """Remove memory addresses and device indices, which always differ between ranks."""
     text = re.sub(r"(device\(type='\w+'), index=\d+", r"\1", text)
     return re.sub(r"\b(cuda|xpu|npu|hpu):\d+", r"\1", re.sub(r"0x[0-9a-f]{6,}", "0x", text))
-
-
-def _hex(value: Tensor) -> str:
-    return f"{int(value) % 2**64:016x}"
 
 
 def _layout(tensor: Tensor) -> str:
@@ -283,10 +299,10 @@ def _add_model(facts: Facts, model: nn.Module, adapters: set[int]) -> None:
                 continue
             # A non-persistent buffer may be a data-dependent cache.
             part = facts.remarks if key in module._non_persistent_buffers_set else facts.model
-            part[f"buffer {name}.{key}".replace(" .", " ")] = f"{_layout(buffer)}: {_bits(buffer)}"
+            part[f"buffer {name}.{key}".replace(" .", " ")] = f"{_layout(buffer)}: {stored_bits(buffer)}"
     for name, p in model.named_parameters():
         if id(p) not in adapters:
-            facts.model[f"parameter {name}"] = f"{_layout(p)}: {_bits(p)}"
+            facts.model[f"parameter {name}"] = _layout(p) + (f": {stored_bits(p)}" if p.requires_grad else "")
 
 
 def _module(module: nn.Module) -> str:
@@ -314,48 +330,6 @@ def _is_plain(value: Any) -> bool:
     if isinstance(value, (list, tuple, set, frozenset)):
         return all(map(_is_plain, value))
     return value is None or isinstance(value, (bool, int, float, str))
-
-
-def describe_tensor(tensor: Tensor) -> str:
-    """Return text that is the same on all ranks that have the same values."""
-    return f"{tensor.dtype} {list(tensor.shape)}: {_bits(tensor)}"
-
-
-def _bits(tensor: Any) -> str:
-    """Return a fingerprint, including a quantized weight's scales; or only a description, if the values cannot be compared."""
-    if hasattr(tensor, "placements"):
-        return f"in parts, {tensor.placements} of {list(tensor.device_mesh.shape)}"
-    if isinstance(tensor, UninitializedTensorMixin):
-        return "not initialised"
-    if tensor.is_meta:
-        return "without memory"
-    try:
-        return " ".join(_hex(fingerprint(part)) for part in _parts(tensor))
-    except Exception as error:  # a third-party tensor type may raise anything
-        kind = f"a {type(tensor).__qualname__} of layout {tensor.layout}"
-        warn_user(
-            f"attach: {kind} cannot be compared between ranks, so make sure that it is the same on all: its values cannot be "
-            f"read ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
-        )
-        return f"of {kind}, which is not inspected"
-
-
-def _parts(tensor: Tensor) -> list[Tensor]:
-    if hasattr(tensor, "__tensor_flatten__"):  # tensor subclasses, such as torchao's
-        names, _ = tensor.__tensor_flatten__()
-        return [part for name in names for part in _parts(getattr(tensor, name))]
-    if tensor.layout is not torch.strided:  # sparse, or MKLDNN's
-        return [tensor.to_dense()]
-    if tensor.is_quantized:
-        if tensor.qscheme() in (torch.per_tensor_affine, torch.per_tensor_symmetric):
-            return [tensor, torch.tensor([tensor.q_scale(), tensor.q_zero_point()], dtype=torch.float64)]
-        return [tensor, tensor.q_per_channel_scales(), tensor.q_per_channel_zero_points()]
-    extra = [getattr(tensor, "SCB", None)]  # bitsandbytes, 8 bits
-    state = getattr(tensor, "quant_state", None)  # and 4 bits
-    while state is not None:
-        extra += [getattr(state, "absmax", None), getattr(state, "code", None), getattr(state, "offset", None)]
-        state = getattr(state, "state2", None)
-    return [tensor, *(part for part in extra if isinstance(part, Tensor))]
 
 
 def _differences(gathered: Sequence[Mapping[str, str]], names: Sequence[int]) -> dict[str, str]:

@@ -20,11 +20,19 @@ class SyncError(RuntimeError):
         ...     print(error.first, error.missing)
     """
 
+    #: What happened to the rank that failed first, if that is known.
+    _cause: str | None = None
+
     def __init__(
         self, message: str, missing: Sequence[int] = (), left: dict[int, str] | None = None, first: int | None = None
     ):
         super().__init__(message)
         self.missing, self.left, self.first = tuple(missing), dict(left or {}), first
+
+
+def first_failure(error: SyncError) -> str | None:
+    """Return a phrase such as ``rank 1 was killed``, if a collective has failed because of a known rank."""
+    return error._cause
 
 
 def format_ranks(ranks: Sequence[int]) -> str:

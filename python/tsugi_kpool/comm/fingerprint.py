@@ -54,6 +54,11 @@ def as_record_field(value: Tensor) -> Tensor:
     return (value & (2**48 - 1)).double()
 
 
+def random_signs(count: int, device: torch.device) -> Tensor:
+    """Return values of 1 and -1 in float32, which are the same in every process and version."""
+    return _mixed_many(count, 2**45, device).sign().float()
+
+
 def _plain(tensor: Tensor) -> Tensor:
     if tensor.is_quantized:
         return tensor.int_repr()

@@ -7,19 +7,21 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ..util.warn import warn_user
-from .consistency import describe_tensor, digest_of
-from .ranks import from_all_ranks
+from .consistency import digest_of
+from .job import from_all_ranks
+from .stored_values import stored_bits
 
 _IGNORED = "_ddp_params_and_buffers_to_ignore"
 
 
 def differing(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return the names of the tensors that are not equal on all ranks. If there are none, only one hash is sent."""
-    own = {name: describe_tensor(tensor) for name, tensor in tensors.items()}
-    if len(set(from_all_ranks(digest_of(own)))) == 1:
+    """Return the names of the tensors that a broadcast would change. If there are none, only one hash is sent."""
+    what, size = "compare the weights", dist.get_world_size()
+    own = {name: f"{each.dtype} {list(each.shape)}: {stored_bits(each.data)}" for name, each in tensors.items()}
+    if len(set(from_all_ranks(what, digest_of(own), size))) == 1:
         return []
 
-    of_ranks = from_all_ranks(own)
+    of_ranks = from_all_ranks(what, own, size)
     names = dict.fromkeys(name for each in of_ranks for name in each)
     return [name for name in names if len({each.get(name) for each in of_ranks}) > 1]
 

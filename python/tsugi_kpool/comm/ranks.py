@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from multiprocessing import util
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -27,8 +27,8 @@ from .errors import SyncError
 from .interfaces import is_loopback, reachable_from, reachable_gloo
 from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
+from .waiting import WaitNotice
 
-T = TypeVar("T")
 _PING_TIMEOUT_S = 2.0
 _CONNECT_TIMEOUT_S = 30.0
 # Largest timeout that torch and threading accept.
@@ -58,9 +58,12 @@ class Ranks:
     """A data group, a control group and a liveness connection to every other rank.
 
     After a failed collective, ``broken`` holds the error and no further collective is possible.
+
+    Args:
+        members: The global ranks that take part, if not all of ``group`` do.
     """
 
-    def __init__(self, group: Any, timeout_s: float, device: torch.device | None = None):
+    def __init__(self, group: Any, timeout_s: float, device: torch.device | None = None, members: Sequence[int] = ()):
         self.size, self.rank, self.names, self._timeout_s = 1, 0, [0], min(timeout_s, _MAX_TIMEOUT_S)
         #: Maximum record length in elements. All ranks must change it at the same collective, after comparing settings.
         self.longest_record = 1
@@ -68,13 +71,16 @@ class Ranks:
         self.control_bytes = self.payload_bytes = 0  # sent by this rank
         self.waited_s = 0.0
         self._lines: PeerMonitor | None = None
-        if not (dist.is_available() and dist.is_initialized()):
+        self._last_wait_s: dict[str, float] = {}  # by the description of a collective
+        if len(members) == 1 or not (dist.is_available() and dist.is_initialized()):
             return
         group = process_group(group)
         self.size, self.rank = dist.get_world_size(group), dist.get_rank(group)
         if self.rank < 0:
             raise ValueError(f"group is {group}, which does not contain this process")
         self.names = dist.get_process_group_ranks(group)
+        if members:
+            self.size, self.rank, self.names = len(members), members.index(self.me), list(members)
         if self.size == 1:
             return
         self._process = os.getpid()
@@ -105,7 +111,8 @@ class Ranks:
         """
         if not _has_gloo():
             return restarts()
-        lowest, tag = self.names[0], _TAG + sum(_rendezvous_counts.values())
+        # Ranks may have been in different numbers of other groups.
+        lowest, tag = self.names[0], _TAG + _rendezvous_counts[tuple(self.names)]
         token = torch.tensor([secrets.randbits(48)])
         if self.me == lowest:
             for other in self.names[1:]:
@@ -113,7 +120,8 @@ class Ranks:
                     self._sent.append(dist.isend(token, other, tag=tag))
             return int(token)
         try:
-            in_background(lambda: dist.recv(token, lowest, tag=tag), self._timeout_s)
+            notice = WaitNotice(self.me, "connect", lambda: [lowest])
+            in_background(lambda: dist.recv(token, lowest, tag=tag), self._timeout_s, notice=notice)
         except TimeoutError:
             late = Failure(lowest, f"did not call attach within {self._timeout_s:g} s", silent=True)
             raise self._rendezvous_error(RendezvousError((lowest,), late)) from None
@@ -184,16 +192,21 @@ class Ranks:
             return created
 
         _patch_group_naming()
-        self._data = self._background("create the data group", lambda: new_group(backend, "data"))
+        create_data = functools.partial(new_group, backend, "data")
+        self._data = self._background("create the data group", lambda: self._data_group(create_data))
         self._control = self._background("create the control group", lambda: new_group("gloo", "control"))
         # Only gloo has a timed wait. Other backends just order a stream, so poll them for completion.
         self._polled = backend != "gloo"
 
+    def _data_group(self, create: Callable[[], "dist.ProcessGroup"]) -> "dist.ProcessGroup | None":
+        return create()
+
     def _background(self, what: str, function: Callable[[], Any]) -> Any:
         """Run a blocking torch call in a thread, counting it as a collective."""
         number = self._next_sequence_number(what)
+        notice = self._notice(what, number)
         with self._guarded(what, number):
-            result = in_background(function, self._timeout_s, lambda: self._blocking_failure(number) is not None)
+            result = in_background(function, self._timeout_s, lambda: bool(self._blocking_failure(number)), notice)
         self._open_lines.finished = number
         return result
 
@@ -221,13 +234,13 @@ class Ranks:
         self.wait(self._launch(what, dist.all_gather_into_tensor, rows, padded, group=self._control))
         return [pickle.loads(row[:n].numpy().tobytes()) for row, n in zip(rows.view(self.size, -1), sizes)]
 
-    def broadcast(self, what: str, tensors: Sequence[Tensor]) -> None:
-        """Broadcast ``tensors`` in place from the lowest rank. Shapes and dtypes must match on all ranks."""
+    def broadcast(self, what: str, tensors: Sequence[Tensor], source: int = 0) -> None:
+        """Broadcast ``tensors`` in place from the rank of that index. Shapes and dtypes must match on all ranks."""
         if self.size == 1:
             return
         for tensor in tensors:
             whole = tensor.detach().contiguous()
-            self.wait(self._launch(what, dist.broadcast, whole, src=self.names[0], group=self._data))
+            self.wait(self._launch(what, dist.broadcast, whole, src=self.names[source], group=self._data))
             if whole.data_ptr() != tensor.data_ptr():
                 with torch.no_grad():
                     tensor.copy_(whole)
@@ -345,8 +358,17 @@ class Ranks:
                         work.wait(_WAIT_INTERVAL)
             return work.is_completed()
 
-        wait_until(is_done, self._timeout_s, lambda: self._blocking_failure(exchange.number) is not None)
+        notice = self._notice(exchange.what, exchange.number)
+        wait_until(is_done, self._timeout_s, lambda: self._blocking_failure(exchange.number) is not None, notice)
+        self._last_wait_s[exchange.what] = notice.seconds
         work.wait()
+
+    def _notice(self, what: str, number: int) -> WaitNotice:
+        def late_ranks() -> list[int]:
+            answers, silent = self._open_lines.ping(_PING_TIMEOUT_S)
+            return list(silent) or sorted(rank for rank, answer in answers.items() if answer.launched < number)
+
+        return WaitNotice(self.me, what, late_ranks, self._last_wait_s.get(what, 0.0))
 
     def check_usable(self) -> None:
         if (error := self.broken) is not None:
@@ -400,13 +422,15 @@ class Ranks:
             missing.add(first.rank)
         lines.announce_exit(f"aborted after failing to {what}")
         reported = (str(error).strip() or type(error).__name__).splitlines()[0]
-        return SyncError(
+        failure = SyncError(
             f"rank {self.me} could not {what} (timeout {self._timeout_s:g} s): {self._describe_failure(first, missing, elsewhere)}; "
             f"accumulated gradients are kept. Original error: {reported}",
             sorted(missing - {self.me}),
             left,
             None if first is None else first.rank,
         )
+        failure._cause = None if first is None else str(first)
+        return failure
 
     def _find_first(self, number: int) -> tuple[set[int], dict[int, str]]:
         """Set ``lines.first`` to the first failure, pinging the other ranks if it is unknown.
@@ -464,8 +488,11 @@ class Ranks:
             # A group's destructor waits for pending collectives, which may never complete.
             if self.broken is None and not self._in_flight:
                 for group in (self._data, self._control):
-                    dist.destroy_process_group(group)
-                    _keep_alive(group, False)
+                    if group is not dist.group.WORLD:
+                        dist.destroy_process_group(group)
+                        _keep_alive(group, False)
+            elif self._data is dist.group.WORLD:
+                _keep_alive(self._data)
 
 
 #: Tag for messages on the default group; high enough to avoid the application's tags.
@@ -610,11 +637,3 @@ class CollectiveEngine:
             self.close(error)
             raise
         self.close()
-
-
-def from_all_ranks(value: T, world_size: int | None = None) -> list[T]:
-    """Gather a value in the default process group, which need not exist if ``world_size`` is 1."""
-    values = [value] * (world_size or dist.get_world_size())
-    if len(values) > 1:
-        dist.all_gather_object(values, value)
-    return values

@@ -14,13 +14,19 @@ from typing import Any
 from ..util import system
 from .interfaces import address_towards
 from .liveness import Failure, reason_of
+from .waiting import WaitNotice
 
 _PROBE_INTERVAL_S = 0.5
 _LEAVE_S = 0.5  # time allowed for the final write to the store
 ENDED = "was killed or crashed before calling attach"
 
 
-def wait_until(is_done: Callable[[], bool], seconds: float, should_abort: Callable[[], bool] = lambda: False) -> None:
+def wait_until(
+    is_done: Callable[[], bool],
+    seconds: float,
+    should_abort: Callable[[], bool] = lambda: False,
+    notice: WaitNotice | None = None,
+) -> None:
     """Poll ``is_done``, which may block briefly, until it returns True. Interruptible by Ctrl-C.
 
     Raises:
@@ -32,6 +38,8 @@ def wait_until(is_done: Callable[[], bool], seconds: float, should_abort: Callab
             raise TimeoutError("aborted because it can no longer complete")
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out after {seconds:g} s")
+        if notice is not None:
+            notice.log_if_due()
 
 
 def _start_thread(function: Callable[[], Any]) -> Future:
@@ -51,10 +59,15 @@ def _start_thread(function: Callable[[], Any]) -> Future:
     return call
 
 
-def in_background(function: Callable[[], Any], seconds: float, should_abort: Callable[[], bool] = lambda: False) -> Any:
+def in_background(
+    function: Callable[[], Any],
+    seconds: float,
+    should_abort: Callable[[], bool] = lambda: False,
+    notice: WaitNotice | None = None,
+) -> Any:
     """Run ``function`` in a thread and return its result. Raises like :func:`wait_until`."""
     call = _start_thread(function)
-    wait_until(lambda: bool(wait([call], 0.02).done), seconds, should_abort)
+    wait_until(lambda: bool(wait([call], 0.02).done), seconds, should_abort, notice)
     return call.result()
 
 
@@ -99,14 +112,16 @@ class Rendezvous:
     def hold(self, value: str, seconds: float) -> dict[int, str]:
         """Wait for all ranks and return rank -> value. Raises RendezvousError on timeout or if a rank left."""
         call = _start_thread(lambda: self._poll_store(value))
+        notice = WaitNotice(self._rank, "connect", self._missing)
         try:
-            wait([call], seconds)
+            with contextlib.suppress(TimeoutError):
+                wait_until(lambda: bool(wait([call], 0.02).done), seconds, notice=notice)
         except BaseException as error:
             self._abort(call, Failure(self._rank, reason_of(error)))
             raise
         if len(self._values) == len(self._ranks) and self._first is None:
             return self._values
-        missing = tuple(r for r in self._ranks if r not in self._values)
+        missing = self._missing()
         is_responsive = self._store_responded and time.monotonic() - self._request_start < 1.0
         failed = call.exception() if call.done() else None
         if failed is not None or (self._request_start > 0 and not is_responsive):
@@ -114,6 +129,9 @@ class Rendezvous:
         if self._first is None:
             self._abort(call, Failure(missing[0], f"did not call attach within {seconds:g} s", silent=True))
         raise RendezvousError(missing, self._first or self._abort_reason)
+
+    def _missing(self) -> tuple[int, ...]:
+        return tuple(r for r in self._ranks if r not in self._values)
 
     def _abort(self, call: Future, why: Failure) -> None:
         self._abort_reason = why

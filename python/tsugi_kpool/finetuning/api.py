@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from ..util.launchers import size_variable
 from .config import FinetuneConfig
 from .console import Console
 from .dataset import read_data
@@ -18,6 +19,8 @@ from .folder import with_run_format
 from .result import FinetuneResult
 
 if TYPE_CHECKING:
+    from transformers import TrainerCallback
+
     from ..sync.config import SyncConfig
 
 
@@ -55,8 +58,22 @@ def finetune(
         config = FinetuneConfig.from_dict(config)
     elif not isinstance(config, FinetuneConfig):
         raise TypeError(f"config is {config!r}, expected a FinetuneConfig, a dict or the path of a YAML file")
-    config, console = with_run_format(config), Console(verbose)
-    with contextlib.redirect_stderr(sys.stderr if verbose else io.StringIO()):  # the progress bars of a Hub data set
+
+    console = Console(verbose)
+    with contextlib.ExitStack() as stack:
+        # The stored run decides how the data is read, and another machine may have it.
+        if "LOCAL_RANK" in os.environ or size_variable():
+            with console.capturing():
+                from .training.launch import joined
+
+                config = stack.enter_context(joined(config, console))
+        return _read_and_run(with_run_format(config), list(callbacks or ()), sync, console)
+
+
+def _read_and_run(
+    config: FinetuneConfig, callbacks: list[TrainerCallback], sync: SyncConfig | None, console: Console
+) -> FinetuneResult:
+    with contextlib.redirect_stderr(sys.stderr if console.is_verbose else io.StringIO()):  # the Hub's progress bars
         examples, held_out = read_data(config, console)
     needed = {"matplotlib": "matplotlib", "sklearn": "scikit-learn", "yaml": "pyyaml"}
     needed |= {"bitsandbytes": "bitsandbytes"} if config.load_in_4bit else {}
@@ -65,6 +82,6 @@ def finetune(
     with console.capturing():
         from .run import run
 
-        result = run(config, examples, held_out, list(callbacks or ()), sync, console)
+        result = run(config, examples, held_out, callbacks, sync, console)
     result.warnings = console.warnings
     return result

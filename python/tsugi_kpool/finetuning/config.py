@@ -93,7 +93,7 @@ class FinetuneConfig:
     gradient_checkpointing: bool = _option(False, "training", "recompute activations, even if they would fit in memory")
     keep_best: bool = _option(False, "training", "end with the checkpoint of the lowest held-out loss")
     save_steps: int | None = _option(None, "training", "steps between checkpoints, besides one every 5 minutes", positive, "N")
-    save_on_each_node: bool = _option(False, "training", "for torchrun on machines without a shared folder")
+    save_on_each_node: bool = _option(False, "training", "under torchrun, write the adapter and the results on every machine, and not only on that of rank 0")
     seed: int = _option(42, "training", "random seed", readers.seed, "N")
 
     compression: float | None = _option(None, "network", "send at most 1/X of the bytes of DDP", amount, "X")

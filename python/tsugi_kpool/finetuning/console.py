@@ -21,6 +21,7 @@ class Console:
     """Prints labeled lines if ``verbose``, and collects the warnings in any case."""
 
     def __init__(self, verbose: bool = True, file: TextIO | None = None):
+        self.is_verbose = verbose
         self.is_printing = verbose and os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
         self.is_animated = self.is_printing and sys.stderr.isatty()
         self.warnings: list[str] = []
@@ -109,4 +110,7 @@ class _Handler(logging.Handler):
         self._console = console
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._console.say("run", record.getMessage(), sys.stderr)
+        console = self._console
+        console.say("run", record.getMessage(), sys.stderr)
+        if record.module == "waiting" and console.is_verbose and not console.is_printing:  # the first may be stalled
+            print("run".ljust(_LABEL_WIDTH) + record.getMessage(), file=sys.stderr, flush=True)

@@ -1,12 +1,14 @@
-"""Find out that a disk is too full, before a long write and after a failed one."""
+"""Cope with a full disk: find out before a long write or after a failed one, and leave no partial file."""
 
 import contextlib
 import errno
 import os
+import secrets
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from ..util import system
 from .errors import FinetuneError
 
 #: With less free space, a failure is put down to the disk.
@@ -39,6 +41,35 @@ def explaining_full_disk(folder: Path) -> Iterator[None]:
         if isinstance(error, FinetuneError) or free is None or free >= _FULL_BYTES:
             raise
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(folder)) from error
+
+
+def is_full_disk(error: BaseException) -> bool:
+    return "No space left" in str(error) or getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
+
+
+@contextlib.contextmanager
+def staged(folder: Path, last: str = "") -> Iterator[Path]:
+    """Yield an empty folder. If the block succeeds, its files move into ``folder``, the one named ``last`` last."""
+    staging = folder / f".partial-{secrets.token_hex(4)}"
+    staging.mkdir(parents=True)
+    try:
+        with explaining_full_disk(folder):
+            yield staging
+        files = [path for path in staging.rglob("*") if path.is_file()]
+        for file in sorted(files, key=lambda file: file.name == last):
+            with file.open("r+b") as opened:
+                os.fsync(opened.fileno())
+            target = folder / file.relative_to(staging)
+            target.parent.mkdir(exist_ok=True)
+            system.replace(file, target)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def write_whole(file: Path, data: bytes) -> None:
+    """Replace a file, or leave it as it was."""
+    with staged(file.parent) as staging:
+        (staging / file.name).write_bytes(data)
 
 
 def _size(count: int) -> str:

@@ -1,6 +1,7 @@
 """The exceptions of ``finetune``, and the translation of other libraries' errors into a cause and a remedy."""
 
 import contextlib
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +10,14 @@ from ..util.texts import first_line
 
 class FinetuneError(RuntimeError):
     """Fine-tuning cannot start or continue. The message gives the cause and a remedy."""
+
+
+class FullDisk(FinetuneError, OSError):
+    """The output folder's disk is full. Programs may also catch it as an ``OSError``."""
+
+    def __init__(self, message: str):
+        super().__init__(message)
+        self.errno = errno.ENOSPC
 
 
 class Interrupted(KeyboardInterrupt):

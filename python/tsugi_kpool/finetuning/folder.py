@@ -16,9 +16,10 @@ from ..data.trained import Trained
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples
+from .disk import write_whole
 from .errors import FinetuneError
 
-_SETTINGS, _RUN = "train_settings.json", "elastic_run.json"
+SETTINGS, RUN = "train_settings.json", "elastic_run.json"
 CONFIG, RESULTS = "train_config.yaml", "train_results.json"
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
@@ -32,45 +33,55 @@ def checkpoints_in(out: Path) -> Path:
     return out / "checkpoints"
 
 
-@contextlib.contextmanager
-def claim(out: Path, settings: dict[str, Any], overwrite: bool) -> Iterator[None]:
-    """Lock the folder for a run with these settings. Refuse it if it holds anything of another run."""
-    from filelock import FileLock, Timeout
-
+def create(out: Path) -> None:
     if out.exists() and not out.is_dir():
         raise FinetuneError(f"--out {out} is a file, expected a folder")
     out.mkdir(parents=True, exist_ok=True)
+
+
+@contextlib.contextmanager
+def locked(out: Path) -> Iterator[None]:
+    from filelock import FileLock, Timeout
+
+    create(out)
     try:
         lock = FileLock(out / ".lock").acquire(timeout=0)
     except Timeout:
         raise FinetuneError(f"--out {out} is in use by another process. Give each worker its own folder") from None
     with lock:
-        if not overwrite and (conflict := _conflict(out, settings)):
-            raise FinetuneError(f"--out {out} {conflict}. Choose another folder, or pass --overwrite to start again")
-        if overwrite and checkpoints_in(out).exists():
-            for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
-                shutil.rmtree(checkpoint)
-            (checkpoints_in(out) / _RUN).unlink(missing_ok=True)
-        record(out, settings)
         yield
 
 
+def delete_run(out: Path) -> None:
+    for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
+        shutil.rmtree(checkpoint)
+    (checkpoints_in(out) / RUN).unlink(missing_ok=True)
+
+
 def record(out: Path, settings: dict[str, Any]) -> None:
-    """Store the settings of a run that has not begun."""
-    if not _has_run(out):
+    """Store the settings of a run that has not begun. If it fails, the next may replace an adapter here too."""
+    if not has_run(out):
         header = {"format": RUN_FORMAT, "model folder": os.path.abspath(settings.get("model", ""))}
-        (out / _SETTINGS).write_text(json.dumps(header | settings, indent=2) + "\n", encoding="utf-8")
+        _write_settings(out, header | settings | ({"failed": True} if has_model(out) else {}))
+
+
+def settings_in(out: Path) -> dict[str, Any]:
+    return _read_json(out / SETTINGS)
+
+
+def _write_settings(out: Path, settings: dict[str, Any]) -> None:
+    write_whole(out / SETTINGS, (json.dumps(settings, indent=2) + "\n").encode())
 
 
 def base_model_folder(adapter: str) -> str | None:
     """Return where the model was when an adapter was trained, which its own config may give as a relative path."""
-    return _read_json(Path(adapter, _SETTINGS)).get("model folder")
+    return _read_json(Path(adapter, SETTINGS)).get("model folder")
 
 
 def trained_in(folder: Path) -> Trained | None:
     """Return how to read rows for the adapter or merged model in a folder, or None unless ``train`` has written it."""
     run = folder.resolve().parent if folder.resolve().name == "merged" else folder
-    settings, of_run = _read_json(folder / CHAT_SETTINGS), _read_json(run / _SETTINGS)
+    settings, of_run = _read_json(folder / CHAT_SETTINGS), _read_json(run / SETTINGS)
     if not (settings or of_run):
         return None
 
@@ -89,7 +100,7 @@ def trained_in(folder: Path) -> Trained | None:
 def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
     """Return the settings of the run that this config would resume, if there is one."""
     out = Path(config.out)
-    return _read_json(out / _SETTINGS) if not config.overwrite and _has_run(out) else {}
+    return _read_json(out / SETTINGS) if not config.overwrite and has_run(out) else {}
 
 
 def with_run_format(config: FinetuneConfig) -> FinetuneConfig:
@@ -100,13 +111,19 @@ def with_run_format(config: FinetuneConfig) -> FinetuneConfig:
 
 
 def began_at(out: Path) -> datetime.datetime:
-    return datetime.datetime.fromtimestamp((out / _SETTINGS).stat().st_mtime)
+    return datetime.datetime.fromtimestamp((out / SETTINGS).stat().st_mtime)
 
 
 def note_failure(out: Path) -> None:
     """Mark the adapter as that of a failed run. Without a checkpoint, the next run may replace it."""
-    if not _has_run(out):
-        (out / _SETTINGS).write_text(json.dumps(_read_json(out / _SETTINGS) | {"failed": True}), encoding="utf-8")
+    if not has_run(out):
+        _write_settings(out, settings_in(out) | {"failed": True})
+
+
+def note_success(out: Path) -> None:
+    settings = settings_in(out)
+    if settings.pop("failed", False):
+        _write_settings(out, settings)
 
 
 def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples | None, as_table: bool = False) -> None:
@@ -130,18 +147,22 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
     # The coordinator's address contains its key, and the other two should not happen again unasked.
     kept = {name: value for name, value in values.items() if name not in ("coordinator", "overwrite", "push_to_hub")}
     text = yaml.safe_dump(json.loads(json.dumps(kept)), sort_keys=False, allow_unicode=True)
-    Path(config.out, CONFIG).write_text(f"{CONFIG_HEADER}\n{text}", encoding="utf-8")
+    write_whole(Path(config.out, CONFIG), f"{CONFIG_HEADER}\n{text}".encode())
 
 
-def _has_run(out: Path) -> bool:
+def has_run(out: Path) -> bool:
     return bool(last_checkpoint(out)[1] or noted_run(out)[0])
 
 
-def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
-    stored = _read_json(out / _SETTINGS)
-    if not _has_run(out):
-        has_model = (out / "adapter_config.json").exists() or (out / "config.json").exists()
-        return "already holds an adapter or a model" if has_model and not stored.get("failed") else None
+def has_model(out: Path) -> bool:
+    return (out / "adapter_config.json").exists() or (out / "config.json").exists()
+
+
+def conflict(out: Path, settings: dict[str, Any]) -> str | None:
+    """Describe what the folder holds of a run with other settings, if anything."""
+    stored = _read_json(out / SETTINGS)
+    if not has_run(out):
+        return "already holds an adapter or a model" if has_model(out) and not stored.get("failed") else None
     if stored.get("format", 1) > RUN_FORMAT:
         return f"holds a run of a newer version of tsugi-kpool (format {stored['format']})"
     # A model's folder may be spelled differently, or the command may run in another directory.
@@ -154,11 +175,16 @@ def _conflict(out: Path, settings: dict[str, Any]) -> str | None:
     return other and f"holds a run with {other}"
 
 
-def last_checkpoint(out: Path) -> tuple[Path | None, int]:
-    """Return the newest complete checkpoint and its step. ``Trainer`` writes its state file last."""
+def complete_checkpoints(out: Path) -> dict[Path, int]:
+    """Return the checkpoints with their steps, the newest last. The state file of each is written last."""
     files = checkpoints_in(out).glob("checkpoint-*/trainer_state.json")
     steps = {file.parent: step for file in files if (step := _read_json(file).get("global_step"))}
-    return max(steps.items(), key=lambda item: item[1], default=(None, 0))
+    return dict(sorted(steps.items(), key=lambda item: item[1]))
+
+
+def last_checkpoint(out: Path) -> tuple[Path | None, int]:
+    """Return the newest complete checkpoint and its step."""
+    return next(reversed(complete_checkpoints(out).items()), (None, 0))
 
 
 def note_run(out: Path, run_id: str, result_steps: int = 0) -> None:
@@ -167,13 +193,12 @@ def note_run(out: Path, run_id: str, result_steps: int = 0) -> None:
     Args:
         result_steps: The length of the run, once its store is known to hold the result.
     """
-    checkpoints_in(out).mkdir(parents=True, exist_ok=True)
-    (checkpoints_in(out) / _RUN).write_text(json.dumps({"id": run_id, "result": result_steps}) + "\n", encoding="utf-8")
+    write_whole(checkpoints_in(out) / RUN, (json.dumps({"id": run_id, "result": result_steps}) + "\n").encode())
 
 
 def noted_run(out: Path) -> tuple[str | None, int]:
     """Return what :func:`note_run` has recorded."""
-    noted = _read_json(checkpoints_in(out) / _RUN)
+    noted = _read_json(checkpoints_in(out) / RUN)
     return noted.get("id"), noted.get("result", 0)
 
 

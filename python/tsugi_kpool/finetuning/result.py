@@ -34,3 +34,5 @@ class FinetuneResult:
     drift: float | None = None
     #: The steps that one process takes for the same rows. They exceed ``steps`` if local SGD has enlarged the batch.
     planned_steps: int = 0
+    #: The steps that a worker skipped, because their loss or gradient was not finite.
+    nonfinite_steps: int = 0

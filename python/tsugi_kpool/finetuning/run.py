@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 from transformers import TrainerCallback
 
+from ..comm.job import all_ranks
 from ..data.formats import FORMATS
 from ..sync.config import SyncConfig
 from ..util import shell
@@ -17,17 +18,18 @@ from .dataset import Examples
 from .disk import explaining_full_disk
 from .export import hub
 from .export.merged import check_merge, write_merged
-from .folder import claim
 from .models.model import fast_matmuls
 from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import trackers
-from .training.callbacks import Overflow
-from .training.data_parallel import broadcast_adapter, explaining_lost_ranks
+from .training.data_parallel import broadcast_adapter
 from .training.elastic import has_earlier_classifier, sync_config
-from .training.loading import load
+from .training.failures import explaining_failures, how_to_resume
+from .training.folders import OutputFolders
+from .training.loading import load, with_common_dtype
 from .training.loop import arguments_for, build_trainer, train
+from .training.nonfinite import Overflow
 from .training.report import Reporter
 from .training.sync_method import requested_method
 
@@ -40,13 +42,14 @@ def run(
     sync: SyncConfig | None,
     console: Console,
 ) -> FinetuneResult:
+    resume = how_to_resume(given.overwrite)
     with contextlib.suppress(Overflow):
-        return _run(given, examples, held_out, callbacks, sync, console)
+        return _run(given, examples, held_out, callbacks, sync, console, resume)
 
     console.warn("the loss or the gradients are not finite in float16, so training continues in float32")
     gc.collect()  # frees the model
     again = dataclasses.replace(given, dtype="float32", overwrite=False)
-    return _run(again, examples, held_out, callbacks, sync, console)
+    return _run(again, examples, held_out, callbacks, sync, console, resume)
 
 
 def _run(
@@ -56,6 +59,7 @@ def _run(
     callbacks: list[TrainerCallback],
     sync: SyncConfig | None,
     console: Console,
+    resume: str,
 ) -> FinetuneResult:
     sync, method = sync_config(given, sync), requested_method(given, sync)
     plan = make_plan(given, examples, held_out, console)
@@ -64,22 +68,28 @@ def _run(
         given, examples.format = dataclasses.replace(given, run_format=3), FORMATS[3]
         plan = make_plan(given, examples, held_out, console)
     callbacks = trackers(given.report_to) + callbacks
-    args, out = arguments_for(plan), Path(given.out)
+    plan = with_common_dtype(plan, console)
+    out = Path(given.out)
+    folders = OutputFolders(out, given.save_on_each_node)
+    args = arguments_for(plan, folders)
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
-    lock = claim(out, plan.settings, given.overwrite) if args.should_save else contextlib.nullcontext()
-    with lock, explaining_full_disk(out), explaining_lost_ranks(), fast_matmuls():
+    claim = folders.claim(plan.settings, given.overwrite)
+    with claim, explaining_failures(out, resume), explaining_full_disk(out), fast_matmuls():
         device = torch.device("cpu") if args.use_cpu else args.device
         plan, model = load(plan, args, device, console)
         if given.merge and args.should_save:
             check_merge(given, plan.source, out / "merged", console)
-        trainer = build_trainer(plan, model, callbacks, sync, method, console)
+        trainer = build_trainer(plan, model, folders, callbacks, sync, method, console)
         reporter = Reporter(plan, console)
-        saved = train(plan, trainer, reporter, console)
+        saved = train(plan, trainer, reporter, resume)
 
         if args.world_size > 1:
             broadcast_adapter(model)
         reporter.measure_end(trainer)
+        if trainer.run_step() >= trainer.total_steps:
+            folders.delete_copies()
+        all_ranks().close()
 
         result = FinetuneResult(out, plan.config, trainer.taken_steps())
         if not args.should_save:

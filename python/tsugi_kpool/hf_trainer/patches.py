@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_callback import CallbackHandler
+from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
 from ..comm.frozen_weights import without_broadcast
 from .callback import SPARE_EPOCHS, SyncCallback
@@ -37,7 +37,10 @@ def _call_in_order(
         ours._flush_at_end(args, state)
     elif event in ("on_step_end", "on_epoch_end") or is_after_step:
         flush = SimpleNamespace(**{event: functools.partial(SyncCallback.on_step_end, ours)})
-        handler.callbacks = [each for callback in self.callbacks for each in (callback, flush)]
+        # A shared run corrects the decisions of the default flow, so it must not come before that.
+        first = next((i for i, each in enumerate(self.callbacks) if isinstance(each, DefaultFlowCallback)), 0)
+        flushing = [each for callback in self.callbacks[first:] for each in (callback, flush)]
+        handler.callbacks = self.callbacks[:first] + flushing
     return _call_event(handler, event, args, state, control, **kwargs)
 
 

@@ -12,14 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import IterableDataset
 from transformers import TrainerControl, TrainerState, TrainingArguments, set_seed
 
-from ..comm.ranks import from_all_ranks
+from ..comm.job import from_all_ranks
 from ..runlog.experiment import Experiment
 from ..runlog.ledger import UNKNOWN_RUN, Ledger
 from ..runlog.rows import RowSet
@@ -86,7 +84,7 @@ class SharedRun:
         self._share: DataShare | None = None
         loader, batches, start = objects["train_dataloader"], args.gradient_accumulation_steps, progress_of(state, plan)
         if (worker := sync.worker) is not None and isinstance(getattr(loader, "dataset", None), IterableDataset):
-            self._share = DataShare(from_all_ranks(worker.worker_index, args.world_size))
+            self._share = DataShare(from_all_ranks("divide the stream", worker.worker_index, args.world_size))
             self._share.follow(worker.ledger)
             SharedStream(loader, self._share, 0 if state.global_step else round(worker.run_samples))
         elif (source := batch_source(loader)) is not None and plan.rows:
@@ -194,7 +192,8 @@ class SharedRun:
             has_rows = bool(RowSet.below(self.plan.end) - division.trained)
             if has_rows:
                 review()
-            if not all(from_all_ranks(division.stands_by and has_rows and not must_stop(), self._args.world_size)):
+            is_idle = division.stands_by and has_rows and not must_stop()
+            if not all(from_all_ranks("end the step", is_idle, self._args.world_size)):
                 return
             division.engine.clock.wait(must_stop, _STANDBY_POLL_S)
             division.engine.finish()  # which raises the errors of its connection
@@ -235,9 +234,7 @@ class SharedRun:
         step = min(self._progress(own), self.plan.steps)
         if self._args.world_size == 1 or self._sync.worker is None:
             return step
-        value = torch.tensor(step, device=self._args.device)
-        dist.all_reduce(value, dist.ReduceOp.MAX)
-        return int(value)
+        return max(from_all_ranks("agree on the progress", step, self._args.world_size))
 
     def _seed(self) -> None:
         """Give each worker its own dropout masks and augmentations. The first one keeps those of plain ``Trainer``."""

@@ -1,46 +1,30 @@
 """The description of an adapter: what must be equal on all workers, and what is needed to save it without a model."""
 
-import contextlib
 import json
-import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor, nn
 
+from ..comm.base_model import BaseModel, describe_base, differing_weights
 from .objects import Head
-
-#: Neighboring values per frozen parameter that are compared. They lie in one block of any quantization format.
-_SAMPLES = 32
-#: Only this many quantized layers are compared, because each has to be dequantized.
-_QUANTIZED_LAYERS = 16
 
 
 def describe(fragments: Sequence[Sequence[nn.Parameter]], model: nn.Module) -> Head:
-    """Describe the adapter, and sample the frozen weights. Samples, unlike hashes, match across dtypes."""
+    """Describe the adapter and the frozen weights."""
     names = {id(p): _plain(name) for name, p in model.named_parameters()}
     trained = {id(p) for params in fragments for p in params}
-    base, quantized, scaling = {}, [], {}
+    scaling = {}
     for prefix, module in ((_plain(name), module) for name, module in model.named_modules()):
         if isinstance(getattr(module, "scaling", None), dict):
             values = [module.scaling.get(adapter) for adapter in getattr(module, "active_adapters", ())]
             scaling[prefix] = [float(value) for value in values if isinstance(value, (int, float))]
-        if "original_module" in prefix.split("."):  # the unused copy of a module in modules_to_save
-            continue
-        for name, p in module.named_parameters(prefix, recurse=False):
-            if id(p) in trained or p.is_meta or not p.numel():
-                continue
-            if type(p) is nn.Parameter and p.is_floating_point():
-                base[name] = _sample(p.T if type(module).__name__ == "Conv1D" and p.ndim == 2 else p)
-            elif p is getattr(module, "weight", None):
-                quantized.append((name, module))
     description = {
         "sizes": [sum(p.numel() for p in params) for params in fragments],
         "names": [[names.get(id(p), "?"), list(p.shape)] for params in fragments for p in params],
         "scaling": scaling,
-        "base": base,
-        "quantized": _sample_quantized(quantized),
+        **describe_base(model, trained),
         "peft": _describe_checkpoint(model, names),
     }
     return json.loads(json.dumps(description, default=lambda v: sorted(v) if isinstance(v, set) else str(v)))
@@ -48,23 +32,6 @@ def describe(fragments: Sequence[Sequence[nn.Parameter]], model: nn.Module) -> H
 
 def _plain(name: str) -> str:
     return name.replace("_orig_mod.", "")
-
-
-def _sample(weight: Tensor) -> list[float]:
-    rows = weight.detach().reshape(len(weight), -1) if weight.ndim > 1 else weight.detach().reshape(1, -1)
-    return [float(f"{value:.6g}") for value in rows[len(rows) // 128 * 64, :_SAMPLES].tolist()]
-
-
-def _sample_quantized(layers: list[tuple[str, nn.Module]]) -> dict[str, list[float]]:
-    samples = {}
-    for name, module in layers[:: math.ceil(len(layers) / _QUANTIZED_LAYERS) or 1]:
-        from peft.utils.integrations import dequantize_module_weight
-
-        with contextlib.suppress(Exception):  # a sharded tensor, or a format that PEFT cannot dequantize
-            weight = dequantize_module_weight(module)
-            if type(weight) in (Tensor, nn.Parameter) and weight.is_floating_point():
-                samples[name] = _sample(weight)
-    return samples
 
 
 def _describe_checkpoint(model: nn.Module, names: dict[int, str]) -> Head | None:
@@ -105,18 +72,6 @@ def difference(run: Head, own: Head) -> str | None:
         here = own["scaling"].get(name, there)
         if len(here) != len(there) or not np.allclose(here, there, rtol=1e-6, atol=0):
             return f"the scaling of {name} is {here} here, and {there} there: check lora_alpha, use_rslora and alpha_pattern"
-    samples = own["base"] | own["quantized"]
-    for name, values in (run["base"] | run["quantized"]).items():
-        is_quantized = name in run["quantized"] or name in own["quantized"]
-        if not _is_same_weight(np.array(values), np.array(samples.get(name, values)), is_quantized):
-            return f"it has a different base model from the others: {name} differs. Load the same model on all"
+    if names := differing_weights(cast(BaseModel, run), cast(BaseModel, own)):
+        return f"it has a different base model from the others: {names[0]} differs. Load the same model on all"
     return None
-
-
-def _is_same_weight(a: np.ndarray, b: np.ndarray, is_quantized: bool) -> bool:
-    if a.shape != b.shape:
-        return False
-    if not is_quantized:
-        return not (abs(a - b) > 0.02 * np.maximum(abs(a), abs(b)) + 1e-6).any()
-    # Quantization hides small differences, but never reverses the order of two values in a block.
-    return not ((a[:, None] - a) * (b[:, None] - b) < 0).any()

@@ -92,9 +92,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         user_config: The settings that must be equal on all ranks, if the user wrote them differently from ``config``.
     """
 
-    #: Whether nothing is sent between two flushes, which is enough if a single rank trains. All ranks must agree.
-    only_flushes = False
-
     def __init__(
         self,
         fragments: Groups,
@@ -145,7 +142,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
     def before_step(self, step: int) -> None:
         """If a sync is due, apply the pending one and start the next. After an error, the local weights are intact."""
         self._ranks.check_usable()
-        if self.world_size == 1 or self.only_flushes:
+        if self.world_size == 1:
             return
         for sync in self._pending:
             sync.poll(step)

@@ -64,6 +64,7 @@ class LocalSGD:
         self._pending: list[Any] = []
         self._epoch = 0  # number of resumes
         self.step = -1  # the last step that has ended
+        self.rollbacks = 0  # from non-finite weights
         self.wire_dtype = config.wire_dtype
 
     @property
@@ -120,6 +121,7 @@ class LocalSGD:
                 f.weight = 0.0
             for p in cleared:
                 del states[p]
+        self.rollbacks += 1
         advice = "" if self._optimizer else ". Pass optimizer= to attach, so that its state is cleared too"
         warn_user(
             f"{who} has non-finite adapter weights; restoring the last synchronized weights{advice}", RuntimeWarning

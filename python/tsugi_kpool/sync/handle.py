@@ -189,7 +189,10 @@ class Sync(Pool):
             super().load_states(call, read, read_candidates)
 
     def _summary_rows(self) -> list[tuple[str, str]]:
-        return super()._summary_rows() + ([] if self.worker is None else [("run", self.worker.summary())])
+        rows = super()._summary_rows()
+        if count := self.engine.rollbacks:
+            rows.append(("rollbacks", f"{count:,} after non-finite weights; each lost this worker's unsent steps"))
+        return rows + ([] if self.worker is None else [("run", self.worker.summary())])
 
     def _close(self, flush: bool, error: BaseException | None) -> None:
         try:

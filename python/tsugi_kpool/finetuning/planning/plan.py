@@ -55,8 +55,8 @@ class Plan:
         data = self.data
         return _complete(self.given, self.task, data.examples, data.eval_examples, data.content, console)
 
-    def in_float32(self) -> "Plan":
-        given, config = (dataclasses.replace(each, dtype="float32") for each in (self.given, self.config))
+    def in_dtype(self, name: str) -> "Plan":
+        given, config = (dataclasses.replace(each, dtype=name) for each in (self.given, self.config))
         return dataclasses.replace(self, given=given, config=config)
 
     def __str__(self) -> str:

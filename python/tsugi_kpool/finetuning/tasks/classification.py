@@ -204,7 +204,7 @@ class Classification(Task):
         collator = self.collator(base, config.micro_batch_tokens or 1024)
         fit = functools.partial(self._fit_head, collator, layers, train, config.seed, console)
         sample = functools.partial(collator.logits, head.sample_of(train, _TIMED_ROWS))
-        self._start = on_fastest_rank(fit, sample, key=(self.labels, self.source.width))
+        self._start = on_fastest_rank("fit the head", fit, sample, key=(self.labels, self.source.width))
         base.load_state_dict(self._start, strict=False)
 
         try:

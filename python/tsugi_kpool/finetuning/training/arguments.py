@@ -18,7 +18,7 @@ from ..planning.steps import batch_size, steps_per_epoch
 from .elastic import is_elastic
 
 
-def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> TrainingArguments:
+def build_arguments(config: FinetuneConfig, data: Splits, model_type: str, saves_results: bool) -> TrainingArguments:
     device, per_epoch = find_device(config), steps_per_epoch(config, len(data.train))
     dtype = choose_dtype(config.dtype, device, model_type) if device.type == "cuda" else None
     steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
@@ -44,8 +44,7 @@ def build_arguments(config: FinetuneConfig, data: Splits, model_type: str) -> Tr
         eval_steps=steps,  # HeldOutSchedule decides
         metric_for_best_model="eval_loss" if config.keep_best else None,
         save_steps=config.save_steps or steps,
-        save_total_limit=2,
-        save_on_each_node=config.save_on_each_node,
+        save_on_each_node=config.save_on_each_node and saves_results,
         disable_tqdm=True,
         report_to="none",
         log_level_replica="error",

@@ -1,26 +1,25 @@
-"""``Trainer`` callbacks for the progress bar, the held-out loss, divergence, and checkpoints on a timer or a signal."""
+"""``Trainer`` callbacks for the progress bar, the held-out loss, and checkpoints on a timer or a signal."""
 
-import contextlib
+import enum
 import math
-import signal
 import sys
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from ...comm.job import all_ranks
+from ...comm.ranks import Collective
 from ...data.report import counted
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
 from ..console import Console
-from ..errors import FinetuneError, Interrupted
+from .signals import Signals
 from .sync_method import DDP_RANKS
 
 _SAVE_INTERVAL_S = 300
@@ -79,7 +78,9 @@ class Progress(TrainerCallback):
         step, (first_step, first_s) = self._run_step(), self._marks[0]
         left = tqdm.format_interval((state.max_steps - step) * (self.seconds - first_s) / max(step - first_step, 1))
         workers = f", {counted(self._counted, 'worker')}" * self._had_help
-        text = f"{step}/{state.max_steps}{self._loss}{workers}, {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
+        text = f"{step}/{state.max_steps}{self._loss}{workers}"
+        if self.tokens:
+            text += f", {self.tokens / self.seconds:,.0f} tokens/s, {left} left"
         if self._bar is not None:
             self._bar.n = step
             self._bar.set_description_str(text)
@@ -118,105 +119,25 @@ class RecordRows(TrainerCallback):
         state.stateful_callbacks[DDP_RANKS] = [args.world_size, state.global_step]
 
 
-class StopOnNonFinite(TrainerCallback):
-    """Stops on a NaN loss, before a diverged adapter replaces the last checkpoint.
-
-    Args:
-        is_synchronized: Whether ``SyncCallback`` restores diverged weights from other workers. Then only a loss that is
-            not finite three times in ten, or never finite, stops the run.
-    """
-
-    def __init__(self, is_synchronized: bool):
-        self._limit, self._recent = 3 if is_synchronized else 1, list[bool]()
-        self._parameters: list[torch.Tensor] = []
-        #: The last weights that gave a finite loss, and the number of steps that they were trained for.
-        self._good: list[torch.Tensor] = []
-        self.good_step = 0
-        #: The weights before the current step, and their loss. Reading that before the step ends would stall a GPU.
-        self._current: list[torch.Tensor] = []
-        self._loss: torch.Tensor | None = None
-
-    def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        self._parameters = [p.detach() for p in kwargs["model"].parameters() if p.requires_grad]
-        self._good, self.good_step = [p.clone() for p in self._parameters], state.global_step
-        self._current = [p.clone() for p in self._parameters]
-
-    def see(self, loss: torch.Tensor) -> None:
-        """Take the loss of the current weights."""
-        torch._foreach_copy_(self._current, self._parameters)
-        self._loss = loss
-
-    def on_step_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
-        loss, self._loss = self._loss, None
-        if loss is None:
-            return
-        if math.isfinite(loss):
-            self._good, self._current = self._current, self._good
-            self.good_step = state.global_step - 1
-        elif self._limit == 1:
-            self._stop(float(loss), state.global_step)
-
-    def on_log(
-        self, args: TrainingArguments, state: TrainerState, *_: Any, logs: dict[str, float], **kwargs: Any
-    ) -> None:
-        if "loss" in logs:  # the mean of all ranks, which therefore stop together
-            self._recent = [*self._recent[-9:], not math.isfinite(logs["loss"])]
-            is_last = logs.get("run_step", state.global_step) >= state.max_steps
-            if sum(self._recent) >= self._limit or (is_last and all(self._recent)):
-                self._stop(logs["loss"], state.global_step)
-
-    def check_result(self, step: int) -> None:
-        if not all(p.isfinite().all() for p in self._parameters):
-            self._stop(math.nan, step)
-
-    def _stop(self, loss: float, step: int) -> None:
-        torch._foreach_copy_(self._parameters, self._good)
-        raise Diverged(f"the loss is {loss} at step {step}. Lower --learning-rate, or use --dtype float32")
-
-
-class Diverged(FinetuneError):
-    """The loss is not finite. The model has the last weights for which it was."""
-
-
-class Overflow(FinetuneError):
-    """Training has diverged, and some rank computes in float16."""
+class _Wish(enum.IntEnum):
+    CONTINUE = 0
+    SAVE = 1
+    STOP = 2
 
 
 class Checkpoints(TrainerCallback):
     """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step."""
 
-    def __init__(self, console: Console, device: torch.device) -> None:
-        #: The signal that this process received, if any, and whether a signal to any rank has stopped training.
-        self.signal, self.has_stopped, self._has_begun = 0, False, False
-        self._console, self._device = console, device
-        self._saved_at = self._stepped_at = time.monotonic()
-        self._saving_s = 0.0
+    def __init__(self, signals: Signals) -> None:
+        #: Whether a signal to any rank has stopped training.
+        self.has_stopped = False
         #: The steps between two votes of the ranks.
         self.vote_steps = 1
-        self._group = dist.group.WORLD if dist.is_available() and dist.is_initialized() else None
-        self._vote: tuple[Any, torch.Tensor] | None = None
-
-    @contextlib.contextmanager
-    def catching_signals(self) -> Iterator[None]:
-        def handle(number: int, _: Any) -> None:
-            if self.signal == number == signal.SIGINT:
-                raise KeyboardInterrupt
-            if not self._has_begun and self._group is None:  # nothing is unsaved, and a coordinator may be down
-                raise Interrupted(number)
-            self.signal = number
-            if self._console.is_printing:
-                print("\nsaving after this step; press Ctrl-C again to quit now", file=sys.stderr, flush=True)
-
-        numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
-        previous = {number: signal.signal(number, handle) for number in numbers}
-        try:
-            yield
-        finally:
-            for number, handler in previous.items():
-                signal.signal(number, handler)
-
-    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
-        self._has_begun = True
+        self._signals = signals
+        self._ranks = all_ranks()
+        self._saved_at = self._stepped_at = time.monotonic()
+        self._saving_s = 0.0
+        self._vote: tuple[torch.Tensor, Collective] | None = None
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._stepped_at = time.monotonic()
@@ -224,30 +145,36 @@ class Checkpoints(TrainerCallback):
             return
 
         interval_s = max(_SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S))
-        is_due = time.monotonic() - self._saved_at > interval_s
-        if is_due:
+        wish = _Wish.CONTINUE
+        if self._signals.received:
+            wish = _Wish.STOP
+        elif time.monotonic() - self._saved_at > interval_s:
             self._saved_at = time.monotonic()
-        stop, save = self._agree([bool(self.signal), is_due])
-        control.should_save |= save or stop
-        control.should_log |= control.should_save  # so that the loss is checked first
-        control.should_training_stop |= stop
-        self.has_stopped |= stop
+            wish = _Wish.SAVE
+
+        agreed = self._agree(wish)
+        self.has_stopped |= agreed == _Wish.STOP
+        control.should_save |= agreed >= _Wish.SAVE
+        control.should_training_stop |= self.has_stopped
 
     def on_save(self, *_: Any, **kwargs: Any) -> None:
         self._saved_at = time.monotonic()
-        self._saving_s = self._saved_at - self._stepped_at if self._group else 0.0
+        self._saving_s = self._saved_at - self._stepped_at if self._ranks.size > 1 else 0.0
 
     def on_train_end(self, *_: Any, **kwargs: Any) -> None:
         if self._vote is not None:
-            self._vote[0].wait()
+            self._ranks.wait(self._vote[1])
 
-    def _agree(self, flags: list[bool]) -> list[bool]:
-        """Return which flags any rank has set. With several ranks the result is one vote old, so that none waits."""
-        if self._group is None:
-            return flags
-        previous, votes = self._vote, torch.tensor(flags, dtype=torch.int32, device=self._device)
-        self._vote = dist.all_reduce(votes, group=self._group, async_op=True), votes
+    def _agree(self, wish: _Wish) -> _Wish:
+        """Return the strongest wish of any rank. With several ranks the result is one vote old, so that none waits."""
+        if self._ranks.size == 1:
+            return wish
+
+        previous = self._vote
+        self._vote = self._ranks.gather(torch.tensor([wish], dtype=torch.float64), "complete the step")
         if previous is None:
-            return [False] * len(flags)
-        previous[0].wait()
-        return previous[1].bool().tolist()
+            return _Wish.CONTINUE
+
+        wishes, exchange = previous
+        self._ranks.wait(exchange)
+        return _Wish(int(wishes.max()))

@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -78,6 +79,7 @@ class Synchronized(SyncCallback):
         sync: SyncConfig,
         experiment: dict[str, Any],
         files: dict[str, str],
+        owns_folder: bool,
         console: Console,
     ):
         super().__init__(sync, flush_on_evaluate=False, coordinator=config.coordinator or None, balance_batches=True)
@@ -93,14 +95,31 @@ class Synchronized(SyncCallback):
         self.time_rows: Callable[[int], float] = lambda rows: 0.0
         #: The throughput of each worker of this job, by its first rank.
         self._throughputs = {0: 1.0}
-        self._gets_rows, self._only_flushes = True, False
+        self._gets_rows = True
+        self._owns_folder = owns_folder
+        #: The state after the last step that all workers have received, and those after it.
+        self._states: deque[TrainerState] = deque()
+        self._synchronized_step = 0
 
     def use_workers(self, throughputs: dict[int, float]) -> None:
-        """Give rows only to these ranks. A single worker sends nothing until a flush, unless options say so."""
+        """Give rows only to these ranks."""
         self._throughputs = throughputs
-        self._only_flushes = len(throughputs) == 1 and self.experiment is None and self.config == SyncConfig()
-        if self._only_flushes:
-            self.config = SyncConfig(trigger="round_robin")
+
+    def synchronized_state(self) -> TrainerState | None:
+        """Return the last state whose rows all ranks have in their weights, or None if that is the one of the start."""
+        if not self._states or self._states[0].global_step > self._synchronized_step:
+            return None
+        state = self._states[0]
+        history = [entry for entry in state.log_history if entry["step"] <= state.global_step]
+        return dataclasses.replace(state, log_history=history)
+
+    def _remember(self, state: TrainerState) -> None:
+        if self.pool is None or self.worker is not None:  # an elastic run has its log
+            return
+        self._states.append(dataclasses.replace(state, stateful_callbacks=dict(state.stateful_callbacks)))
+        self._synchronized_step = state.global_step - max(self.pool.held)
+        while len(self._states) > 1 and self._states[1].global_step <= self._synchronized_step:
+            self._states.popleft()
 
     @property
     def _division(self) -> Division | None:
@@ -150,12 +169,11 @@ class Synchronized(SyncCallback):
             self._gets_rows = args.process_index in self._throughputs
             if isinstance(division, RankDivision):
                 division.use_ranks(self._throughputs)
-                division.engine.only_flushes = self._only_flushes
             elif isinstance(division, LeaseDivision) and not self._gets_rows:
                 division.stand_by_always()
         if self.pool is not None and (worker := self.worker) is not None and self.shared_run is not None:
             self._names = sorted(peer.name for peer in worker.peers)
-            if args.should_save:
+            if self._owns_folder:
                 note_run(self._out, worker.ledger.id)
             if self.shared_run.step >= state.max_steps:
                 self.pool.flush()
@@ -176,6 +194,7 @@ class Synchronized(SyncCallback):
         if self.shared_run is not None and self.global_batch:
             self.shared_run.stand_by(self._review_standby, self.must_stop)
         super().on_step_end(args, state, control, **kwargs)
+        self._remember(state)
 
     def _review_standby(self) -> None:
         if self.pool is None or not self._gets_rows or not isinstance(division := self._division, LeaseDivision):
@@ -195,8 +214,9 @@ class Synchronized(SyncCallback):
         worker = self.worker
         self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
         super().on_train_end(args, state, **kwargs)
-        if worker is not None and worker.client.has_result and args.should_save:
-            note_run(self._out, worker.ledger.id, state.max_steps)
+        if worker is not None and worker.client.has_result:
+            if self._owns_folder:
+                note_run(self._out, worker.ledger.id, state.max_steps)
         elif worker is not None and not self.is_interrupted and args.should_save:
             self._console.warn("the run does not have this result yet. Repeat the command to send it")
 

@@ -6,13 +6,38 @@ import torch
 from peft import PeftModel
 from transformers import TrainingArguments
 
+from ...comm.consistency import describe_values
+from ...comm.job import from_all_ranks
+from ...ops.selftest import dtype_name
 from ..config import DefaultLength
 from ..console import Console
+from ..errors import FinetuneError
 from ..folder import record
 from ..models.memory import longest_example
-from ..models.model import accelerate, choose_dtype, load_adapter
+from ..models.model import accelerate, choose_dtype, find_device, load_adapter
 from ..planning.plan import Plan
+from ..tasks import writes_text
 from .elastic import is_elastic
+
+
+def with_common_dtype(plan: Plan, console: Console) -> Plan:
+    """Return the plan with a dtype that suits all ranks, whose processors may have different defaults."""
+    config = plan.config
+    own = dtype_name(choose_dtype(config.dtype, find_device(config), plan.source.config.model_type))
+    choices, requests = zip(*from_all_ranks("agree on a dtype", (own, config.dtype)))
+    if len(set(choices)) == len(set(requests)) == 1:
+        return plan
+
+    described = describe_values(choices, range(len(choices)))
+    requested = set(requests) - {None}
+    if len(requested) > 1:
+        raise FinetuneError(f"the ranks differ in --dtype: {described}. Give every machine the same command")
+    if requested:
+        return plan.in_dtype(requested.pop())
+
+    common = "float16" if "float32" not in choices and writes_text(plan.source) else "float32"
+    console.say("dtype", f"{common} on all ranks, because their defaults differ: {described}")
+    return plan.in_dtype(common)
 
 
 def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Console) -> tuple[Plan, PeftModel]:
@@ -22,7 +47,7 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
     base = task.load(config, device)
     planned = choose_dtype(config.dtype, device, source.config.model_type)
     if planned is torch.float16 and base.get_input_embeddings().weight.dtype is torch.float32:
-        plan = plan.in_float32()
+        plan = plan.in_dtype("float32")
     if task.encoder is not encoder:
         plan = plan.again(console)
 

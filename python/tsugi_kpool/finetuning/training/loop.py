@@ -3,22 +3,24 @@
 import signal
 import zlib
 
-from accelerate.utils import gather_object
 from peft import PeftModel
 from transformers import TrainerCallback, TrainingArguments
 
+from ...comm.job import from_all_ranks
 from ...sync.config import SyncConfig
 from ...util import shell
 from ..console import Console
 from ..errors import Interrupted
-from ..folder import CONFIG, write_config
+from ..folder import CONFIG, note_success, write_config
 from ..models.placement import devices_of, visible_gpus
 from ..planning.plan import Plan
 from .arguments import build_arguments
 from .elastic import Synchronized
+from .failures import save_and_explain
+from .folders import OutputFolders
 from .rehearsal import rehearsal_for
 from .report import Reporter
-from .saving import explain_failure, inference_files, load_best, save_adapter
+from .saving import inference_files, load_best, save_adapter
 from .sync_method import Method
 from .trainer import AdapterTrainer
 
@@ -26,22 +28,23 @@ from .trainer import AdapterTrainer
 _OWN_SETTINGS = ("format", "model", "batch size", "--load-in-4bit")
 
 
-def arguments_for(plan: Plan) -> TrainingArguments:
-    return build_arguments(plan.config, plan.data, plan.source.config.model_type)
+def arguments_for(plan: Plan, folders: OutputFolders) -> TrainingArguments:
+    return build_arguments(plan.config, plan.data, plan.source.config.model_type, folders.saves_results)
 
 
 def build_trainer(
     plan: Plan,
     model: PeftModel,
+    folders: OutputFolders,
     callbacks: list[TrainerCallback],
     sync: SyncConfig,
     method: Method | None,
     console: Console,
 ) -> AdapterTrainer:
-    synchronized = Synchronized(plan.config, sync, _experiment(plan, model), inference_files(plan), console)
-    trainer = AdapterTrainer(
-        model, arguments_for(plan), plan.task, plan.data, plan.config, callbacks, synchronized, method, console
-    )
+    config, args = plan.config, arguments_for(plan, folders)
+    experiment = _experiment(plan, model)
+    synchronized = Synchronized(config, sync, experiment, inference_files(plan), folders.is_owner, console)
+    trainer = AdapterTrainer(model, args, plan, folders, callbacks, synchronized, method, console)
     variation = plan.task.variation(plan.data.train, plan.config.seed)
     trainer.rehearsal = variation or rehearsal_for(
         plan.task, model, plan.data, plan.config, console, trainer.throughput
@@ -59,33 +62,51 @@ def _experiment(plan: Plan, model: PeftModel) -> dict[str, object]:
     return shared | {"--warmup-steps": config.warmup_steps, "adapter": adapter}
 
 
-def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, console: Console) -> list[str]:
-    """Train to the end of the plan, and return the names of the saved files. After a failure, save and raise."""
-    saves, checkpoints = trainer.args.should_save, trainer.checkpoints
-    try:
-        if saves:
-            write_config(plan.config, plan.data.examples, plan.data.eval_examples, plan.task.takes_pairs)
-        reporter.measure_start(trainer)
-        _mention_idle_gpus(trainer, console)
-        trainer.train_or_resume()
-    except Exception as error:
-        explain_failure(error, trainer, plan)
-        raise
+def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, resume: str) -> list[str]:
+    """Train to the end of the plan, and return the names of the saved files. After a failure, save and raise.
 
-    if plan.config.keep_best and not checkpoints.has_stopped:
-        load_best(trainer, console)
+    Args:
+        resume: Tells the user how to continue a run that has stopped.
+    """
+    with trainer.signals.catching():
+        try:
+            if trainer.args.should_save:
+                write_config(plan.config, plan.data.examples, plan.data.eval_examples, plan.task.takes_pairs)
+            reporter.measure_start(trainer)
+            _mention_idle_gpus(trainer, trainer.console)
+            trainer.train_or_resume()
+            saved = _save_result(plan, trainer)
+        except (Exception, Interrupted) as error:
+            save_and_explain(error, trainer, plan, resume)
+            raise
+
+        may_be_early = trainer.checkpoints.has_stopped or trainer.is_elastic
+        if may_be_early and trainer.run_step() < trainer.total_steps:
+            trainer.console.say("stopped", f"saved step {trainer.run_step()}; {resume}")
+            raise Interrupted(trainer.signals.received or signal.SIGINT)
+    return saved
+
+
+def _save_result(plan: Plan, trainer: AdapterTrainer) -> list[str]:
+    saves, has_stopped = trainer.args.should_save, trainer.checkpoints.has_stopped
+    trainer.send_weights()
+    trainer.folders.share_run(trainer.console, is_wanted=saves)
+
+    if plan.config.keep_best and not has_stopped:
+        load_best(trainer, trainer.console)
     # The workers of an elastic run keep its weights, which `pull` also gives.
-    if plan.data.held_out and plan.data.is_unseen and not (checkpoints.has_stopped or trainer.is_elastic):
+    if plan.data.held_out and plan.data.is_unseen and not (has_stopped or trainer.is_elastic):
         max_tokens = trainer.collator.max_tokens
         trainer.is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, max_tokens)
-    saved = save_adapter(trainer, plan) if saves else []
+
+    saved = []
+    if saves:
+        with trainer.signals.deferred():
+            saved = save_adapter(trainer, plan)
+            note_success(trainer.out)
 
     # All ranks score rank 0's weights. They also wait for the save here, as torchrun ends all once one of them fails.
-    trainer.is_calibrated = any(gather_object([trainer.is_calibrated]))
-
-    if (checkpoints.has_stopped or trainer.is_elastic) and trainer.run_step() < trainer.total_steps:
-        console.say("stopped", f"saved step {trainer.run_step()}; run the same command to resume")
-        raise Interrupted(checkpoints.signal or signal.SIGINT)
+    trainer.is_calibrated = any(from_all_ranks("save the adapter", trainer.is_calibrated))
     return saved
 
 

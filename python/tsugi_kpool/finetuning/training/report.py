@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from ...data import DataError, Example, Report
-from ...data.report import shorten
+from ...data.report import counted, shorten
 from ...data.spreadsheets import FAILURE_COLUMNS, write_csv
 from ...util import shell
 from ..console import Console
@@ -27,6 +27,7 @@ from ..tasks.base import Model, Row
 from ..tasks.language_modeling import LanguageModeling
 from . import advice
 from .data_parallel import map_parts
+from .nonfinite import nonfinite_steps_of
 from .plot import curve, plot_loss
 from .trainer import AdapterTrainer
 
@@ -97,6 +98,10 @@ class Reporter:
 
     def finish(self, trainer: AdapterTrainer, result: FinetuneResult) -> None:
         """Fill in ``result``, print it, and write the plot and its numbers."""
+        result.nonfinite_steps = nonfinite_steps_of(trainer.state)
+        if result.nonfinite_steps:
+            self._console.say("skipped", f"{counted(result.nonfinite_steps, 'step')} whose gradient was not finite")
+
         history = self._losses(trainer, result)
         suggestion = self._check_answers(trainer.model, result)
         self._measure_drift(trainer.model, result)
@@ -106,7 +111,7 @@ class Reporter:
 
         numbers: dict[str, Any] = {"tokens": trainer.progress.tokens, "seconds": trainer.progress.seconds}
         numbers["goal"] = result.config.goal
-        counts = "steps", "planned_steps", "answers", "reproduced_before", "reproduced"
+        counts = "steps", "planned_steps", "nonfinite_steps", "answers", "reproduced_before", "reproduced"
         for name in (*counts, "loss", "held_out_loss", "drift"):
             numbers[name] = getattr(result, name)
         numbers["scores"] = {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()}

@@ -7,17 +7,17 @@ from typing import NamedTuple
 
 import numpy as np
 import torch.distributed as dist
-from accelerate.utils import gather_object
 from peft import PeftModel
 from transformers import TrainerState
 
 from ...checkpoints.state import file_of
+from ...comm.job import all_ranks, from_all_ranks
 from ...data.report import counted
 from ...hf_trainer.shared_run import has_shared_progress
 from ...sync.config import SyncConfig
 from ..config import FinetuneConfig
 from ..errors import FinetuneError
-from .data_parallel import all_reduce_seconds, own_group, time_all_reduce
+from .data_parallel import all_reduce_seconds, time_all_reduce
 from .elastic import is_elastic, limits_of
 from .sync_plan import Job, Link, MethodName, SyncPlan, Worker, better_batch, speedup
 from .throughput import Speed
@@ -29,6 +29,8 @@ DDP_RANKS = "tsugi_kpool_ddp_ranks"
 class Method(NamedTuple):
     is_exact: bool
     reason: str
+    #: Whether a plan with a single worker may take exact steps, although this asks for local SGD.
+    allows_exact_worker: bool = False
 
 
 def requested_method(config: FinetuneConfig, sync: SyncConfig | None) -> Method | None:
@@ -44,22 +46,27 @@ def requested_method(config: FinetuneConfig, sync: SyncConfig | None) -> Method 
     if needs and config.sync_method == "ddp":
         raise FinetuneError(f"--sync-method is ddp, but {needs} needs local-sgd. Remove one of them")
     if config.sync_method:
-        return Method(config.sync_method == "ddp", f"--sync-method is {config.sync_method}")
+        return Method(config.sync_method == "ddp", f"--sync-method is {config.sync_method}", not needs)
     return Method(False, f"{needs} needs it") if needs else None
 
 
 def required_method(requested: Method | None, checkpoint: Path | None) -> Method | None:
     """Return the method that the options or the checkpoint require, which is the same on all ranks."""
     is_bound = checkpoint is not None and _needs_local_sgd(checkpoint)
-    wishes, are_bound = zip(*gather_object([(requested and requested.is_exact, is_bound)]))
-    if len(set(wishes)) > 1:
+    wishes, are_bound = zip(*from_all_ranks("agree on a method", (requested, is_bound)))
+    if len({wish and wish.is_exact for wish in wishes}) > 1:
         raise FinetuneError("the ranks have different options for synchronizing. Give every machine the same command")
 
     if not any(are_bound):
-        return requested
+        return requested and min(wishes, key=lambda wish: wish.allows_exact_worker)
     if requested and requested.is_exact:
         raise FinetuneError("--sync-method is ddp, but this run can only continue with local-sgd. Remove the option")
-    return requested or Method(False, "the checkpoint needs it")
+    return Method(False, requested.reason if requested else "the checkpoint needs it")
+
+
+def takes_exact_steps(plan: SyncPlan, method: Method | None) -> bool:
+    """Return whether one worker takes the steps of a single process, and so has nothing to synchronize."""
+    return plan.is_ddp or (len(plan.workers) == 1 and (method is None or method.allows_exact_worker))
 
 
 def measure_job(
@@ -73,7 +80,7 @@ def measure_job(
 ) -> Job:
     """Return the same description on all ranks, for ``steps`` steps of ``rows`` rows with these ``lengths``."""
     local_rank = int(os.environ.get("LOCAL_RANK", 0)) % int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    speeds, first_ranks = zip(*gather_object([(speed, dist.get_rank() - local_rank)]))
+    speeds, first_ranks = zip(*from_all_ranks("compare the speeds", (speed, dist.get_rank() - local_rank)))
     hosts = [tuple(ranks) for _, ranks in itertools.groupby(range(len(speeds)), first_ranks.__getitem__)]
 
     limits = limits_of(config)
@@ -88,17 +95,18 @@ def measure_job(
         has_equal_shares=bool(config.per_device_train_batch_size),
         unevenness=float(lengths.std() / lengths.mean()),
     )
-    return gather_object([job])[0]  # options that differ are reported later
+    return all_ranks().broadcast_object("agree on a plan", job)  # options that differ are reported later
 
 
 def _measure_link(model: PeftModel, hosts: list[Worker]) -> Link:
     """Return the longest times that any rank has measured."""
-    host = own_group(hosts)
-    of_host = all_reduce_seconds(model, model.device, host[1]) if host else 0.0
-    of_job = all_reduce_seconds(model, model.device) if len(hosts) > 1 else of_host
-    latency = time_all_reduce(1, model.device)
+    ranks = all_ranks()
+    host = ranks.own_part(hosts)
+    of_host = all_reduce_seconds(model, host) if host else 0.0
+    of_job = all_reduce_seconds(model, ranks) if len(hosts) > 1 else of_host
+    latency = time_all_reduce(1, ranks)
 
-    of_ranks = gather_object([Link(of_job, of_host, latency)])
+    of_ranks = from_all_ranks("compare the links", Link(of_job, of_host, latency))
     return Link(*map(max, zip(*of_ranks)))
 
 
@@ -110,10 +118,10 @@ def _name_of(method: Method | None, config: FinetuneConfig) -> MethodName | None
     return "ddp" if method.is_exact else "local-sgd"
 
 
-def _describe_choice(size: int, plan: SyncPlan, is_required: bool) -> str:
+def _describe_choice(size: int, plan: SyncPlan, method: Method | None) -> str:
     if plan.is_ddp:
         return f"{size} ranks use DDP"
-    if len(plan.workers) == 1 and not is_required:
+    if takes_exact_steps(plan, method):
         used = len(plan.workers[0])
         return f"{used} of {size} ranks {'takes' if used == 1 else 'take'} exact steps"
     if len(plan.workers) < size:
@@ -123,9 +131,9 @@ def _describe_choice(size: int, plan: SyncPlan, is_required: bool) -> str:
 
 def describe(job: Job, plan: SyncPlan, method: Method | None, memorizes: bool = False) -> str:
     size = len(job.ranks)
-    reason = method.reason if method else plan.reason
+    reason = method.reason if method and method.is_exact == takes_exact_steps(plan, method) else plan.reason
 
-    lines = [f"{_describe_choice(size, plan, method is not None)}, because {reason}"]
+    lines = [f"{_describe_choice(size, plan, method)}, because {reason}"]
     lines.append(f"expect {speedup(job, plan):.1f}x the speed of the fastest rank")
     if plan.busy_ranks < size:
         lines[-1] += f"; {counted(size - plan.busy_ranks, 'rank')} will stand by"

@@ -147,8 +147,9 @@ def _local_sgd(job: Job, workers: Sequence[Worker]) -> SyncPlan:
     shares = shares_of(rows, [throughput_of(job, worker) for worker in workers])
 
     times, busy_ranks = zip(*(_exact_step(job, worker, share) for worker, share in zip(workers, shares)))
-    # The first rank of a worker also broadcasts its weights.
-    seconds = max(each + _all_reduce_s(job, worker) / 2 for each, worker in zip(times, workers))
+    seconds = max(times)
+    if len(workers) > 1 or job.method == "coordinator":  # the first rank of a worker also broadcasts its weights
+        seconds = max(each + _all_reduce_s(job, worker) / 2 for each, worker in zip(times, workers))
     if len(workers) > 1:
         seconds = max(_LOCAL_SGD_COST * seconds + _EXCHANGES * job.link.latency, _LEAST_TRAFFIC * job.link.of_job)
     return SyncPlan(sorted(workers), seconds * job.rows / rows, sum(busy_ranks))

@@ -10,14 +10,13 @@ from typing import Any
 
 import torch
 from accelerate.data_loader import prepare_data_loader
-from accelerate.utils import gather_object
 from peft import load_peft_weights, set_peft_model_state_dict
 from torch import Tensor
 from torch.utils.data import DataLoader
 from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
-from transformers.trainer import OPTIMIZER_NAME
 
 from ...comm.errors import SyncError
+from ...comm.job import all_ranks, from_all_ranks
 from ...data.report import counted
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
@@ -25,25 +24,28 @@ from ...hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_s
 from ...hf_trainer.states import checkpoint_folder
 from ..config import FinetuneConfig
 from ..console import Console
+from ..disk import staged
 from ..errors import FinetuneError, is_out_of_memory
 from ..folder import last_checkpoint, noted_run
 from ..models.batches import count_trained
 from ..models.memory import MemoryPlan
-from ..planning.splits import Splits
+from ..planning.plan import Plan
 from ..planning.steps import steps_per_epoch
-from ..tasks import Task
 from ..tasks.base import Variation
-from .callbacks import Checkpoints, Diverged, HeldOutSchedule, Progress, RecordRows, StopOnNonFinite
-from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, own_group, trained_parameters
+from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows
+from .checkpoints import delete_old_checkpoints, write_checkpoint
+from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
 from .elastic import Complete, Synchronized
-from .sync_method import Method, describe, measure_job, required_method
+from .folders import OutputFolders
+from .nonfinite import Diverged, NonFiniteGuard, nonfinite_steps_of
+from .signals import Signals
+from .sync_method import Method, describe, measure_job, required_method, takes_exact_steps
 from .sync_plan import choose_plan, steps_per_exchange, throughput_of
 from .throughput import Speed
 from .timing import PassTimer
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0
-_FIRST_LOSS_SCALE = 2**16
 #: Logging may take 1% of the time, in which the ranks need three exchanges.
 _LOGGING_SHARE = 0.01 / 3
 
@@ -57,16 +59,18 @@ class AdapterTrainer(Trainer):
         self,
         model: Any,
         args: TrainingArguments,
-        task: Task,
-        data: Splits,
-        config: FinetuneConfig,
+        plan: Plan,
+        folders: OutputFolders,
         callbacks: list[Any],
         sync: Synchronized,
         method: Method | None,
         console: Console,
     ):
+        task, data, config = plan.task, plan.data, plan.config
         super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
         self.accelerator.prepare_model = functools.partial(self.accelerator.prepare_model, evaluation_mode=True)
+        self.accelerator.rng_types = []  # the ranks shuffle by the seed, without a collective
+        self.folders = folders
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
         self.epoch_steps = steps_per_epoch(config, len(data.train))
@@ -76,8 +80,6 @@ class AdapterTrainer(Trainer):
         self.is_calibrated = False
         #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
         self._start_loss: float | None = None
-        #: For each step since the last logged loss, whether this rank had rows.
-        self._had_rows: list[bool] = []
 
         self.collator, self._head_rate = task.collator(model, 0), task.head_rate
         with self.accelerator.autocast():
@@ -85,19 +87,21 @@ class AdapterTrainer(Trainer):
         self._timer = PassTimer(data.train, self.collator, self.accelerator, self._accumulate)
 
         # This also waits for the rank that prepares the folder.
-        self.has_float16 = any(gather_object([model.get_input_embeddings().weight.dtype is torch.float16]))
+        dtypes = from_all_ranks("load the model", model.get_input_embeddings().weight.dtype)
+        self.has_float16 = torch.float16 in dtypes
         if (checkpoint := last_checkpoint(self.out)[0]) is not None:
             self.state = TrainerState.load_from_json(str(checkpoint / "trainer_state.json"))
 
-        self.checkpoints = Checkpoints(console, args.device)
-        #: Whether all of several ranks all-reduce their gradients.
+        self.signals = Signals(console)
+        self.checkpoints = Checkpoints(self.signals)
+        #: Whether a job of several ranks has a single worker, which takes the steps of one process.
         self.is_exact = False
-        #: Whether this rank leads the only worker of several ranks, so that its weights have all trained rows.
-        self._has_whole_state = False
+        #: The ranks whose optimizers step. The others stand by, or compute gradients for one of these.
+        self._stepping_ranks = [0]
         self._exact_steps: ExactSteps | None = None
         self._speed, self._is_in_worker = Speed(1.0), True
         if args.world_size > 1:
-            check_base_models(model, config.model)
+            check_base_models(model, config)
             broadcast_adapter(model)
             self._plan_ranks(config, required_method(method, checkpoint), sync)
         is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
@@ -105,19 +109,21 @@ class AdapterTrainer(Trainer):
         self.sync = sync if is_needed and not self.is_exact else None
 
         self.progress = Progress(self.run_step, self._workers, console)
-        self.guard = StopOnNonFinite(is_shared)
-        sync.must_stop = lambda: bool(self.checkpoints.signal)
+        self.guard = NonFiniteGuard(self.accelerator, self.has_float16, console)
+        sync.must_stop = lambda: bool(self.signals.received)
         sync.time_rows = self._timer.time_rows
 
         self.remove_callback(PrinterCallback)
+        # Signals are deferred until their callback has run, and SyncCallback may wait after any other one.
+        self.callback_handler.callbacks.insert(0, self.signals)
         if self.is_exact and not self._is_global:
-            self.add_callback(RecordRows(len(data.train), self._step_size))
+            self.callback_handler.callbacks.insert(0, RecordRows(len(data.train), self._step_size))
         schedule = self._held_out_schedule(config.keep_best, bool(callbacks)) if data.held_out else None
         for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
 
     def _workers(self) -> int:
-        return self.sync.workers if self.sync else self.args.world_size
+        return self.sync.workers if self.sync else len(self._stepping_ranks)
 
     def _held_out_schedule(self, keeps_best: bool, is_watched: bool) -> HeldOutSchedule:
         """An evaluation costs as much as training on a third of its examples, so these take under 4% of the time."""
@@ -140,13 +146,14 @@ class AdapterTrainer(Trainer):
         self.args.logging_steps = max(self.args.logging_steps, steps_per_exchange(job, plan, _LOGGING_SHARE))
         self.checkpoints.vote_steps = steps_per_exchange(job, plan, 0.5)  # which runs in the background
 
-        self.is_exact = plan.is_ddp
-        first_ranks = [worker[0] for worker in plan.workers]
-        self._has_whole_state = first_ranks == [self.args.process_index] and not self.is_elastic
+        self.is_exact = takes_exact_steps(plan, method)
         self._is_in_worker = any(self.args.process_index in worker for worker in plan.workers)
-        if own := own_group(plan.workers):
-            self._exact_steps = ExactSteps(self.model, *own, job.speeds, float(lengths.mean()))
-        if not plan.is_ddp:
+        if group := all_ranks().own_part(plan.workers):
+            self._exact_steps = ExactSteps(self.model, group, job.speeds, float(lengths.mean()))
+        if self.is_exact:
+            self._stepping_ranks = list(plan.workers[0])
+        else:
+            self._stepping_ranks = [worker[0] for worker in plan.workers]
             sync.use_workers({worker[0]: throughput_of(job, worker) for worker in plan.workers})
 
     @property
@@ -154,6 +161,10 @@ class AdapterTrainer(Trainer):
         """This rank's current steps per second, if it were alone."""
         speed = self._exact_steps.own_speed(self._step_size) if self._exact_steps else self._speed
         return 1 / speed.seconds(self._step_size)
+
+    @property
+    def steps_optimizer(self) -> bool:
+        return self.args.process_index in self._stepping_ranks
 
     @property
     def _step_size(self) -> int:
@@ -166,7 +177,8 @@ class AdapterTrainer(Trainer):
 
     def taken_steps(self) -> int:
         """Return the optimizer steps behind the weights. A batch that has grown needs fewer than planned."""
-        return self.run_step() - skipped_steps_of(self.state)
+        steps = self.run_step() - skipped_steps_of(self.state)
+        return steps if self.sync else steps - nonfinite_steps_of(self.state)  # which other workers may have taken
 
     def create_optimizer(self, *args: Any, **kwargs: Any) -> torch.optim.Optimizer:
         """Give the modules that are trained in full their own learning rate, if the task has one."""
@@ -195,11 +207,9 @@ class AdapterTrainer(Trainer):
 
     def training_step(self, model: Any, inputs: dict[str, list[int]], num_items_in_batch: Any = None) -> Tensor:
         indexes, shared_run = inputs["indexes"], self.sync and self.sync.shared_run
-        if self.sync is not None:
-            self._had_rows.append(bool(indexes))
         if self._exact_steps and not self.is_exact:
             indexes = self._exact_steps.of_first(indexes)
-        if not indexes:
+        if not (indexes and self._is_in_worker):
             return self._skip_step()
 
         if self.rehearsal is None or (self.sync and self.sync.has_earlier_plan):
@@ -216,8 +226,10 @@ class AdapterTrainer(Trainer):
                 return self._skip_step()
             shared_run.count_passes(self.collator.weight_of(examples), tokens)
 
+        if not self.guard.accepts(total, self.state):
+            return torch.zeros_like(total)
+
         self.progress.tokens += tokens
-        self.guard.see(total)
         if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
             self.sync.pool.record_loss(total)
         return total
@@ -254,19 +266,25 @@ class AdapterTrainer(Trainer):
             self.accelerator.backward(parameters[0].sum() * (0 * largest))
         return zero
 
-    def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        if "loss" in logs and self.sync is not None:
-            self._correct_loss(logs, self.sync)
-        if "loss" in logs and self.has_float16 and any(gather_object([self._is_scaler_stuck()])):
-            raise Diverged("the gradients are not finite")
-        super().log(logs, *args, **kwargs)
+    def _maybe_log_save_evaluate(self, loss: Tensor, grad_norm: Tensor | None, *args: Any, **kwargs: Any) -> None:
+        """Log in place of ``Trainer``, whose mean would include the skipped steps and the ranks without rows."""
+        if self.control.should_log and self.state.global_step > self._globalstep_last_logged:
+            self._globalstep_last_logged: int = self.state.global_step
+            self._log_steps(float(grad_norm or 0.0), kwargs.get("learning_rate") or 0.0)
+        super()._maybe_log_save_evaluate(loss, grad_norm, *args, **kwargs)
 
-    def _is_scaler_stuck(self) -> bool:
-        """A GradScaler skips each step whose gradients overflow and halves its scale, without ever giving up."""
-        if (scaler := self.accelerator.scaler) is None:
-            return False
-        after_skipping_all = _FIRST_LOSS_SCALE / 2 ** min(self.total_steps, 17)
-        return not scaler.scale(torch.ones((), device=self.args.device)) > after_skipping_all
+    def _log_steps(self, grad_norm: float, learning_rate: float) -> None:
+        """Log the steps since the last call, or raise ``Diverged``. All ranks must call it."""
+        progress = self.progress
+        own = self.guard.take_steps(), (progress.tokens, progress.seconds, grad_norm)
+        steps, figures = zip(*from_all_ranks("log the loss", own))
+        if not self.steps_optimizer:
+            progress.tokens, progress.seconds, grad_norm = figures[self._stepping_ranks[0]]
+
+        logs = self.guard.summarize(steps)
+        if self.args.world_size == 1 and self.sync and self.sync.stands_by:  # it has waited since those steps
+            logs.pop("loss", None)
+        self.log(logs | {"grad_norm": grad_norm, "learning_rate": learning_rate})
 
     def store_flos(self) -> None:
         """``Trainer`` sees no tokens, so the ranks need not exchange its count of operations."""
@@ -275,15 +293,6 @@ class AdapterTrainer(Trainer):
         """A run may resume in another dtype."""
         if self.accelerator.scaler is not None:
             super()._load_scaler(checkpoint)
-
-    def _correct_loss(self, logs: dict[str, float], sync: Synchronized) -> None:
-        """Leave the steps without rows out of the mean loss. All ranks must call it."""
-        had_rows, self._had_rows = gather_object(self._had_rows), []
-        is_outdated = self.args.world_size == 1 and sync.stands_by  # it has waited since that step
-        if is_outdated or (had_rows and not any(had_rows)):
-            del logs["loss"]
-        elif had_rows:
-            logs["loss"] *= len(had_rows) / sum(had_rows)
 
     def _accumulate(self, examples: list[Tokens], weight: float = 1.0) -> Tensor | None:
         """Compute the gradient of the weighted loss and return that loss, or None if a smaller plan should be tried."""
@@ -324,27 +333,32 @@ class AdapterTrainer(Trainer):
             totals, counts = zip(*map_parts(sums, len(examples), self.throughput * self._is_in_worker))
         return sum(totals) / sum(counts)
 
-    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        """If rank 0 stands by, it has no current state. The first rank that trains then replaces the file."""
-        super()._save_optimizer_and_scheduler(output_dir)
-        if self.sync is None or self.args.world_size == 1:
-            return
-        training = [rank for rank, stands_by in enumerate(gather_object([self.sync.stands_by])) if not stands_by]
-        if training and training[0] == self.args.process_index > 0:
-            Path(output_dir).mkdir(parents=True, exist_ok=True)
-            torch.save(self.optimizer.state_dict(), Path(output_dir, OPTIMIZER_NAME))
-        self.accelerator.wait_for_everyone()
+    def _save_checkpoint(self, *_: Any) -> None:
+        """In each output folder, the first rank that trains writes the checkpoint. All ranks must call it."""
+        trains = self.steps_optimizer and not (self.sync and self.sync.stands_by)
+        training = [rank for rank, each in enumerate(from_all_ranks("save a checkpoint", trains)) if each]
+        writer = self.folders.first_of(training or [0])
 
-    def save_without_other_ranks(self) -> None:
-        """Write a checkpoint after a failure, if this rank has the whole state and all ranks would find it."""
-        if self.args.world_size == 1:
-            self._save_checkpoint(self.model, None)
-        elif self._has_whole_state and not self.args.save_on_each_node:
-            folder = checkpoint_folder(self.args, self.state)
-            self.model.save_pretrained(folder)
-            super()._save_optimizer_and_scheduler(str(folder))
-            self._save_scaler(str(folder))
-            self.state.save_to_json(str(folder / "trainer_state.json"))
+        with self.signals.deferred():
+            with staged(checkpoint_folder(self.args, self.state)) as staging:
+                self._save_rng_state(str(staging))
+            if writer == self.args.process_index:
+                write_checkpoint(self, self.state)
+            if writer == self.args.process_index or (writer is None and self.folders.is_owner):
+                delete_old_checkpoints(self.out, self.state)
+
+    def state_to_rescue(self) -> TrainerState | None:
+        """Return how far this rank's weights are trained, if it can tell without the other ranks."""
+        if not (self.signals.has_begun and self.steps_optimizer):
+            return None
+        if self.sync and self.args.world_size > 1 and not self.is_elastic:
+            return self.sync.synchronized_state()
+        return self.guard.with_unlogged_steps(self.state)
+
+    def send_weights(self) -> None:
+        """Give the weights of a single worker to the ranks that have stood by. All ranks must call it."""
+        if self.is_exact and len(self._stepping_ranks) < self.args.world_size:
+            broadcast_adapter(self.model, self._stepping_ranks[0])
 
     def load_weights(self, checkpoint: Path) -> None:
         set_peft_model_state_dict(self.model, load_peft_weights(str(checkpoint), device="cpu"))
@@ -354,20 +368,21 @@ class AdapterTrainer(Trainer):
         args, out, say = self.args, self.out, self.console.say
         checkpoint, step = last_checkpoint(out)
         schedule = self.total_steps, self._step_size, args.learning_rate, args.lr_scheduler_type, args.seed
-        steps, identities, schedules = zip(*gather_object([(step, self.identity, schedule)]))
+        steps, identities, schedules = zip(*from_all_ranks("begin training", (step, self.identity, schedule)))
         if any(identity != self.identity for identity in identities):
             raise FinetuneError("the ranks read different data. Give every machine the same files")
         if self.is_exact and len(set(schedules)) > 1:
             raise FinetuneError("the ranks have different steps, rates or seeds. Give every machine the same options")
         if len(set(steps)) > 1:
             raise FinetuneError(
-                f"the ranks found checkpoints of the steps {list(steps)} in {out}. Without a shared folder, copy the newest "
-                "to every machine and pass --save-on-each-node"
+                f"the ranks see checkpoints of the steps {list(steps)} in {out}, whose file system may be slow to show "
+                "new files. Run the same command again"
             )
         if (step := self.run_step()) >= self.total_steps and checkpoint is not None:
             say("finished", f"{out} already holds all {step} steps; raise --max-steps to continue")
             self.load_weights(checkpoint)
-            if self.sync and self.is_elastic and step == self.total_steps > gather_object([noted_run(out)[1]])[0]:
+            delivered = from_all_ranks("find the result", noted_run(out)[1])[0]
+            if self.sync and self.is_elastic and step == self.total_steps > delivered:
                 self._deliver(self.sync, checkpoint)
             return
         plan = f"{counted(self.total_steps, 'step')} of {counted(self._step_size, 'example')}"
@@ -380,7 +395,6 @@ class AdapterTrainer(Trainer):
             self._start_loss = self.mean_loss(self.eval_dataset)
         if not self._train(checkpoint):
             say("finished", "the run has completed this experiment; taking its adapter. --overwrite starts again")
-        self.guard.check_result(self.run_step())
 
     def _deliver(self, sync: Synchronized, checkpoint: Path) -> None:
         """Give the run a result that it lacks, or take the one that it has. Without a connection, keep this one."""
@@ -393,16 +407,18 @@ class AdapterTrainer(Trainer):
 
     def _train(self, checkpoint: Path | None) -> bool:
         """Return False if the run was complete before the first step, and save its result as a checkpoint."""
-        with self.checkpoints.catching_signals(), contextlib.closing(self.progress):
+        with contextlib.closing(self.progress):
             try:
                 self.train(resume_from_checkpoint=checkpoint and str(checkpoint))
             except Complete:
                 self.callback_handler.on_train_end(self.args, self.state, self.control)
                 self.state.global_step += 1
-                self._save_checkpoint(self.model, None)
+                self._save_checkpoint()
                 return False
             except BaseException as error:
                 if self.sync is not None:
                     self.sync.abort(error)
+                if isinstance(error, Diverged) and self.args.world_size > 1:  # which all ranks raise together
+                    broadcast_adapter(self.model, self._stepping_ranks[0])
                 raise
         return True
