@@ -69,8 +69,9 @@ def make_names(page: Path, block: str) -> dict[str, object]:
         "base": tiny_llama(),
         "data": data,
         "loader": torch.utils.data.DataLoader(data, batch_size=2),
-        "args": TrainingArguments("out", max_steps=4, report_to=[]),
     }
+    if "args=args" in block:  # under a launcher, this starts the process group
+        names["args"] = TrainingArguments("out", max_steps=4, use_cpu=True, report_to=[])
     assigned = {node.id for node in ast.walk(ast.parse(block)) if isinstance(node, ast.Name) and is_stored(node)}
     handle, kind = "sync", peft.LoraConfig
     if page.name in ("pool.md", "migrating.md"):

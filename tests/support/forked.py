@@ -52,6 +52,19 @@ class Python:
         self._process = CONTEXT.Process(target=_run_program, args=(self.arguments, environment, self._outputs))
         self._process.start()
 
+    @property
+    def pid(self):
+        return self._process.pid
+
+    @property
+    def is_alive(self):
+        return self._process.is_alive()
+
+    @property
+    def output(self):
+        """What the process has printed so far, on both streams."""
+        return "".join(output.read_text() for output in self._outputs)
+
     def wait_for(self, text):
         """Wait until the process has printed ``text``."""
         while True:
