@@ -30,7 +30,7 @@ _HOMES = {
     ".finetuning.result": "FinetuneResult",
     ".finetuning.config": "FinetuneConfig",
     ".finetuning.errors": "FinetuneError",
-    ".legacy": "apply_kpool_step get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
+    ".compat.legacy": "apply_kpool_step get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
     ".ops": "_native",  # the library needs torch to be loaded first
     ".pool.config": "recommend_buffer_convergence_eps",
     ".pool.export": "export",

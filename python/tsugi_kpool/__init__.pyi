@@ -13,6 +13,12 @@ from .backend import check_backend as check_backend
 from .backend import use_backend as use_backend
 from .comm.errors import NonFiniteError as NonFiniteError
 from .comm.errors import SyncError as SyncError
+from .compat.legacy import apply_kpool_step as apply_kpool_step
+from .compat.legacy import get_runtime as get_runtime
+from .compat.legacy import plesio_init as plesio_init
+from .compat.legacy import plesio_shutdown as plesio_shutdown
+from .compat.legacy import post_backward_step as post_backward_step
+from .compat.legacy import pre_forward_step as pre_forward_step
 from .data.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
@@ -24,12 +30,6 @@ from .handle.base import AggregationDecision as AggregationDecision
 from .handle.base import Pool as Pool
 from .hf_trainer.callback import KPoolCallback as KPoolCallback
 from .hf_trainer.callback import SyncCallback as SyncCallback
-from .legacy import apply_kpool_step as apply_kpool_step
-from .legacy import get_runtime as get_runtime
-from .legacy import plesio_init as plesio_init
-from .legacy import plesio_shutdown as plesio_shutdown
-from .legacy import post_backward_step as post_backward_step
-from .legacy import pre_forward_step as pre_forward_step
 from .ops import reference as reference
 from .pool.config import recommend_buffer_convergence_eps as recommend_buffer_convergence_eps
 from .pool.export import export as export

@@ -119,12 +119,12 @@ def _print_summary(setting: str, report: Any) -> None:
 
 
 class _MovedModuleFinder:
-    """A last-resort finder for modules that have moved; see ``moved.py``."""
+    """A last-resort finder for modules that have moved; see ``compat/moved.py``."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
         if name.startswith(f"{PACKAGE}."):
-            return importlib.import_module(f"{PACKAGE}.moved").find_spec(name)
+            return importlib.import_module(f"{PACKAGE}.compat.moved").find_spec(name)
         return None
 
 

@@ -19,7 +19,8 @@ from peft.tuners import tuners_utils
 from torch import nn
 
 import tsugi_kpool
-from tsugi_kpool import autoload, moved
+from tsugi_kpool import autoload
+from tsugi_kpool.compat import moved
 
 ROOT = Path(__file__).resolve().parents[2]
 

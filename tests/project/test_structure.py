@@ -21,7 +21,7 @@ BELOW = {
     "cli": {"finetuning", "data", "attachment", "pool", "runlog", "comm", "adapters", "backend", "ops"},
     "finetuning": {"data", "hf_trainer", "attachment", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
     "hf_trainer": {"attachment", "pool", "sync", "runlog", *DISTRIBUTED},
-    "legacy": {"attachment", "handle"},
+    "compat": {"attachment", "handle"},
     "attachment": {"pool", "sync", "runlog", *DISTRIBUTED, "ops"},
     "pool": {"sideband", "sync", *DISTRIBUTED, "adapters", "backend", "ops"},
     "sideband": {"comm", "ops"},
@@ -41,7 +41,9 @@ FINETUNING = (
     "errors console config disk dataset folder models scoring goal result tasks planning training export prediction "
     "run api"
 ).split()
-UTILITIES = {"util", "_version", "moved"}
+UTILITIES = {"util", "_version"}
+#: The modules of ``compat`` that import nothing else, so that any package may use them.
+FORWARDING = {"compat.moved", "compat.linears"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples and of torch, whose names begin with an underscore too.
@@ -55,14 +57,14 @@ def violations(graph: dict[str, set[str]]) -> list[str]:
         if name in ENTRY_POINTS:
             continue
         allowed = {package_name, *UTILITIES, *BELOW.get(package_name, ())} if package_name in BELOW else {"util"}
-        found += [f"{name} imports {other}" for other in others if other.partition(".")[0] not in allowed]
+        found += [f"{name} imports {other}" for other in others - FORWARDING if other.partition(".")[0] not in allowed]
     return found
 
 
 def test_modules_import_only_lower_layers():
     graph = imports.python_graph(ROOT)
     assert {name.partition(".")[0] for name in graph} == {*BELOW, *UTILITIES, *ENTRY_POINTS}
-    assert violations(graph) == []
+    assert violations(graph) == [] and not any(graph[name] for name in FORWARDING)
 
 
 def test_finetuning_imports_in_one_direction():

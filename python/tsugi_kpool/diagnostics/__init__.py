@@ -2,6 +2,6 @@
 
 
 def __getattr__(name: str) -> object:
-    from ..moved import look_up
+    from ..compat.moved import look_up
 
     return look_up(__name__, name)

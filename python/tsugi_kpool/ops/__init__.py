@@ -30,8 +30,9 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
+from ..compat import linears
 from ..util import system
-from . import autocast, autograd, experts, fakes, linears, reference, selftest
+from . import autocast, autograd, experts, fakes, reference, selftest
 
 __all__ = [
     "available",

@@ -6,6 +6,6 @@ from . import tuner as tuner  # registers KPOOL with PEFT, whichever module of t
 
 
 def __getattr__(name: str) -> Any:
-    from ..moved import look_up
+    from ..compat.moved import look_up
 
     return look_up(__name__, name)

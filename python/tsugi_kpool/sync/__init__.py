@@ -11,6 +11,6 @@ from .config import SyncConfig as SyncConfig
 
 def __getattr__(name: str) -> Any:
     """Resolve the names that the former module ``tsugi_kpool.sync`` exported, such as ``Aggregator``."""
-    from ..moved import look_up
+    from ..compat.moved import look_up
 
     return look_up(__name__, name)

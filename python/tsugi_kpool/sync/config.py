@@ -98,7 +98,7 @@ class SyncConfig:
 
         def __getattr__(self, name: str) -> Any:
             """Answer programs that read ``attach(model).config`` as the ``KPoolLoraConfig`` that it used to be."""
-            from ..moved import pool_config_attribute
+            from ..compat.moved import pool_config_attribute
 
             return pool_config_attribute(self, name)
 

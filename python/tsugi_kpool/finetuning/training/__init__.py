@@ -3,6 +3,6 @@
 
 def __getattr__(name: str) -> object:
     """Resolve the names of the former module ``finetuning.training``."""
-    from ...moved import look_up
+    from ...compat.moved import look_up
 
     return look_up(__name__, name)

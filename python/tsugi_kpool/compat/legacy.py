@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from peft import LoraConfig
 from torch import nn
 
-from .attachment import attach
-from .handle.base import AggregationDecision, Pool
-from .handle.registry import find_pool
+from ..attachment import attach
+from ..handle.base import AggregationDecision, Pool
+from ..handle.registry import find_pool
 
 __all__ = [
     "apply_kpool_step",

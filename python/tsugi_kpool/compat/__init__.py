@@ -1,0 +1,1 @@
+"""What only the programs and pickles of earlier releases need: old functions, operators and import paths."""
