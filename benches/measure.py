@@ -15,7 +15,7 @@ import peft
 import torch
 from torch import Tensor, nn
 
-from tsugi_kpool.backend.quantized import BUILD_INFO
+from tsugi_kpool.backend.frozen.quantized import BUILD_INFO
 from tsugi_kpool.cli.machine import processor
 from tsugi_kpool.cli.peak_memory import resident_bytes
 

@@ -1,4 +1,4 @@
-//! DoRA's row norms of W + s B A, computed from low-rank terms without materializing the sum. See `backend/dora.py`.
+//! DoRA's row norms of W + s B A, computed from low-rank terms without materializing the sum. See `backend/lora/dora.py`.
 //!
 //! ```text
 //! ||w + s b A||^2 = ||w||^2 + s b . (2 A w + s A A^T b)   for a row w of W and the matching row b of B

@@ -11,7 +11,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1] / "python" / "tsugi_kpool"
-_MODULES = ("ops/kinds.py", "ops/varlen.py", "backend/dequantized.py", "backend/matmuls.py", "models/placement.py")
+_MODULES = (
+    "ops/kinds.py",
+    "ops/varlen.py",
+    "backend/frozen/dequantized.py",
+    "backend/lora/matmuls.py",
+    "models/placement.py",
+)
 _IS_GPU = re.compile(r"is_cuda|on_cuda|== '(cuda|mps|nccl)'|!= 'cpu'|not [\w.]*(is|on)_cpu|in LAUNCHED")
 _IS_CPU = re.compile(r"(?<!not )\b\w+\.is_cpu|== 'cpu'|!= 'cuda'|not in LAUNCHED|not \(?\w+\.is_cuda")
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from benches.device.clock import Clock, ratios
 from benches.kernels import layer
 from tsugi_kpool import ops
-from tsugi_kpool.backend import matmuls
+from tsugi_kpool.backend.lora import matmuls
 
 #: Llama-3-8B: name, in-features, out-features, count per decoder layer.
 LLAMA = [("q,o", 4096, 4096, 2), ("k,v", 4096, 1024, 2), ("gate,up", 4096, 14336, 2), ("down", 14336, 4096, 1)]

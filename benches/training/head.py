@@ -22,8 +22,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import measure
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import frozen
-from tsugi_kpool.backend.rewrites import chunks, loss, screening
+from tsugi_kpool.backend.frozen import dense as frozen
+from tsugi_kpool.backend.rewrites.head import chunks, loss, screening
 from tsugi_kpool.cli.workload import silence_transformers
 
 _MODELS = ("HuggingFaceTB/SmolLM2-135M", "distilbert/distilgpt2", "openai-community/gpt2")

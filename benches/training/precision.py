@@ -23,8 +23,8 @@ from torch import Tensor
 from benches import measure
 from benches.training import step
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import quantized
-from tsugi_kpool.backend.rewrites import screening
+from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.rewrites.head import screening
 from tsugi_kpool.cli.workload import silence_transformers
 
 ROWS, TOKENS = 1, 128

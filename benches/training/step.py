@@ -29,7 +29,7 @@ from benches import measure
 from benches.training.compiled import compile_layers
 from benches.turns import Turns
 from tsugi_kpool import _native, ops, use_backend
-from tsugi_kpool.backend import quantized
+from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.cli.demo.passes import Passes, padded, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import packaged_text, read, silence_transformers

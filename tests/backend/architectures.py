@@ -11,7 +11,7 @@ from transformers.models.auto import modeling_auto
 
 from decoders import chats, gradient, with_lora
 from support.tiny_configs import shrunk_model
-from tsugi_kpool.backend.rewrites.probe import noise
+from tsugi_kpool.backend.rewrites.probing.probe import noise
 
 
 def text(config):

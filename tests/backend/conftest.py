@@ -2,7 +2,7 @@
 
 import pytest
 
-from tsugi_kpool.backend import calls
+from tsugi_kpool.backend.core import calls
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from transformers import masking_utils
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-from tsugi_kpool.backend.plan import original_class
+from tsugi_kpool.backend.core.plan import original_class
 
 
 def last_layer(model):

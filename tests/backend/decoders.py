@@ -8,7 +8,9 @@ from peft import LoraConfig, get_peft_model
 
 from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import attention, cpu_attention, grants, loss, mlp, norm, rope, trl_head
+from tsugi_kpool.backend.rewrites.base import grants
+from tsugi_kpool.backend.rewrites.head import loss, trl_head
+from tsugi_kpool.backend.rewrites.layers import attention, cpu_attention, mlp, norm, rope
 
 
 @pytest.fixture(params=["kernels", "torch"])

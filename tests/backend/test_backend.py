@@ -16,8 +16,8 @@ from torch.nn.utils import parametrizations
 
 from support.peft_models import TwoLinears, assert_as_exact, assert_same, compare, exact, lora_model, run, tiny_llama
 from tsugi_kpool import ops, reference, use_backend
-from tsugi_kpool.backend.plan import is_plain_forward
-from tsugi_kpool.backend.report import BackendReport, LayerReport, LayerSnapshot
+from tsugi_kpool.backend.core.plan import is_plain_forward
+from tsugi_kpool.backend.report.backend_report import BackendReport, LayerReport, LayerSnapshot
 
 
 def calls(report):

@@ -18,7 +18,7 @@ from torch import nn
 
 from support.peft_models import assert_same, compare, lora_model, run
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import plan
+from tsugi_kpool.backend.core import plan
 from tsugi_kpool.ops import selftest
 
 X = torch.randn(4, 12, generator=torch.Generator().manual_seed(3))

@@ -18,8 +18,8 @@ from torch import nn
 
 from support.peft_models import TwoLinears, assert_same, error, lora_model, run
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.kinds import KINDS
-from tsugi_kpool.backend.linear import LinearKind
+from tsugi_kpool.backend.lora.kinds import KINDS
+from tsugi_kpool.backend.lora.linear import LinearKind
 
 AUTOCAST = partial(torch.autocast, "cpu", torch.bfloat16)
 

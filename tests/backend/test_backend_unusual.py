@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from support.moe_models import adapted_moe
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import frozen
+from tsugi_kpool.backend.frozen import dense as frozen
 
 IDS = torch.randint(3, 64, (2, 9), generator=torch.Generator().manual_seed(1))
 

@@ -11,7 +11,9 @@ from loading import WAYS, causal_lm_of
 from support import sampling
 from support.causal_models import MULTIMODAL, TEXT, tiny_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import grants, head, loss
+from tsugi_kpool.backend.rewrites.base import grants
+from tsugi_kpool.backend.rewrites.head import chunked as head
+from tsugi_kpool.backend.rewrites.head import loss
 
 #: The architectures whose layers have the names that the customizations use.
 LLAMA_LIKE = ["llama", "gemma", "gemma3_text", "granite", "mistral", "qwen2", "qwen3", "smollm3"]

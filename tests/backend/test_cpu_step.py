@@ -12,8 +12,8 @@ from transformers.loss import loss_utils
 from support.moe_models import adapted_moe
 from support.peft_models import lora_model, tiny_llama
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import frozen
-from tsugi_kpool.backend.quantized import KERNELS
+from tsugi_kpool.backend.frozen import dense as frozen
+from tsugi_kpool.backend.frozen.quantized import KERNELS
 
 needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not the default here")
 VOCABULARY = 4096
@@ -123,7 +123,7 @@ def test_attention_backward_runs_in_float32(context, monkeypatch):
     ran = operators(run)
     assert (name, "c10::BFloat16") not in ran and error(results[-1], results[0]) < 0.05
 
-    monkeypatch.setattr("tsugi_kpool.backend.rewrites.cpu_attention.fits", lambda *_: False)
+    monkeypatch.setattr("tsugi_kpool.backend.rewrites.layers.cpu_attention.fits", lambda *_: False)
     ran = operators(run)
     assert (name, "float") in ran and (name, "c10::BFloat16") not in ran
     assert error(results[-1], results[0]) < 0.05

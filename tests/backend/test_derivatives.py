@@ -8,7 +8,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decoders import adapted, chats, error
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import grants, head, loss
+from tsugi_kpool.backend.rewrites.base import grants
+from tsugi_kpool.backend.rewrites.head import chunked as head
+from tsugi_kpool.backend.rewrites.head import loss
 
 
 @pytest.fixture(autouse=True)

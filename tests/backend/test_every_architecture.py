@@ -11,7 +11,8 @@ from architectures import KINDS, build, gradient_of, seeded_loss
 from decoders import error
 from support import sampling
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.rewrites import grants, loss
+from tsugi_kpool.backend.rewrites.base import grants
+from tsugi_kpool.backend.rewrites.head import loss
 
 pytestmark = [pytest.mark.long("builds many architectures"), pytest.mark.filterwarnings("ignore")]
 

@@ -9,7 +9,8 @@ from decoders import chats, error, step
 from support import sampling
 from support.tiny_configs import shrunk_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import grants, head
+from tsugi_kpool.backend.rewrites.base import grants
+from tsugi_kpool.backend.rewrites.head import chunked as head
 
 #: CI always runs these families, which must pack and leave out their logits.
 MUST_PACK = "gemma gemma3_text gpt2 granite llama mistral mixtral olmo2 phi3 qwen2 qwen3 smollm3".split()

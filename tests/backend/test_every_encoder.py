@@ -9,7 +9,7 @@ from support import sampling
 from support.tiny_configs import shrunk_model
 from test_every_decoder import effect_on_other_rows
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend.rewrites import grants
+from tsugi_kpool.backend.rewrites.base import grants
 
 #: CI always runs these families, which must pack.
 ENCODERS = "albert bert deberta-v2 eurobert modernbert mpnet nomic_bert xlm-roberta".split()

@@ -5,7 +5,7 @@ import torch
 
 from benches import measure
 from benches.training import head
-from tsugi_kpool.backend import quantized
+from tsugi_kpool.backend.frozen import quantized
 
 
 @pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU has no int8 GEMM for bfloat16")

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from benches.training import rounding
-from tsugi_kpool.backend import quantized
+from tsugi_kpool.backend.frozen import quantized
 
 
 @pytest.mark.usefixtures("precision")

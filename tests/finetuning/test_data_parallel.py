@@ -199,7 +199,7 @@ def test_ranks_may_quantize_on_different_numbers_of_threads(method):
 def test_ranks_agree_on_a_default_dtype(llama):
     patch = """
 import torch
-from tsugi_kpool.backend.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import KERNELS
 KERNELS[torch.bfloat16] = "float32 GEMM" if os.environ["RANK"] == "1" else "torch"
 sys.argv = [each for each in sys.argv if each not in ("--dtype", "float32")]
 """

@@ -354,7 +354,7 @@ def test_format_2_memorizes_chat_logs_only_up_to_200_rows():
 
 
 def test_device_without_kernels_is_named(train, monkeypatch, capsys):
-    monkeypatch.setattr("tsugi_kpool.backend.inspection.DEVICE_TYPES", frozenset({"cuda"}))
+    monkeypatch.setattr("tsugi_kpool.backend.report.inspection.DEVICE_TYPES", frozenset({"cuda"}))
     train(verbose=True)
     assert "0 of 14 LoRA layers accelerated; this build has no kernels for cpu" in capsys.readouterr().out
 

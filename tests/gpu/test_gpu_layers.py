@@ -11,8 +11,8 @@ from torch import nn
 
 from gpu_steps import HALF, assert_as_close_as_peft, has_called, only_as, quantize, trained, worst_error
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import dequantized
-from tsugi_kpool.backend.rewrites import norm
+from tsugi_kpool.backend.frozen import dequantized
+from tsugi_kpool.backend.rewrites.layers import norm
 from tsugi_kpool.ops import kinds, selftest_families, varlen
 
 #: The dtypes of the input and of the adapters, and whether autocast is on.
@@ -124,7 +124,7 @@ def test_small_layers_use_torchs_matmuls_and_have_second_derivatives(shape):
 @only_as(80)
 @pytest.mark.parametrize(("adapters", "is_large"), [(1, False), (2, False), (1, True)])
 def test_large_layers_and_several_adapters_use_the_kernels(adapters, is_large, monkeypatch):
-    monkeypatch.setattr("tsugi_kpool.backend.linear._SHORT", 140 * 64 * 128 - is_large)
+    monkeypatch.setattr("tsugi_kpool.backend.lora.linear._SHORT", 140 * 64 * 128 - is_large)
     use_backend(model := layers(adapter_dtype=HALF, adapters=adapters)[0], "tsugi")
     results(model)
     assert has_called("tsugi_lora") == (adapters > 1 or is_large)

@@ -21,8 +21,10 @@ from gpu_steps import (
 from support.stand_in.computing import cudnn_plans
 from support.stand_in.launches import waits_in_mid_step
 from tsugi_kpool import use_backend
-from tsugi_kpool.backend import dequantized, group, linear
-from tsugi_kpool.backend.rewrites import attention, loss, norm
+from tsugi_kpool.backend.frozen import dequantized
+from tsugi_kpool.backend.lora import group, linear
+from tsugi_kpool.backend.rewrites.head import loss
+from tsugi_kpool.backend.rewrites.layers import attention, norm
 from tsugi_kpool.ops import varlen
 
 WINDOW = dict(sliding_window=24)

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from tsugi_kpool import ops, reference
-from tsugi_kpool.backend.rewrites import cpu_attention
+from tsugi_kpool.backend.rewrites.layers import cpu_attention
 
 native = torch.ops.tsugi
 TOLERANCE = {torch.float32: 2e-5, torch.bfloat16: 2e-2, torch.float16: 2e-3}

@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from tsugi_kpool.backend.quantized import INT8_KERNELS
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 
 backward, head_loss = torch.ops.tsugi._head_backward, torch.ops.tsugi._head_loss
 needs_int8 = pytest.mark.skipif(not INT8_KERNELS, reason="this CPU has no int8 GEMM")

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tsugi_kpool import ops
-from tsugi_kpool.backend.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import KERNELS
 
 needs_int16 = pytest.mark.skipif("int16" not in KERNELS[torch.float32], reason="the int16 GEMM is not the default here")
 #: Relative error of a row: quantization, and for 16-bit dtypes the rounding of the result.

@@ -8,7 +8,7 @@ import torch
 
 from test_int16 import assert_same_bits_for_every_thread_count, exact, operands, restrided, row_error
 from tsugi_kpool import ops
-from tsugi_kpool.backend.quantized import INT8_KERNELS
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 pytestmark = pytest.mark.skipif(len(INT8_KERNELS) < len(DTYPES), reason="the int8 GEMM is not the default here")

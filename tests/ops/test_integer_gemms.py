@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tsugi_kpool.backend.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import KERNELS
 from tsugi_kpool.cli.machine import cpu_flags
 
 TESTS = Path(__file__).parents[1]

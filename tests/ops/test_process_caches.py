@@ -6,7 +6,7 @@ from torch._subclasses import FakeTensorMode
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from tsugi_kpool.backend import dora
+from tsugi_kpool.backend.lora import dora
 from tsugi_kpool.comm import fingerprint
 from tsugi_kpool.ops import autograd
 

@@ -22,7 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from support import fork_worker
 from support.peft_models import lora_model
 from tsugi_kpool import ops, reference, use_backend
-from tsugi_kpool.backend import calls
+from tsugi_kpool.backend.core import calls
 from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
 from tsugi_kpool.ops.selftest_cases import Verdict
 

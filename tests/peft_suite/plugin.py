@@ -18,9 +18,9 @@ from peft.tuners.lora import layer as peft_layers
 
 import tsugi_kpool
 from tsugi_kpool import ops
-from tsugi_kpool.backend import inspection
-from tsugi_kpool.backend.calls import CALLS
-from tsugi_kpool.backend.plan import IDLE, Plan
+from tsugi_kpool.backend.core.calls import CALLS
+from tsugi_kpool.backend.core.plan import IDLE, Plan
+from tsugi_kpool.backend.report import inspection
 from tsugi_kpool.cli.machine import processor
 
 # Minimum counts, so that fallbacks cannot hide failures. Slightly below PEFT 0.21's, since its tests change between

@@ -11,7 +11,7 @@ from peft import LoraConfig, get_peft_model
 from support.chat_models import byte_tokenizer
 from support.peft_models import tiny_llama
 from tsugi_kpool import ops, use_backend
-from tsugi_kpool.backend import widened
+from tsugi_kpool.backend.frozen import widened
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ import tsugi_kpool
 from support.causal_models import save_model
 from support.manual import blocks_of
 from support.peft_models import tiny_llama
-from tsugi_kpool.backend.plan import IDLE
+from tsugi_kpool.backend.core.plan import IDLE
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

@@ -14,7 +14,7 @@ import reference
 import torch
 
 import tsugi_kpool
-from tsugi_kpool.backend.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import KERNELS
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"

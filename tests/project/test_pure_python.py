@@ -15,7 +15,8 @@ import torch
 
 import tsugi_kpool
 from installed import coordinator
-from tsugi_kpool.backend import frozen, widened
+from tsugi_kpool.backend.frozen import dense as frozen
+from tsugi_kpool.backend.frozen import widened
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]

@@ -21,7 +21,7 @@ from support.cases import (
 )
 from support.good_arguments import typical
 from tsugi_kpool import _native, ops, reference, use_backend
-from tsugi_kpool.backend import rows
+from tsugi_kpool.backend.lora import rows
 
 #: Extra cases: large enough that every reduction uses split-K, and with an R wider than one block.
 LARGE = [

@@ -10,7 +10,7 @@ import transformers
 from support.causal_models import MULTIMODAL, SIZES, TEXT, tiny_model
 from support.manual import DOCS
 from tsugi_kpool import check_backend, use_backend
-from tsugi_kpool.backend.rewrites import grants
+from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.finetuning.export.gguf.families import UnsupportedError, decoder_of
 
 PAGE = DOCS / "layers.md"

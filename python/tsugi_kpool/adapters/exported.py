@@ -8,7 +8,7 @@ from peft import LoraConfig
 from safetensors.torch import save_file
 from torch import Tensor
 
-from ..backend.report import aligned, html_table
+from ..backend.report.backend_report import aligned, html_table
 from ..util.warn import warn_user
 from .engines import limitations
 from .factors import Factors

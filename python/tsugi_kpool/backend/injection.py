@@ -15,16 +15,17 @@ from transformers import PreTrainedModel
 
 from .. import ops
 from ..util.warn import warn_user
-from . import merged, replay
-from .calls import CALLS, Calls, DecoderCalls, warned
-from .frozen import frozen_layers
-from .inspection import inspect_model, unsupported_reason
-from .prepacking import set_prepacked
-from .quantized import BUILD_INFO
-from .report import BackendReport
+from . import merged
+from .core import replay
+from .core.calls import CALLS, Calls, DecoderCalls, warned
+from .frozen.dense import frozen_layers
+from .frozen.prepacking import set_prepacked
+from .frozen.quantized import BUILD_INFO
+from .report.backend_report import BackendReport
+from .report.inspection import inspect_model, unsupported_reason
 from .rewrites import installation
 from .rewrites.backbones import find_backbones
-from .rewrites.rewrite import warn_of_version
+from .rewrites.base.rewrite import warn_of_version
 from .subclasses import default_layers, restore_layer, swap_layer, swapped_layers
 
 

@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from . import projections
-from .calls import CALLS, Calls
-from .frozen import experts_forward, is_experts, linear_forward
-from .inspection import replaced_reason
-from .kinds import KINDS, SUBCLASSES, Kind
-from .plan import LINEAR, Plan, class_name, original_class
+from .core.calls import CALLS, Calls
+from .core.plan import LINEAR, Plan, class_name, original_class
+from .frozen.dense import experts_forward, is_experts, linear_forward
+from .lora import projections
+from .lora.kinds import KINDS, SUBCLASSES, Kind
+from .lora.rows import XLORA, xlora_of
+from .report.inspection import replaced_reason
 from .rewrites import installation
-from .rows import XLORA, xlora_of
 
 #: The layers that follow the process-wide default.
 default_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()

@@ -12,13 +12,14 @@ from .. import ops
 from ..ops.selftest import dtype_name
 from ..ops.selftest_cases import NO_CODE
 from ..util.warn import warn_user
-from . import injection, inspection, merged
-from .calls import CALLS, Calls, DecoderCalls, warned
-from .frozen import frozen_layers, frozen_weights, is_slow_in_torch
-from .inspection import TunerLayer, inspect_model, unsupported_reason
-from .plan import IDLE
-from .prepacking import is_prepacked, set_prepacked
-from .report import BackendReport
+from . import injection, merged
+from .core.calls import CALLS, Calls, DecoderCalls, warned
+from .core.plan import IDLE
+from .frozen.dense import frozen_layers, frozen_weights, is_slow_in_torch
+from .frozen.prepacking import is_prepacked, set_prepacked
+from .report import inspection
+from .report.backend_report import BackendReport
+from .report.inspection import TunerLayer, inspect_model, unsupported_reason
 from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.model import find_heads
 from .subclasses import restore_layer, swap_layer, swapped_layers

@@ -16,8 +16,8 @@ from peft import LoraConfig, get_peft_model
 
 from .. import ops
 from .._version import __version__
-from ..backend.frozen import SLOW_DTYPES
-from ..backend.plan import DEVICE_TYPES
+from ..backend.core.plan import DEVICE_TYPES
+from ..backend.frozen.dense import SLOW_DTYPES
 from ..backend.swap import use_backend
 from ..ops import selftest
 from ..ops.selftest import dtype_name

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from .._version import __version__
-from ..backend.calls import CALLS, count_calls
+from ..backend.core.calls import CALLS, count_calls
 from ..checkpoints import state as state_
 from ..checkpoints.checks import check_same_pool
 from ..checkpoints.state import State

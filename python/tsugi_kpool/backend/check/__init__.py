@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from peft.tuners.lora import LoraLayer
 from torch import Tensor, nn
 
-from ..calls import CALLS, DecoderCalls
-from ..prepacking import is_prepacked
+from ..core.calls import CALLS, DecoderCalls
+from ..frozen.prepacking import is_prepacked
 from ..swap import use_backend
 from . import setups
 from .comparisons import compare

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from ..report import BackendReport
+from ..report.backend_report import BackendReport
 from . import setups
 from .consistency import compare_derivative, watching_recomputation
 from .result import MARGIN, BackendCheck, Comparison, gradient_bound, loss_bound, uses_int8

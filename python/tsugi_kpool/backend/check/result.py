@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from ..report import BackendReport, aligned
+from ..report.backend_report import BackendReport, aligned
 
 #: A gradient agrees up to this multiple of its rounding, which one batch measures only roughly.
 MARGIN = 2

@@ -11,10 +11,10 @@ import torch
 from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 
-from ..calls import CALLS
-from ..plan import is_linear
-from ..quantized import HALF
-from ..rewrites.probe import noise
+from ..core.calls import CALLS
+from ..core.plan import is_linear
+from ..frozen.quantized import HALF
+from ..rewrites.probing.probe import noise
 from .steps import autocast_dtypes, devices_of, generator_states, set_generator_states
 
 #: The rounding that ``torch.set_float32_matmul_precision`` allows: that of TF32 and of bfloat16.

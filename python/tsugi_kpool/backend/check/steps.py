@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..rewrites.probe import noise
+from ..rewrites.probing.probe import noise
 
 Batch = Mapping[str, object] | Tensor
 #: By the names of the trainable parameters, in float32.

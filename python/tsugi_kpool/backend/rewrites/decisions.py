@@ -9,18 +9,21 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
-from ..calls import CALLS
-from ..plan import original_class
-from ..replay import repeated
-from . import attention, head, liger, provenance
-from .arguments import Inputs
-from .evidence import Candidate, Evidence
-from .grants import Grant, granted
+from ..core.calls import CALLS
+from ..core.plan import original_class
+from ..core.replay import repeated
+from .base.arguments import Inputs
+from .base.grants import Grant, granted
+from .base.rewrite import NOT_NEEDED
+from .head import chunked as head
+from .layers import attention
 from .packing.forms import CallForm
 from .packing.reach import Reach, find_reach
 from .packing.verification import Packing
-from .rewrite import NOT_NEEDED
-from .survey import SHARED_CODE, Survey, modules_of, registered_functions, take_survey
+from .probing import liger, provenance
+from .probing.evidence import Candidate, Evidence
+from .probing.survey import SHARED_CODE, Survey, modules_of, registered_functions, take_survey
+from .probing.twin import windows_of
 from .table import (
     ATTENTION,
     CHUNKED_HEAD,
@@ -34,7 +37,6 @@ from .table import (
     has_capacity,
     is_mixer,
 )
-from .twin import windows_of
 
 #: How many states of one model are remembered. Trainers alternate between a few, for example to evaluate.
 _REMEMBERED = 8

@@ -9,16 +9,19 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from transformers import PreTrainedModel
 
-from ..calls import CALLS
-from ..plan import is_ordinary_call, original_class
-from . import attention, loss, recurrence, rope, sinks, small_passes, table
-from .arguments import by_name
+from ..core.calls import CALLS
+from ..core.plan import is_ordinary_call, original_class
+from . import table
 from .backbones import find_backbones
+from .base import small_passes
+from .base.arguments import by_name
+from .base.rewrite import Forward, Rewrite
+from .head import loss
+from .layers import attention, recurrence, rope, sinks
 from .model import find_heads, install_on_tuner, model_methods
 from .packing.batch import tokens_of
 from .passes import run_backbone
-from .rewrite import Forward, Rewrite
-from .survey import registered_functions
+from .probing.survey import registered_functions
 
 _is_compiling = torch.compiler.is_compiling
 

@@ -16,20 +16,20 @@ from torch.utils._pytree import tree_leaves
 from transformers import GenerationConfig, GenerationMixin, PreTrainedModel
 from transformers.utils import ModelOutput
 
-from ..calls import CALLS, DecoderCalls
-from ..plan import has_hooks, is_capturing, is_hooked, is_ordinary_call, original_class
-from . import trl_head
-from .arguments import Inputs, by_name
+from ..core.calls import CALLS, DecoderCalls
+from ..core.plan import has_hooks, is_capturing, is_hooked, is_ordinary_call, original_class
 from .backbones import is_decoder
-from .callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
+from .base.arguments import Inputs, by_name
+from .base.callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
+from .base.rewrite import CAPTURED, REPLICA, family_of, warn_of_version
 from .decisions import has_usual_head, reach_of, refuse_head
 from .generation.step import unchanged_models
-from .head import Split
+from .head import trl_head
+from .head.chunked import Split
 from .packing.batch import tokens_of
 from .packing.forms import first_tokens_of
 from .passes import count_pass
-from .provenance import hooks_of, wraps_class_forward
-from .rewrite import CAPTURED, REPLICA, family_of, warn_of_version
+from .probing.provenance import hooks_of, wraps_class_forward
 from .table import CHUNKED_HEAD, SCREENING, TRL_HEAD, is_sequence_classifier, is_token_classifier
 
 

@@ -10,19 +10,20 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...ops.autograd import must_be_composed
-from ..calls import CALLS, DecoderCalls
-from ..plan import original_class
-from . import attention, small_passes
-from .arguments import Inputs, parameters_of
+from ..core.calls import CALLS, DecoderCalls
+from ..core.plan import original_class
+from ..core.recompute import dropping_results
 from .backbones import is_decoder
-from .callers import Caller, caller_of
+from .base import small_passes
+from .base.arguments import Inputs, parameters_of
+from .base.callers import Caller, caller_of
+from .base.layout import Layout, upload
+from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .decisions import decide_backbone, latest_decisions
 from .generation import step
-from .layout import Layout, upload
+from .layers import attention
 from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
 from .planning import NO_PADDING, TOO_LITTLE, Planner
-from .recompute import dropping_results
-from .rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .table import GENERATION, LAYER_NAMES, PACKING
 
 #: With these, ``packing=True`` has nothing to gain.

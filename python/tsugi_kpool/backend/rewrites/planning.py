@@ -6,18 +6,19 @@ import numpy as np
 import torch
 from transformers import PreTrainedModel
 
-from ..calls import CALLS, DecoderCalls
-from ..plan import has_hooks, original_class
-from . import attention, last_layer
-from .arguments import Inputs, parameters_of
+from ..core.calls import CALLS, DecoderCalls
+from ..core.plan import has_hooks, original_class
 from .backbones import is_decoder
-from .callers import Caller
-from .copies import Replacements, can_replace
+from .base.arguments import Inputs, parameters_of
+from .base.callers import Caller
+from .base.layout import Layout
 from .decisions import BackboneDecisions, decide_backbone
-from .layout import Layout
+from .layers import attention
+from .packing import last_layer
 from .packing.batch import NOT_PADDING, TOKEN_TYPES, Batch, option, other_inputs, refuse_masked_tokens, tokens_of
 from .packing.forms import CallForm
 from .packing.verification import Packing
+from .probing.copies import Replacements, can_replace
 from .table import LAST_LAYER, PACKED_ROW, PACKING, last_block_of
 
 NO_PADDING = "the batch has no padding"

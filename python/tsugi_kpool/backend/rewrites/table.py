@@ -11,32 +11,29 @@ from functools import partial
 from torch import nn
 from transformers import PreTrainedModel
 
-from ..calls import has_swapped_child
-from ..plan import original_class
-from . import (
+from ..core.calls import has_swapped_child
+from ..core.plan import original_class
+from .base.arguments import parameters_of
+from .base.grants import block
+from .base.rewrite import Rewrite, family_of
+from .generation import layers, program, step
+from .head import chunked as head
+from .head import loss, screening, trl_head
+from .layers import (
     attention,
     elementwise,
     emulated,
     gated_norm,
     grouping,
-    head,
-    last_layer,
-    loss,
     mlp,
     norm,
     recurrence,
     recurrent_functions,
     rope,
-    screening,
     sinks,
-    trl_head,
 )
-from .arguments import parameters_of
-from .copies import Path, part_at
-from .generation import layers, program, step
-from .grants import block
-from .packing import batch, verification
-from .rewrite import Rewrite, family_of
+from .packing import batch, last_layer, verification
+from .probing.copies import Path, part_at
 
 # ---- names -----------------------------------------------------------------------------------------------------------
 

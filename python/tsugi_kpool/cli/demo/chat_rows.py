@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
-from ...backend.rewrites.callers import IGNORED
+from ...backend.rewrites.base.callers import IGNORED
 from ..workload import Data
 from .passes import Batch
 

@@ -13,7 +13,7 @@ import torch
 from peft import PeftModel, get_peft_model
 from torch import Tensor, nn
 
-from ...backend.frozen import SLOW_DTYPES
+from ...backend.frozen.dense import SLOW_DTYPES
 from ...backend.swap import use_backend
 from ...ops.selftest import dtype_name
 from ...pool.config import KPoolLoraConfig

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from ...backend.rewrites.callers import IGNORED
+from ...backend.rewrites.base.callers import IGNORED
 
 Batch = dict[str, Tensor]
 Passes = Callable[[nn.Module, Batch], Iterator[Tensor]]

@@ -7,11 +7,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...backend.rewrites import head
 from ...backend.rewrites.backbones import find_backbones, is_decoder
-from ...backend.rewrites.chunks import chunk_rows
+from ...backend.rewrites.base.layout import upload
 from ...backend.rewrites.decisions import refuse_head
-from ...backend.rewrites.layout import upload
+from ...backend.rewrites.head import chunked as head
+from ...backend.rewrites.head.chunks import chunk_rows
 from ...backend.rewrites.planning import can_pack
 from ...data.tokens import Tokens
 

@@ -11,7 +11,7 @@ import psutil
 import torch
 from torch import Tensor
 
-from ...backend.rewrites.chunks import chunk_rows
+from ...backend.rewrites.head.chunks import chunk_rows
 from ..config import FinetuneConfig
 from .batches import Collator
 from .limits import memory_limit

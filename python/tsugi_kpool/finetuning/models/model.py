@@ -15,10 +15,11 @@ from peft import PeftModel, load_peft_weights
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, PreTrainedModel
 
 from ... import ops
-from ...backend import quantized, use_backend
-from ...backend.calls import CALLS
-from ...backend.rewrites.attention import without_cudnn
+from ...backend import use_backend
+from ...backend.core.calls import CALLS
+from ...backend.frozen import quantized
 from ...backend.rewrites.backbones import find_backbones
+from ...backend.rewrites.layers.attention import without_cudnn
 from ...data.report import counted
 from ...ops.selftest import dtype_name
 from ...util.warn import warn_user

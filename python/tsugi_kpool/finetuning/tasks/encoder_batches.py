@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...backend.rewrites.layout import upload
+from ...backend.rewrites.base.layout import upload
 from ...data.tokens import Tokens
 from ..models.batches import Collator
 from . import head

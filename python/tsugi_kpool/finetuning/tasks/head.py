@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from ...backend.rewrites.layout import upload
+from ...backend.rewrites.base.layout import upload
 from ...data.store import TokenStore
 from ...data.tokens import Tokens
 from ..errors import FinetuneError

@@ -15,7 +15,7 @@ import torch
 from peft import PeftModel
 from torch import Tensor, nn
 
-from ...backend.rewrites.layout import upload
+from ...backend.rewrites.base.layout import upload
 from ...comm.base_model import describe_base
 from ...comm.consistency import base_model_difference, describe_values
 from ...comm.frozen_weights import differing

@@ -7,12 +7,12 @@ from torch import Tensor, nn
 from transformers import Cache, PreTrainedModel, cache_utils
 
 from ....ops.selftest import LORA
-from ...plan import has_cpu_kernels
+from ...core.plan import has_cpu_kernels
+from ..base.rewrite import NOT_NEEDED, no_kernel
 from ..packing.batch import CACHES
 from ..packing.forms import TOLERANCE, CallForm, probe_batch
-from ..probe import agree, run_probe
-from ..rewrite import NOT_NEEDED, no_kernel
-from ..twin import TwinBuilder
+from ..probing.probe import agree, run_probe
+from ..probing.twin import TwinBuilder
 from .program import Input
 
 States = dict[Input, Tensor]

@@ -5,9 +5,9 @@ from typing import NamedTuple
 
 from torch import nn
 
-from ...calls import Calls
-from ...plan import FLOATS
-from ..copies import Path
+from ...core.calls import Calls
+from ...core.plan import FLOATS
+from ..probing.copies import Path
 from .modules import Unfit, check_module, parts_of, read_linear
 from .program import IDENTITY, SIGMOID, SILU, Input, Program, Value, X
 

@@ -6,12 +6,12 @@ from typing import cast
 from peft.utils.other import ModulesToSaveWrapper
 from torch import nn
 
-from ...calls import CALLS, Calls
-from ...linear import LinearPlan
-from ...plan import IDLE, Adapters, is_dense, is_hooked, weight_of
-from ...projections import plan_of
-from ..provenance import only_captures
-from ..twin import LowRankLinear
+from ...core.calls import CALLS, Calls
+from ...core.plan import IDLE, Adapters, is_dense, is_hooked, weight_of
+from ...lora.linear import LinearPlan
+from ...lora.projections import plan_of
+from ..probing.provenance import only_captures
+from ..probing.twin import LowRankLinear
 from .program import Linear
 
 _HOOKED = "a layer has a hook or a forward of its own"

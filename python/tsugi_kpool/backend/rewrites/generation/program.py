@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ...plan import Adapters
+from ...core.plan import Adapters
 
 #: The index of a [rows, width] result.
 Value = int

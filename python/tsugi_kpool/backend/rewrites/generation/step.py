@@ -14,14 +14,14 @@ from transformers.utils import ModelOutput
 
 from .... import ops
 from ....ops.autograd import native, overload
-from ...frozen import SLOW_DTYPES
-from ...plan import original_class
-from ..arguments import Inputs
-from ..copies import can_replace, part_at, replacing
+from ...core.plan import original_class
+from ...frozen.dense import SLOW_DTYPES
+from ..base.arguments import Inputs
 from ..packing.batch import CACHES, NOT_PADDING, OUTPUTS, TOKEN_TYPES, tokens_of
 from ..packing.forms import TOLERANCE, CallForm, probe_batch
-from ..probe import Mismatch, agree
-from ..twin import TwinBuilder
+from ..probing.copies import can_replace, part_at, replacing
+from ..probing.probe import Mismatch, agree
+from ..probing.twin import TwinBuilder
 from . import caches
 from .layers import Layer, Names
 from .modules import Unfit

@@ -10,14 +10,14 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from ...calls import DecoderCalls
-from ...plan import is_capturing
-from ..arguments import Inputs
-from ..callers import caller_of
-from ..copies import Path, part_at
-from ..layout import Layout, upload
-from ..provenance import has_own_hooks
-from ..rewrite import CAPTURED
+from ...core.calls import DecoderCalls
+from ...core.plan import is_capturing
+from ..base.arguments import Inputs
+from ..base.callers import caller_of
+from ..base.layout import Layout, upload
+from ..base.rewrite import CAPTURED
+from ..probing.copies import Path, part_at
+from ..probing.provenance import has_own_hooks
 from .forms import CallForm
 
 TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")

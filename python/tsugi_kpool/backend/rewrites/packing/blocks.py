@@ -16,10 +16,10 @@ from torch.autograd.function import FunctionCtx
 from transformers.utils import ModelOutput
 
 from ....ops.autograd import eager_apply
-from ...plan import original_class
-from ..arguments import Inputs
-from ..copies import Path, Replacements, replacing
-from ..layout import Layout, upload
+from ...core.plan import original_class
+from ..base.arguments import Inputs
+from ..base.layout import Layout, upload
+from ..probing.copies import Path, Replacements, replacing
 from .batch import on_device, unpack_router_logits
 
 Block = Callable[..., object]

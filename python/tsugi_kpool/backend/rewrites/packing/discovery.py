@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 
 from torch import Tensor, nn
 
-from ..copies import CONTAINERS, Path
-from ..probe import agree
-from ..twin import LowRankLinear
+from ..probing.copies import CONTAINERS, Path
+from ..probing.probe import agree
+from ..probing.twin import LowRankLinear
 from .blocks import Blocks, has_only_tokens
 from .forms import FarIntoTheRow
 

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from ..arguments import Inputs
-from ..probe import noise
+from ..base.arguments import Inputs
+from ..probing.probe import noise
 
 #: The relative error of a token's hidden state up to which two passes agree. At the sizes of real models, rounding
 #: gives up to 2e-5, and one wrong layer among 80 gives 5e-2.

@@ -8,8 +8,8 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from ..probe import Mismatch, agree
-from ..twin import TwinBuilder
+from ..probing.probe import Mismatch, agree
+from ..probing.twin import TwinBuilder
 from .forms import TOLERANCE, CallForm, WithoutDropout, first_tokens_of, float_outputs, probe_batch
 
 

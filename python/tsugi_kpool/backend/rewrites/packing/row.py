@@ -7,11 +7,11 @@ import torch
 from torch import nn
 from transformers.utils import ModelOutput
 
-from ...plan import original_class
-from .. import attention
-from ..arguments import Inputs, by_name
-from ..copies import Path, Replacements, replacing
-from ..layout import LAYOUT, Layout
+from ...core.plan import original_class
+from ..base.arguments import Inputs, by_name
+from ..base.layout import LAYOUT, Layout
+from ..layers import attention
+from ..probing.copies import Path, Replacements, replacing
 from .batch import TOKEN_TYPES, on_device, tokens_of, unpack_router_logits
 
 

@@ -12,13 +12,12 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from .. import last_layer
-from ..arguments import Inputs
-from ..copies import Path, Replacements, can_replace
-from ..layout import Layout
-from ..probe import Mismatch, agree
-from ..twin import LowRankLinear, TwinBuilder
-from . import blocks, row
+from ..base.arguments import Inputs
+from ..base.layout import Layout
+from ..probing.copies import Path, Replacements, can_replace
+from ..probing.probe import Mismatch, agree
+from ..probing.twin import LowRankLinear, TwinBuilder
+from . import blocks, last_layer, row
 from .batch import Batch, for_packing
 from .discovery import find_blocks, recording_calls
 from .forms import TOLERANCE, CallForm, FarIntoTheRow, WithoutDropout, first_tokens_of, float_outputs, probe_batch

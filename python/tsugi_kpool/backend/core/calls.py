@@ -1,0 +1,96 @@
+"""Call counters of accelerated layers, and the warning or error on fallback."""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+from torch import Tensor
+
+from ...util.warn import warn_user
+from .plan import IDLE
+
+#: The layer attribute that holds its Calls.
+CALLS = "_tsugi_calls"
+
+#: Fallback reasons that were already warned about.
+warned: set[str] = set()
+
+
+class Calls:
+    """A layer's number of accelerated calls, and of fallback calls by reason.
+
+    ``strict`` makes a fallback an error unless the layer is idle. ``shared`` marks the one instance that counts for all
+    layers swapped by ``use_backend()`` without a model. ``is_head`` marks a frozen output layer, which never
+    multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
+    """
+
+    __slots__ = ("strict", "shared", "is_head", "fast", "fallback", "rewrites")
+
+    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False):
+        self.strict = strict
+        self.shared = shared
+        self.is_head = is_head
+        self.fast = 0
+        self.fallback: Counter[str] = Counter()
+        #: The calls of each rewrite, by its name and the reason for falling back, which is None if it ran.
+        self.rewrites: Counter[tuple[str, str | None]] = Counter()
+
+    def __deepcopy__(self, memo: dict) -> "Calls":
+        # A copied layer gets its own counters.
+        return self if self.shared else Calls(self.strict, is_head=self.is_head)
+
+    def record_fallback(self, layer: Any, reason: str) -> None:
+        """Count a fallback call. Raise if strict; otherwise warn once per reason."""
+        self.fallback[reason] += 1
+        if reason in IDLE:
+            return
+        if self.strict:
+            of = f" of {layer.parameter_name!r}" if hasattr(layer, "parameter_name") else ""
+            raise RuntimeError(
+                f'use_backend(model, "tsugi"): a layer of type lora.{type(layer).__name__}{of} '
+                f"({layer.in_features} -> {layer.out_features}) cannot be accelerated: {reason}"
+            )
+        if reason not in warned:
+            warned.add(reason)
+            warn_user(f"tsugi_kpool leaves calls of LoRA layers to PEFT: {reason}")
+
+
+class DecoderCalls(Calls):
+    """A decoder's options of ``use_backend``, and how many positions its passes had and computed.
+
+    ``is_quiet`` drops the warnings about these options, for callers that have chosen them in the user's place.
+    """
+
+    def __init__(self, packing: bool | None = None, logits: bool | None = None, shared: bool = False):
+        super().__init__(shared=shared)
+        self.packing, self.logits = packing, logits
+        self.is_quiet = False
+        self.positions = self.computed = 0
+        self.refusals: dict[str, str] = {}  # the rewrites that the latest pass could not verify for some layers
+        self.reads_padding: Tensor | None = None  # whether the latest backward pass had a gradient for skipped padding
+        self._warned: set[str] = set()
+
+    def __deepcopy__(self, memo: dict) -> Calls:
+        return self if self.shared else DecoderCalls(self.packing, self.logits)
+
+    def total(self, name: str) -> int:
+        """Return the number of calls that were counted for a rewrite."""
+        return sum(count for (rewrite, _), count in [*self.rewrites.items()] if rewrite == name)
+
+    def warn(self, message: str) -> None:
+        """Warn once."""
+        if message not in self._warned and not self.is_quiet:
+            self._warned.add(message)
+            warn_user(message)
+
+
+def has_swapped_child(module: Any) -> bool:
+    """Return whether a direct child of this module is accelerated."""
+    return any(child is not None and CALLS in child.__dict__ for child in module._modules.values())
+
+
+def count_calls(layers: Iterable[Any]) -> tuple[int, Counter[str]]:
+    """Sum the accelerated calls and the fallback calls by reason. Idle and compiled calls are not counted."""
+    found = {id(calls): calls for layer in layers if (calls := layer.__dict__.get(CALLS)) is not None}.values()
+    by_peft: Counter[str] = sum((calls.fallback for calls in found), Counter())
+    return sum(calls.fast for calls in found), Counter({r: n for r, n in by_peft.items() if r not in IDLE})

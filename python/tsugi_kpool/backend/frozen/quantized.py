@@ -1,0 +1,140 @@
+"""bitsandbytes layers on the CPU: NF4, FP4 and int8 weights are decoded inside the matmul and never materialized.
+
+The layer is read on every call, so its weight may be replaced or requantized at any time. A layout that is not known here falls
+back to bitsandbytes. Unlike ``Linear8bitLt`` in evaluation mode, the forward pass does not quantize activations by default.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from ... import ops
+from ...ops.autograd import native, overload
+from ...ops.quantized import Sizes, quantized_linear
+from ..core.calls import CALLS
+from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, refuse_context, refuse_hooks
+
+_MODULE = "bitsandbytes.nn.modules."
+#: The layer classes, by name.
+QUANTIZED = tuple(_MODULE + name for name in ("Linear4bit", "LinearNF4", "LinearFP4", "Linear8bitLt"))
+HALF = (torch.bfloat16, torch.float16)
+BUILD_INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
+#: This CPU's row of the table in ``src/cpu/choice.rs``: the kernel for a frozen matmul, without and with int8.
+KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("kernels", {}).items()}
+INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("int8_kernels", {}).items()}
+INT8: str = BUILD_INFO.get("int8", "off")
+
+
+def int8_passes(base: nn.Module, x: Tensor) -> str:
+    """Return the passes in which a base layer may multiply in int8: "off", "backward" or "all"."""
+    calls = base.__dict__.get(CALLS)  # a layer that was not swapped may be a new head
+    return INT8 if x.is_cpu and calls is not None and not calls.is_head else "off"
+
+
+def is_quantized(layer: nn.Module) -> bool:
+    return class_name(type(layer)) in QUANTIZED
+
+
+@dataclass(slots=True)
+class QuantizedPlan(Plan):
+    """A call of a quantized layer."""
+
+    weight: list[Tensor]
+    sizes: Sizes
+    format: str
+    op = "quantized_linear"
+
+    @classmethod
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "QuantizedPlan | str":
+        plan = BY_TORCH if args or kwargs else read_layout(layer)
+        return BY_TORCH if isinstance(plan, str) else plan
+
+    def refuse(self, layer: nn.Module, x: Any) -> str | None:
+        if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
+            return BY_TORCH
+        return None if x.dtype is torch.float32 or x.dtype in HALF else BY_TORCH
+
+    def compute(self, layer: Any, x: Tensor) -> Tensor:
+        allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
+        if is_autocast(x) and self.format == "int8" and layer.training:  # only then does bitsandbytes change the dtype
+            x = x.to(torch.get_autocast_dtype("cpu"))
+        bias, dtype = layer._parameters["bias"], _matmul_dtype(layer, x)
+        bias = None if bias is None else bias.to(dtype)
+        return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allows).to(x.dtype)
+
+
+def _matmul_dtype(layer: nn.Module, x: Tensor) -> torch.dtype:
+    """Follow ``bnb_4bit_compute_dtype`` where the CPU has instructions for it. Elsewhere the int16 GEMM is faster."""
+    return dtype if (dtype := layer.__dict__.get("compute_dtype")) in HALF and KERNELS[dtype] == "torch" else x.dtype
+
+
+def _computes_in_half(layer: nn.Module) -> bool:
+    """Return whether bitsandbytes would round the operands to 16 bits, which is less precise than the int16 GEMM."""
+    return layer.__dict__.get("compute_dtype") in HALF
+
+
+def lora_without_grad(
+    layer: nn.Module, x: Tensor, A: list[Tensor], B: list[Tensor], scaling: list[float]
+) -> Tensor | None:
+    """Compute a base layer and its adapters in one call, as token generation needs. Return None for any other base layer."""
+    is_accelerated = CALLS in layer.__dict__ and is_quantized(layer)
+    if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
+        return None
+    plan, bias = read_layout(layer), layer._parameters["bias"]
+    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or _matmul_dtype(layer, x) is not x.dtype:
+        return None
+    args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
+    return native(overload("_quantized_linear"), x, *args, A, B, scaling, int8_passes(layer, x) == "all")
+
+
+def read_layout(layer: Any) -> QuantizedPlan | str:
+    """Return the plan for a quantized layer, or the reason why bitsandbytes must compute it."""
+    weight = layer._parameters.get("weight")
+    # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
+    if weight is None or not (data := weight.data).is_cpu:
+        return "the weight is not on the CPU"
+    return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
+
+
+def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | str:
+    state = getattr(weight, "quant_state", None)
+    if state is None:
+        return "the weight has no quant_state (it is not quantized yet, or sharded)"
+    if state.quant_type not in ("nf4", "fp4"):
+        return f"quant_type is {state.quant_type!r}"
+    if getattr(state, "packing_format_for_cpu", False):
+        return "bitsandbytes has repacked the weight for its AVX-512 kernel"
+    outputs, inputs = layer.out_features, layer.in_features
+    if tuple(state.shape) != (outputs, inputs) or data.numel() * data.element_size() != (outputs * inputs + 1) // 2:
+        return f"the weight was not quantized from a whole [{outputs}, {inputs}] matrix"
+    tensors = [_bytes(data), state.absmax, state.code]
+    floats = tensors[1:]
+    if state.nested:
+        if state.state2.blocksize != 256 or not isinstance(state.offset, Tensor):
+            return f"double quantization has an unknown layout (block size {state.state2.blocksize})"
+        tensors += [state.state2.code, state.state2.absmax, state.offset]
+        floats = tensors[2:]
+    for tensor in floats:
+        if tensor.dtype is not torch.float32:
+            return f"the quantization scales are {tensor.dtype}"
+    return QuantizedPlan(tensors, (outputs, inputs, state.blocksize), state.quant_type.upper())
+
+
+def _read_int8(layer: Any, weight: Any) -> QuantizedPlan | str:
+    # The first call of bitsandbytes' own forward moves the codes and scales from the weight to the layer's state.
+    holder = weight if getattr(weight, "CB", None) is not None else layer.state
+    codes, scales = holder.CB, holder.SCB
+    if layer.state.has_fp16_weights or codes is None or scales is None:
+        return "the weight is not stored in int8 (has_fp16_weights, or not quantized yet)"
+    outputs, inputs = layer.out_features, layer.in_features
+    if codes.dtype is not torch.int8 or codes.shape != (outputs, inputs) or not codes.is_contiguous():
+        return f"the weight is not a contiguous int8 matrix of [{outputs}, {inputs}]"
+    if scales.dtype is not torch.float32:
+        return f"the quantization scales are {scales.dtype}"
+    return QuantizedPlan([_bytes(codes), scales], (outputs, inputs, inputs), "int8")
+
+
+def _bytes(codes: Tensor) -> Tensor:
+    return codes if codes.dtype is torch.uint8 else codes.reshape(-1).view(torch.uint8)

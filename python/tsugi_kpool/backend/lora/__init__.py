@@ -1,0 +1,1 @@
+"""The forward passes of PEFT's LoRA layers. ``kinds.py`` lists them."""

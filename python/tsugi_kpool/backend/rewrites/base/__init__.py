@@ -1,0 +1,1 @@
+"""What a rewrite is, and what it knows of a call."""

@@ -1,0 +1,71 @@
+"""The loss of a training pass without most of its exact logits (``src/ops/head_loss.rs``)."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ....ops.autograd import below_autograd, overload
+from ...frozen import dense as frozen
+from ...frozen import sparse_head
+from ..base.rewrite import NOT_NEEDED, TOO_SMALL
+from . import loss
+from .chunks import SCALE, Chunk
+
+#: With fewer rows, reading the weight takes longer than its multiplications.
+_MIN_ROWS = 128
+#: A flat distribution has 8,192 exact logits, which must be a small part of all.
+_MIN_CLASSES = 30_000
+#: Autograd nodes that change no value. With the right shape at the end, they select no features either.
+_VIEWS = ("AliasBackward0", "SelectBackward0", "SliceBackward0", "ToCopyBackward0", "UnsqueezeBackward0")
+CHANGED = "the model scales, caps or selects its logits"
+_COARSE = "some rows need all exact logits"
+
+
+class Head(NamedTuple):
+    weight: Tensor
+    bias: Tensor | None
+
+
+def decline(rows: int, classes: int) -> str | None:
+    if classes < _MIN_CLASSES:
+        return NOT_NEEDED
+    return TOO_SMALL if rows < _MIN_ROWS else None
+
+
+def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | str:
+    """Return the output layer, if the autograd graph of a call without rows shows that it alone makes the logits."""
+    with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
+        logits = logits_of(hidden.detach()[:0].requires_grad_())
+
+    heads, others = [], []
+    node = logits.grad_fn
+    while node is not None and node.next_functions:
+        if weights := sparse_head.weights_of(node):
+            heads.append(Head(*weights))
+        elif node.name() not in _VIEWS:
+            others.append(node)
+        node = node.next_functions[0][0]
+
+    if len(heads) != 1:  # the layer is trained or quantized, or its precision may not be lowered
+        return NOT_NEEDED
+    return CHANGED if others or heads[0].weight.shape != (logits.shape[1], hidden.shape[1]) else heads[0]
+
+
+def screened(head: Head, count: Callable[[str | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
+    """Return each row's loss, its entropy, and 1 if its target is the likeliest class."""
+    rows = hidden.detach().to(head.weight.dtype)
+    gradient, statistics = below_autograd(overload("_head_loss"), rows, *head, targets, SCALE)
+    left = statistics[:, 0].isnan().nonzero()[:, 0]
+    count(_COARSE if len(left) else None)
+
+    for part in left.split((len(rows) + 1) // 2) if len(left) else ():  # exact logits take twice the memory
+        gradient[part], statistics[part] = _exactly(head, rows[part], targets[part])
+    return Chunk(hidden, gradient, statistics.unbind(1))
+
+
+def _exactly(head: Head, rows: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    logits = frozen.head_product(rows.requires_grad_(), *head)
+    of_logits, statistics = loss.softmax_gradient(logits, targets, SCALE)
+    return torch.autograd.grad(logits, rows, of_logits)[0].float(), statistics[:, [0, 1, 4]]

@@ -1,0 +1,1 @@
+"""Rewrites of single layers: norms, MLPs, attention and recurrences."""

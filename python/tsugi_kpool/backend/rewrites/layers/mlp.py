@@ -1,0 +1,143 @@
+"""The gated MLP, ``down(act(gate(x)) * up(x))``, without saving the activation or the product (``recompute.py``).
+
+A fused kernel computes the two if the probe finds it equal to the model's activation.
+"""
+
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import NamedTuple, cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from ....ops.autograd import below_autograd, overload
+from ...core.plan import has_hooks, has_kernels
+from ...core.recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
+from ...lora.projections import SharedInput
+from ..base.grants import refuse_size
+from ..base.rewrite import no_kernel
+from ..probing.evidence import Candidate
+from ..probing.probe import Mismatch, functions_agree, noise
+from ..probing.twin import TwinBuilder
+
+#: Elements of the widest tensor from which an MLP runs in slices of tokens, so that its temporary tensors stay small.
+MAX_ELEMENTS = 2**27
+#: The activations of the operator ``_gated``: SiLU, and GELU with the tanh approximation.
+_ACTIVATIONS = (0, 1)
+
+
+class Parts(NamedTuple):
+    """The names of an MLP's children."""
+
+    gate: str
+    #: If this is the gate's name, that layer computes both halves.
+    up: str
+    down: str
+    #: None for an MLP that calls SiLU as a function.
+    activation: str | None
+
+
+class Gated(NamedTuple):
+    """How to compute an MLP."""
+
+    parts: Parts
+    #: One of :data:`_ACTIVATIONS`, or None for any other.
+    kind: int | None
+    #: Whether it may run in slices.
+    slices: bool = False
+    #: Whether it drops its product. On the CPU, the decoder drops all results.
+    drops: bool = False
+
+
+def verify(find_parts: Callable[[nn.Module], Parts | None], layer: Candidate) -> Gated | str:
+    parts = find_parts(layer.module)
+    assert parts is not None
+    activation = layer.module.get_submodule(parts.activation or "")  # or the MLP itself
+    if reason := layer.refuse_code() or layer.refuse_code("transformers.activations", part=activation):
+        return reason
+    if activation._parameters or getattr(activation, "inplace", False):
+        return "its activation has parameters, or works in place"
+
+    verdict = layer.probe(functools.partial(_probe, parts, layer.module), activation)
+    model = layer.evidence
+    if isinstance(verdict, str) or not model.recomputes:
+        return verdict
+    # On a GPU, slices cost time. Only under checkpointing are an MLP's temporary tensors much of the memory.
+    return verdict._replace(slices=model.on_cpu or model.is_checkpointed, drops=not model.on_cpu)
+
+
+def _probe(parts: Parts, module: nn.Module) -> Gated:
+    builder = TwinBuilder()
+    twin = builder.copy_without_children(module)
+    if parts.activation:
+        twin.add_module(parts.activation, builder.twin_of(module.get_submodule(parts.activation)))
+    for name in (parts.gate, parts.up):
+        twin.add_module(name, builder.linear(32, 128 if parts.gate == parts.up else 64))
+    twin.add_module(parts.down, builder.linear(64, 32))
+
+    # Small rows tell similar activations apart, and large ones would show clamping.
+    x = torch.stack([scale * noise(6, 32, seed=row) for row, scale in enumerate((0.3, 1.0, 2.0, 1000.0))])
+    for kind in (*_ACTIVATIONS, None) if has_kernels("gated", x) else (None,):
+        if functions_agree(functools.partial(_in_slices, Gated(parts, kind), twin, 2), twin.forward, [x]):
+            return Gated(parts, kind)
+    raise Mismatch
+
+
+def decline(gated: Gated, module: nn.Module, x: Tensor) -> str | None:
+    if reason := refuse_size(x):
+        return reason
+    if not has_kernels("gated", x):
+        return no_kernel("gated", x)
+    return "no kernel has its activation, so it only saves memory" if gated.kind is None else None
+
+
+def compute(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
+    widest = x.shape[:-1].numel() * getattr(module._modules[gated.parts.up], "out_features", 0)
+    slices = min(widest // MAX_ELEMENTS + 1, x.shape[1]) if gated.slices and x.ndim == 3 else 1
+    # FSDP's hooks would gather once for each slice, and ranks may differ in their number of slices.
+    if slices > 1 and not any(map(has_hooks, module.modules())):
+        return _in_slices(gated._replace(drops=False), module, slices, x)
+    return _gated(gated, module, x)
+
+
+def _in_slices(gated: Gated, module: nn.Module, slices: int, x: Tensor) -> Tensor:
+    return torch.cat([_gated(gated, module, part) for part in x.tensor_split(slices, 1)], 1)
+
+
+def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
+    children = cast(dict[str, nn.Module], module._modules)
+    parts = gated.parts
+    to_gate, to_up, down = children[parts.gate], children[parts.up], children[parts.down]
+    activation = children[parts.activation].forward if parts.activation else F.silu
+    if parts.gate == parts.up:
+        gate, up = to_gate(x).chunk(2, -1)
+    else:
+        with SharedInput((to_gate, to_up) if torch.is_grad_enabled() else ()):
+            gate = to_gate(x)
+            up = to_up(x)
+    if type(gate) is not Tensor or type(up) is not Tensor:  # such as the DTensors of tensor parallelism
+        return down(activation(gate) * up)
+
+    def product(gate: Tensor, up: Tensor) -> Tensor:
+        return activation(gate) * up
+
+    kernels = _kernels(gated.kind) if gated.kind is not None and has_kernels("gated", gate, up) else None
+    if kernels is None and not pays_off(gate):
+        return down(product(gate, up))
+
+    result = recomputed(product, (gate, up), kernels)
+    drops = gated.drops and result.requires_grad and pays_off(result) and not is_checkpointing()
+    with dropping_results() if drops else contextlib.nullcontext():
+        return down(result)
+
+
+def _kernels(kind: int) -> Kernels:
+    def forward(gate: Tensor, up: Tensor) -> Tensor:
+        return below_autograd(overload("_gated"), gate, up, kind)
+
+    def backward(grad: Tensor, gate: Tensor, up: Tensor) -> tuple[Tensor, Tensor]:
+        return below_autograd(overload("_gated_backward"), grad, gate, up, kind)
+
+    return forward, backward

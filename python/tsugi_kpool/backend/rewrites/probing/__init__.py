@@ -1,0 +1,1 @@
+"""The means to show that a rewrite equals a model's own code."""
