@@ -19,7 +19,7 @@ from .compat.legacy import plesio_init as plesio_init
 from .compat.legacy import plesio_shutdown as plesio_shutdown
 from .compat.legacy import post_backward_step as post_backward_step
 from .compat.legacy import pre_forward_step as pre_forward_step
-from .data.report import DataError as DataError
+from .data.rows.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
 from .finetuning.errors import FinetuneError as FinetuneError

@@ -23,7 +23,7 @@ from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.options import read_options
-from tsugi_kpool.data.columns import NAMES
+from tsugi_kpool.data.rows.columns import NAMES
 from tsugi_kpool.finetuning import folder
 from tsugi_kpool.finetuning.training import callbacks
 from tsugi_kpool.runlog.client import Client

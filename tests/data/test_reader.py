@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tsugi_kpool.data import DataError, Report, json_files, read_examples
+from tsugi_kpool.data import DataError, Report, read_examples
+from tsugi_kpool.data.files import json_files
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -11,7 +11,8 @@ import pytest
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.data import DataError, Report, read_examples
 from tsugi_kpool.data.examples import read_prompts
-from tsugi_kpool.data.spreadsheets import FAILURE_COLUMNS, write_csv
+from tsugi_kpool.data.files.spreadsheets import write_csv
+from tsugi_kpool.data.rows.fields import FAILURE_COLUMNS
 
 Q, A = "Where is the key?", "Under the mat."
 

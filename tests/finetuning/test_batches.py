@@ -10,7 +10,7 @@ import torch
 from support.causal_models import tiny_model
 from support.chat_models import VOCABULARY
 from tsugi_kpool import use_backend
-from tsugi_kpool.data.tokens import Tokens
+from tsugi_kpool.data.tokens.encoder import Tokens
 from tsugi_kpool.finetuning.models import batches
 
 LONGROPE = dict(

@@ -9,8 +9,8 @@ import pytest
 
 from support.encoders import labeled_rows
 from tsugi_kpool import FinetuneConfig
-from tsugi_kpool.data.store import TokenStore
-from tsugi_kpool.data.tokens import Tokens
+from tsugi_kpool.data.tokens.encoder import Tokens
+from tsugi_kpool.data.tokens.store import TokenStore
 from tsugi_kpool.finetuning.console import Console
 from tsugi_kpool.finetuning.dataset import read_data
 from tsugi_kpool.finetuning.goal import Content, read_content

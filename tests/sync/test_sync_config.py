@@ -132,4 +132,5 @@ def test_ordinary_adapter_imports_neither_pools_nor_the_run_log(tmp_path):
         file: name.split(".")[1] for name, file in modules.items() if name != "tsugi_kpool.runlog"
     }  # only names
     assert {"sync", "comm", "attachment", "hf_trainer"} <= set(packages.values())
-    assert not {"pool", "sideband", "moved", "runlog"} & set(packages.values())
+    assert not {"pool", "sideband", "runlog"} & set(packages.values())
+    assert "tsugi_kpool.compat.moved" not in modules

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from ..data.templates import THINKING, ChatTemplate
+from ..data.tokens.templates import THINKING, ChatTemplate
 from ..finetuning.console import Console
 from .common import CommandError, first_line
 from .finetuning import config_from, explained

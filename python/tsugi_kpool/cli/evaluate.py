@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..data import Example
-from ..data.layouts import trained_turns
-from ..data.report import counted, shorten
-from ..data.sources import is_hub_name
-from ..data.trained import Trained
-from ..data.values import as_json, parsed
+from ..data.files.sources import is_hub_name
+from ..data.rows.layouts import trained_turns
+from ..data.rows.report import counted, shorten
+from ..data.rows.trained import Trained
+from ..data.rows.values import as_json, parsed
 from ..finetuning.config import FinetuneConfig
 from ..finetuning.console import Console
 from ..finetuning.dataset import Examples

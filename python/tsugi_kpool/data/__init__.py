@@ -1,7 +1,7 @@
 """Read, check and tokenize fine-tuning data. Files are streamed, and nothing here imports torch."""
 
 from .examples import read_examples
-from .layouts import Example
-from .report import DataError, Report
+from .rows.layouts import Example
+from .rows.report import DataError, Report
 
 __all__ = ["DataError", "Example", "Report", "read_examples"]

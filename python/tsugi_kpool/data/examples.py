@@ -9,18 +9,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from .arrow import Row
-from .columns import Columns, InputColumns, Layout, normalize
-from .dialects import translate
-from .fields import UnknownLayout, listed
-from .formats import CURRENT, FORMATS
-from .layouts import Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
-from .messages import MEDIA
-from .report import DataError, Report, SkipRow, shorten
-from .sources import Sources, is_hub_name, read_hub, read_rows
-from .suggestions import SAMPLE_ROWS, Sample, classifier_option, suggesting
-from .trained import Trained, TrainedColumns
-from .values import as_flag, is_blank
+from .files.arrow import Row
+from .files.sources import Sources, is_hub_name, read_hub, read_rows
+from .rows.columns import Columns, InputColumns, Layout, normalize
+from .rows.dialects import translate
+from .rows.fields import UnknownLayout, listed
+from .rows.formats import CURRENT, FORMATS
+from .rows.layouts import Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
+from .rows.messages import MEDIA
+from .rows.report import DataError, Report, SkipRow, shorten
+from .rows.suggestions import SAMPLE_ROWS, Sample, classifier_option, suggesting
+from .rows.trained import Trained, TrainedColumns
+from .rows.values import as_flag, is_blank
 
 #: A path or a Hub name, or rows such as a list of dicts or a ``datasets.Dataset``.
 Source = str | os.PathLike[str] | Iterable[Any]

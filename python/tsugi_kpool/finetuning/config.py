@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..data.formats import CURRENT
+from ..data.rows.formats import CURRENT
 from ..util import readers
 from ..util.readers import amount, fraction, positive
 from ..util.texts import read_text

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import TextIO
 
 from ..data import Example, Report
-from ..data.columns import Columns
-from ..data.earlier import to_earlier_example
 from ..data.examples import Source, examples_of, name_of
-from ..data.formats import FORMATS
-from ..data.layouts import PAIR, texts_of, unmarked
-from ..data.report import counted
-from ..data.sources import Sources
-from ..data.trained import Trained, TrainedColumns
+from ..data.files.sources import Sources
+from ..data.rows.columns import Columns
+from ..data.rows.formats import FORMATS
+from ..data.rows.layouts import PAIR, texts_of, unmarked
+from ..data.rows.report import counted
+from ..data.rows.trained import Trained, TrainedColumns
+from ..data.tokens.earlier import to_earlier_example
 from .config import RUN_FORMAT, FinetuneConfig
 from .console import Console
 

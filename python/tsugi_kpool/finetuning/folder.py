@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from ..data.examples import is_named
-from ..data.formats import FORMATS
-from ..data.trained import Trained
+from ..data.rows.formats import FORMATS
+from ..data.rows.trained import Trained
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples

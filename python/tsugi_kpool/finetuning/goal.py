@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from ..data.report import counted
+from ..data.rows.report import counted
 from .dataset import Examples
 from .scoring import baselines
 from .scoring.metrics import Kind, as_structure

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from ..data import DataError, Example, Report
 from ..data.examples import Source, is_named, name_of, read_prompts, unused_name
-from ..data.formats import FORMATS
-from ..data.output import SUFFIXES, plain, write_rows
-from ..data.report import counted
-from ..data.spreadsheets import PREDICTION
-from ..data.trained import Trained
+from ..data.files.output import SUFFIXES, plain, write_rows
+from ..data.files.spreadsheets import PREDICTION
+from ..data.rows.formats import FORMATS
+from ..data.rows.report import counted
+from ..data.rows.trained import Trained
 from ..util import system
 from ..util.spool import Spool
 from .config import FinetuneConfig

@@ -9,7 +9,7 @@ import torch
 from transformers import TrainerCallback
 
 from ..comm.job import all_ranks
-from ..data.formats import FORMATS
+from ..data.rows.formats import FORMATS
 from ..sync.config import SyncConfig
 from ..util import shell
 from .config import FinetuneConfig

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...data.templates import THINKING
+from ...data.tokens.templates import THINKING
 from ...util import shell
 from ..console import Console
 from ..models.checkpoint import Checkpoint

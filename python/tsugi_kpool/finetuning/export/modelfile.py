@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
-from ...data.templates import THINKING
+from ...data.tokens.templates import THINKING
 from ..models.source import ModelSource
 from . import prompts
 

@@ -13,7 +13,7 @@ from ...backend.rewrites.decisions import refuse_head
 from ...backend.rewrites.head import chunked as head
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...backend.rewrites.planning import can_pack
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
 
 #: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
 _CPU_PASS_TOKENS = 100

@@ -20,7 +20,7 @@ from ...backend.core.calls import CALLS
 from ...backend.frozen import quantized
 from ...backend.rewrites.backbones import find_backbones
 from ...backend.rewrites.layers.attention import without_cudnn
-from ...data.report import counted
+from ...data.rows.report import counted
 from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
 from ..config import FinetuneConfig

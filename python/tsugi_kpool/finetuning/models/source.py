@@ -17,8 +17,8 @@ from transformers import (
 )
 from transformers.utils import cached_file
 
-from ...data.templates import PLAIN_TEMPLATE
-from ...data.trained import Trained
+from ...data.rows.trained import Trained
+from ...data.tokens.templates import PLAIN_TEMPLATE
 from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...data.fields import as_option
-from ...data.report import counted
+from ...data.rows.fields import as_option
+from ...data.rows.report import counted
 from ..config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from ..console import Console
 from ..dataset import Examples, read_data

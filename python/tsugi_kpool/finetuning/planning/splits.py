@@ -13,9 +13,9 @@ from typing import Any, cast
 import numpy as np
 
 from ...data import Example
-from ...data.report import counted
-from ...data.store import TokenStore
-from ...data.tokens import Encoder, Tokens
+from ...data.rows.report import counted
+from ...data.tokens.encoder import Encoder, Tokens
+from ...data.tokens.store import TokenStore
 from ..config import FinetuneConfig
 from ..console import Console
 from ..dataset import Examples

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...data import Example
-from ...data.layouts import trained_turns
-from ...data.tokens import Encoder, Tokens
+from ...data.rows.layouts import trained_turns
+from ...data.tokens.encoder import Encoder, Tokens
 from ..models.batches import Collator
 from ..models.generation import OnlyLabels, batches_of, generate, generate_batch
 from .score import Failure, Pair, Score, pairs_of, question_of, text_of

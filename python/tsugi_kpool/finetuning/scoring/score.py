@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from typing import NamedTuple
 
-from ...data.layouts import Example, trained_turns, unmarked
-from ...data.messages import Message
+from ...data.rows.layouts import Example, trained_turns, unmarked
+from ...data.rows.messages import Message
 
 
 class Pair(NamedTuple):

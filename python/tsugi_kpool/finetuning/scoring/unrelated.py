@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from ...data import DataError
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
 from .answers import Examiner
 
 _QUESTIONS = (Path(__file__).parents[2] / "data" / "unrelated.txt").read_text(encoding="utf-8").splitlines()

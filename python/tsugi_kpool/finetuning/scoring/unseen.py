@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...data import Example
-from ...data.store import hash_of
+from ...data.tokens.store import hash_of
 from ..console import Console
 from . import baselines
 from .metrics import Kind, Metrics, as_table, measure, merit

@@ -1,7 +1,7 @@
 """What differs between a causal language model and an encoder. ``base.py`` is the interface."""
 
 from ...data import Report
-from ...data.formats import CURRENT, RunFormat
+from ...data.rows.formats import CURRENT, RunFormat
 from ..models.source import ModelSource
 from .base import Prediction, Task
 from .classification import Classification

@@ -8,8 +8,8 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from ...data import DataError
-from ...data.report import counted, shorten
-from ...data.values import parsed
+from ...data.rows.report import counted, shorten
+from ...data.rows.values import parsed
 from ..errors import FinetuneError
 from ..goal import Content, as_labels, in_order
 from ..scoring.metrics import Kind, whole_number

@@ -10,9 +10,9 @@ from peft import PeftModel
 from transformers import PreTrainedModel
 
 from ...data import Example, Report
-from ...data.formats import RunFormat
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.rows.formats import RunFormat
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ..config import FinetuneConfig
 from ..console import Console
 from ..dataset import Examples

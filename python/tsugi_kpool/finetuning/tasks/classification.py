@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from transformers import AutoModelForSequenceClassification, PreTrainedModel
 
 from ...data import Report
-from ...data.formats import RunFormat
-from ...data.report import counted
-from ...data.store import TokenStore
-from ...data.suggestions import suggesting
-from ...data.tokens import Tokens
+from ...data.rows.formats import RunFormat
+from ...data.rows.report import counted
+from ...data.rows.suggestions import suggesting
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ...util.texts import first_line
 from ..config import FinetuneConfig
 from ..console import Console

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from ...data import Report
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ..config import FinetuneConfig
 from ..errors import FinetuneError
 from ..goal import Content, as_labels

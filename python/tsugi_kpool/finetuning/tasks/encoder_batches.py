@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from ...backend.rewrites.base.layout import upload
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
 from ..models.batches import Collator
 from . import head
 from .base import Model

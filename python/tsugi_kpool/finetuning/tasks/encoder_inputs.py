@@ -11,10 +11,10 @@ from torch import Tensor, nn
 from transformers import PreTrainedTokenizerBase
 
 from ...data import DataError, Example, Report
-from ...data.layouts import texts_of
-from ...data.report import shorten
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.rows.layouts import texts_of
+from ...data.rows.report import shorten
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ..models.source import ModelSource
 from ..scoring.score import Pair, pairs_of
 from . import defaults

@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from ...backend.rewrites.base.layout import upload
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ..errors import FinetuneError
 from ..scoring.score import sample_rows
 from .encoder_inputs import LabelEncoder

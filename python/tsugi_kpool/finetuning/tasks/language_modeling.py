@@ -11,9 +11,9 @@ from peft import PeftModel
 from transformers import PreTrainedModel
 
 from ...data import Report
-from ...data.formats import RunFormat
-from ...data.store import TokenStore
-from ...data.tokens import Encoder, Tokens
+from ...data.rows.formats import RunFormat
+from ...data.tokens.encoder import Encoder, Tokens
+from ...data.tokens.store import TokenStore
 from ..config import FinetuneConfig
 from ..console import Console
 from ..dataset import Examples

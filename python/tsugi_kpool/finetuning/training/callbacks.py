@@ -15,7 +15,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from ...comm.job import all_ranks
 from ...comm.ranks import Collective
-from ...data.report import counted
+from ...data.rows.report import counted
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
 from ..console import Console

@@ -20,7 +20,7 @@ from ...comm.base_model import describe_base
 from ...comm.consistency import base_model_difference, describe_values
 from ...comm.frozen_weights import differing
 from ...comm.job import RankGroup, all_ranks, from_all_ranks
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
 from ...ops.selftest import dtype_name
 from ...sync.batch_sizer import StepTimer
 from ...util.tensors import flatten, unflatten

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from peft import PeftModel
 
 from ...data import DataError, Example, Report
-from ...data.messages import Message
-from ...data.tokens import Encoder, Tokens
+from ...data.rows.messages import Message
+from ...data.tokens.encoder import Encoder, Tokens
 from ..config import FinetuneConfig
 from ..console import Console
 from ..planning.splits import Splits

@@ -11,8 +11,9 @@ import numpy as np
 import torch
 
 from ...data import DataError, Example, Report
-from ...data.report import counted, shorten
-from ...data.spreadsheets import FAILURE_COLUMNS, write_csv
+from ...data.files.spreadsheets import write_csv
+from ...data.rows.fields import FAILURE_COLUMNS
+from ...data.rows.report import counted, shorten
 from ...util import shell
 from ..console import Console
 from ..folder import RESULTS

@@ -6,7 +6,7 @@ from pathlib import Path
 from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 from transformers import TrainerState
 
-from ...data.tokens import Encoder
+from ...data.tokens.encoder import Encoder
 from ...hf_trainer.shared_run import run_step_of
 from ..console import Console
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in

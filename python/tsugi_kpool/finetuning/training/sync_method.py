@@ -12,7 +12,7 @@ from transformers import TrainerState
 
 from ...checkpoints.state import file_of
 from ...comm.job import all_ranks, from_all_ranks
-from ...data.report import counted
+from ...data.rows.report import counted
 from ...hf_trainer.shared_run import has_shared_progress
 from ...sync.config import SyncConfig
 from ..config import FinetuneConfig

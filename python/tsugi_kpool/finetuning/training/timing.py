@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import torch
 from accelerate import Accelerator
 
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ..models.batches import Collator
 from ..scoring.score import sample_rows
 from .data_parallel import seconds_of

@@ -17,9 +17,9 @@ from transformers import PrinterCallback, Trainer, TrainerState, TrainingArgumen
 
 from ...comm.errors import SyncError
 from ...comm.job import all_ranks, from_all_ranks
-from ...data.report import counted
-from ...data.store import TokenStore
-from ...data.tokens import Tokens
+from ...data.rows.report import counted
+from ...data.tokens.encoder import Tokens
+from ...data.tokens.store import TokenStore
 from ...hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
 from ...hf_trainer.states import checkpoint_folder
 from ..config import FinetuneConfig

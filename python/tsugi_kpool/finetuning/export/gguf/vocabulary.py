@@ -10,7 +10,7 @@ import re
 from gguf import TokenType
 from transformers import PreTrainedTokenizerBase
 
-from ....data.tokens import any_of
+from ....data.tokens.encoder import any_of
 from ..prompts import SAMPLES, adds_bos, render
 from .errors import UnsupportedError
 from .pre_tokenizers import SENTENCEPIECE, as_in_llama_cpp, pre_tokenizer_name

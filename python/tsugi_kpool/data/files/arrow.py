@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from ..util.texts import first_line
-from .report import MAX_ROW, TOO_LONG, DataError, require
+from ...util.texts import first_line
+from ..rows.report import MAX_ROW, TOO_LONG, DataError, require
 
 #: A row's location, column names and values.
 Row = tuple[str, tuple[str, ...], Sequence[object]]

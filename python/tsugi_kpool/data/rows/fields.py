@@ -8,12 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ..util import shell
+from ...util import shell
 from .report import DataError, shorten
 from .values import as_json, as_text, is_blank, parsed
 
 _PIECES = re.compile(r"(\{\{|\}\}|\\n|\{[^{}]+\})")
 _ESCAPES = {"{{": "{", "}}": "}", "\\n": "\n"}
+#: The columns of the files in which ``train`` lists wrong answers.
+FAILURE_COLUMNS = ("row", "question", "expected", "answer")
 
 
 class UnknownLayout(DataError):

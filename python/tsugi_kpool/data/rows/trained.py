@@ -4,10 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from .columns import Columns, Layout
-from .fields import UnknownLayout, as_option, listed
+from .fields import FAILURE_COLUMNS, UnknownLayout, as_option, listed
 from .formats import CURRENT, RunFormat
 from .report import DataError
-from .spreadsheets import FAILURE_COLUMNS
 
 #: A value of ``--columns``.
 Choices = Mapping[str, str]

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from ..rows.columns import Columns, UnknownLayout
+from ..rows.dialects import squad_rows
+from ..rows.report import DataError, Report, require, shorten
+from ..rows.suggestions import suggesting
+from ..rows.values import Cell, CsvCell, is_blank
 from . import arrow, folders, spreadsheets
 from .arrow import Row
-from .columns import Columns, UnknownLayout
 from .decoding import find_encoding, lines_of, open_binary, open_text
-from .dialects import squad_rows
 from .json_files import looks_like_json, read_json
-from .report import DataError, Report, require, shorten
-from .suggestions import suggesting
 from .tables import HEADER_LINES, Header, NoHeader, find_header, is_unquoted, read_table
-from .values import Cell, CsvCell, is_blank
 from .workbooks import is_workbook, read_workbook
 
 _DAMAGED = ("error", "LZMAError", "ZstdError")

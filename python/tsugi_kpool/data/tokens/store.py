@@ -8,7 +8,7 @@ import tempfile
 
 import numpy as np
 
-from .tokens import Tokens
+from .encoder import Tokens
 
 
 def hash_of(data: bytes) -> int:

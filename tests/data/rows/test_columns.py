@@ -11,13 +11,13 @@ from support.encoders import labeled_rows
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.data import DataError, Report, read_examples
 from tsugi_kpool.data.examples import read_prompts
-from tsugi_kpool.data.formats import FORMATS
-from tsugi_kpool.data.trained import Trained
+from tsugi_kpool.data.rows.formats import FORMATS
+from tsugi_kpool.data.rows.trained import Trained
 from tsugi_kpool.util.readers import column_names
 
 ROWS = labeled_rows(30)
 #: For each table, the first line of ``train --dry-run --json`` in each release, or null if it refused the table.
-RELEASED = json.loads((Path(__file__).parents[1] / "released" / "tables.json").read_text())
+RELEASED = json.loads((Path(__file__).parents[2] / "released" / "tables.json").read_text())
 
 
 def last_option(text):

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from .report import MAX_ROW, TOO_LONG, DataError, Report, require
+from ..rows.report import MAX_ROW, TOO_LONG, DataError, Report, require
 
 _CHUNK = 2**16
 _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 from support.chat_models import TEMPLATE, byte_tokenizer
-from tsugi_kpool.data import DataError, Report, tokens
-from tsugi_kpool.data.store import TokenStore
-from tsugi_kpool.data.tokens import Encoder, Tokens
+from tsugi_kpool.data import DataError, Report
+from tsugi_kpool.data.tokens import encoder as tokens
+from tsugi_kpool.data.tokens.encoder import Encoder, Tokens
+from tsugi_kpool.data.tokens.store import TokenStore
 
 TURNS = [("system", "S"), ("user", "é?"), ("assistant", "é?"), ("user", "Q"), ("assistant", "A"), ("user", "Thanks")]
 CHAT = {"messages": [{"role": role, "content": content} for role, content in TURNS]}

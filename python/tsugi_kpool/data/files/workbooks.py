@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ..util.texts import first_line
-from .cells import SheetCell, displayed, merged_cells, with_merged, with_value
-from .columns import Columns
-from .earlier import earlier_cell
-from .report import MAX_ROW, TOO_LONG, DataError, Report, require
+from ...util.texts import first_line
+from ..rows.columns import Columns
+from ..rows.report import MAX_ROW, TOO_LONG, DataError, Report, require
+from .cells import SheetCell, displayed, earlier_cell, merged_cells, with_merged, with_value
 from .tables import HEADER_LINES, choose_header
 
 #: openpyxl keeps the table of distinct strings in memory.

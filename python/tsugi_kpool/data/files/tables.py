@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import IO
 
-from .columns import Columns, UnknownLayout, normalize
+from ..rows.columns import Columns, UnknownLayout, normalize
+from ..rows.report import MAX_ROW, DataError, Report, counted, shorten
+from ..rows.suggestions import option_for_table, suggesting
 from .decoding import lines_of
-from .report import MAX_ROW, DataError, Report, counted, shorten
-from .suggestions import option_for_table, suggesting
 
 _DELIMITERS = ",;\t|"
 #: The delimiter of a table with one column, where commas are part of the text.

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from .layouts import Example
-from .messages import Message
+from ..rows.layouts import Example
+from ..rows.messages import Message
 
 #: The chat template for models that have none.
 PLAIN_TEMPLATE = (

@@ -13,7 +13,7 @@ import pytest
 
 from support.chat_models import markup_tokenizer
 from tsugi_kpool.data import DataError, Report, read_examples
-from tsugi_kpool.data.tokens import Encoder
+from tsugi_kpool.data.tokens.encoder import Encoder
 
 TRL = importlib.util.find_spec("trl")
 pytestmark = pytest.mark.skipif(TRL is None, reason="TRL's newest needs Python 3.11")

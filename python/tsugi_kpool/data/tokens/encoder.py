@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..util.texts import first_line
+from ...util.texts import first_line
+from ..rows.layouts import Example, trained_turns
+from ..rows.report import DataError, Report
 from .earlier import earlier_tokens
-from .layouts import Example, trained_turns
-from .report import DataError, Report
 from .templates import PLAIN_TEMPLATE, ChatTemplate
 from .turns import Turn, split_turn
 

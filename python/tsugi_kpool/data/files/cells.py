@@ -3,11 +3,11 @@
 import datetime
 import re
 from collections.abc import Iterator
-from typing import IO, NamedTuple, Protocol
+from typing import IO, Any, NamedTuple, Protocol
 
+from ..rows.report import Report
+from ..rows.values import Cell, WorkbookCell
 from .number_formats import UnknownFormat, format_duration, format_number, general
-from .report import Report
-from .values import Cell, WorkbookCell
 
 _ESCAPED = re.compile(r"_x([0-9A-Fa-f]{4})_")
 _MERGED = re.compile(rb"""<(?:\w+:)?mergeCell\s+ref=["']([A-Z]+)(\d+):[A-Z]+(\d+)["']""")
@@ -90,3 +90,17 @@ def with_merged(rows: Iterator[tuple[int, list[str]]], merged: list[Merged]) -> 
             cells[each.column] = text
         texts |= {each: cells[each.column] for each in starting.get(number, ()) if each.column < len(cells)}
         yield number, cells
+
+
+def earlier_cell(cell: Any) -> str:
+    """Return the text of a workbook's cell, as in the runs of formats 1 and 2."""
+    value = cell.value
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        return plain_text(value)
+    layout = re.sub(r"\[\$([^-\]]*)[^\]]*\]|\[[^\]]*\]|[_*].|[\\\"]", r"\1", cell.number_format.split(";")[0])
+    if not (match := re.fullmatch(r"([^#0?]*)([#,]*0[0,]*)(?:\.(0+))?([^#0?]*)", layout)):
+        return f"{value:.15g}"
+    before, whole, decimals, after = match.groups("")
+    width = whole.count("0") + len(decimals) + bool(decimals)
+    digits = format(abs(value) * (100 if "%" in layout else 1), f"0{width}{',' * (',' in whole)}.{len(decimals)}f")
+    return f"{'-' * (value < 0)}{before}{digits}{after}"

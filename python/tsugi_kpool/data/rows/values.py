@@ -8,7 +8,7 @@ import re
 import unicodedata
 from typing import Any
 
-from .json_files import DECODER, Number
+from .json_values import DECODER, Number
 from .report import MAX_ROW, TOO_LONG, DataError, SkipRow, shorten
 
 _SPREADSHEET_ERRORS = ("#NAME?", "#REF!", "#VALUE!", "#DIV/0!", "#N/A", "#ERROR!")

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from .messages import Message
+from ..rows.messages import Message
 from .templates import THINKING, ChatTemplate
 
 _CONTENT, _REASONING = "zq0content0qz", "zq0reasoning0qz"

@@ -5,7 +5,8 @@ import re
 from collections.abc import Iterator
 from typing import IO, Any
 
-from .report import DataError
+from ..rows.json_values import DECODER
+from ..rows.report import DataError
 
 _CHUNK = 2**16
 #: The most characters in one value, which may wrap many rows.
@@ -13,29 +14,6 @@ _MAX_VALUE = 2**26
 #: Whitespace, commas, byte order marks of concatenated files, comments and Markdown fences.
 _FILLER = re.compile(r"(?:[\s,\ufeff\x1e]+|(?://|#|```).*)*")
 _MESSAGE_LIST = re.compile(r'\[\s*\{\s*"(?:role|from|content|value)"', re.IGNORECASE)
-
-
-class RepeatedKeys(dict):
-    """An object in which a key occurs twice. ``pairs`` has all of its values."""
-
-    pairs: list[tuple[str, Any]]
-
-
-class Number(str):
-    """A number in its own spelling, so that the answer 1.50 is the same as in a table."""
-
-    __slots__ = ()
-
-
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    result = dict(pairs)
-    if len(result) < len(pairs):
-        result = RepeatedKeys(result)
-        result.pairs = pairs
-    return result
-
-
-DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_int=Number, parse_float=Number)
 
 
 def looks_like_json(start: str) -> bool:

@@ -8,10 +8,10 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
-from ..util import system
-from .json_files import Number
+from ...util import system
+from ..rows.json_values import Number
+from ..rows.values import WorkbookCell
 from .spreadsheets import write_csv, write_workbook
-from .values import WorkbookCell
 
 SUFFIXES = (".csv", ".tsv", ".xlsx", ".jsonl")
 #: Excel keeps 15 digits, so a longer whole number, which is usually an id, is written as text.

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from .report import Report
+from ..rows.report import Report
 
 _FORMATS = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".psv"), "table"),

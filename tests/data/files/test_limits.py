@@ -12,7 +12,7 @@ import openpyxl
 import pytest
 
 from tsugi_kpool.data import DataError, Report, read_examples
-from tsugi_kpool.data.report import MAX_ROW
+from tsugi_kpool.data.rows.report import MAX_ROW
 
 STARTS = {"csv": b"question,answer\nWhy?,", "jsonl": b'{"text": "', "txt": b"", "tsv": b"question\tanswer\n\xe9\t"}
 WORDS = b"word " * 2**20

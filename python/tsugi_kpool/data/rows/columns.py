@@ -4,11 +4,10 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ..util import shell
-from .fields import Field, Reference, UnknownLayout, as_option, chosen_fields, listed, normalize
+from ...util import shell
+from .fields import FAILURE_COLUMNS, Field, Reference, UnknownLayout, as_option, chosen_fields, listed, normalize
 from .formats import CURRENT, FORMATS, RunFormat
 from .report import DataError
-from .spreadsheets import FAILURE_COLUMNS
 
 __all__ = ["NAMES", "Columns", "InputColumns", "Layout", "UnknownLayout", "normalize"]
 

@@ -11,13 +11,12 @@ import os
 import re
 from typing import TYPE_CHECKING, Any
 
-from .cells import plain_text
-from .columns import normalize
-from .layouts import Example, to_example
-from .messages import Message
-from .report import SkipRow
+from ..rows.columns import normalize
+from ..rows.layouts import Example, to_example
+from ..rows.messages import Message
+from ..rows.report import SkipRow
+from ..rows.values import Cell, is_blank, parsed
 from .templates import ChatTemplate
-from .values import Cell, is_blank, parsed
 
 if TYPE_CHECKING:
     import numpy as np
@@ -38,20 +37,6 @@ def to_earlier_example(fields: dict[str, Any]) -> Example:
             raise SkipRow(_SKIPPED)
         message.pop("train", None)
     return example
-
-
-def earlier_cell(cell: Any) -> str:
-    """Return the text of a workbook's cell, as in the runs of formats 1 and 2."""
-    value = cell.value
-    if isinstance(value, bool) or not isinstance(value, (int, float)):
-        return plain_text(value)
-    layout = re.sub(r"\[\$([^-\]]*)[^\]]*\]|\[[^\]]*\]|[_*].|[\\\"]", r"\1", cell.number_format.split(";")[0])
-    if not (match := re.fullmatch(r"([^#0?]*)([#,]*0[0,]*)(?:\.(0+))?([^#0?]*)", layout)):
-        return f"{value:.15g}"
-    before, whole, decimals, after = match.groups("")
-    width = whole.count("0") + len(decimals) + bool(decimals)
-    digits = format(abs(value) * (100 if "%" in layout else 1), f"0{width}{',' * (',' in whole)}.{len(decimals)}f")
-    return f"{'-' * (value < 0)}{before}{digits}{after}"
 
 
 def _cleaned(value: Any) -> Any:

@@ -5,11 +5,10 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from .report import DataError, require
-from .values import CsvCell, WorkbookCell
+from ..rows.fields import FAILURE_COLUMNS
+from ..rows.report import DataError, require
+from ..rows.values import CsvCell, WorkbookCell
 
-#: The columns of the files in which ``train`` lists wrong answers.
-FAILURE_COLUMNS = ("row", "question", "expected", "answer")
 PREDICTION = "prediction"
 #: Text that starts like a formula, also after apostrophes, so that escaping can be undone. Negative numbers stay.
 _FORMULA = re.compile(r"(?!-\d+(\.\d+)?\Z)'*\s*[=+\-@]")

@@ -1,0 +1,1 @@
+"""Read and write the rows of files, folders and Hub data sets."""
