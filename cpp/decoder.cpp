@@ -156,16 +156,6 @@ List _decode(Torch x, Integers code, Floats numbers, List weights, List inputs, 
       *bridge::decode({BORROW(x), borrow(code), borrow(numbers), BORROW_ALL(weights), BORROW_ALL(inputs), borrow(rng)}));
 }
 
-std::tuple<Torch, Torch, Torch> _decode_layer(
-    Torch x, List norms, Floats eps, List weights, List biases, Integers biased, List A, List B, Floats scaling,
-    Integers adapted, double scale, Torch cos, Torch sin, Torch keys, Torch values, Maybe mask, Floats dropout_p,
-    Integers rng) {
-  return triple(*bridge::decode_layer(
-      {BORROW(x), BORROW_ALL(norms), borrow(eps), BORROW_ALL(weights), BORROW_ALL(biases), borrow(biased),
-       BORROW_ALL(A), BORROW_ALL(B), borrow(scaling), borrow(adapted), BORROW(cos), BORROW(sin), BORROW(keys),
-       BORROW(values), BORROW_ALL(mask), scale, borrow(dropout_p), borrow(rng)}));
-}
-
 std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double scale) {
   return pair(*bridge::softmax_gradient(BORROW(logits), BORROW(targets), scale));
 }
@@ -199,7 +189,6 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_mamba2_scan(Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents, bool with_states=False) -> (Tensor, Tensor)");
   m.def("_mamba2_scan_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
   m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
-  m.def("_decode_layer(Tensor x, Tensor[] norms, float[] eps, Tensor[] weights, Tensor[] biases, int[] biased, Tensor[] A, Tensor[] B, float[] scaling, int[] adapted, float scale, Tensor cos, Tensor sin, Tensor keys, Tensor values, Tensor? mask, float[] dropout_p=[], int[] rng=[]) -> (Tensor, Tensor, Tensor)");
   m.def("_head_backward(Tensor grad, Tensor weight) -> Tensor");
   m.def("_head_loss(Tensor hidden, Tensor weight, Tensor? bias, Tensor targets, float scale) -> (Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
@@ -228,7 +217,6 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   TSUGI_OP(m, _mamba2_scan);
   TSUGI_OP(m, _mamba2_scan_backward);
   TSUGI_OP(m, _decode);
-  TSUGI_OP(m, _decode_layer);
   TSUGI_OP(m, _dropout);
   TSUGI_OP(m, _head_backward);
   TSUGI_OP(m, _head_loss);

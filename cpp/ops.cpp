@@ -119,27 +119,6 @@ void lora_expand_(Torch y, Torch h, List b, std::vector<double> scaling) {
   bridge::lora_expand_(borrow_of("y", y), borrow_of("h", h), borrow_of("B", b), borrow(scaling));
 }
 
-void _lora_expand_over_(Torch y, Maybe src, Torch h, List b, std::vector<double> scaling) {
-  const Borrow borrow_of("lora_expand_over");
-  bridge::lora_expand_over_(
-      borrow_of("y", y), borrow_of("src", src), borrow_of("h", h), borrow_of("B", b), borrow(scaling));
-}
-
-std::tuple<Torch, List> _lora_expand_backward(
-    Torch grad, Maybe h, List b, std::vector<double> scaling, bool need_h) {
-  const Borrow borrow_of("lora_expand_backward");
-  const auto out = bridge::lora_expand_backward(
-      borrow_of("grad", grad), borrow_of("h", h), borrow_of("B", b), borrow(scaling), need_h);
-  return {out->at(0).torch(), release(*out, 1, out->size() - 1)};
-}
-
-List _lora_shrink_backward_(Torch dx, bool onto, Torch dh, Maybe x, List a) {
-  const Borrow borrow_of("lora_shrink_backward");
-  const auto out = bridge::lora_shrink_backward_(
-      borrow_of("dx", dx), onto, borrow_of("dh", dh), borrow_of("x", x), borrow_of("A", a));
-  return release(*out, 0, out->size());
-}
-
 // The gradients in the order of gradients(); without dx where it is added to `onto`.
 std::unique_ptr<std::vector<Tensor>> backward(
     Maybe onto, Torch grad, Maybe x, Maybe h, Maybe weight, const List& a, const List& b,
@@ -338,9 +317,6 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False) -> (Tensor, Tensor)");
   m.def("lora_shrink(Tensor x, Tensor[] A, float dropout_p=0.0, Tensor? rng=None) -> Tensor");
   m.def("lora_expand_(Tensor(a!) y, Tensor h, Tensor[] B, float[] scaling) -> ()");
-  m.def("_lora_expand_over_(Tensor(a!) y, Tensor? src, Tensor h, Tensor[] B, float[] scaling) -> ()");
-  m.def("_lora_expand_backward(Tensor grad, Tensor? h, Tensor[] B, float[] scaling, bool need_h) -> (Tensor, Tensor[])");
-  m.def("_lora_shrink_backward_(Tensor(a!) dx, bool onto, Tensor dh, Tensor? x, Tensor[] A) -> Tensor[]");
   m.def("lora_backward(Tensor grad, Tensor x, Tensor h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor[], Tensor[])");
   m.def("_lora_backward(Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
   m.def("_lora_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor[], Tensor[], Tensor[])");
@@ -366,9 +342,6 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   TSUGI_OP(m, _lora_apply);            \
   TSUGI_OP(m, lora_shrink);            \
   TSUGI_OP(m, lora_expand_);           \
-  TSUGI_OP(m, _lora_expand_over_);     \
-  TSUGI_OP(m, _lora_expand_backward);  \
-  TSUGI_OP(m, _lora_shrink_backward_); \
   TSUGI_OP(m, lora_backward);          \
   TSUGI_OP(m, _lora_backward);         \
   TSUGI_OP(m, _lora_backward_onto_);   \

@@ -145,27 +145,6 @@ mod ffi {
             b: &CxxVector<Tensor>,
             scaling: &[f64],
         ) -> Result<()>;
-        fn lora_expand_over_(
-            y: &Tensor,
-            src: &CxxVector<Tensor>,
-            h: &Tensor,
-            b: &CxxVector<Tensor>,
-            scaling: &[f64],
-        ) -> Result<()>;
-        fn lora_expand_backward(
-            grad: &Tensor,
-            h: &CxxVector<Tensor>,
-            b: &CxxVector<Tensor>,
-            scaling: &[f64],
-            need_h: bool,
-        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
-        fn lora_shrink_backward_(
-            dx: &Tensor,
-            onto: bool,
-            dh: &Tensor,
-            x: &CxxVector<Tensor>,
-            a: &CxxVector<Tensor>,
-        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn lora_backward(args: &Backward<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn lora_experts_apply(args: &Experts<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn lora_experts_backward(
@@ -576,56 +555,30 @@ fn lora_shrink(
 
 fn lora_expand_(y: &Tensor, h: &Tensor, b: &CxxVector<Tensor>, scaling: &[f64]) -> Result<()> {
     let op = lora_expand::OP;
-    guard(op, || expand_into(op, y, None, h, b, scaling))
-}
-
-fn lora_expand_over_(
-    y: &Tensor,
-    src: &CxxVector<Tensor>,
-    h: &Tensor,
-    b: &CxxVector<Tensor>,
-    scaling: &[f64],
-) -> Result<()> {
-    let op = lora_expand::OVER;
-    guard(op, || expand_into(op, y, Some(src), h, b, scaling))
-}
-
-/// Accumulates into Y, or overwrites it if `over` is set.
-fn expand_into(
-    op: &'static str,
-    y: &Tensor,
-    over: Option<&CxxVector<Tensor>>,
-    h: &Tensor,
-    b: &CxxVector<Tensor>,
-    scaling: &[f64],
-) -> Result<()> {
-    let rows_of_h = with_rows(op, h)?;
-    let target = with_rows(op, y)?;
-    let rows_of_b = all_with_rows(op, b)?;
-    let view = target.view(op)?;
-    let b_views = row_views(op, &rows_of_b)?;
-    let call = lora_expand::check(op, &view, &rows_of_h.view(op)?, &b_views, scaling)?;
-    let src = over.and_then(|src| src.iter().next());
-    let src_rows = src.map(|src| with_rows(op, src)).transpose()?;
-    let src_mat = match &src_rows {
-        Some(src) => Some(lora_expand::check_src(&src.view(op)?, &view)?),
-        None => None,
-    };
-    let read: Vec<&Tensor> = b.iter().chain([h]).chain(src).collect();
-    check_written(op, &[y], &read)?;
-    let rows = out_rows(op, target.get())?;
-    match (&device(op, target.get())?, over) {
-        (None, None) => call.run(rows)?,
-        (None, Some(_)) => call.run_over(src_mat, rows)?,
-        (Some(device), _) => {
-            let src = over.map_or(Some(*rows.mat()), |_| src_mat);
-            cuda::lora::lora_expand(device, &call, src, rows)?;
+    guard(op, || {
+        let rows_of_h = with_rows(op, h)?;
+        let target = with_rows(op, y)?;
+        let rows_of_b = all_with_rows(op, b)?;
+        let b_views = row_views(op, &rows_of_b)?;
+        let call = lora_expand::check(
+            op,
+            &target.view(op)?,
+            &rows_of_h.view(op)?,
+            &b_views,
+            scaling,
+        )?;
+        let read: Vec<&Tensor> = b.iter().chain([h]).collect();
+        check_written(op, &[y], &read)?;
+        let rows = out_rows(op, target.get())?;
+        match &device(op, target.get())? {
+            None => call.run(rows)?,
+            Some(device) => cuda::lora::lora_expand(device, &call, rows)?,
         }
-    }
-    if let Rows::Copy(copy) = &target {
-        torch::copy_(op, y, copy)?;
-    }
-    Ok(())
+        if let Rows::Copy(copy) = &target {
+            torch::copy_(op, y, copy)?;
+        }
+        Ok(())
+    })
 }
 
 /// New tensors and their matrix views, if any.
@@ -644,76 +597,6 @@ fn gradients_of(op: &'static str, tensors: &CxxVector<Tensor>, are_wanted: bool)
         .map(|t| out_rows(op, t))
         .collect::<Result<_>>()?;
     Ok((made, Some(rows)))
-}
-
-/// Computes dH, and dB if H is given.
-fn lora_expand_backward(
-    grad: &Tensor,
-    h: &CxxVector<Tensor>,
-    b: &CxxVector<Tensor>,
-    scaling: &[f64],
-    need_h: bool,
-) -> Result<Tensors> {
-    let op = lora_expand::BACKWARD;
-    guard(op, || {
-        let grad = with_rows(op, grad)?;
-        let h = optional(h, |h| with_rows(op, h))?;
-        let b_rows = all_with_rows(op, b)?;
-        let h_view = optional_view(op, &h)?;
-        let b_views = row_views(op, &b_rows)?;
-        let call =
-            lora_expand::check_backward(&grad.view(op)?, h_view.as_ref(), &b_views, scaling)?;
-        let adapters = &call.adapters;
-        let sizes = match need_h {
-            true => with_last(grad.get().sizes(), adapters.total_r()),
-            false => vec![0],
-        };
-        let dh = torch::empty(op, &sizes, adapters.dtype, grad.get())?;
-        let dh_rows = need_h.then(|| out_rows(op, &dh)).transpose()?;
-        let (db, db_rows) = gradients_of(op, b, h.is_some())?;
-        match &device(op, grad.get())? {
-            None => call.run(dh_rows, db_rows.as_deref())?,
-            Some(device) => {
-                cuda::lora::lora_expand_backward(device, &call, dh_rows, db_rows.as_deref())?;
-            }
-        }
-        Ok(torch::list([dh].into_iter().chain(db)))
-    })
-}
-
-/// Computes dA if X is given, and dX, which overwrites `dx` or is added to it if `onto` is set.
-fn lora_shrink_backward_(
-    dx: &Tensor,
-    onto: bool,
-    dh: &Tensor,
-    x: &CxxVector<Tensor>,
-    a: &CxxVector<Tensor>,
-) -> Result<Tensors> {
-    let op = lora_shrink::BACKWARD;
-    guard(op, || {
-        let (target, dh_rows) = (with_rows(op, dx)?, with_rows(op, dh)?);
-        let x_rows = optional(x, |x| with_rows(op, x))?;
-        let a_rows = all_with_rows(op, a)?;
-        let call = lora_shrink::check_backward(
-            &target.view(op)?,
-            &dh_rows.view(op)?,
-            optional_view(op, &x_rows)?.as_ref(),
-            &row_views(op, &a_rows)?,
-        )?;
-        let read: Vec<&Tensor> = a.iter().chain(x.iter()).chain([dh]).collect();
-        check_written(op, &[dx], &read)?;
-        let rows = out_rows(op, target.get())?;
-        let (da, da_rows) = gradients_of(op, a, !x.is_empty())?;
-        let into = da_rows.as_deref();
-        match &device(op, target.get())? {
-            None => call.run(rows, onto, into)?,
-            Some(device) => cuda::lora::lora_shrink_backward(device, &call, rows, onto, into)?,
-        }
-        if let Rows::Copy(copy) = &target {
-            torch::copy_(op, dx, copy)?;
-        }
-        Ok(torch::list(da))
-    })
 }
 
 /// Allocates the gradient of the row weights if it is needed.

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::ops::activation::{self, Activation};
 use crate::ops::activations::check_first;
 use crate::ops::attention::{self, Options};
-use crate::ops::decode::{self, llama_layer};
+use crate::ops::decode;
 use crate::ops::dropout::{self, Dropout};
 use crate::ops::gated::{self, Gated};
 use crate::ops::head_backward::{self, HeadBackward};
@@ -52,28 +52,6 @@ mod ffi {
         numbers: &'a [f64],
         weights: &'a CxxVector<Tensor>,
         inputs: &'a CxxVector<Tensor>,
-        rng: &'a [i64],
-    }
-
-    /// See `llama_layer::Args`.
-    struct DecodeLayer<'a> {
-        x: &'a Tensor,
-        norms: &'a CxxVector<Tensor>,
-        eps: &'a [f64],
-        weights: &'a CxxVector<Tensor>,
-        biases: &'a CxxVector<Tensor>,
-        biased: &'a [i64],
-        a: &'a CxxVector<Tensor>,
-        b: &'a CxxVector<Tensor>,
-        scaling: &'a [f64],
-        adapted: &'a [i64],
-        cos: &'a Tensor,
-        sin: &'a Tensor,
-        keys: &'a Tensor,
-        values: &'a Tensor,
-        mask: &'a CxxVector<Tensor>,
-        scale: f64,
-        dropout_p: &'a [f64],
         rng: &'a [i64],
     }
 
@@ -117,7 +95,6 @@ mod ffi {
         fn activation(x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
         fn activation_backward(grad: &Tensor, x: &Tensor, kind: i64) -> Result<UniquePtr<Tensor>>;
         fn decode(args: &Decode<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
-        fn decode_layer(args: &DecodeLayer<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>>;
         fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>>;
         fn head_loss(
@@ -352,42 +329,6 @@ fn dropout(x: &Tensor, p: f64, rng: &Tensor) -> Result<UniquePtr<Tensor>> {
         let out = empty_like(op, x)?;
         dropout.run(Isa::fastest(), output(op, &out)?)?;
         Ok(out)
-    })
-}
-
-fn decode_layer(args: &ffi::DecodeLayer<'_>) -> Result<Tensors> {
-    let op = llama_layer::OP;
-    guard(op, || {
-        let lists = [args.norms, args.weights, args.biases, args.a, args.b].map(|list| {
-            let each = list.iter().map(|tensor| frozen(op, tensor, has_whole_rows));
-            each.collect::<Result<Vec<_>>>()
-        });
-        let lists = all(op, lists)?;
-        let [norms, weights, biases, a, b] =
-            &all(op, lists.each_ref().map(|list| row_views(op, list)))?;
-        let tensors = [args.x, args.cos, args.sin, args.keys, args.values];
-        let inputs = Inputs::new(op, tensors, has_whole_rows)?;
-        let [x, cos, sin, keys, values] = inputs.views(op)?;
-        let mask = optional(args.mask, |mask| addressable(op, mask, has_whole_rows))?;
-        let program = llama_layer::check(&llama_layer::Args {
-            x,
-            norms,
-            eps: args.eps,
-            weights,
-            biases,
-            biased: args.biased,
-            a,
-            b,
-            scaling: args.scaling,
-            adapted: args.adapted,
-            angles: [cos, sin],
-            cache: [keys, values],
-            mask: optional_view(op, &mask)?,
-            scale: args.scale,
-            dropout_p: args.dropout_p,
-            rng: args.rng,
-        })?;
-        run_program(op, &program, args.x)
     })
 }
 

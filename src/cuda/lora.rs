@@ -599,59 +599,16 @@ pub fn lora_shrink(
     shrink(machine, lora_shrink::OP, &product)
 }
 
-/// Y = src + H diag(s) B^T, where `src` may be Y.
-pub fn lora_expand(
-    machine: &dyn Machine,
-    call: &lora_expand::Call,
-    src: Option<Mat>,
-    y: MatMut,
-) -> Result<()> {
+/// Y += H diag(s) B^T.
+pub fn lora_expand(machine: &dyn Machine, call: &lora_expand::Call, y: MatMut) -> Result<()> {
     let sum = Expand {
         h: call.h,
         weights: &call.adapters.b,
         out: y,
-        with: With::B(&call.adapters.scaling, src),
+        with: With::B(&call.adapters.scaling, Some(*y.mat())),
         experts: None,
     };
     expand(machine, call.op, &sum)
-}
-
-/// Computes dH = s dY B and dB = s dY^T H, each only if requested.
-pub fn lora_expand_backward(
-    machine: &dyn Machine,
-    call: &lora_expand::Backward,
-    dh: Option<MatMut>,
-    db: Option<&[MatMut]>,
-) -> Result<()> {
-    let op = lora_expand::BACKWARD;
-    check_h(op, call.h, call.adapters.dtype)?;
-    if call.adapters.total_r() == 0 {
-        return Ok(());
-    }
-    let pass = DyPass {
-        dy: call.grad,
-        h: call.h.filter(|_| db.is_some()),
-        b: &call.adapters.b,
-        scaling: &call.adapters.scaling,
-        dh: dh.map(|dh| *dh.mat()),
-        db,
-        experts: None,
-    };
-    dy_pass(machine, op, &pass).map(|_| ())
-}
-
-/// Computes dA = dH^T X if requested, and dX = dH A, accumulated into `dx` if `onto`.
-pub fn lora_shrink_backward(
-    machine: &dyn Machine,
-    call: &lora_shrink::Backward,
-    dx: MatMut,
-    onto: bool,
-    da: Option<&[MatMut]>,
-) -> Result<()> {
-    let (op, adapters) = (lora_shrink::BACKWARD, &call.adapters);
-    check_h(op, Some(call.dh), adapters.dtype)?;
-    let (dh, x) = ((call.dh, adapters.a.as_slice()), call.x.zip(da));
-    shrink_backward(machine, op, dh, Mask::none(), x, Some((dx, onto)))
 }
 
 /// Checks that H has the adapters' dtype, which the CUDA kernels require.

@@ -1,13 +1,6 @@
 //! `lora_expand_`: Y += H diag(s) B_cat^T, in place, [M, R] x K matrices [O, r_k] -> [M, O].
-//!
-//! `lora_expand_over` writes the same term plus another matrix to Y, and `lora_expand_backward` computes the gradients
-//! of H and B. Both serve layers that share one `lora_shrink`.
 
-use super::arguments::{
-    Adapters, check_adapters, check_out_features, matrix_of_ranks, rows, same_device, same_dtype,
-};
-use super::row_weights::fill_zero;
-use super::scratch::copy_rows;
+use super::arguments::{Adapters, check_adapters, check_out_features, matrix_of_ranks, rows};
 use super::torch_products;
 use crate::cpu::gemm::{Axis, Out, Parts, Plain, gemm};
 use crate::cpu::num::Real;
@@ -16,8 +9,6 @@ use crate::refuse;
 use crate::tensor::{DType, Mat, MatMut, TensorRef, require_float, shape};
 
 pub const OP: &str = "lora_expand_";
-pub const OVER: &str = "lora_expand_over";
-pub const BACKWARD: &str = "lora_expand_backward";
 
 /// A validated call.
 pub struct Call {
@@ -50,22 +41,6 @@ pub fn check(
     Ok(Call { op, h, adapters })
 }
 
-/// The addend that replaces Y: a matrix of Y's shape, or one broadcast row.
-pub fn check_src(src: &TensorRef<'_>, y: &TensorRef<'_>) -> Result<Mat> {
-    same_device(OVER, "src", src, y.device(), "y")?;
-    same_dtype(OVER, "src", src, y.dtype(), "y")?;
-    let is_row = src.sizes().len() == 1 && src.sizes().last() == y.sizes().last();
-    if src.sizes() != y.sizes() && !is_row {
-        refuse!(
-            OVER,
-            "src is {} but y is {}: it must have y's shape, or be one row of it",
-            shape(src.sizes()),
-            shape(y.sizes())
-        );
-    }
-    rows(OVER, "src", src)
-}
-
 impl Call {
     /// Adds to `y` [M, O].
     pub fn run(&self, y: MatMut) -> Result<()> {
@@ -73,56 +48,6 @@ impl Call {
             expand::<f64>(self.op, self.h, &self.adapters, y)
         } else {
             expand::<f32>(self.op, self.h, &self.adapters, y)
-        }
-    }
-
-    /// Overwrites `y` with the low-rank term plus `src`, if given.
-    pub fn run_over(&self, src: Option<Mat>, y: MatMut) -> Result<()> {
-        match src {
-            Some(src) if src.rows == y.mat().rows => copy_rows(self.op, y, |row| src.at_row(row))?,
-            Some(row) => copy_rows(self.op, y, |_| row.at_row(0))?,
-            None => fill_zero(self.op, y)?,
-        }
-        self.run(y)
-    }
-}
-
-/// A validated call for gradients.
-pub struct Backward {
-    pub grad: Mat,
-    /// Set if dB is needed.
-    pub h: Option<Mat>,
-    pub adapters: Adapters,
-}
-
-pub fn check_backward(
-    grad: &TensorRef<'_>,
-    h: Option<&TensorRef<'_>>,
-    b: &[TensorRef<'_>],
-    scaling: &[f64],
-) -> Result<Backward> {
-    let op = BACKWARD;
-    require_float(op, "grad", grad)?;
-    let mat = rows(op, "grad", grad)?;
-    let adapters = check_adapters(op, ("grad", grad), None, Some(b), Some(scaling))?;
-    check_out_features(op, "grad", grad.sizes(), mat.cols, &adapters)?;
-    let h = h.map(|h| matrix_of_ranks(op, "h", h, ("grad", grad), &adapters));
-    Ok(Backward {
-        grad: mat,
-        h: h.transpose()?,
-        adapters,
-    })
-}
-
-impl Backward {
-    /// Computes dH [M, R] and dB, each if it is needed.
-    pub fn run(&self, dh: Option<MatMut>, db: Option<&[MatMut]>) -> Result<()> {
-        let h = self.h.map_or(self.adapters.dtype, |h| h.dtype);
-        let (op, grad, adapters) = (BACKWARD, self.grad, &self.adapters);
-        if [grad.dtype, h, adapters.dtype].contains(&DType::F64) {
-            expand_backward::<f64>(op, grad, self.h, adapters, dh, db)
-        } else {
-            expand_backward::<f32>(op, grad, self.h, adapters, dh, db)
         }
     }
 }

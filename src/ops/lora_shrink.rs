@@ -1,9 +1,6 @@
-//! `lora_shrink`: H = drop(X) A_cat^T, [M, I] x K matrices [r_k, I] -> [M, R]; `lora_shrink_backward` has its gradients.
+//! `lora_shrink`: H = drop(X) A_cat^T, [M, I] x K matrices [r_k, I] -> [M, R].
 
-use super::arguments::{
-    Adapters, check_adapters, check_dropout, check_in_features, matrix_of_ranks, rows, same_device,
-    same_dtype, same_shape,
-};
+use super::arguments::{Adapters, check_adapters, check_dropout, check_in_features, rows};
 use super::torch_products;
 use crate::cpu::gemm::{Axis, Out, Parts, Plain, gemm};
 use crate::cpu::num::Real;
@@ -12,7 +9,6 @@ use crate::philox::Dropout;
 use crate::tensor::{DType, Mat, MatMut, TensorRef, require_float};
 
 pub const OP: &str = "lora_shrink";
-pub const BACKWARD: &str = "lora_shrink_backward";
 
 /// A validated call.
 pub struct Call {
@@ -49,53 +45,6 @@ impl Call {
             shrink::<f64>(OP, self.x, &self.adapters, &self.dropout, h)
         } else {
             shrink::<f32>(OP, self.x, &self.adapters, &self.dropout, h)
-        }
-    }
-}
-
-/// A validated call for gradients.
-pub struct Backward {
-    /// [M, R].
-    pub dh: Mat,
-    /// Set if dA is needed.
-    pub x: Option<Mat>,
-    pub adapters: Adapters,
-}
-
-/// `dx` is what dX is written to, of X's shape and dtype. There is no dropout.
-pub fn check_backward(
-    dx: &TensorRef<'_>,
-    dh: &TensorRef<'_>,
-    x: Option<&TensorRef<'_>>,
-    a: &[TensorRef<'_>],
-) -> Result<Backward> {
-    let op = BACKWARD;
-    require_float(op, "dx", dx)?;
-    let of_dx = rows(op, "dx", dx)?;
-    let adapters = check_adapters(op, ("dx", dx), Some(a), None, None)?;
-    check_in_features(op, "dx", dx.sizes(), of_dx.cols, &adapters)?;
-    let dh = matrix_of_ranks(op, "dh", dh, ("dx", dx), &adapters)?;
-    if let Some(x) = x {
-        same_device(op, "x", x, dx.device(), "dx")?;
-        same_dtype(op, "x", x, dx.dtype(), "dx")?;
-        same_shape(op, "x", x, dx, "dx")?;
-    }
-    Ok(Backward {
-        dh,
-        x: x.map(|x| rows(op, "x", x)).transpose()?,
-        adapters,
-    })
-}
-
-impl Backward {
-    /// Computes dA if needed, and dX, which is added to `dx` if `onto` is set.
-    pub fn run(&self, dx: MatMut, onto: bool, da: Option<&[MatMut]>) -> Result<()> {
-        let (x, dh, adapters) = (self.x, self.dh, &self.adapters);
-        let (op, none, into) = (BACKWARD, vec![None; adapters.a.len()], Some((dx, onto)));
-        if [dx.mat().dtype, dh.dtype, adapters.dtype].contains(&DType::F64) {
-            shrink_backward::<f64>(op, dh, x, adapters, &none, da, into)
-        } else {
-            shrink_backward::<f32>(op, dh, x, adapters, &none, da, into)
         }
     }
 }

@@ -438,8 +438,7 @@ fn expand_call<X: Float, P: Float>(
 }
 
 fn onto_itself<X: Float>(machine: &Executor, call: &lora_expand::Call, y: &mut Tensor<X>) {
-    let y = y.rows();
-    lora::lora_expand(machine, call, Some(*y.mat()), y).unwrap();
+    lora::lora_expand(machine, call, y.rows()).unwrap();
 }
 
 /// The gradients of x, A, B and the row weights.
@@ -561,55 +560,13 @@ impl<X: Float, P: Float> Call<X, P> {
             None => call.run(h.rows()).unwrap(),
         }
         let mut y = Tensor::<X>::filled(&[case.rows, case.outputs], |i| self.base.data[i].wide());
-        let call = expand_call(&y, &self.h.view(), &self.b, &self.scaling);
+        let wider = Among::others(&self.h);
+        let call = expand_call(&y, &wider.view(), &self.b, &self.scaling);
         match on {
             Some(machine) => onto_itself(machine, &call, &mut y),
             None => call.run(y.rows()).unwrap(),
         }
         (h, y)
-    }
-
-    /// Runs a layer that shares X with other layers. Y is accumulated in place and H is a slice of a wider matrix. The backward
-    /// pass computes dH, then dX, dA and dB.
-    fn shared(&self, case: &Case, on: Option<&Executor>) -> (Tensor<X>, Tensor<P>, Gradient<X, P>) {
-        let all = Among::others(&self.h);
-        let (a, b, total) = (views(&self.a), views(&self.b), self.h.sizes[1] as usize);
-        let mut y = Tensor::<X>::unwritten(&[case.rows, case.outputs]);
-        let call = expand_call(&y, &all.view(), &self.b, &self.scaling);
-        let src = lora_expand::check_src(&self.bias.view(), &y.view()).unwrap();
-        match on {
-            Some(machine) => {
-                lora::lora_expand(machine, &call, Some(src), y.rows()).unwrap();
-            }
-            None => call.run_over(Some(src), y.rows()).unwrap(),
-        }
-
-        let mut dh = Tensor::<P>::unwritten(&[case.rows, total]);
-        let mut db: Vec<_> = self.b.iter().map(Tensor::unwritten_like).collect();
-        let into: Vec<_> = db.iter_mut().map(Tensor::rows).collect();
-        let h = all.view();
-        let call = lora_expand::check_backward(&self.grad.view(), Some(&h), &b, &self.scaling);
-        let (call, dh_rows) = (call.unwrap(), Some(dh.rows()));
-        match on {
-            Some(machine) => {
-                lora::lora_expand_backward(machine, &call, dh_rows, Some(&into)).unwrap();
-            }
-            None => call.run(dh_rows, Some(&into)).unwrap(),
-        }
-
-        let mut dx = Tensor::<X>::filled(&[case.rows, case.inputs], |i| self.x.data[i].wide());
-        let mut da: Vec<_> = self.a.iter().map(Tensor::unwritten_like).collect();
-        let into: Vec<_> = da.iter_mut().map(Tensor::rows).collect();
-        let x = self.x.view();
-        let call = lora_shrink::check_backward(&dx.view(), &all.view(), Some(&x), &a).unwrap();
-        match on {
-            Some(machine) => {
-                let dx = dx.rows();
-                lora::lora_shrink_backward(machine, &call, dx, true, Some(&into)).unwrap();
-            }
-            None => call.run(dx.rows(), true, Some(&into)).unwrap(),
-        }
-        (y, dh, (dx, da, db, Tensor::unwritten(&[0, 0])))
     }
 
     /// Computes all gradients. If `onto`, dX is accumulated into a buffer that holds X.
@@ -685,9 +642,6 @@ fn each_call<X: Float, P: Float>(
         trial.forward(true);
         trial.forward(false);
         trial.pieces();
-        if case.p == 0.0 {
-            trial.shared(); // which has no dropout
-        }
         for (with_weight, onto) in [(true, false), (false, false), (true, true), (false, true)] {
             trial.backward(with_weight, onto);
         }
@@ -730,15 +684,6 @@ impl<'a, X: Float, P: Float> Trial<'a, X, P> {
         let (want_h, want_y) = self.exact.pieces(self.case, None);
         close(&format!("{what} shrink"), &h, &want_h);
         close(&format!("{what} expand"), &y, &want_y);
-    }
-
-    fn shared(&self) {
-        let what = format!("{} shared", self.what);
-        let (y, dh, gradients) = self.call.shared(self.case, self.on);
-        let (want_y, want_dh, want) = self.exact.shared(self.case, None);
-        close(&format!("{what} y"), &y, &want_y);
-        close(&format!("{what} dH"), &dh, &want_dh);
-        close_gradients(&what, &gradients, &want, 1.0);
     }
 
     fn backward(&self, with_weight: bool, onto: bool) {

@@ -89,16 +89,15 @@ def spoiled(argument):
             yield from ([*argument[:index], wrong, *argument[index + 1 :]] for wrong in spoiled(item))
 
 
-@pytest.mark.parametrize(("op", "good", "rates"), [("_decode", every_step, 2), ("_decode_layer", llama_layer, -2)])
-def test_every_tensor_list_and_rate_is_checked(op, good, rates):
-    operator, arguments = getattr(torch.ops.tsugi, op), good()
+def test_every_tensor_list_and_rate_is_checked():
+    operator, arguments = torch.ops.tsugi._decode, every_step()
     operator(*arguments)
     for wrong in [*spoiled(arguments)][1:]:
-        with pytest.raises(RuntimeError, match=f"{op}: .*must"):
+        with pytest.raises(RuntimeError, match="_decode: .*must"):
             operator(*wrong)
 
     for rate in (1.0, -0.1, float("nan")):
-        arguments[rates][1] = rate
+        arguments[2][1] = rate
         with pytest.raises(RuntimeError, match=r"dropout.* in \[0, 1\)"):
             operator(*arguments)
 

@@ -43,7 +43,7 @@ FINETUNING = (
 ).split()
 UTILITIES = {"util", "_version"}
 #: The modules of ``compat`` that import nothing else, so that any package may use them.
-FORWARDING = {"compat.moved", "compat.linears"}
+FORWARDING = {"compat.moved", "compat.decode_layer", "compat.linears", "compat.lora_parts"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples and of torch, whose names begin with an underscore too.

@@ -34,9 +34,6 @@ INTERNAL = (
     "_lora_apply",
     "_lora_backward",
     "_lora_backward_onto_",
-    "_lora_expand_over_",
-    "_lora_expand_backward",
-    "_lora_shrink_backward_",
     "_lora_experts_apply",
     "_lora_experts_add_",
     "_lora_experts_backward",
@@ -406,23 +403,6 @@ def expected(op: str, values: dict):
         return [reference.lora_experts(**values), None]
     if op == "_lora_experts_add_":
         return [None, reference.lora_experts(values.pop("y"), **values)]
-    if op == "_lora_expand_over_":
-        y = torch.zeros_like(values["y"]) if values["src"] is None else values["src"].expand_as(values["y"]).clone()
-        reference.lora_expand_(y, values["h"], values["B"], values["scaling"])
-        return [None, y]
-    if op == "_lora_expand_backward":
-        grad, h, B, scaling, need_h = values.values()
-        wide = torch.promote_types(grad.dtype, B[0].dtype)
-        dh = reference.grad_h(grad, B, scaling, wide).to(B[0].dtype) if need_h else None
-        ranks = [b.shape[1] for b in B]
-        return [dh, [] if h is None else reference.grad_B(grad, h.to(wide), ranks, B[0].dtype, scaling)]
-    if op == "_lora_shrink_backward_":
-        dx, onto, dh, x, A = values.values()
-        dh = dh.to(torch.promote_types(dx.dtype, A[0].dtype))
-        own = reference.grad_x(dh, A, 0.0, None)
-        ranks = [a.shape[0] for a in A]
-        dA = [] if x is None else reference.grad_A(dh, x, ranks, A[0].dtype, 0.0, None)
-        return [*dA, (own + dx if onto else own).to(dx.dtype)]
     if op in ("_lora_backward", "_lora_backward_onto_", "_lora_experts_backward"):
         values = {"weight": None, **values}
         onto = values.pop("dx", None)

@@ -16,7 +16,7 @@ from tsugi_kpool import reference
 FLOATS = (torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.float16)
 #: The internal operators of a decoder layer. The tests of each have its arguments.
 CPU_ONLY = ("_attention", "_attention_backward", "_rms_norm", "_rms_norm_backward")
-CPU_ONLY += ("_activation", "_activation_backward", "_dropout", "_decode", "_decode_layer")
+CPU_ONLY += ("_activation", "_activation_backward", "_dropout", "_decode")
 RECURRENT = tuple(op + end for op in ("_causal_conv", "_delta_rule", "_mamba2_scan") for end in ("", "_backward"))
 OF_HEAD = ("_head_backward", "_head_loss")
 CPU_ONLY += RECURRENT + OF_HEAD
@@ -161,3 +161,4 @@ class _Family:
 
 #: Operators that are composed of others, and have no kernel of their own.
 COMPOSED = ("_lora_linear", "_lora_linears", "_lora_linears_backward")
+COMPOSED += ("_decode_layer", "_lora_expand_over_", "_lora_expand_backward", "_lora_shrink_backward_")

@@ -30,7 +30,7 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
-from ..compat import linears
+from ..compat import decode_layer, linears, lora_parts
 from ..util import system
 from . import autocast, autograd, experts, fakes, reference, selftest
 
@@ -410,7 +410,8 @@ def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
 def _register() -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
 
-    linears.define(library)
+    for released in (decode_layer, linears, lora_parts):
+        released.define(library)
     # lora_linear for the backend, which alone may allow int8.
     arguments = str(torch.ops.tsugi.lora_linear.default._schema).partition("(")[2].replace(")", ', str int8="off")')
     library.impl(library.define(f"_lora_linear({arguments}"), autograd.lora_linear, "CompositeImplicitAutograd")

@@ -180,11 +180,6 @@ def _gradient_of(factor: Tensor) -> Tensor:
     return factor.new_empty_strided(factor.shape, factor.stride())
 
 
-def _expand_backward(grad, h, B, scaling, need_h):
-    sizes = (*grad.shape[:-1], sum(b.shape[1] for b in B)) if need_h else (0,)
-    return grad.new_empty(sizes, dtype=B[0].dtype), [] if h is None else [_gradient_of(b) for b in B]
-
-
 def _unpacked(codes, numel, bits):
     needed = message_bytes(numel, bits)
     if numel < 0 or codes.shape[1] < needed:
@@ -199,7 +194,7 @@ def _sparse_packed(values, nbytes):
     return values.new_empty((nbytes,), dtype=torch.uint8), values.new_empty((3,))
 
 
-_IN_PLACE = ("lora_expand_", "_lora_expand_over_", "sideband_accumulate_", "sideband_drain_", "sparse_add_")
+_IN_PLACE = ("lora_expand_", "sideband_accumulate_", "sideband_drain_", "sparse_add_")
 #: Operators not listed here run the reference implementation on fake tensors.
 SHAPES: dict[str, Callable[..., Any]] = {
     **dict.fromkeys(_IN_PLACE, lambda *_: None),
@@ -210,8 +205,6 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_lora_experts_apply": lambda base, x, ends, A, B, *_: (_y(x, B), _h(x, A)),
     "_lora_experts_add_": lambda y, x, ends, A, *_: _h(x, A),
     "lora_shrink": lambda x, A, *_: _h(x, A),
-    "_lora_expand_backward": _expand_backward,
-    "_lora_shrink_backward_": lambda dx, onto, dh, x, A: [] if x is None else [_gradient_of(a) for a in A],
     "lora_backward": lambda *args: _gradients(*args)[:3],
     "_lora_backward": _gradients,
     "_lora_backward_onto_": _gradients_onto,

@@ -6,7 +6,6 @@
 
 mod attention;
 mod linear;
-pub mod llama_layer;
 mod parse;
 mod recurrence;
 mod rowwise;
