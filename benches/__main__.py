@@ -42,7 +42,6 @@ PYTHON = {
     "elastic-schedules": "training.elastic_schedules",
     "elastic-actions": "training.elastic_actions",
     "elastic-time": "training.elastic_time",
-    "elastic-train": "training.elastic_train",
     "plans": "training.plans",
     "workers": "training.workers",
     "elastic-faults": "training.elastic_faults",
@@ -56,6 +55,7 @@ RETIRED = {
     **dict.fromkeys(("buffer", "cost", "gradient_buffer", "pool"), "link"),
     **dict.fromkeys(("machines", "momentum"), "elastic-loss"),
     **dict.fromkeys(("grid", "products"), "layer"),
+    "elastic-train": "workers",
 }
 
 
