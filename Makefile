@@ -34,7 +34,7 @@ help:
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
-	@echo "make mutants       mutation testing of the sideband crate, or of FILES=\"src/trigger.rs ...\" (needs cargo-mutants)"
+	@echo "make mutants       mutation testing of the sideband crate, or of FILES=\"src/pool/trigger.rs ...\" (needs cargo-mutants)"
 	@echo "make gpu           verify, benchmark and sanitize the CUDA kernels on this machine's GPU (needs no Rust)"
 	@echo "make doctor        check the installation and each device"
 	@echo "make run           run a tsugi-kpool command: make run ARGS=\"bench --help\""

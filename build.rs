@@ -367,9 +367,12 @@ fn bridge() {
     let torch = torch_dir();
     let mut build = cxx_build::bridges([
         "src/torch.rs",
-        "src/bridge.rs",
-        "src/bridge/decoder.rs",
+        "src/bridge/decode.rs",
+        "src/bridge/head.rs",
+        "src/bridge/layers.rs",
+        "src/bridge/lora.rs",
         "src/bridge/recurrence.rs",
+        "src/bridge/sync.rs",
     ]);
     if std::env::var_os("CARGO_FEATURE_CUDA").is_some() {
         build.define("TSUGI_CUDA", None);

@@ -6,7 +6,9 @@
 
 #include "tsugi-kpool/cpp/register.h"
 #include "tsugi-kpool/cpp/torch.h"
-#include "tsugi-kpool/src/bridge/decoder.rs.h"
+#include "tsugi-kpool/src/bridge/decode.rs.h"
+#include "tsugi-kpool/src/bridge/head.rs.h"
+#include "tsugi-kpool/src/bridge/layers.rs.h"
 #include "tsugi-kpool/src/bridge/recurrence.rs.h"
 
 namespace tsugi {

@@ -6,7 +6,8 @@
 
 #include "tsugi-kpool/cpp/register.h"
 #include "tsugi-kpool/cpp/torch.h"
-#include "tsugi-kpool/src/bridge.rs.h"
+#include "tsugi-kpool/src/bridge/lora.rs.h"
+#include "tsugi-kpool/src/bridge/sync.rs.h"
 
 namespace tsugi {
 

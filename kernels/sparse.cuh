@@ -1,4 +1,4 @@
-// Message layout and block-wide scan for sparse_pack and sparse_add. See src/ops/sparse_format.rs for the format.
+// Message layout and block-wide scan for sparse_pack and sparse_add. See src/ops/sync/sparse_format.rs for the format.
 #pragma once
 
 #include "common.cuh"

@@ -1,4 +1,4 @@
-// Message layout for wire_pack and wire_unpack. See src/ops/wire_pack.rs for the format.
+// Message layout for wire_pack and wire_unpack. See src/ops/sync/wire_pack.rs for the format.
 #pragma once
 
 #include "common.cuh"

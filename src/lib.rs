@@ -8,8 +8,8 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`ops`] | the operators, one per file: argument checks, CPU implementation, tests |
-//! | `ops::frozen` | dispatch of frozen matmuls to an integer GEMM, the float32 GEMM or torch |
-//! | `ops::zero_rows` | skipping all-zero gradient rows in the backward pass |
+//! | `ops::lora::frozen` | dispatch of frozen matmuls to an integer GEMM, the float32 GEMM or torch |
+//! | `ops::lora::zero_rows` | skipping all-zero gradient rows in the backward pass |
 //! | [`cuda`] | CUDA launch plans; with feature `cuda`, the kernels and driver bindings |
 //! | [`cpu`] | CPU matmul kernels and dtype conversions |
 //! | [`cpu::choice`] | the table of which kernel runs on which CPU |
@@ -18,15 +18,12 @@
 //! | `cpu::sampled` | sampling the classes of an output layer |
 //! | [`cpu::attention`] | causal attention over packed rows with shared prefixes |
 //! | [`philox`] | counter-based dropout masks |
-//! | [`router`] | deterministic K-of-N adapter selection |
+//! | [`pool`] | the routing and the triggers of K-of-N pools |
 //! | [`tensor`] | borrowed views of torch's tensors |
 //! | [`memory`] | bounds, alignment and overlap checks for those views |
 //! | [`host`] | the thread pool (torch's, inside Python) |
 //! | [`sideband`] | the heartbeat monitor, a separate crate |
-//! | [`statistics`] | variance and power of a gradient buffer, per rank and across ranks |
-//! | [`trigger`] | the HOLD or FIRE decision, its reason and the next window length |
 //! | [`dora`] | DoRA's weight norms |
-//! | [`simulation`] | goodput simulation of multi-node jobs |
 //! | [`fingerprint`] | a 64-bit hash for comparing parameters across ranks |
 //! | [`error`] | the error type |
 //! | `torch` | feature `extension`: calls into torch, used by `host` and `cpu::dense` |
@@ -50,11 +47,8 @@ pub mod host;
 pub mod memory;
 pub mod ops;
 pub mod philox;
-pub mod router;
-pub mod simulation;
-pub mod statistics;
+pub mod pool;
 pub mod tensor;
-pub mod trigger;
 pub use tsugi_kpool_sideband as sideband;
 
 #[cfg(feature = "extension")]

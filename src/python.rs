@@ -35,7 +35,7 @@ fn int8_mode() -> PyResult<&'static str> {
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     use crate::cpu::choice::{DTYPES, cpu_class, fastest};
     use crate::cpu::{instruction_set, torch_product_is_fast};
-    use crate::ops::frozen::{MIN_INT8_WIDTH, MIN_INT16_WIDTH};
+    use crate::ops::lora::frozen::{MIN_INT8_WIDTH, MIN_INT16_WIDTH};
     use crate::tensor::{DType, Precision};
     let info = pyo3::types::PyDict::new(py);
     info.set_item("version", env!("CARGO_PKG_VERSION"))?;
@@ -79,7 +79,10 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
 #[pyfunction]
 fn check_matmuls() -> PyResult<Vec<(String, String)>> {
     let check = |dtype: crate::tensor::DType| {
-        Ok((dtype.to_string(), crate::ops::kernel_check::report(dtype)?))
+        Ok((
+            dtype.to_string(),
+            crate::ops::lora::kernel_check::report(dtype)?,
+        ))
     };
     let reports: crate::error::Result<_> =
         crate::cpu::choice::DTYPES.into_iter().map(check).collect();

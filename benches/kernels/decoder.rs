@@ -18,17 +18,15 @@ use tsugi_kpool::cpu::simd::Isa;
 use tsugi_kpool::cpu::weight::{Matmul, Weight};
 use tsugi_kpool::error::Result;
 use tsugi_kpool::host::{parallel_for, threads};
-use tsugi_kpool::ops::attention::{self, Options};
-use tsugi_kpool::ops::{
-    self,
-    causal_conv::{self, CausalConv},
-    gated::Gated,
-    head_backward::HeadBackward,
-    head_loss::{self, HeadLoss},
-    rms_norm::RmsNorm,
-    rope::Rope,
-    softmax_gradient::{STATISTICS, SoftmaxGradient},
-};
+use tsugi_kpool::ops::head::head_backward::HeadBackward;
+use tsugi_kpool::ops::head::head_loss::{self, HeadLoss};
+use tsugi_kpool::ops::head::softmax_gradient::{STATISTICS, SoftmaxGradient};
+use tsugi_kpool::ops::layers::attention::{self, Options};
+use tsugi_kpool::ops::layers::causal_conv::{self, CausalConv};
+use tsugi_kpool::ops::layers::gated::Gated;
+use tsugi_kpool::ops::layers::rms_norm::RmsNorm;
+use tsugi_kpool::ops::layers::rope::Rope;
+use tsugi_kpool::ops::{self};
 use tsugi_kpool::tensor::{Device, Element, TensorMut, TensorRef};
 
 const OP: &str = "bench";
@@ -329,20 +327,20 @@ fn measure_scan<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, rule: Ru
     let [v, grad] = [(); 2].map(|()| random::<E>(rng, &[TOKENS, heads, width]));
     let [g, beta] = [-0.1f32..0.0, 0.0..0.1]
         .map(|range| Tensor::new(&[TOKENS, heads], |_| rng.random_range(range.clone())));
-    let options = ops::scan::Options {
+    let options = ops::layers::scan::Options {
         ends: &ENDS,
         parents: &[-1; 4],
         initial: None,
     };
     let views = [q.view(), k.view(), v.view(), g.view(), beta.view()];
-    let scan = ops::scan::check(OP, rule, &views, &options).unwrap();
+    let scan = ops::layers::scan::check(OP, rule, &views, &options).unwrap();
     let work = |passes: usize| Work::MultiplyAdds(passes * products * v.data.len() * KEY_WIDTH);
 
     measure(criterion, name, work(1), [v.clone()], |isa, [out]| {
         scan::forward(isa, &scan, out.rows_mut(), None)
     });
 
-    let grad = ops::scan::check_grad(&scan, &grad.view()).unwrap();
+    let grad = ops::layers::scan::check_grad(&scan, &grad.view()).unwrap();
     let (mut dg, mut d_beta) = (g.clone(), beta.clone());
     let (name, outputs) = (format!("{name} backward"), [&q, &k, &v].map(Tensor::clone));
     measure(criterion, &name, work(2), outputs, |isa, outputs| {

@@ -13,8 +13,8 @@ use std::time::Duration;
 use tsugi_kpool::cuda::lora::{self, Mask};
 use tsugi_kpool::cuda::{Launch, Machine, buffer, driver, gated, rope, softmax_gradient};
 use tsugi_kpool::error::{Error, Result};
-use tsugi_kpool::ops::softmax_gradient::STATISTICS;
-use tsugi_kpool::ops::{lora_expand, lora_shrink};
+use tsugi_kpool::ops::head::softmax_gradient::STATISTICS;
+use tsugi_kpool::ops::lora::{lora_expand, lora_shrink};
 use tsugi_kpool::tensor::{DenseProduct, Device, Element, Mat, MatMut, TensorMut, TensorRef};
 
 /// A Llama-3-8B layer with two adapters of rank 16.
@@ -362,7 +362,7 @@ fn gated_activation(criterion: &mut Criterion, gpu: &Gpu) {
 fn rotation(criterion: &mut Criterion, gpu: &Gpu) {
     const WIDTH: usize = FEATURES / HEADS;
     let sizes = [1, HEADS, TOKENS, WIDTH].map(|size| size as i64);
-    let strides = tsugi_kpool::ops::rope::result_strides(&sizes);
+    let strides = tsugi_kpool::ops::layers::rope::result_strides(&sizes);
     let (angle_sizes, angle_strides) = ([1, sizes[2], sizes[3]], [0, sizes[3], 1]);
     let host = [FEATURES, WIDTH, WIDTH].map(|width| noise(TOKENS * width, width));
     let [x, cos, sin] = host.each_ref().map(|values| gpu.upload(values));

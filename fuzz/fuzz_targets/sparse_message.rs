@@ -1,7 +1,7 @@
 //! Fuzzes the decoder of sparse messages. What it accepts must be in bounds, finite, and survive a round trip.
 #![no_main]
 
-#[path = "../../src/ops/sparse_format.rs"]
+#[path = "../../src/ops/sync/sparse_format.rs"]
 mod format;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

@@ -57,7 +57,7 @@ def kernel_resources() -> list[tuple[str, str, int, int, int]]:
     """Return (name, architecture, registers, spilled bytes, static shared bytes) per kernel. CUDA builds only."""
 
 class Outcome(NamedTuple):
-    """The result of a simulated job. See src/simulation.rs."""
+    """The result of a simulated job. See src/pool/simulation.rs."""
 
     goodput: float
     pace: float
@@ -66,7 +66,7 @@ class Outcome(NamedTuple):
     merged: float
 
 def simulate(fleet: dict[str, float], pool: dict[str, float], method: dict[str, Any], seed: int) -> Outcome:
-    """Simulate a multi-node job. The keys are the fields of ``Fleet``, ``Pool`` and ``Method`` in src/simulation.rs."""
+    """Simulate a multi-node job. The keys are the fields of ``Fleet``, ``Pool`` and ``Method`` in src/pool/simulation.rs."""
 
 class Router:
     """Selects K of N adapters as a pure function of the settings, the step and the recorded losses."""
@@ -85,7 +85,7 @@ class Router:
         """Return a 64-bit hash that is equal for routers that select identically from ``step`` on."""
 
 class Agreed(NamedTuple):
-    """An adapter's statistics, identical on all ranks. See src/statistics.rs."""
+    """An adapter's statistics, identical on all ranks. See src/pool/statistics.rs."""
 
     m: float
     variance: float | None

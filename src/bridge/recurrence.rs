@@ -1,13 +1,15 @@
 //! Entry points of the CPU's operators for recurrent layers: the causal convolution, the gated delta rule and the Mamba-2 scan.
 
-use super::decoder::{Inputs, all, empty_like, output};
-use super::{addressable, guard, has_whole_rows, optional, optional_view};
+use super::guard;
+use super::views::{
+    Inputs, addressable, all, empty_like, has_whole_rows, optional, optional_view, output,
+};
 use crate::cpu::rows::has_contiguous_rows;
 use crate::cpu::scan::{Gradients, Rule, Scan, backward, forward};
 use crate::cpu::simd::Isa;
 use crate::error::Result;
-use crate::ops::causal_conv::{self, CausalConv};
-use crate::ops::scan;
+use crate::ops::layers::causal_conv::{self, CausalConv};
+use crate::ops::layers::scan;
 use crate::tensor::DType;
 use crate::torch::{self, Tensor, Tensors};
 use cxx::UniquePtr;

@@ -6,7 +6,7 @@ use super::params::TensorTable;
 use super::tile::*;
 use super::{Machine, launch, name};
 use crate::error::{Error, Result};
-use crate::ops::{buffer_variance, sideband_accumulate, sideband_drain, sideband_stats};
+use crate::ops::sync::{buffer_variance, sideband_accumulate, sideband_drain, sideband_stats};
 use crate::tensor::{DType, Mat, TensorMut, TensorRef};
 use std::ffi::c_void;
 use std::ptr::null_mut;

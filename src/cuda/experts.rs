@@ -12,7 +12,7 @@ use super::row_weights::weigh;
 use super::tile::*;
 use super::{Machine, launch};
 use crate::error::Result;
-use crate::ops::lora_experts::{Call, Gradients, OP};
+use crate::ops::lora::lora_experts::{Call, Gradients, OP};
 use crate::refuse;
 use crate::tensor::{Mat, MatMut, Stack};
 use std::ffi::c_void;

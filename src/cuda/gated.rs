@@ -4,13 +4,13 @@ use super::tile::GATED_THREADS;
 use super::{Machine, launch, name};
 use crate::error::Result;
 use crate::ops::activations::{check_first, check_like};
-use crate::ops::gated::{Activation, BACKWARD, LAYOUT, OP};
+use crate::ops::layers::gated::{Activation, BACKWARD, LAYOUT, OP};
 use crate::refuse;
 use crate::tensor::{TensorMut, TensorRef};
 use std::ffi::c_void;
 use std::ptr::{null, null_mut};
 
-/// As [`crate::ops::gated::Gated::forward`].
+/// As [`crate::ops::layers::gated::Gated::forward`].
 pub fn forward(
     machine: &dyn Machine,
     [gate, up]: &[TensorRef<'_>; 2],
@@ -31,7 +31,7 @@ pub fn forward(
     unsafe { run(machine, OP, gate, &params) }
 }
 
-/// As [`crate::ops::gated::Gated::backward`].
+/// As [`crate::ops::layers::gated::Gated::backward`].
 pub fn backward(
     machine: &dyn Machine,
     [gate, up, grad]: &[TensorRef<'_>; 3],

@@ -5,7 +5,7 @@ use super::lora::{Mask, lora_apply, lora_backward};
 use super::{Launch, Machine};
 use crate::error::{Error, Result};
 use crate::ops::arguments::Gradients;
-use crate::ops::{lora_backward as backward, lora_experts as experts, lora_linear as linear};
+use crate::ops::lora::{lora_backward as backward, lora_experts as experts, lora_linear as linear};
 use crate::tensor::{DType, DenseProduct, Device, MatMut, StackMut, TensorMut, TensorRef};
 use std::cell::RefCell;
 use std::ffi::c_void;

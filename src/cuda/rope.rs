@@ -5,7 +5,7 @@ use super::{Machine, launch, name};
 use crate::cpu::rows::has_contiguous_rows;
 use crate::error::Result;
 use crate::ops::activations::check_like;
-use crate::ops::rope::{OP, Part, angle_sizes, parts};
+use crate::ops::layers::rope::{OP, Part, angle_sizes, parts};
 use crate::refuse;
 use crate::tensor::{TensorMut, TensorRef, shape};
 use std::ffi::c_void;
@@ -13,7 +13,7 @@ use std::ffi::c_void;
 /// The most elements of one token, whose indexes have 32 bits.
 const MAX_FEATURES: i64 = 1 << 30;
 
-/// As [`crate::ops::rope::Rope::run`].
+/// As [`crate::ops::layers::rope::Rope::run`].
 pub fn run(
     machine: &dyn Machine,
     [x, cos, sin]: &[TensorRef<'_>; 3],

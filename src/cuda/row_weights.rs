@@ -7,7 +7,7 @@ use super::tile::WEIGH_THREADS;
 use super::{Machine, launch, name};
 use crate::error::Result;
 use crate::ops::arguments::Adapters;
-use crate::ops::row_weights::RowWeights;
+use crate::ops::lora::row_weights::RowWeights;
 use crate::refuse;
 use crate::tensor::{DType, Mat, MatMut};
 use std::ffi::c_void;

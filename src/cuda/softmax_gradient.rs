@@ -5,14 +5,14 @@ use super::{Machine, launch, name};
 use crate::cpu::rows::has_contiguous_rows;
 use crate::error::Result;
 use crate::ops::activations::check_like;
-use crate::ops::softmax_gradient::{OP, STATISTICS, check_arguments};
+use crate::ops::head::softmax_gradient::{OP, STATISTICS, check_arguments};
 use crate::refuse;
 use crate::tensor::{DType, TensorMut, TensorRef};
 use std::ffi::c_void;
 
 const _: () = assert!(SOFTMAX_STATISTICS == STATISTICS);
 
-/// As [`crate::ops::softmax_gradient::SoftmaxGradient::run`], but a row whose target is not a class gets NaN.
+/// As [`crate::ops::head::softmax_gradient::SoftmaxGradient::run`], but a row whose target is not a class gets NaN.
 pub fn run(
     machine: &dyn Machine,
     logits: &TensorRef<'_>,

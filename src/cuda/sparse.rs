@@ -3,8 +3,8 @@
 use super::tile::{self, SPARSE_KEYS, SPARSE_THREADS};
 use super::{Machine, launch};
 use crate::error::Result;
-use crate::ops::sparse_format::{self as format, Layout};
-use crate::ops::{sparse_add, sparse_pack};
+use crate::ops::sync::sparse_format::{self as format, Layout};
+use crate::ops::sync::{sparse_add, sparse_pack};
 use crate::tensor::{TensorMut, TensorRef};
 use std::ffi::c_void;
 

@@ -3,8 +3,8 @@
 use super::tile::{WIRE_BLOCK, WIRE_GROUP, WIRE_THREADS};
 use super::{Machine, launch};
 use crate::error::Result;
-use crate::ops::wire_pack::{self, Bits};
-use crate::ops::wire_unpack;
+use crate::ops::sync::wire_pack::{self, Bits};
+use crate::ops::sync::wire_unpack;
 use crate::tensor::{TensorMut, TensorRef};
 use std::ffi::c_void;
 

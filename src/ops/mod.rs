@@ -5,49 +5,15 @@
 //!
 //! - [`arguments`]: adapter lists and their checks
 //! - `activations`: checks and threading for the operators of a transformer layer and the loss
-//! - [`row_weights`]: per-row adapter weights
-//! - [`sparse_format`]: the message of the variance trigger
-//! - `frozen`: the frozen matmul, on `cpu::integer` where possible ([`quantized_linear`] adds `cpu::quantized`)
-//! - [`kernel_check`]: timing its candidates for `doctor`
-//! - `zero_rows`: skipping all-zero gradient rows
-//! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
-pub mod activation;
 pub(crate) mod activations;
 pub mod arguments;
-pub mod attention;
-pub mod buffer_variance;
-pub mod causal_conv;
 pub mod decode;
-pub mod dropout;
-mod few_rows;
-pub(crate) mod frozen;
-pub mod gated;
-pub mod head_backward;
-pub mod head_loss;
-pub mod kernel_check;
-pub mod lora_backward;
-pub mod lora_expand;
-pub mod lora_experts;
-pub mod lora_linear;
-pub mod lora_shrink;
-pub mod quantized_linear;
-pub mod rms_norm;
-pub mod rope;
-pub mod row_weights;
-pub mod scan;
+pub mod head;
+pub mod layers;
+pub mod lora;
 mod scratch;
-pub mod sideband_accumulate;
-pub mod sideband_drain;
-pub mod sideband_stats;
-pub mod softmax_gradient;
-pub mod sparse_add;
-pub mod sparse_format;
-pub mod sparse_pack;
-mod torch_products;
-pub mod wire_pack;
-pub mod wire_unpack;
-mod zero_rows;
+pub mod sync;
 
 #[cfg(test)]
 pub(crate) mod testing {

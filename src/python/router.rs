@@ -1,7 +1,7 @@
-//! `tsugi_kpool._native.Router`: [`crate::router`] for Python.
+//! `tsugi_kpool._native.Router`: [`crate::pool::router`] for Python.
 
 use crate::error::Error;
-use crate::router::{Router, Strategy};
+use crate::pool::router::{Router, Strategy};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;

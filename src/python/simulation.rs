@@ -1,7 +1,7 @@
-//! Python bindings for [`crate::simulation`]. Takes dicts keyed by its field names and returns a named tuple.
+//! Python bindings for [`crate::pool::simulation`]. Takes dicts keyed by its field names and returns a named tuple.
 
 use super::record::Record;
-use crate::simulation::{self, Fleet, Method, Pool};
+use crate::pool::simulation::{self, Fleet, Method, Pool};
 use pyo3::prelude::*;
 
 static OUTCOME: Record = Record::new(

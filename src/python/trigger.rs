@@ -1,8 +1,8 @@
 //! Python bindings for the trigger. Takes plain numbers and returns named tuples.
 
 use super::record::Record;
-use crate::statistics::{self, Agreed, Buffer};
-use crate::trigger::{self, Moment, Rule, Share, Statistic, Trend};
+use crate::pool::statistics::{self, Agreed, Buffer};
+use crate::pool::trigger::{self, Moment, Rule, Share, Statistic, Trend};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 

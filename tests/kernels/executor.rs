@@ -9,10 +9,10 @@ use super::{build, sampling::sample};
 use crate::cuda::{Launch, Machine, buffer, experts, kernel_names, lora, lora::Mask, sparse, wire};
 use crate::error::{Error, Result};
 use crate::ops::arguments::Gradients;
-use crate::ops::{
-    buffer_variance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink,
-    sideband_accumulate, sideband_drain, sideband_stats, sparse_add, sparse_format, sparse_pack,
-    wire_pack, wire_unpack,
+use crate::ops::lora::{lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink};
+use crate::ops::sync::{
+    buffer_variance, sideband_accumulate, sideband_drain, sideband_stats, sparse_add,
+    sparse_format, sparse_pack, wire_pack, wire_unpack,
 };
 use crate::tensor::{DType, DenseProduct, Device, Element, MatMut, StackMut, TensorMut, TensorRef};
 use half::{bf16, f16};

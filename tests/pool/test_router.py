@@ -1,4 +1,4 @@
-"""The router's Python binding. Its properties are tested in src/router.rs."""
+"""The router's Python binding. Its properties are tested in src/pool/router.rs."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ def make_router(strategy: str, n: int, k: int, seed: int) -> Any:
 
 
 class RoundRobin:
-    """What local SGD uses of src/router.rs, with the same results, so that ranks with and without it can mix."""
+    """What local SGD uses of src/pool/router.rs, with the same results, so that ranks with and without it can mix."""
 
     def __init__(self, n: int, k: int, seed: int):
         if not 1 <= k <= n:

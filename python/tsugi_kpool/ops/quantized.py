@@ -16,7 +16,7 @@ def quantized_linear(
 ) -> Tensor:
     """Compute ``x W^T + bias``, or ``x W`` if ``backward``. Differentiable any number of times in ``x`` and ``bias``.
 
-    ``src/ops/quantized_linear.rs`` describes ``weight``. ``allows`` is its ``allow_int16``, and the passes in int8.
+    ``src/ops/lora/quantized_linear.rs`` describes ``weight``. ``allows`` is its ``allow_int16``, and the passes in int8.
     """
     if torch.is_grad_enabled() and (x.requires_grad or (bias is not None and bias.requires_grad)):
         return _QuantizedLinear.apply(x, bias, sizes, allows, backward, *weight)

@@ -416,7 +416,7 @@ def wire_pack(sum: Tensor, rest: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     NaN if the block has a non-finite value, and 0 if it would be subnormal. In both cases the codes are 0.
 
     Returns:
-        (message, left), the message in the format of src/ops/wire_pack.rs.
+        (message, left), the message in the format of src/ops/sync/wire_pack.rs.
     """
     _check_bits("wire_pack", bits)
     for name, tensor in (("sum", sum), ("rest", rest)):

@@ -1,6 +1,6 @@
 """Reference implementations of ``sparse_pack`` and ``sparse_add_``, bitwise equal to the native operators.
 
-They validate their arguments, because the pure Python build runs them. src/ops/sparse_format.rs specifies the message.
+They validate their arguments, because the pure Python build runs them. src/ops/sync/sparse_format.rs specifies the message.
 """
 
 import math

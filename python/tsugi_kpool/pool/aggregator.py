@@ -1,7 +1,7 @@
 """Gradient accumulation and synchronization for K-of-N pools.
 
 Each adapter has a float32 buffer S = sum_t n_t g_t. After a backward pass, the active adapters' gradients are
-accumulated and the trigger (src/trigger.rs) decides HOLD or FIRE. A FIRE yields the gradient sum(S) / sum(n) over
+accumulated and the trigger (src/pool/trigger.rs) decides HOLD or FIRE. A FIRE yields the gradient sum(S) / sum(n) over
 ranks.
 
 Decisions are identical on all ranks: they depend only on the config, on replicated counters and on received data

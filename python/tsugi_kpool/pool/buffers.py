@@ -25,7 +25,7 @@ class Decision(NamedTuple):
 
 
 class WindowStats(NamedTuple):
-    """Gradient statistics of an adapter's window over all ranks; see src/trigger.rs."""
+    """Gradient statistics of an adapter's window over all ranks; see src/pool/trigger.rs."""
 
     m: float | None = None
     variance: float | None = None  # V

@@ -25,7 +25,7 @@ class AdapterStats(NamedTuple):
 
     @property
     def buffer(self) -> tuple[float, ...]:
-        """The five values of a buffer in src/trigger.rs."""
+        """The five values of a buffer in src/pool/trigger.rs."""
         return self[: self._fields.index("left_out")]
 
 

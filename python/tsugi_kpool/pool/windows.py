@@ -20,7 +20,7 @@ from .records import AdapterStats, FireRecord
 
 
 def rule_of(config: Any, world_size: int, params: Sequence[nn.Parameter]) -> Any:
-    """Build an adapter's trigger; see src/trigger.rs."""
+    """Build an adapter's trigger; see src/pool/trigger.rs."""
     return ops.native.TriggerRule(
         config.trigger,
         config.threshold,

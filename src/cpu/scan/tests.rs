@@ -3,7 +3,7 @@
 use super::*;
 use crate::cpu::segments::predecessors;
 use crate::cpu::simd::Isa;
-use crate::ops::scan::{Options, check};
+use crate::ops::layers::scan::{Options, check};
 use crate::ops::testing::{Owned, noise};
 
 const TOKENS: usize = 120;

@@ -4,7 +4,7 @@ use crate::cpu::few_rows::Lines;
 use crate::cpu::gemm::load_line;
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
-use crate::ops::gated::Activation;
+use crate::ops::layers::gated::Activation;
 use crate::tensor::Mat;
 
 pub(super) fn scale(mut x: Lines, factor: &Mat) -> Lines {

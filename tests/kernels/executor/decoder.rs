@@ -2,8 +2,8 @@
 
 use super::{Among, Executor, Float, Tensor, close};
 use crate::cuda::{gated, rope, softmax_gradient};
-use crate::ops::rope::result_strides;
-use crate::ops::softmax_gradient::STATISTICS;
+use crate::ops::head::softmax_gradient::STATISTICS;
+use crate::ops::layers::rope::result_strides;
 use crate::tensor::{DType, Device, TensorRef};
 use half::{bf16, f16};
 

@@ -1,4 +1,4 @@
-"""The loss of a training pass without most of its exact logits (``src/ops/head_loss.rs``)."""
+"""The loss of a training pass without most of its exact logits (``src/ops/head/head_loss.rs``)."""
 
 from collections.abc import Callable
 from typing import NamedTuple
