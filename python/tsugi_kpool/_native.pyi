@@ -66,7 +66,7 @@ class Outcome(NamedTuple):
     merged: float
 
 def simulate(fleet: dict[str, float], pool: dict[str, float], method: dict[str, Any], seed: int) -> Outcome:
-    """Simulate a multi-node job. The keys are the fields of ``Fleet``, ``Pool`` and ``Method`` in src/pool/simulation.rs."""
+    """Simulate a job. The keys are the fields of ``Fleet``, ``Pool`` and ``Method`` in src/pool/simulation.rs."""
 
 class Router:
     """Selects K of N adapters as a pure function of the settings, the step and the recorded losses."""

@@ -1,4 +1,4 @@
-"""Skipping the zero rows of dY changes no result. The tests in src/ops/lora/zero_rows.rs check that they are skipped."""
+"""Skipping the zero rows of dY changes no result. Tests in src/ops/lora/zero_rows.rs check that they are skipped."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""Sizes in the formats of ``wire_pack`` and ``sparse_pack``; src/ops/sync/wire_pack.rs and sparse_format.rs specify them."""
+"""Sizes in the formats of ``wire_pack`` and ``sparse_pack``, which src/ops/sync/ specifies."""
 
 import math
 

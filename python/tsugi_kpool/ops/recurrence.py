@@ -1,7 +1,7 @@
 """The CPU's operators for recurrent layers, with autograd, and their definitions in plain torch, token by token.
 
-``src/ops/layers/causal_conv.rs`` and ``src/cpu/scan`` describe the arguments. The definitions serve for higher derivatives,
-for gradients that come through a state, and in float64 as the reference of the tests.
+``src/ops/layers/causal_conv.rs`` and ``src/cpu/scan`` describe the arguments. The definitions serve for higher
+derivatives, for gradients that come through a state, and in float64 as the reference of the tests.
 """
 
 import functools

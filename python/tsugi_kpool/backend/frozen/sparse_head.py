@@ -1,4 +1,4 @@
-"""A frozen output layer whose backward pass reads only a sample of the weight's rows (``src/ops/head/head_backward.rs``)."""
+"""A frozen output layer whose backward pass reads a sample of its rows (``src/ops/head/head_backward.rs``)."""
 
 from collections.abc import Callable
 
