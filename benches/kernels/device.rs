@@ -216,7 +216,7 @@ fn lora(criterion: &mut Criterion, gpu: &Gpu) {
     .unwrap();
     // SAFETY: Y has TOKENS x FEATURES elements.
     let y_mat = || unsafe { MatMut::from_raw(y_data, TOKENS, FEATURES, FEATURES as isize, 1) };
-    let run_expand = || lora::lora_expand(gpu, &expand, Some(*y_mat().mat()), y_mat());
+    let run_expand = || lora::lora_expand(gpu, &expand, y_mat());
     gpu.run(run_expand);
     let (h_host, y_host) = (got, gpu.download(&y));
     for (row, column) in [(0, 0), (33, 70), (TOKENS - 1, FEATURES - 1)] {
