@@ -22,10 +22,11 @@ fn int8_mode() -> PyResult<&'static str> {
         .as_ref()
     {
         "off" => Ok("off"),
-        "" | "backward" => Ok("backward"),
+        "" | "auto" => Ok("auto"),
+        "backward" => Ok("backward"),
         "all" => Ok("all"),
         other => Err(pyo3::exceptions::PyValueError::new_err(format!(
-            "TSUGI_KPOOL_INT8 is '{other}', expected one of 'off', 'backward', 'all'"
+            "TSUGI_KPOOL_INT8 is '{other}', expected one of 'off', 'backward', 'all', 'auto'"
         ))),
     }
 }

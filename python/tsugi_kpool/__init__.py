@@ -23,7 +23,7 @@ _HOMES = {
     ".backend": "BackendCheck BackendReport LayerReport RewriteReport adapter_rows check_backend use_backend",
     ".comm.errors": "NonFiniteError SyncError",
     ".handle.base": "AggregationDecision Pool",
-    ".data.report": "DataError",
+    ".data.rows.report": "DataError",
     ".finetuning.api": "finetune",
     ".finetuning.scoring.metrics": "Metrics",
     ".finetuning.prediction": "predict",

@@ -94,12 +94,12 @@ def gradient_of(model, loss):
     return gradient(model)
 
 
-def build(kind, model_type):
+def build(kind, model_type, is_wide=False):
     """Return a model with every dropout on and its batch, or None if PEFT trains it in no tiny size."""
     head, _, batch_for = KINDS[kind]
     for with_features in (True, False):
         try:
-            base = shrunk_model(model_type, with_features, getattr(transformers, f"AutoModel{head}"), dropout=0.1)
+            base = shrunk_model(model_type, with_features, getattr(transformers, f"AutoModel{head}"), 0.1, is_wide)
             model, batch = on_all_layers(base, lora_dropout=0.1), batch_for(base.config)
             found = gradient_of(model, seeded_loss(model, batch))
         except Exception:

@@ -182,7 +182,6 @@ def test_dense_attention_in_float32_is_left_to_torch(dtype, dropout, is_native):
 
 @on_kernels
 @pytest.mark.parametrize("kind", ["encoder", "masked LM", "decoder"])
-@torch.no_grad()
 def test_masked_tokens_that_are_not_padding_are_computed(kind):
     """ColBERT fills its queries with mask tokens that nothing attends to, and reads their states."""
     if kind == "decoder":

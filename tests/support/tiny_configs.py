@@ -53,17 +53,18 @@ _LISTS = dict(depths=1, conv_dim=32, image_size=64, num_heads=2, num_attention_h
 _RESNET = dict(model_type="resnet", depths=[1], hidden_sizes=[16], embedding_size=16, out_features=["stage1"])
 
 
-def shrunk_model(model_type, with_features, auto=transformers.AutoModelForCausalLM, dropout=0.0):
+def shrunk_model(model_type, with_features, auto=transformers.AutoModelForCausalLM, dropout=0.0, is_wide=False):
     """Return a model with one rate for all dropout. Some architectures raise, because these sizes do not suit them."""
     changes = {name: size for size, names in _SIZES.items() for name in names.split()}
     changes |= {"is_decoder": True} if auto is transformers.AutoModelForCausalLM else _OTHER_SIZES
     changes |= _FEATURES if with_features else {}
+    changes |= _widened(changes) if is_wide else {}
     fields = _shrink(transformers.AutoConfig.for_model(model_type).to_dict(), changes, dropout)
     if auto is transformers.AutoModelForSeq2SeqLM:
         fields["decoder_start_token_id"] = 1
     config = transformers.AutoConfig.for_model(model_type, **fields)
     with torch.device("meta"):
-        assert auto.from_config(copy.deepcopy(config)).num_parameters() < 2e7
+        assert auto.from_config(copy.deepcopy(config)).num_parameters() < (6e7 if is_wide else 2e7)
 
     torch.manual_seed(0)
     model = auto.from_config(config, dtype=torch.float32)
@@ -71,6 +72,15 @@ def shrunk_model(model_type, with_features, auto=transformers.AutoModelForCausal
         if parameter.is_floating_point() and parameter.numel() and parameter.min() == parameter.max():
             parameter.data += torch.randn_like(parameter) * (0.2 if parameter.ndim < 2 else 0.05)
     return model
+
+
+def _widened(sizes):
+    """Return sizes from which the int8 GEMM and the sampled output layer run."""
+    names = " ".join(_SIZES[size] for size in (16, 64, 128)).split()
+    names += "dim hidden_dim d_ff d_kv pooler_hidden_size mamba_d_head mamba_head_dim".split()
+    wide = {name: 4 * sizes[name] for name in names if name in sizes}
+    wide |= {name: 30_011 for name in sizes if "vocab_size" in name and sizes[name] == 256}
+    return wide | {"initializer_range": 0.03, "init_std": 0.03}
 
 
 def _shrink(fields, changes, dropout):

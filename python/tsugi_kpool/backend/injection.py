@@ -18,6 +18,7 @@ from ..util.warn import warn_user
 from . import merged
 from .core import replay
 from .core.calls import CALLS, Calls, DecoderCalls, warned
+from .core.refusal import Refusal
 from .frozen.dense import frozen_layers
 from .frozen.prepacking import set_prepacked
 from .frozen.quantized import BUILD_INFO
@@ -139,8 +140,11 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
 
     def swap(layer: nn.Module, calls: Calls) -> None:
         if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
+            if int8 and not calls.shared:
+                calls.int8 = int8
             swap_layer(layer, calls)
 
+    int8 = int8_of(model)  # for the layers that are new
     _warn_of_missing_kernels()
     replay.install()
     _with_frozen_layers.update(_marked_modules(model))
@@ -153,13 +157,18 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         backbones, others = installation.prepare(model)
     except (AttributeError, KeyError) as error:  # the model then keeps its own code
         if find_backbones(model):
-            warn_of_version("decoder", "transformers", f"a function has moved ({error})")
+            warn_of_version("decoder", "transformers", Refusal(f"a function has moved ({error})"))
         return
 
     for backbone in backbones:
         swap(backbone, default.decoder_calls if default else DecoderCalls())
     for module in others:
         swap(module, default.frozen_calls[0] if default else Calls())
+
+
+def int8_of(model: nn.Module) -> str | None:
+    """Return the ``int8`` that ``use_backend`` was given for this model."""
+    return next(filter(None, (vars(layer)[CALLS].int8 for layer in swapped_layers(model))), None)
 
 
 def _heads(model: Any) -> set[nn.Module]:
@@ -207,7 +216,8 @@ def _accelerate_merged(model: nn.Module) -> Callable[[], None] | None:
 def set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
     global _default
     calls = Calls(strict=backend == "tsugi", shared=True)
-    frozen_calls = Calls(shared=True), Calls(shared=True, is_head=True)
+    int8 = decoder_calls.int8
+    frozen_calls = Calls(shared=True, int8=int8), Calls(shared=True, is_head=True, int8=int8)
     if backend == "peft":
         for layer in list(default_layers):
             if layer.__dict__.get(CALLS) is not None and layer.__dict__[CALLS].shared:

@@ -15,6 +15,7 @@ from ..util.warn import warn_user
 from . import injection, merged
 from .core.calls import CALLS, Calls, DecoderCalls, warned
 from .core.plan import IDLE
+from .frozen import precision
 from .frozen.dense import frozen_layers, frozen_weights, is_slow_in_torch
 from .frozen.prepacking import is_prepacked, set_prepacked
 from .report import inspection
@@ -24,6 +25,7 @@ from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.model import find_heads
 from .subclasses import restore_layer, swap_layer, swapped_layers
 
+Int8 = Literal["auto", "off", "backward", "all"]
 BACKENDS = ("auto", "tsugi", "peft")
 
 
@@ -34,18 +36,20 @@ def use_backend(
     packing: bool | None = None,
     logits: bool | None = None,
     prepack: bool | None = None,
+    int8: Int8 | bool | None = None,
 ) -> BackendReport:
     """Run the LoRA layers of a PEFT model on ``torch.ops.tsugi``, or switch them back to PEFT.
 
-    Outputs match PEFT's up to rounding. Dropout, on the CPU also the model's own, uses a different mask of the same
+    Outputs match PEFT's up to rounding, and gradients up to the approximations below.
+    Dropout, on the CPU also the model's own, uses a different mask of the same
     rate, seeded by torch's generator. Checkpoints and pickles are unaffected: they contain PEFT's classes.
 
     On every device, a transformers decoder saves less for the backward pass, and can pack its batches. On the CPU,
     encoders can pack too, and attention, norms, activations and the loss are accelerated, as are frozen layers
     (``lm_head``, MoE experts, bitsandbytes layers).
     Code of transformers is replaced only where it is unpatched, and where a numerical probe finds the two equal.
-    Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4) and their input gradients, except
-    the head's, in int8 (about 1e-2; see ``TSUGI_KPOOL_INT8``). Where int8 is allowed, a frozen head samples its small
+    Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4). Under a cross entropy, their input
+    gradients run in int8 (about 1e-2 per layer). Unless ``int8`` is off, a frozen head samples its small
     gradients, and without logits also its unlikely classes (about 3e-3). Float32 needs
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
@@ -62,12 +66,15 @@ def use_backend(
         prepack: If True, the CPU's integer GEMMs keep their packed copies of the frozen weights, which take up to 3.25
             bytes per weight. Every use checks the weight, so it may still be changed. After moving or casting the
             model, pass it again. False frees the copies.
+        int8: Overrides ``TSUGI_KPOOL_INT8`` until it is given again. ``"auto"`` chooses by the loss. ``"backward"``
+            or True computes input gradients in int8 under any loss, ``"all"`` also the forward pass, and ``"off"`` or
+            False nothing.
 
     Returns:
         A live, printable :class:`BackendReport`. As a context manager, it restores the previous backend on exit.
 
     Raises:
-        ValueError: If ``backend`` is unknown, or ``prepack`` is given without a model.
+        ValueError: If ``backend`` or ``int8`` is unknown, or ``prepack`` is given without a model.
         TypeError: If ``model`` is not a ``torch.nn.Module``, or an option is not a bool.
         RuntimeError: With ``"tsugi"``, if a LoRA layer cannot be accelerated. The model is left unchanged. A later
             forward call that would fall back raises too.
@@ -82,10 +89,11 @@ def use_backend(
     for name, value in (*options.items(), ("prepack", prepack)):
         if not isinstance(value, bool | None):
             raise TypeError(f"use_backend: {name} is {value!r}, expected True, False or None")
+    setting = _read_int8(int8)
     if model is None and prepack:
         raise ValueError("use_backend: prepack is True, which needs a model")
     if model is None:
-        return injection.set_default(backend, DecoderCalls(**options, shared=True))
+        return injection.set_default(backend, DecoderCalls(**options, shared=True, int8=setting))
     if not isinstance(model, nn.Module):
         hint = f"; write use_backend(model, {model!r})" if model in BACKENDS else ""
         raise TypeError(f"use_backend: model is a {type(model).__name__}, expected a torch.nn.Module{hint}")
@@ -116,10 +124,12 @@ def use_backend(
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if fault := _unexpected_fault(accelerated):
         warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
-    if layers or may_be_merged or options or prepack:
+    if layers or may_be_merged or options or prepack or setting:
         injection.swap_other_layers(model)
     if options:
         _set_options(model, options)
+    for module in swapped_layers(model) if setting else ():
+        vars(module)[CALLS].int8 = setting
     if prepack is not None:
         set_prepacked(model, prepack)
     if accelerated and (slow := _slow_training_warning(model)) is not None and slow not in warned:
@@ -127,6 +137,15 @@ def use_backend(
         warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
+
+
+def _read_int8(value: object) -> str | None:
+    if isinstance(value, bool):
+        return "backward" if value else "off"
+    if value is None or (isinstance(value, str) and value in precision.SETTINGS):
+        return value
+    expected = ", ".join(map(repr, precision.SETTINGS))
+    raise ValueError(f"use_backend: int8 is {value!r}, expected one of {expected}, True, False or None")
 
 
 def _select(layers: list[TunerLayer], backend: str) -> tuple[list[nn.Module], dict[str, list[str]]]:
@@ -165,7 +184,9 @@ def _set_options(model: nn.Module, options: dict[str, bool]) -> None:
     backbones = [backbone for backbone in find_backbones(model) if CALLS in backbone.__dict__]
     for backbone in backbones:
         before = backbone.__dict__[CALLS]
-        swap_layer(backbone, DecoderCalls(**dict(packing=before.packing, logits=before.logits) | options))
+        swap_layer(
+            backbone, DecoderCalls(**dict(packing=before.packing, logits=before.logits, int8=before.int8) | options)
+        )
 
     name = type(model).__name__
     if options.get("packing") and not backbones:
@@ -196,9 +217,10 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
     """Return a function that restores the current backend of every layer."""
     reference, mark_before = weakref.ref(model), injection.get_mark(model)
     was_prepacked = is_prepacked(model)
-    before: weakref.WeakKeyDictionary[nn.Module, tuple[Calls, bool]] = weakref.WeakKeyDictionary()
+    before: weakref.WeakKeyDictionary[nn.Module, tuple[Calls, bool, str | None]] = weakref.WeakKeyDictionary()
     for layer in swapped_layers(model):
-        before[layer] = layer.__dict__[CALLS], layer.__dict__[CALLS].strict
+        calls = layer.__dict__[CALLS]
+        before[layer] = calls, calls.strict, calls.int8
 
     def undo() -> None:
         model = reference()
@@ -207,8 +229,9 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
         for layer in swapped_layers(model):
             if layer not in before:
                 restore_layer(layer)
-        for layer, (calls, strict) in before.items():
+        for layer, (calls, strict, int8) in before.items():
             calls.strict = strict
+            calls.int8 = int8
             swap_layer(layer, calls)
         injection.set_mark(model, mark_before)
         if is_prepacked(model) != was_prepacked:

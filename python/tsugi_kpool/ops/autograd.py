@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from . import fakes, reference
+from .int8 import in_backward
 
 T = TypeVar("T")
 
@@ -68,10 +69,14 @@ def overload(name: str) -> Any:
 _NO_MEMORY = re.compile(r"could not allocate (\d+) bytes on (\S+)")
 
 
+#: While ``check_backend`` runs, the last of these makes the calls of :func:`native`.
+interceptors: list[Callable[..., object]] = []
+
+
 def native(op, *args):
     """Call a native operator. Report allocation failures as torch does, so that batch size finders recognize them."""
     try:
-        return op(*args)
+        return interceptors[-1](op, *args) if interceptors else op(*args)
     except RuntimeError as error:
         missing = _NO_MEMORY.search(str(error))
         if missing is None:
@@ -176,7 +181,7 @@ class _LoraApply(torch.autograd.Function):
             ctx.int8 == "all",
         )
         try:
-            y, h = overload("_lora_apply")(*args)  # falls through the autograd keys
+            y, h = native(overload("_lora_apply"), *args)  # falls through the autograd keys
         except NotImplementedError:  # from a tensor subclass, whose message has only the internal operator name
             fakes.refusal(overload("_lora_apply"))(*args)
         x_alias = x.detach() if chained else None
@@ -242,7 +247,7 @@ class _LoraApply(torch.autograd.Function):
         scaling, dropout_p, count = ctx.settings
         dropout_p = 0.0 if rng is None else dropout_p
         args = (grad, x, h, weight, adapters[:count], adapters[count:], scaling, dropout_p, rng)
-        wanted = (need_A, need_B, row_weights, need_weights, *(() if ctx.is_moe else (ctx.int8 != "off",)))
+        wanted = (need_A, need_B, row_weights, need_weights, *(() if ctx.is_moe else (in_backward(ctx.int8),)))
         if onto is None:
             op = "_lora_experts_backward" if ctx.is_moe else "_lora_backward"
             dx, dA, dB, dw = native(overload(op), *args, need_x, *wanted)

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from .autograd import native
+from .int8 import in_backward
 
 #: (out_features, in_features, block_size)
 Sizes = tuple[int, int, int]
@@ -16,11 +17,11 @@ def quantized_linear(
 ) -> Tensor:
     """Compute ``x W^T + bias``, or ``x W`` if ``backward``. Differentiable any number of times in ``x`` and ``bias``.
 
-    ``src/ops/lora/quantized_linear.rs`` describes ``weight``. ``allows`` is its ``allow_int16``, and the passes in int8.
+    ``src/ops/lora/quantized_linear.rs`` describes ``weight``. ``allows`` is its ``allow_int16``, and the int8 passes.
     """
     if torch.is_grad_enabled() and (x.requires_grad or (bias is not None and bias.requires_grad)):
         return _QuantizedLinear.apply(x, bias, sizes, allows, backward, *weight)
-    int16, int8 = allows[0], allows[1] == "all" or (backward and allows[1] == "backward")
+    int16, int8 = allows[0], allows[1] == "all" or (backward and in_backward(allows[1]))
     return native(torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, int16, [], [], [], int8)
 
 

@@ -140,7 +140,7 @@ def test_quantized_layers_follow_the_switch(format, dtype):
 
 
 def test_switch_is_read_from_the_environment(monkeypatch):
-    for value, expected in {"": "backward", "off": "off", "all": "all"}.items():
+    for value, expected in {"": "auto", "backward": "backward", "off": "off", "all": "all"}.items():
         monkeypatch.setenv("TSUGI_KPOOL_INT8", value)
         assert ops.native.build_info()["int8"] == (expected if quantized.INT8_KERNELS else "off")
     monkeypatch.setenv("TSUGI_KPOOL_INT8", "on")

@@ -1,7 +1,7 @@
 """The passes that ``check_backend`` runs, and what it compares.
 
-The int8 GEMM alone can move a gradient by 5%, and that of one layer by 20%. So its effect is measured by itself, and
-the finer comparisons run without it.
+The int8 GEMM alone can move a gradient by 5%, and that of one layer by 20%. So ``audit.py`` checks each of its
+calls, and the comparisons with PEFT run without it. Every bound is a constant, or comes from steps of PEFT.
 """
 
 import math
@@ -10,20 +10,23 @@ from typing import NamedTuple
 
 from ..report.backend_report import BackendReport
 from . import setups
+from .audit import Audit
 from .consistency import compare_derivative, watching_recomputation
-from .result import MARGIN, BackendCheck, Comparison, gradient_bound, loss_bound, uses_int8
-from .steps import Runner, Step, gradient_difference, loss_difference, norm, worst_difference
+from .result import MARGIN, BackendCheck, Comparison, gradient_bound, loss_bound
+from .steps import Runner, Step, gradient_difference, loss_difference, norm, scale_difference, worst_difference
 
 #: Switches the backend on, until the report is exited.
-Accelerate = Callable[[], BackendReport]
+Accelerate = Callable[..., BackendReport]
 #: The number of differently rounded losses from which the rounding is estimated.
 _LOSSES = 4
 #: The worst of many parameters varies more than all of them together do.
 _WORST_MARGIN = 2
 #: Wrong masks in attention or in the residual stream move the slope by 0.2 to 0.5.
 _WIDEST_SLOPE = 0.2
-#: The most that the int8 GEMM may move a gradient: about as far as bfloat16 can.
+#: The most that the approximations may move a gradient: about as far as bfloat16 can.
 _MOST_BY_INT8 = 0.25
+#: The share of a gradient's rounding that may lie along the gradient, and the change of its size that always agrees.
+_ALONG, _NEGLIGIBLE_SCALE = 0.5, 0.02
 
 
 class _Plain(NamedTuple):
@@ -33,7 +36,10 @@ class _Plain(NamedTuple):
     #: PEFT's step, rounded differently.
     rounded: Step
     ours: Step
-    without_int8: Step
+    #: This package's step under the audit, and its step with int8 turned off.
+    audited: Step
+    dense: Step
+    audit: Audit
     loss_rounding: float
 
 
@@ -49,16 +55,17 @@ def compare(runner: Runner, accelerate: Accelerate) -> BackendCheck:
             runner.step()  # which also runs the probes
         ours = runner.step()
 
-    further = [*_compare_factors(plain, report)]
+    further = [*_compare_factors(plain), *plain.audit.comparisons()]
     rounding = gradient_difference(plain.rounded, plain.peft)
-    by_int8 = gradient_difference(plain.ours, plain.without_int8) if uses_int8(report) else 0.0
-    if by_int8:
-        further.append(Comparison("effect of the int8 GEMM", by_int8, _MOST_BY_INT8 + rounding))
+    audited = None
+    if plain.audit.has_approximated:
+        audited = loss_difference(plain.audited.loss, plain.peft), gradient_difference(plain.audited, plain.peft)
+        further += _compare_approximations(plain, rounding)
     if recomputed:
         further.append(Comparison("recomputation", max(recomputed), MARGIN * setups.epsilon_of(runner.model) + 1e-4))
 
     if ours.draws:
-        further += _compare_dropout(runner, accelerate, plain, peft, report)
+        further += _compare_dropout(runner, accelerate, plain, peft)
     elif peft.draws:
         further.append(Comparison("dropout is applied", 1.0, 0.0))
 
@@ -68,12 +75,13 @@ def compare(runner: Runner, accelerate: Accelerate) -> BackendCheck:
         loss_difference=loss_difference(plain.ours.loss, plain.peft),
         gradient_difference=gradient_difference(plain.ours, plain.peft),
         loss_rounding=plain.loss_rounding,
-        gradient_rounding=math.hypot(rounding, by_int8),
+        gradient_rounding=rounding,
         seconds=ours.seconds,
         peft_seconds=peft.seconds,
         is_random=bool(plain.peft.draws),
         report=report,
         further=tuple(further),
+        without_approximations=audited,
     )
 
 
@@ -82,11 +90,14 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
     if not 0 < (size := norm(peft.gradients.values())) < math.inf:
         raise ValueError(f"check_backend: PEFT's gradient for batch has the norm {size}")
 
-    with accelerate() as report:
-        ours = without_int8 = runner.step()
-        if uses_int8(report):
-            with setups.without_int8(runner.model):
-                without_int8 = runner.step()
+    audit = Audit()
+    with accelerate(), audit.watching():
+        ours = audited = dense = runner.step()
+    if audit.has_approximated:
+        with accelerate():
+            ours = runner.step()
+        with accelerate(int8="off"):
+            dense = runner.step()
 
     reseeds = bool(peft.draws) and ours.draws != peft.draws  # other random numbers then count as rounding
     with setups.rounding_differently(runner.model, 1):
@@ -97,34 +108,41 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
             losses.append(runner.loss(seed if reseeds else 0))
 
     typical = math.hypot(*(loss - peft.loss for loss in losses)) / math.sqrt(_LOSSES)
-    return _Plain(peft, rounded, ours, without_int8, max(typical, peft.resolution / 2) / (abs(peft.loss) or 1))
+    return _Plain(peft, rounded, ours, audited, dense, audit, max(typical, peft.resolution / 2) / (abs(peft.loss) or 1))
 
 
-def _compare_factors(plain: _Plain, report: BackendReport) -> Iterator[Comparison]:
+def _compare_approximations(plain: _Plain, rounding: float) -> Iterator[Comparison]:
+    """In bfloat16, a gradient that is 10% too large can be within PEFT's rounding, but not along the gradient."""
+    yield Comparison(
+        "effect of the approximations", gradient_difference(plain.ours, plain.dense), _MOST_BY_INT8 + rounding
+    )
+    bound = _ALONG * rounding + _NEGLIGIBLE_SCALE
+    yield Comparison("size of their gradient", scale_difference(plain.audited, plain.dense), bound)
+
+
+def _compare_factors(plain: _Plain) -> Iterator[Comparison]:
     """One wrong layer hardly shows in the whole gradient, and neither do all A while B is small."""
-    peft, rounded, ours = plain.peft, plain.rounded, plain.without_int8
+    peft, rounded, ours = plain.peft, plain.rounded, plain.audited
     for factor in "AB":
         names = [name for name in peft.gradients if f"lora_{factor}" in name or f"lora_embedding_{factor}" in name]
         if not any(peft.gradients[name].any() for name in names):
             continue
 
-        bound = gradient_bound(gradient_difference(rounded, peft, names), report)
+        bound = gradient_bound(gradient_difference(rounded, peft, names))
         yield Comparison(f"gradient of all {factor}", gradient_difference(ours, peft, names), bound)
-        bound = _WORST_MARGIN * gradient_bound(worst_difference(rounded, peft, names), report)
+        bound = _WORST_MARGIN * gradient_bound(worst_difference(rounded, peft, names))
         yield Comparison(f"gradient of the worst {factor}", worst_difference(ours, peft, names), bound)
 
 
-def _compare_dropout(
-    runner: Runner, accelerate: Accelerate, plain: _Plain, peft: Step, report: BackendReport
-) -> Iterator[Comparison]:
+def _compare_dropout(runner: Runner, accelerate: Accelerate, plain: _Plain, peft: Step) -> Iterator[Comparison]:
     """``peft`` is PEFT's step with dropout."""
-    with accelerate(), setups.without_int8(runner.model):
+    with accelerate(int8="off"):
         ours = runner.step()
         without_gradients = loss_difference(runner.loss(), ours)
-        error, uncertainty = compare_derivative(runner, ours, plain.without_int8, plain.loss_rounding)
-    yield Comparison("dropout: loss under no_grad", without_gradients, loss_bound(plain.loss_rounding, report))
+        error = compare_derivative(runner, ours, plain.dense, plain.loss_rounding).error
+    yield Comparison("dropout: loss under no_grad", without_gradients, loss_bound(plain.loss_rounding))
 
-    uncertainty = max(uncertainty, gradient_difference(plain.rounded, plain.peft) / MARGIN)
-    if error > gradient_bound(uncertainty, report):  # the model itself may stop gradients, or have no smooth loss
+    uncertainty = max(math.sqrt(plain.loss_rounding), gradient_difference(plain.rounded, plain.peft) / MARGIN)
+    if error > gradient_bound(uncertainty):  # the model itself may stop gradients, or have no smooth loss
         uncertainty = max(uncertainty, sum(compare_derivative(runner, peft, plain.peft, plain.loss_rounding)))
-    yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty, report), _WIDEST_SLOPE)
+    yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty), _WIDEST_SLOPE)

@@ -6,12 +6,11 @@ from ..report.backend_report import BackendReport, aligned
 
 #: A gradient agrees up to this multiple of its rounding, which one batch measures only roughly.
 MARGIN = 2
+TRAINERS_STEP = "the trainer's step"
 #: The same for a loss. It is one number, so its rounding varies more.
 _LOSS_MARGIN = 6
 #: Smaller differences always agree. torch's cross entropy in float32 alone moves GPT-2's gradient by 2e-4.
 _NEGLIGIBLE, _NEGLIGIBLE_IN_LOSS = 1e-3, 1e-4
-#: The same with the int8 GEMM, whose error exceeds the rounding of float16.
-_NEGLIGIBLE_WITH_INT8 = 0.02
 
 
 @dataclass(frozen=True)
@@ -31,18 +30,12 @@ class Comparison:
         return "agrees" if self.bound <= self.widest_bound else "inconclusive"
 
 
-def uses_int8(report: BackendReport) -> bool:
-    return any("int8 GEMM" in layer.kernel for layer in report.layers)
+def gradient_bound(rounding: float) -> float:
+    return MARGIN * rounding + _NEGLIGIBLE
 
 
-def gradient_bound(rounding: float, report: BackendReport) -> float:
-    return MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if uses_int8(report) else _NEGLIGIBLE)
-
-
-def loss_bound(rounding: float, report: BackendReport) -> float:
-    of_forward = (layer.kernel.partition("backward")[0] for layer in report.layers)
-    is_int8 = any("int8 GEMM" in kernel for kernel in of_forward)
-    return _LOSS_MARGIN * rounding + (_NEGLIGIBLE_WITH_INT8 if is_int8 else _NEGLIGIBLE_IN_LOSS)
+def loss_bound(rounding: float) -> float:
+    return _LOSS_MARGIN * rounding + _NEGLIGIBLE_IN_LOSS
 
 
 @dataclass(frozen=True)
@@ -55,13 +48,15 @@ class BackendCheck:
         loss_difference: The difference between the two.
         gradient_difference: The difference between the gradients of all trainable parameters.
         loss_rounding: How much PEFT's own loss changes when the outputs of its linear layers are rounded differently.
-        gradient_rounding: The same for its gradient. Where the int8 GEMM is used, its effect is added.
+        gradient_rounding: The same for its gradient.
         seconds: The time of a forward and backward pass with this package and with dropout, after one such pass.
         peft_seconds: The same without this package.
         is_random: Whether the model drew random numbers with its dropout rates at zero. If the two backends drew
             different ones, the rounding includes their effect.
         report: What was accelerated in these passes, and why anything else was not.
-        further: The comparisons of single parameters, of dropout and of recomputation.
+        further: The comparisons of single parameters and operators, of dropout and of recomputation.
+        without_approximations: The two differences if int8 and the sampled output layer are replaced by exact
+            results, which is how they are compared with the rounding. None if the step uses neither.
     """
 
     loss: float
@@ -75,12 +70,14 @@ class BackendCheck:
     is_random: bool
     report: BackendReport
     further: tuple[Comparison, ...] = ()
+    without_approximations: tuple[float, float] | None = None
 
     @property
     def comparisons(self) -> tuple[Comparison, ...]:
         """All that was compared, each with a ``subject``, a ``difference``, a ``bound`` and a ``verdict``."""
-        loss = Comparison("loss", self.loss_difference, loss_bound(self.loss_rounding, self.report))
-        gradient = Comparison("gradient", self.gradient_difference, gradient_bound(self.gradient_rounding, self.report))
+        of_loss, of_gradient = self.without_approximations or (self.loss_difference, self.gradient_difference)
+        loss = Comparison("loss", of_loss, loss_bound(self.loss_rounding))
+        gradient = Comparison("gradient", of_gradient, gradient_bound(self.gradient_rounding))
         return loss, gradient, *self.further
 
     @property
@@ -113,6 +110,9 @@ class BackendCheck:
             rows.append((each.subject, f"{each.difference:.1e}", f"{each.bound:.1e}", each.verdict))
 
         lines = [f"check_backend: {verdict}", *aligned(values), *aligned(rows)]
+        if TRAINERS_STEP in unclear:
+            unclear.remove(TRAINERS_STEP)
+            lines.append("  TRL's trainer calls this model in its own way. Pass the trainer to check its step.")
         if unclear:
             cause = "the model's own randomness" if self.is_random else "the rounding"
             lines.append(f"  Where it is inconclusive, {cause} is too wide to tell. A float32 model rounds least.")

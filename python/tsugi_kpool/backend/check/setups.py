@@ -11,7 +11,6 @@ import torch
 from peft.tuners.lora import LoraLayer, LoraModel
 from torch import Tensor, nn
 
-from ..core.calls import CALLS
 from ..core.plan import is_linear
 from ..frozen.quantized import HALF
 from ..rewrites.probing.probe import noise
@@ -99,20 +98,6 @@ def without_dropout(model: nn.Module) -> Iterator[None]:
     finally:
         for attributes, name, value in rates:
             attributes[name] = value
-
-
-@contextlib.contextmanager
-def without_int8(model: nn.Module) -> Iterator[None]:
-    """Treat every accelerated layer as a head, which never multiplies in int8."""
-    found = (vars(module).get(CALLS) for module in model.modules())
-    others = [calls for calls in found if calls is not None and not calls.is_head]
-    try:
-        for calls in others:
-            calls.is_head = True
-        yield
-    finally:
-        for calls in others:
-            calls.is_head = False
 
 
 def epsilon_of(model: nn.Module) -> float:

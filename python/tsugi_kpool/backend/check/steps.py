@@ -4,7 +4,7 @@ import contextlib
 import math
 import random
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from ..rewrites.probing.probe import noise
 
 Batch = Mapping[str, object] | Tensor
+#: Takes the model and the batch.
+LossFunction = Callable[..., Tensor]
 #: By the names of the trainable parameters, in float32.
 Gradients = dict[str, Tensor]
 #: The first loss scale under float16 autocast, and the factor by which it shrinks after an overflow.
@@ -34,8 +36,8 @@ class Step:
 class Runner:
     """Runs one batch, under the caller's autocast."""
 
-    def __init__(self, model: nn.Module, batch: Batch):
-        self.model, self._batch = model, batch
+    def __init__(self, model: nn.Module, batch: object, loss: LossFunction):
+        self.model, self._batch, self._loss = model, batch, loss
         self.trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
         self.devices = devices_of(model)
 
@@ -82,9 +84,11 @@ class Runner:
 
     def _forward(self) -> Tensor:
         torch.clear_autocast_cache()  # whose casts know neither of changed weights nor of grad mode
-        if isinstance(self._batch, Tensor):
-            return _loss_of(self.model(self._batch), None)
-        return _loss_of(self.model(**self._batch), self._batch.get("attention_mask"))
+        loss = self._loss(self.model, self._batch)
+        if not isinstance(loss, Tensor) or loss.numel() != 1:
+            found = f"the shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
+            raise TypeError(f"check_backend: loss returned {found}, expected a tensor with one value")
+        return loss
 
     def _seed(self, seed: int) -> None:
         """Some models draw from NumPy or Python, for example to mask audio."""
@@ -124,6 +128,12 @@ def set_generator_states(states: Mapping[torch.device, Tensor]) -> None:
             torch.get_device_module(device).set_rng_state(state, device)
 
 
+def own_loss(model: nn.Module, batch: Batch) -> Tensor:
+    if isinstance(batch, Tensor):
+        return _loss_of(model(batch), None)
+    return _loss_of(model(**batch), batch.get("attention_mask"))
+
+
 def _loss_of(output: object, mask: object) -> Tensor:
     if isinstance(output, Mapping):
         output = output["loss"] if output.get("loss") is not None else [*output.values()]
@@ -154,6 +164,12 @@ def gradient_difference(step: Step, reference: Step, names: Collection[str] = ()
     """Return the relative difference of the gradients of these parameters, or by default of all."""
     wanted = {name: reference.gradients[name] for name in names or reference.gradients}
     return norm(subtract(wanted, step.gradients).values()) / (norm(wanted.values()) or 1)
+
+
+def scale_difference(step: Step, reference: Step) -> float:
+    """Return the relative difference along the reference's gradient, in which rounding errors mostly cancel."""
+    along = sum(float((step.gradients[name].double() * each).sum()) for name, each in reference.gradients.items())
+    return abs(along / norm(reference.gradients.values()) ** 2 - 1)
 
 
 def worst_difference(step: Step, reference: Step, names: list[str]) -> float:

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from ...util.warn import warn_user
 from .plan import IDLE
+from .refusal import Refusal
 
 #: The layer attribute that holds its Calls.
 CALLS = "_tsugi_calls"
@@ -24,20 +25,22 @@ class Calls:
     multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
     """
 
-    __slots__ = ("strict", "shared", "is_head", "fast", "fallback", "rewrites")
+    __slots__ = ("strict", "shared", "is_head", "int8", "fast", "fallback", "rewrites")
 
-    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False):
+    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False, int8: str | None = None):
         self.strict = strict
         self.shared = shared
         self.is_head = is_head
+        #: The ``int8`` of ``use_backend``, if it was given.
+        self.int8 = int8
         self.fast = 0
         self.fallback: Counter[str] = Counter()
         #: The calls of each rewrite, by its name and the reason for falling back, which is None if it ran.
-        self.rewrites: Counter[tuple[str, str | None]] = Counter()
+        self.rewrites: Counter[tuple[str, Refusal | None]] = Counter()
 
     def __deepcopy__(self, memo: dict) -> "Calls":
         # A copied layer gets its own counters.
-        return self if self.shared else Calls(self.strict, is_head=self.is_head)
+        return self if self.shared else Calls(self.strict, is_head=self.is_head, int8=self.int8)
 
     def record_fallback(self, layer: Any, reason: str) -> None:
         """Count a fallback call. Raise if strict; otherwise warn once per reason."""
@@ -61,21 +64,30 @@ class DecoderCalls(Calls):
     ``is_quiet`` drops the warnings about these options, for callers that have chosen them in the user's place.
     """
 
-    def __init__(self, packing: bool | None = None, logits: bool | None = None, shared: bool = False):
-        super().__init__(shared=shared)
+    def __init__(
+        self, packing: bool | None = None, logits: bool | None = None, shared: bool = False, int8: str | None = None
+    ):
+        super().__init__(shared=shared, int8=int8)
         self.packing, self.logits = packing, logits
         self.is_quiet = False
         self.positions = self.computed = 0
-        self.refusals: dict[str, str] = {}  # the rewrites that the latest pass could not verify for some layers
+        self.has_packed = False  # in a pass with gradients
+        self.precisions: Counter[tuple[str, str]] = Counter()  # the backward passes, by their choice and its reason
+        self.refusals: dict[str, Refusal] = {}  # the rewrites that the last pass could not verify for some layers
         self.reads_padding: Tensor | None = None  # whether the latest backward pass had a gradient for skipped padding
         self._warned: set[str] = set()
 
     def __deepcopy__(self, memo: dict) -> Calls:
-        return self if self.shared else DecoderCalls(self.packing, self.logits)
+        return self if self.shared else DecoderCalls(self.packing, self.logits, int8=self.int8)
 
     def total(self, name: str) -> int:
         """Return the number of calls that were counted for a rewrite."""
         return sum(count for (rewrite, _), count in [*self.rewrites.items()] if rewrite == name)
+
+    def warn_of_option(self, option: str, refusal: Refusal, has_applied: bool) -> None:
+        self.warn(
+            f"use_backend: {option} {'does not apply to this pass' if has_applied else 'has no effect'}: {refusal}"
+        )
 
     def warn(self, message: str) -> None:
         """Warn once."""

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import inspect
 import threading
+import weakref
 from collections.abc import Callable, Generator, Hashable, Iterator
 from typing import TypeVar, cast
 
@@ -49,10 +50,16 @@ _running = _Running()
 
 def repeated(key: Hashable, value: T) -> T:
     """Return the value of a condition, or in a recomputation the value that it had in the forward pass."""
-    if not _is_compiling():
+    if not _is_compiling() and _running.passes:
+        key = tuple(map(_weakly, key)) if type(key) is tuple else _weakly(key)
         for each in _running.passes:
             value = each.see(key, value)
     return value
+
+
+def _weakly(part: Hashable) -> Hashable:
+    """An interrupted pass lasts as long as its exception, and must not keep the module copies of later ones."""
+    return weakref.ref(part) if isinstance(part, torch.nn.Module) else part
 
 
 @contextlib.contextmanager

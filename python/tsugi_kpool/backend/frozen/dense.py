@@ -37,8 +37,8 @@ from ..core.plan import (
     refuse_operands,
     weight_of,
 )
-from . import quantized, sparse_head, widened
-from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, is_quantized, read_layout
+from . import sparse_head, widened
+from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, int8_setting, is_quantized, read_layout
 
 SLOW_DTYPES = frozenset(each for each in HALF if KERNELS[each] != "torch") if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
@@ -129,7 +129,7 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
         return ""
     has_int8 = weight.ndim == 2 and (weight.dtype in HALF or _float32_precision() == "bf16")
     name = kernel_name(weight.dtype, min(weight.shape[-2:]), int8_passes(layer, weight) if has_int8 else "off")
-    is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype)
+    is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype, layer)
     return f"{name}; backward: sparse, with small gradients sampled" if is_sparse else name
 
 
@@ -148,7 +148,12 @@ class FrozenPlan(Plan):
         weight = weight_of(layer)
         if refuse_hooks() or refuse_product(x) or refuse_operands(layer, x, weight) or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
-        if x.dtype is weight.dtype and x.requires_grad and _is_head(layer) and has_sparse_backward(weight, x.dtype):
+        if (
+            x.dtype is weight.dtype
+            and x.requires_grad
+            and _is_head(layer)
+            and has_sparse_backward(weight, x.dtype, layer)
+        ):
             return None
         if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
@@ -159,7 +164,7 @@ class FrozenPlan(Plan):
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
         if _is_head(layer):
-            return head_product(x, weight_of(layer), layer._parameters["bias"])
+            return head_product(x, weight_of(layer), layer._parameters["bias"], layer)
         return _product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
 
@@ -215,7 +220,7 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
 
 def lora_linear(x: Tensor, *others: Any, int8: str) -> Tensor:
     """Like ``ops.lora_linear``, but allow the int8 GEMM in these passes."""
-    is_used = int8 == "all" or (int8 == "backward" and x.requires_grad)
+    is_used = int8 == "all" or (int8 != "off" and x.requires_grad)
     return torch.ops.tsugi._lora_linear.default(x, *others, int8=int8) if is_used else ops.lora_linear(x, *others)
 
 
@@ -231,17 +236,18 @@ def _is_head(layer: nn.Module) -> bool:
     return CALLS in layer.__dict__ and layer.__dict__[CALLS].is_head
 
 
-def has_sparse_backward(weight: Tensor, dtype: torch.dtype) -> bool:
-    """Return whether an output layer may sample its gradient in this dtype, which it may where others use int8."""
-    is_allowed = quantized.INT8 != "off" and dtype in INT8_KERNELS and (dtype in HALF or _float32_precision() == "bf16")
+def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | None) -> bool:
+    """Return whether an output layer may sample its gradient in this dtype, which it may unless int8 is turned off."""
+    setting = int8_setting(None if layer is None else layer.__dict__.get(CALLS))
+    is_allowed = setting != "off" and dtype in INT8_KERNELS and (dtype in HALF or _float32_precision() == "bf16")
     is_large = is_allowed and len(weight) >= sparse_head.MIN_CLASSES and weight.shape[1] >= BUILD_INFO["int8_min_width"]
     return is_large and weight.stride(1) == 1 and ops.is_eager()
 
 
-def head_product(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Module | None = None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
     dtype = compute_dtype(x)
-    if not (has_sparse_backward(weight, dtype) and wants_grad(x)) or wants_grad(bias):
+    if not (has_sparse_backward(weight, dtype, layer) and wants_grad(x)) or wants_grad(bias):
         return _product(x, weight, bias)
     return sparse_head.linear(_product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
 

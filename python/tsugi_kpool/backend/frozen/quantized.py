@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from ... import ops
 from ...ops.autograd import native, overload
 from ...ops.quantized import Sizes, quantized_linear
-from ..core.calls import CALLS
+from ..core.calls import CALLS, Calls
 from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, refuse_context, refuse_hooks
 
 _MODULE = "bitsandbytes.nn.modules."
@@ -27,10 +27,15 @@ INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("i
 INT8: str = BUILD_INFO.get("int8", "off")
 
 
+def int8_setting(calls: Calls | None) -> str:
+    return (calls.int8 if calls is not None else None) or INT8
+
+
 def int8_passes(base: nn.Module, x: Tensor) -> str:
-    """Return the passes in which a base layer may multiply in int8: "off", "backward" or "all"."""
+    """Return the passes in which a base layer may multiply in int8. With "auto", ``precision.py`` decides later."""
     calls = base.__dict__.get(CALLS)  # a layer that was not swapped may be a new head
-    return INT8 if x.is_cpu and calls is not None and not calls.is_head else "off"
+    setting = int8_setting(calls) if x.is_cpu and calls is not None and not calls.is_head else "off"
+    return "off" if setting == "auto" and torch.compiler.is_compiling() else setting  # a graph serves any loss
 
 
 def is_quantized(layer: nn.Module) -> bool:

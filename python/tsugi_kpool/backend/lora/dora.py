@@ -86,7 +86,7 @@ class DoraPlan(Plan):
                 continue
             is_whole, probe_output = not part.own_base or (u is None and not part.p), None
             if is_whole:
-                is_first, u = u is None, _plus(u, x, rows, part, int8_passes(base, x) != "off")
+                is_first, u = u is None, _plus(u, x, rows, part, int8_passes(base, x))
                 probe_output = u[-1] if probed and is_first else None
             scale = part.magnitude.float() if part.magnitude.dtype in _HALF else part.magnitude
             scale = scale / norm(layer if kept else None, weight, part, self.transposed, probe_output)
@@ -166,11 +166,11 @@ def _dequantised(base: Any, x: Tensor, a: Tensor) -> Tensor:
     return weight if a.dtype in ADAPTER_DTYPES.get(weight.dtype, ()) else weight.to(x.dtype)
 
 
-def _plus(u: Tensor | None, x: Tensor, rows: Tensor, part: Adapter, int8: bool = False) -> Tensor:
+def _plus(u: Tensor | None, x: Tensor, rows: Tensor, part: Adapter, int8: str = "off") -> Tensor:
     """Return u + s B A x. If u is None, use W x, with W given as ``rows`` [O, I] and its gradient in ``int8``."""
     factors = [part.a], [part.b], [part.scaling]
     if u is None:  # the forward pass also validates the cached norms, for which int8 is too coarse
-        return lora_linear(x, rows, None, *factors, int8="backward" if int8 else "off")
+        return lora_linear(x, rows, None, *factors, int8="backward" if int8 == "all" else int8)
     return ops.lora_delta(u, x, *factors).to(u.dtype)
 
 

@@ -15,6 +15,7 @@ from torch.autograd.function import FunctionCtx
 from ... import ops
 from ...ops import reference
 from ...ops.autograd import LazyWeight, eager_apply, matrix_of, must_be_composed, native, overload
+from ...ops.int8 import in_backward
 from ..frozen.widened import product_of
 
 
@@ -55,7 +56,7 @@ class Kernels:
         """``weight`` is None if x needs no gradient."""
         a, b, h, rng = saved
         arguments = grad, x, h, weight, [a], [b], [member.scaling], member.dropout_p, rng
-        options = True, True, None, False, member.int8 != "off"
+        options = True, True, None, False, in_backward(member.int8)
         if dx is not None:
             (da,), (db,), _ = native(overload("_lora_backward_onto_"), dx, *arguments, *options)
             return dx, da, db

@@ -152,6 +152,12 @@ class BackendReport:
         self._refresh()
         return self._totals.reasons()
 
+    @property
+    def precisions(self) -> dict[tuple[str, str], int]:
+        """The number of backward passes on the CPU, by the ``int8`` that was chosen for them and its reason."""
+        self._refresh()
+        return {(int8, reason): count for (int8, reason), count in self._totals.precisions.most_common()}
+
     def __enter__(self) -> "BackendReport":
         return self
 
@@ -193,6 +199,9 @@ class BackendReport:
         kernels = Counter(seen.layer.kernel for seen in self._snapshots if seen.layer.kernel)
         if kernels.keys() - {"torch"}:
             lines += ["frozen matmuls:", *(f"  {count} x {kernel}" for kernel, count in kernels.most_common())]
+        if any("int8 GEMM" in kernel for kernel in kernels) or any(calls.int8 for calls in self._others):
+            chosen = self._totals.precisions.most_common()
+            lines += [f"int8: {int8}, because {reason} (x{count:,})" for (int8, reason), count in chosen]
         fallback = self.fallback_calls
         if self.fast_calls or fallback:
             lines.append(f"calls: {self.fast_calls:,} by tsugi, {sum(fallback.values()):,} by PEFT")

@@ -5,10 +5,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ..core.calls import Calls, DecoderCalls
+from ..core.refusal import Refusal
 from ..rewrites.table import CHUNKED_HEAD, GENERATION, GROUPS, LOSS, OF_LAYERS, PACKING
 
 #: The keys of ``BackendReport.rewrites``: the rewrites that replace the code of a layer.
-_OF_LAYERS = {rewrite.name for rewrite in (*OF_LAYERS, GENERATION) if rewrite is not GROUPS}
+_OF_LAYERS = {rewrite.name for rewrite in OF_LAYERS if rewrite is not GROUPS} | {GENERATION.name}
 
 
 @dataclass(frozen=True)
@@ -32,17 +33,20 @@ class Totals:
         self._backbones = [each for each in distinct if isinstance(each, DecoderCalls)]
         self.positions = sum(each.positions for each in self._backbones)
         self.computed = sum(each.computed for each in self._backbones)
-        self._refusals = {name: reason for each in self._backbones for name, reason in each.refusals.items()}
+        self.precisions = sum((each.precisions for each in self._backbones), Counter[tuple[str, str]]())
+        self._refusals = {name: str(why) for each in self._backbones for name, why in each.refusals.items()}
 
-        outcomes: dict[str, Counter[str | None]] = {}
+        outcomes: dict[str, Counter[Refusal | None]] = {}
         for each in distinct:
             for (name, reason), count in [*each.rewrites.items()]:  # copied because another thread may count
                 outcomes.setdefault(name, Counter())[reason] += count
 
         self.calls: dict[str, RewriteReport] = {}
+        self._remedies: list[str] = []
         for name in sorted(outcomes, key=str.lower):
-            fallbacks = {reason: count for reason, count in outcomes[name].most_common() if reason}
+            fallbacks = {str(reason): count for reason, count in outcomes[name].most_common() if reason}
             self.calls[name] = RewriteReport(outcomes[name][None], fallbacks)
+            self._remedies += [each.remedy for each, _ in outcomes[name].most_common() if each and each.remedy]
 
     def reasons(self) -> dict[str, str]:
         """Return, for each kind of layer that was called, why it is not rewritten or an empty string."""
@@ -75,10 +79,8 @@ class Totals:
         return lines + [f"to gain more: {advice}" for advice in self._advice()]
 
     def _advice(self) -> list[str]:
-        """Return what the user can change. A reason names its remedy after a semicolon."""
-        reasons = (reason for calls in self.calls.values() for reason in calls.fallback_calls)
-        advice = [remedy for reason in reasons if (remedy := reason.partition("; ")[2])]
-
+        """Return what the user can change."""
+        advice = list(self._remedies)
         has_large_logits = LOSS.name in self.calls and self.calls[LOSS.name].fast_calls
         if has_large_logits and any(each.logits is None for each in self._backbones):
             advice.append("pass logits=False to use_backend, if training needs only the loss")

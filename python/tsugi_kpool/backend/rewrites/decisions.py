@@ -11,6 +11,7 @@ from transformers import PreTrainedModel
 
 from ..core.calls import CALLS
 from ..core.plan import original_class
+from ..core.refusal import Refusal
 from ..core.replay import repeated
 from .base.arguments import Inputs
 from .base.grants import Grant, granted
@@ -18,6 +19,7 @@ from .base.rewrite import NOT_NEEDED
 from .head import chunked as head
 from .layers import attention
 from .packing.forms import CallForm
+from .packing.masks import checked_length, verify_masks
 from .packing.reach import Reach, find_reach
 from .packing.verification import Packing
 from .probing import liger, provenance
@@ -36,6 +38,7 @@ from .table import (
     SINKS,
     has_capacity,
     is_mixer,
+    refuse_adapters,
 )
 
 #: How many states of one model are remembered. Trainers alternate between a few, for example to evaluate.
@@ -80,28 +83,33 @@ class BackboneDecisions(Decisions):
 
         self._other_attention = attention.refuse_implementation(config)
         if self._other_attention and not getattr(modules[0], "_supports_sdpa", True):
-            self._other_attention = "the model has attention or a recurrence of its own"
-        self.no_packing = self._refuse_packing(config, layers)
+            self._other_attention = Refusal("the model has attention or a recurrence of its own")
+        self.no_packing = self._refuse_packing(config, layers) or refuse_adapters(survey)
         has_only_sinks = on_cpu and any(map(SINKS.matches, layers)) and not any(map(ATTENTION.matches, layers))
         needs_rows = None if has_only_sinks else self._other_attention
         self.no_packed_row = self.no_packing or needs_rows or self._refuse_layers(declared, mixers)
 
-        self.refusals: dict[str, str] = {}
+        self.refusals: dict[str, Refusal] = {}
         indexes = {module: index for index, module in enumerate(modules)}
         swapped = (index for index in survey.settings if CALLS in vars(modules[index]))
         self._grants = {index: self._verify_layer(modules[index], indexes) for index in swapped}
 
-    def packed_row(self, backbone: nn.Module, form: CallForm) -> Packing | str:
+    def packed_row(self, backbone: nn.Module, form: CallForm) -> Packing | Refusal:
         """Return how calls of this form can be packed into one row, or why they cannot."""
         if self.no_packed_row:
             return self.no_packed_row
         probe = functools.partial(PACKED_ROW.verify, backbone, form)
         return self.probe(PACKED_ROW, backbone if form.is_usual else None, form, probe)
 
-    def packed_blocks(self, backbone: nn.Module, form: CallForm) -> Packing | str:
+    def refuse_masks(self, backbone: PreTrainedModel, form: CallForm, length: int) -> Refusal | None:
+        """Return why a packed row would not attend as the model's own masks say for sequences of this length."""
+        length = checked_length(backbone, length, self.windows)
+        return self.probe(PACKED_ROW, None, (form, length), functools.partial(verify_masks, backbone, form, length))
+
+    def packed_blocks(self, backbone: nn.Module, form: CallForm) -> Packing | Refusal:
         return self.probe(PACKING, None, form, functools.partial(PACKING.verify, backbone, form))
 
-    def refuse_generation(self, decoder: PreTrainedModel) -> str | None:
+    def refuse_generation(self, decoder: PreTrainedModel) -> Refusal | None:
         probe = functools.partial(GENERATION.verify, decoder, self.windows)
         return self.no_packing or self._other_attention or self.probe(GENERATION, decoder, None, probe)
 
@@ -109,9 +117,9 @@ class BackboneDecisions(Decisions):
         for index, grant in self._grants.items():
             granted[modules[index]] = grant
 
-    def _refuse_packing(self, config: object, layers: list[nn.Module]) -> str | None:
+    def _refuse_packing(self, config: object, layers: list[nn.Module]) -> Refusal | None:
         if any(map(has_capacity, layers)):
-            return "the model's experts take a limited number of tokens"
+            return Refusal("the model's experts take a limited number of tokens")
         is_eager = getattr(config, "_attn_implementation", None) == "eager"
         return (
             (None if is_eager else self._other_attention)
@@ -119,19 +127,19 @@ class BackboneDecisions(Decisions):
             or self.first_foreign(*SHARED_CODE)
         )
 
-    def _refuse_layers(self, declared: set[str], mixers: list[nn.Module]) -> str | None:
+    def _refuse_layers(self, declared: set[str], mixers: list[nn.Module]) -> Refusal | None:
         if self.is_sparse:
-            return f"the model has {min(declared - RECURRENT_LAYERS)} layers"
+            return Refusal(f"the model has {min(declared - RECURRENT_LAYERS)} layers")
         # No probe runs these kernels, and they know nothing of the layout.
         if self.is_recurrent and (not self.on_cpu or any(map(provenance.has_hub_kernel, mixers))):
-            return "its recurrent layers keep the kernels of the Hub and of other packages"
+            return Refusal("its recurrent layers keep the kernels of the Hub and of other packages")
         return None
 
     def _verify_layer(self, module: nn.Module, indexes: dict[nn.Module, int]) -> Grant:
         matching = (rewrite for rewrite in OF_LAYERS if rewrite.matches(module))
         verdicts = {rewrite.name: rewrite.verify(Candidate(rewrite, module, self, indexes)) for rewrite in matching}
         for name, verdict in verdicts.items():
-            if isinstance(verdict, str) and verdict is not NOT_NEEDED:
+            if isinstance(verdict, Refusal) and verdict != NOT_NEEDED:
                 self.refusals.setdefault(name, verdict)
         return Grant(original_class(module).forward, verdicts)
 
@@ -143,12 +151,12 @@ class HeadDecisions(Decisions):
         super().__init__(modules, survey, on_cpu)
         self._customized = self.first_foreign("torch.nn.functional")
 
-    def refuse_chunks(self, model: PreTrainedModel, form: head.LossForm) -> str | None:
+    def refuse_chunks(self, model: PreTrainedModel, form: head.LossForm) -> Refusal | None:
         """Return why the loss of calls of this form needs all logits, or None."""
         probe = functools.partial(CHUNKED_HEAD.verify, model, form)
         return self._customized or self.probe(CHUNKED_HEAD, model, form, probe)
 
-    def reach(self, model: PreTrainedModel) -> Reach | str:
+    def reach(self, model: PreTrainedModel) -> Reach | Refusal:
         """Many heads read the padding, so a refusal says nothing about the version of transformers."""
         if self._customized:
             return self._customized
@@ -173,17 +181,17 @@ def latest_decisions(backbone: nn.Module) -> BackboneDecisions | None:
     return cast(BackboneDecisions, history[0]) if history else None
 
 
-def refuse_head(model: PreTrainedModel, inputs: Inputs) -> str | None:
+def refuse_head(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     """Return why the loss of this call needs all logits, or None."""
     if reason := CHUNKED_HEAD.decline(model, inputs):
         return reason
     if any(liger.is_known(inspect.unwrap(each)) for each in (model.forward, original_class(model).forward)):
-        return "Liger-Kernel computes the loss"
+        return Refusal("Liger-Kernel computes the loss")
 
     modules = modules_of(model, leaf=model.base_model)
     # Each chunk calls these modules again, and ranks differ in their number of chunks.
     if any("FSDP" in type(module).__name__ for module in modules[1:]):
-        return "FSDP shards the decoder or the head by itself"
+        return Refusal("FSDP shards the decoder or the head by itself")
     decisions = _decide(HeadDecisions, modules, False)
     return decisions.refuse_chunks(model, head.LossForm.of(inputs))
 
@@ -194,7 +202,7 @@ def has_usual_head(model: PreTrainedModel) -> bool:
     return not decisions.foreign
 
 
-def reach_of(model: PreTrainedModel) -> Reach | str:
+def reach_of(model: PreTrainedModel) -> Reach | Refusal:
     """Return what a head on an encoder reads, or why packing may change more than the outputs of padding."""
     decisions = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
     return decisions.reach(model)

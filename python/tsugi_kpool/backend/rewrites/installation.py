@@ -15,10 +15,12 @@ from . import table
 from .backbones import find_backbones
 from .base import small_passes
 from .base.arguments import by_name
-from .base.rewrite import Forward, Rewrite
+from .base.outer_call import run_outer_call
+from .base.rewrite import Forward
 from .head import loss
-from .layers import attention, recurrence, rope, sinks
-from .model import find_heads, install_on_tuner, model_methods
+from .layers import attention
+from .layers.layer_rewrite import LayerRewrite
+from .model import install_on_tuner, model_methods
 from .packing.batch import tokens_of
 from .passes import run_backbone
 from .probing.survey import registered_functions
@@ -39,17 +41,16 @@ def prepare(model: nn.Module) -> tuple[list[nn.Module], list[nn.Module]]:
 
     backbones = find_backbones(model)
     layers = [layer for backbone in backbones for layer in _candidates(backbone)]
-    for layer in filter(table.ROPE.matches, layers):
-        rope.install(table.ROPE, table.ROPE_FUNCTION, original_class(layer))
-    for layer in filter(table.SINKS.matches, layers):
-        sinks.install(table.SINKS, table.EAGER_ATTENTION, original_class(layer))
-    for rewrite, function in table.RECURRENCES.items():
-        for layer in filter(rewrite.matches, layers):
-            recurrence.install(rewrite, function, original_class(layer))
-    return backbones, [*layers, *find_heads(model, backbones)]
+    for layer in layers:
+        for rewrite in _rewrites_of(layer):
+            if rewrite.install is not None:
+                rewrite.install(rewrite, original_class(layer))
+
+    models = (each for each in model.modules() if isinstance(each, PreTrainedModel) and each not in backbones)
+    return backbones, [*layers, *(each for each in models if not set(backbones).isdisjoint(each.modules()))]
 
 
-def _rewrites_of(module: nn.Module) -> list[Rewrite]:
+def _rewrites_of(module: nn.Module) -> list[LayerRewrite]:
     return [rewrite for rewrite in table.OF_LAYERS if rewrite.matches(module)]
 
 
@@ -65,9 +66,34 @@ def _candidates(parent: nn.Module) -> Iterator[nn.Module]:
 def methods_for(module: nn.Module) -> dict[str, Callable[..., object]]:
     """Return the methods for the swapped class of a module that :func:`prepare` has returned."""
     cls = type(module)
-    if isinstance(module, PreTrainedModel):
-        return {"forward": _backbone_forward(cls)} if module.base_model is module else model_methods(cls)
-    return {"forward": _layer_forward(cls, _rewrites_of(module))}
+    if not isinstance(module, PreTrainedModel):
+        return {"forward": _layer_forward(cls, _rewrites_of(module))}
+
+    backbones = find_backbones(module)
+    if module in backbones:
+        methods = {"forward": _backbone_forward(cls)}
+    elif module.base_model in backbones:
+        methods = model_methods(cls)
+    else:  # such as an encoder-decoder
+        methods = {"forward": functools.wraps(cls.forward)(_own_code_of(cls))}
+    return methods | {"forward": _as_outer_call(methods["forward"])}
+
+
+def _own_code_of(plain: type[nn.Module]) -> Forward:
+    def own_code(self: nn.Module, *args: object, **kwargs: object) -> object:
+        return plain.forward(self, *args, **kwargs)  # which may be patched later
+
+    return own_code
+
+
+def _as_outer_call(inner: Forward) -> Forward:
+    @functools.wraps(inner)
+    def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
+        if not is_ordinary_call():
+            return inner(self, *args, **kwargs)
+        return run_outer_call(self, functools.partial(inner, self, *args, **kwargs))
+
+    return forward
 
 
 def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
@@ -83,13 +109,9 @@ def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
     return forward
 
 
-def _layer_forward(plain: type[nn.Module], rewrites: list[Rewrite]) -> Forward:
-    def own_code(self: nn.Module, *args: object, **kwargs: object) -> object:
-        return plain.forward(self, *args, **kwargs)  # which may be patched later
-
-    rewritten: Forward = own_code
+def _layer_forward(plain: type[nn.Module], rewrites: list[LayerRewrite]) -> Forward:
+    rewritten = _own_code_of(plain)
     for rewrite in rewrites:
-        assert rewrite.forward is not None
         rewritten = rewrite.forward(rewrite, plain, rewritten)
 
     @functools.wraps(plain.forward)

@@ -16,11 +16,14 @@ from torch.utils._pytree import tree_leaves
 from transformers import GenerationConfig, GenerationMixin, PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ...util.warn import warn_user
 from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import has_hooks, is_capturing, is_hooked, is_ordinary_call, original_class
+from ..core.refusal import Refusal
 from .backbones import is_decoder
 from .base.arguments import Inputs, by_name
 from .base.callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
+from .base.outer_call import note_backbone, run_outer_call
 from .base.rewrite import CAPTURED, REPLICA, family_of, warn_of_version
 from .decisions import has_usual_head, reach_of, refuse_head
 from .generation.step import unchanged_models
@@ -47,6 +50,9 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
 
     @functools.wraps(plain.forward)
     def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
+        if torch.compiler.is_dynamo_compiling() and self.training and CALLS in self.base_model.__dict__:
+            options = self.base_model.__dict__[CALLS]
+            _warn_of_compilation(options.packing, options.logits)
         calls = _calls_of(self)
         inputs = None if calls is None else by_name(plain.forward, args, kwargs)
         if calls is None or inputs is None:
@@ -70,6 +76,16 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return plain.generate(self, *args, **kwargs)
 
     return {"__call__": call, "forward": forward, "generate": generate}
+
+
+def _warn_of_compilation(packing: bool | None, logits: bool | None) -> bool:
+    """Dynamo calls this once while it traces, and takes the result for a constant."""
+    for option in ["packing=True"] * bool(packing) + ["logits=False"] * (logits is False):
+        warn_user(f"use_backend: {option} has no effect: the whole model is compiled")
+    return True
+
+
+_warn_of_compilation._dynamo_marked_constant = True  # type: ignore[attr-defined]
 
 
 def _runs_only_library_code(model: PreTrainedModel, args: tuple[object, ...], kwargs: Inputs) -> bool:
@@ -112,11 +128,21 @@ def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[obje
     inputs = None if calls is None else by_name(original_class(model).forward, args, kwargs)
     if calls is None or inputs is None:
         return call(*args, **kwargs)
+    return run_outer_call(model, functools.partial(_with_replaced_forward, model, calls, inputs, call, args, kwargs))
 
+
+def _with_replaced_forward(
+    model: PreTrainedModel,
+    calls: DecoderCalls,
+    inputs: Inputs,
+    call: Callable[..., object],
+    args: tuple[object, ...],
+    kwargs: Inputs,
+) -> object:
     if inputs.get(trl_head.FLAG) and has_labels(inputs):
         return _with_head_of_trl(model, inputs, functools.partial(call, *args, **kwargs))
     if TRL_HEAD.matches(model) and torch.is_grad_enabled() and not trl_head.takes_its_flag(model):
-        reason = f"its forward has no {trl_head.FLAG}"
+        reason = Refusal(f"its forward has no {trl_head.FLAG}")
         TRL_HEAD.count(model.base_model, reason)
         warn_of_version(TRL_HEAD.name, "trl", reason)
 
@@ -127,7 +153,7 @@ def _watch(model: PreTrainedModel, call: Callable[..., object], args: tuple[obje
             return output
     output = _with_logits(model, calls, inputs, functools.partial(call, *args, **kwargs))
     if calls.logits is False and calls.total(CHUNKED_HEAD.name) == passes and torch.is_grad_enabled():
-        _count_logits(model, calls, "the model's forward is replaced")
+        _count_logits(model, calls, Refusal("the model's forward is replaced"))
     return output
 
 
@@ -142,6 +168,7 @@ def _with_head_of_trl(model: PreTrainedModel, inputs: Inputs, call: Callable[[],
 
 def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, call: Callable[[], object]) -> object:
     if not calls.packing or is_capturing():  # padding is then computed, whatever the call reads
+        note_backbone(calls, CAPTURED if calls.packing else None)  # also if the model calls its parts by itself
         return call()
 
     tokens = tokens_of(inputs)
@@ -167,7 +194,7 @@ def _without_logits(
         _count_logits(model, calls, reason)
         return None
     if not (targets_of(inputs) != IGNORED).any():
-        CHUNKED_HEAD.count(model.base_model, "no token is trained")
+        CHUNKED_HEAD.count(model.base_model, Refusal("no token is trained"))
         return None
 
     split = Split(model, inputs, call)
@@ -178,19 +205,19 @@ def _without_logits(
     return split.finish_without_logits(inputs.get("num_items_in_batch"), SCREENING)
 
 
-def _refuse_mode(model: PreTrainedModel) -> str | None:
+def _refuse_mode(model: PreTrainedModel) -> Refusal | None:
     if not CHUNKED_HEAD.matches(model):
-        return f"{type(model).__name__} is not a causal LM"
+        return Refusal(f"{type(model).__name__} is not a causal LM")
     if not model.training:
-        return "the model is in evaluation mode; call model.train()"
+        return Refusal("the model is in evaluation mode", "call model.train()")
     if vars(model).get("_is_replica"):
         return REPLICA
     return CAPTURED if is_capturing() else None
 
 
-def _count_logits(model: PreTrainedModel, calls: DecoderCalls, reason: str) -> None:
+def _count_logits(model: PreTrainedModel, calls: DecoderCalls, reason: Refusal) -> None:
     CHUNKED_HEAD.count(model.base_model, reason)
-    calls.warn(f"use_backend: logits=False has no effect: {reason}")
+    calls.warn_of_option("logits=False", reason, has_applied=bool(calls.rewrites[CHUNKED_HEAD.name, None]))
 
 
 def _positions_read(model: PreTrainedModel, inputs: Inputs) -> Tensor | None:
@@ -234,7 +261,7 @@ def _caller_of_encoder(model: PreTrainedModel, calls: DecoderCalls, inputs: Inpu
 
     is_padded = type(mask) is Tensor and not mask.all()
     is_classifier = is_sequence_classifier(model)
-    if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), str):
+    if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), Refusal):
         return Caller(model.base_model)
     # A hook of `train` averages the real tokens.
     if reach.reads_first_tokens and is_classifier and not has_hooks(model.base_model):

@@ -11,13 +11,16 @@ from transformers.utils import ModelOutput
 
 from ...ops.autograd import must_be_composed
 from ..core.calls import CALLS, DecoderCalls
-from ..core.plan import original_class
+from ..core.plan import is_capturing, original_class
 from ..core.recompute import dropping_results
+from ..core.refusal import Refusal
 from .backbones import is_decoder
 from .base import small_passes
 from .base.arguments import Inputs, parameters_of
+from .base.boundaries import has_boundaries
 from .base.callers import Caller, caller_of
 from .base.layout import Layout, upload
+from .base.outer_call import note_backbone
 from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .decisions import decide_backbone, latest_decisions
 from .generation import step
@@ -41,6 +44,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     tokens, decodes = tokens_of(inputs), is_decoder(backbone)
     is_replica = vars(backbone).get("_is_replica")  # which is built anew for each pass, and has no parameters
     if type(tokens) is not Tensor or tokens.ndim < 2:  # such as in a model of images or sound
+        note_backbone(calls)
         if not is_replica:
             decide_backbone(backbone, backbone.device)
         return forward(**inputs)
@@ -55,14 +59,16 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
     device = backbone.device if calls.packing and backbone.device.type != "meta" else tokens.device
     decisions = decide_backbone(backbone, device)
+    if decisions.is_recurrent and torch.is_grad_enabled():
+        _warn_of_leaking_state(calls, inputs)
     planner = Planner(backbone, decisions, inputs, caller, device)
     plan = planner.plan()
-    count_pass(backbone, plan if isinstance(plan, str) else plan.layout, positions)
+    count_pass(backbone, plan if isinstance(plan, Refusal) else plan.layout, positions)
 
     # On a GPU, hooks on every saved tensor would cost too much host time. There, only the MLPs drop their products.
     drops_results = decodes and decisions.recomputes and device.type == "cpu"
     with dropping_results() if drops_results else contextlib.nullcontext():
-        if isinstance(plan, str):
+        if isinstance(plan, Refusal):
             _warn_of_new_arguments(PACKING, backbone, inputs)
             return forward(**on_device(inputs, device))
         _warn_of_read_padding(calls)
@@ -79,41 +85,56 @@ def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
         return None
 
     output = _fused_step(decoder, inputs)
-    GENERATION.count(decoder, output if isinstance(output, str) else None)
-    return None if isinstance(output, str) else output
+    GENERATION.count(decoder, output if isinstance(output, Refusal) else None)
+    return None if isinstance(output, Refusal) else output
 
 
-def _fused_step(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | str:
+def _fused_step(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | Refusal:
     if not GENERATION.matches(decoder):
-        return f"no fused step for {type(decoder).__name__}"
+        return Refusal(f"no fused step for {type(decoder).__name__}")
 
     reason, decisions = GENERATION.decline(decoder, inputs), latest_decisions(decoder)
-    if reason is NOT_NEEDED or not (decisions and decisions.on_cpu):  # such as for a prompt of one token
+    if reason == NOT_NEEDED or not (decisions and decisions.on_cpu):  # such as for a prompt of one token
         decisions = decide_backbone(decoder, decoder.device)
     if reason:
         _warn_of_new_arguments(GENERATION, decoder, inputs)
     return reason or decisions.refuse_generation(decoder) or step.run(LAYER_NAMES, decoder, inputs)
 
 
+def _warn_of_leaking_state(calls: DecoderCalls, inputs: Inputs) -> None:
+    """Reading the positions of a GPU waits for it, so only the first pass does that."""
+    positions = inputs.get("position_ids")
+    if type(positions) is not Tensor or inputs.get("attention_mask") is not None or has_boundaries(inputs):
+        return
+    may_read = positions.is_cpu or not (calls.positions or positions.is_meta or is_capturing())
+    if may_read and positions.ndim == 2 and (positions.diff() < 0).any():
+        calls.warn(
+            "use_backend: position_ids restart within a row, but this model's recurrent layers carry their state from "
+            "one sequence into the next, as they do in transformers. Pass seq_idx or cu_seq_lens_q too, for example "
+            "with DataCollatorWithFlattening(return_seq_idx=True)."
+        )
+
+
 def _warn_of_new_arguments(rewrite: Rewrite, decoder: PreTrainedModel, inputs: Inputs) -> None:
     for name in parameters_of(original_class(decoder).forward):
         if name not in (*INPUTS, *step.INPUTS) and not isinstance(inputs.get(name), int | None):
-            rewrite.warn_if_expected(decoder, f"the decoder is called with {name}")
+            rewrite.warn_if_expected(decoder, Refusal(f"the decoder is called with {name}"))
 
 
-def count_pass(backbone: nn.Module, outcome: Layout | str, positions: int) -> None:
+def count_pass(backbone: nn.Module, outcome: Layout | Refusal, positions: int) -> None:
     """Count a pass that is packed into a layout, or that stays padded for a reason."""
     calls: DecoderCalls = vars(backbone)[CALLS]
     calls.positions += positions
     if isinstance(outcome, Layout):
         calls.computed += len(outcome.kept)
+        calls.has_packed |= torch.is_grad_enabled()
         PACKING.count(backbone)
+        note_backbone(calls)
         return
 
     calls.computed += positions
     PACKING.count(backbone, outcome)
-    if calls.packing and outcome not in _HARMLESS:
-        calls.warn(f"use_backend: packing=True has no effect: {outcome}")
+    note_backbone(calls, None if outcome in _HARMLESS else outcome)
 
 
 def _watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:

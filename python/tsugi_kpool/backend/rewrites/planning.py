@@ -1,5 +1,6 @@
 """Chooses how one batch is packed (``packing/``), from what its caller reads and from what the probes have shown."""
 
+import dataclasses
 from typing import NamedTuple
 
 import numpy as np
@@ -8,21 +9,32 @@ from transformers import PreTrainedModel
 
 from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import has_hooks, original_class
+from ..core.refusal import Refusal
 from .backbones import is_decoder
 from .base.arguments import Inputs, parameters_of
+from .base.boundaries import has_boundaries
 from .base.callers import Caller
 from .base.layout import Layout
 from .decisions import BackboneDecisions, decide_backbone
 from .layers import attention
-from .packing import last_layer
-from .packing.batch import NOT_PADDING, TOKEN_TYPES, Batch, option, other_inputs, refuse_masked_tokens, tokens_of
+from .packing import last_layer, masks
+from .packing.batch import (
+    NOT_PADDING,
+    ODD_POSITIONS,
+    TOKEN_TYPES,
+    Batch,
+    option,
+    other_inputs,
+    refuse_masked_tokens,
+    tokens_of,
+)
 from .packing.forms import CallForm
 from .packing.verification import Packing
 from .probing.copies import Replacements, can_replace
 from .table import LAST_LAYER, PACKED_ROW, PACKING, last_block_of
 
-NO_PADDING = "the batch has no padding"
-TOO_LITTLE = "packing would save too little"
+NO_PADDING = Refusal("the batch has no padding")
+TOO_LITTLE = Refusal("packing would save too little")
 #: The share of the positions from which packing pays for its copies: around each block, or on a GPU.
 _MIN_SAVING = 0.1
 
@@ -39,7 +51,7 @@ def can_pack(backbone: PreTrainedModel) -> bool:
     decisions = decide_backbone(backbone, backbone.device)
     ids = torch.ones(1, 1, device="cpu")
     inputs = {"input_ids": ids, "attention_mask": ids, "use_cache": False}
-    return not isinstance(decisions.packed_row(backbone, _form_of(backbone, decisions, inputs)), str)
+    return not isinstance(decisions.packed_row(backbone, _form_of(backbone, decisions, inputs)), Refusal)
 
 
 class Planner:
@@ -58,7 +70,7 @@ class Planner:
         self._calls: DecoderCalls = vars(backbone)[CALLS]
         self._form = _form_of(backbone, decisions, inputs)
 
-    def plan(self) -> Plan | str:
+    def plan(self) -> Plan | Refusal:
         """Return how to pack the batch, or the reason to leave it padded."""
         # These come before the batch is read, which waits for a GPU.
         if reason := PACKING.decline(self._backbone, self._calls, self._inputs, self._form.is_decoder):
@@ -71,15 +83,15 @@ class Planner:
         if reason := self._refuse_batch(batch):
             return reason
         isolated = self._padding_read(batch)
-        if isinstance(isolated, str):
+        if isinstance(isolated, Refusal):
             return isolated
 
         in_row = self._in_row(batch, isolated)
-        if in_row is TOO_LITTLE:
+        if in_row == TOO_LITTLE:
             return in_row
-        plan = self._in_blocks(batch, isolated) if isinstance(in_row, str) else in_row
-        if not isinstance(plan, str):
-            PACKED_ROW.count(self._backbone, in_row if isinstance(in_row, str) else None)
+        plan = self._in_blocks(batch, isolated) if isinstance(in_row, Refusal) else in_row
+        if not isinstance(plan, Refusal):
+            PACKED_ROW.count(self._backbone, in_row if isinstance(in_row, Refusal) else None)
         return plan
 
     def narrowing(self, plan: Plan) -> Replacements:
@@ -101,24 +113,28 @@ class Planner:
             return caller.read.cpu().numpy()
         return None
 
-    def _refuse_device(self) -> str | None:
+    def _refuse_device(self) -> Refusal | None:
         """Encoders and blocks may be bound by a GPU's launches, to which packing adds."""
         if self._decisions.on_cpu or self._calls.packing:
             return None
-        return "without the CPU's kernels, this pass is packed only on request; pass packing=True to use_backend"
+        return Refusal(
+            "without the CPU's kernels, this pass is packed only on request", "pass packing=True to use_backend"
+        )
 
-    def _refuse_batch(self, batch: Batch) -> str | None:
+    def _refuse_batch(self, batch: Batch) -> Refusal | None:
+        if not batch.has_usual_positions:
+            return ODD_POSITIONS
         if not self._form.is_decoder:
             if batch.real.all() and self._only_read() is None:
                 return NO_PADDING
-            return None if batch.real[:, 0].all() else "a row begins with padding, which a pooler reads"
+            return None if batch.real[:, 0].all() else Refusal("a row begins with padding, which a pooler reads")
 
         # transformers separates such sequences only in a pass without a cache.
         if batch.is_joined and option(self._backbone, self._inputs, "use_cache"):
-            return "position_ids jump in a pass with a cache; pass use_cache=False"
+            return Refusal("position_ids jump in a pass with a cache", "pass use_cache=False")
         return None if batch.real.any() else NOT_PADDING
 
-    def _padding_read(self, batch: Batch) -> np.ndarray | str:
+    def _padding_read(self, batch: Batch) -> np.ndarray | Refusal:
         """Return the left padding that must be computed, or why all padding must."""
         padding, caller = ~batch.real, self._caller
         is_hidden = caller is not None and caller.hides_the_rest
@@ -126,7 +142,7 @@ class Planner:
         if not padding.any() or (is_hidden and not self._form.is_decoder):
             return nothing
         if not (self._calls.packing or is_hidden):
-            return "the caller may read the outputs of padding; pass packing=True to use_backend"
+            return Refusal("the caller may read the outputs of padding", "pass packing=True to use_backend")
 
         if caller is None or not self._form.is_decoder:  # no labels tell which positions are read
             if reason := refuse_masked_tokens(self._backbone, self._inputs, padding, self._form.is_decoder):
@@ -135,11 +151,11 @@ class Planner:
             return nothing
 
         if caller.read is None or caller.read.shape != padding.shape:
-            return "the model's head may read the outputs of padding"
+            return Refusal("the model's head may read the outputs of padding")
         read = padding & caller.read.cpu().numpy()
-        return "a label or a pooler reads right padding" if (read & ~batch.leading).any() else read
+        return Refusal("a label or a pooler reads right padding") if (read & ~batch.leading).any() else read
 
-    def _in_row(self, batch: Batch, isolated: np.ndarray) -> Plan | str:
+    def _in_row(self, batch: Batch, isolated: np.ndarray) -> Plan | Refusal:
         decisions, device = self._decisions, self._device
         if reason := decisions.no_packed_row or PACKED_ROW.decline(self._backbone, self._inputs, batch, self._form):
             return reason
@@ -150,19 +166,26 @@ class Planner:
         if self._form.is_decoder and not (self._calls.packing or _pays_off(layout, bool(self._form.windows))):
             return TOO_LITTLE
 
-        packing = decisions.packed_row(self._backbone, self._form)
-        if isinstance(packing, str):
+        form = self._form
+        if form.is_recurrent and has_boundaries(self._inputs):  # its sequences must equal separate rows
+            form = dataclasses.replace(form, has_mask=True)
+        packing = decisions.packed_row(self._backbone, form)
+        if isinstance(packing, Refusal):
             return packing
+        if reason := decisions.refuse_masks(self._backbone, form, batch.real.shape[1]):
+            return reason
         if isolated.any() and not packing.computes_left_padding:
-            return "a label or a pooler reads left padding"
+            return Refusal("a label or a pooler reads left padding")
         if not (packing.shares_prefixes or decisions.has_dropout):
             layout = batch.row_layout(device, False, isolated)
         return Plan(packing, layout)
 
-    def _in_blocks(self, batch: Batch, isolated: np.ndarray) -> Plan | str:
+    def _in_blocks(self, batch: Batch, isolated: np.ndarray) -> Plan | Refusal:
         decisions = self._decisions
         if reason := self._refuse_device():
             return reason
+        if decisions.is_recurrent and has_boundaries(self._inputs):
+            return TOO_LITTLE
 
         # Equal token ids may stand for different images.
         is_text = not (other_inputs(self._inputs) or batch.has_token_types)
@@ -170,7 +193,7 @@ class Planner:
         if _saving_of(batch.block_layout(self._device, may_share, batch.real)) < _MIN_SAVING:
             return TOO_LITTLE
         packing = decisions.packed_blocks(self._backbone, self._form)
-        if isinstance(packing, str):
+        if isinstance(packing, Refusal):
             return packing
 
         # Padding may attend to its whole row.
@@ -183,7 +206,9 @@ class Planner:
             return Plan(packing, layout)
         if batch.has_gap.any():
             return NOT_PADDING
-        return "the model or a label reads left padding; pad on the right" if whole_rows.any() else TOO_LITTLE
+        return (
+            Refusal("the model or a label reads left padding", "pad on the right") if whole_rows.any() else TOO_LITTLE
+        )
 
 
 def _saving_of(layout: Layout) -> float:
@@ -208,8 +233,9 @@ def _form_of(backbone: PreTrainedModel, decisions: BackboneDecisions, inputs: In
     if decodes := is_decoder(backbone):
         options["use_cache"] = bool(option(backbone, inputs, "use_cache"))
 
-    # A bidirectional layer's window is one more than its config's.
-    reached = [window for window in decisions.windows if window < tokens_of(inputs).shape[1]]
+    # The comparison of the masks shows that the other windows have no effect at this length.
+    length = tokens_of(inputs).shape[1]
+    reached = [window for window in decisions.windows if window < length or length > masks.LONGEST]
     embeddings = inputs.get("inputs_embeds")
     return CallForm(
         has_mask=inputs.get("attention_mask") is not None,
@@ -217,6 +243,7 @@ def _form_of(backbone: PreTrainedModel, decisions: BackboneDecisions, inputs: In
         token_types=tuple(name for name in TOKEN_TYPES if inputs.get(name) is not None),
         width=None if embeddings is None else embeddings.shape[-1],
         options=tuple(sorted(options.items())),
+        # A bidirectional layer's window is one more than its config's.
         windows=tuple(window for window in decisions.windows if window in reached or window - 1 in reached),
         is_decoder=decodes,
         is_causal=decodes and not decisions.is_bidirectional and option(backbone, inputs, "is_causal") is not False,

@@ -1,18 +1,20 @@
 """The table of rewrites. It has every name by which this package recognizes a part of a transformers model.
 
 A name only selects a candidate. Its entry's ``verify`` then shows that the rewrite equals the candidate's own code, and
-``decline`` decides about each call. ``rewrite.py`` describes the fields.
+``decline`` decides about each call. ``base/rewrite.py`` and ``layers/layer_rewrite.py`` describe the fields.
 """
 
 import sys
 from collections.abc import Callable
 from functools import partial
 
+from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import nn
 from transformers import PreTrainedModel
 
 from ..core.calls import has_swapped_child
 from ..core.plan import original_class
+from ..core.refusal import Refusal
 from .base.arguments import parameters_of
 from .base.grants import block
 from .base.rewrite import Rewrite, family_of
@@ -32,8 +34,10 @@ from .layers import (
     rope,
     sinks,
 )
+from .layers.layer_rewrite import LayerRewrite
 from .packing import batch, last_layer, verification
 from .probing.copies import Path, part_at
+from .probing.survey import Survey
 
 # ---- names -----------------------------------------------------------------------------------------------------------
 
@@ -43,6 +47,9 @@ _WITH_FUSED_STEPS = (*_LLAMAS, "gemma3", "gemma4", "lfm2", "qwen3_5", "qwen3_vl"
 #: The entries of a config's ``layer_types`` whose behavior does not change with the length, except for their windows.
 DENSE_LAYERS = frozenset({"full_attention", "sliding_attention", "mlp", "moe"})
 RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
+#: The LoRA variants and the methods of PEFT that treat each token alone. A twin has no adapters, so no probe can tell.
+_TOKENWISE_VARIANTS = ("Dora", "QALora", "BdLora", "MiCA", "Kasa", "Arrow")
+_TOKENWISE_METHODS = ("lora", "adalora", "loha", "lokr", "ia3", "vera", "oft", "ln_tuning", "trainable_tokens")
 _PROJECTIONS = (
     *("q_proj", "k_proj", "v_proj", "q_lin", "k_lin", "v_lin", "q", "k", "v"),
     *("query", "key", "value", "query_proj", "key_proj", "value_proj"),
@@ -131,6 +138,15 @@ def has_capacity(module: nn.Module) -> bool:
     return "expert_capacity" in vars(module)
 
 
+def refuse_adapters(survey: Survey) -> Refusal | None:
+    """Return a refusal if an adapter may depend on the rest of the batch, as VeLoRA's gradient does."""
+    layers = (cls for cls in set(survey.classes) if issubclass(cls, BaseTunerLayer))
+    methods = {cls.__module__.split(".")[2] for cls in layers if cls.__module__.startswith("peft.tuners.")}
+    unknown = methods.difference(_TOKENWISE_METHODS)
+    unknown |= {cls.__name__ for cls in survey.variants if not cls.__name__.startswith(_TOKENWISE_VARIANTS)}
+    return Refusal(f"the adapter ({min(unknown)}) is not known to treat each token alone") if unknown else None
+
+
 def is_mixer(module: nn.Module) -> bool:
     return any(rewrite.matches(module) for rewrite in RECURRENCES)
 
@@ -204,7 +220,7 @@ LAYER_NAMES = layers.Names(
 
 # ---- rewrites of a layer ---------------------------------------------------------------------------------------------
 
-NORM = Rewrite(
+NORM = LayerRewrite(
     "RMSNorm",
     matches=_named("RMSNorm", "T5LayerNorm"),
     verify=norm.verify,
@@ -212,7 +228,7 @@ NORM = Rewrite(
     forward=block(norm.compute, norm.without_kernel),
     expected_in=_LLAMAS,
 )
-MLP = Rewrite(
+MLP = LayerRewrite(
     "gated MLP",
     matches=lambda module: _parts_of_mlp(module) is not None,
     verify=partial(mlp.verify, _parts_of_mlp),
@@ -220,15 +236,16 @@ MLP = Rewrite(
     forward=block(mlp.compute, mlp.compute),
     expected_in=_LLAMAS,
 )
-ROPE = Rewrite(
+ROPE = LayerRewrite(
     "RoPE",
     matches=_named("RotaryEmbedding"),
     verify=partial(rope.verify, ROPE_FUNCTION),
     decline=rope.decline,
     forward=rope.forward_of,
+    install=partial(rope.install, ROPE_FUNCTION),
     expected_in=_LLAMAS,
 )
-ATTENTION = Rewrite(
+ATTENTION = LayerRewrite(
     attention.NAME,
     matches=lambda module: _is_attention(module) and not _has_sinks(module),
     verify=attention.verify,
@@ -236,74 +253,75 @@ ATTENTION = Rewrite(
     forward=attention.forward_of,
     expected_in=_LLAMAS,
 )
-SINKS = Rewrite(
+SINKS = LayerRewrite(
     "attention with sinks",
     matches=_has_sinks,
     verify=partial(sinks.verify, EAGER_ATTENTION),
     decline=sinks.decline,
     forward=sinks.forward_of,
+    install=partial(sinks.install, EAGER_ATTENTION),
     expected_in=("gpt_oss",),
 )
-GROUPS = Rewrite(
+GROUPS = LayerRewrite(
     "grouped projections",
     matches=_has_projections,
     verify=partial(grouping.verify, _PROJECTIONS),
     decline=grouping.decline,
     forward=grouping.forward_of,
 )
-GELU = Rewrite(
+GELU = LayerRewrite(
     "GELU",
     matches=_is_gelu,
     verify=elementwise.verify_gelu,
     decline=elementwise.decline_gelu,
     forward=block(elementwise.gelu),
 )
-DROPOUT = Rewrite(
+DROPOUT = LayerRewrite(
     "dropout",
     matches=_of_class(nn.Dropout),
     verify=elementwise.verify_dropout,
     decline=elementwise.decline_dropout,
     forward=elementwise.dropout_forward,
 )
-CONVOLUTION = Rewrite(
+CONVOLUTION = LayerRewrite(
     "convolution",
     matches=_of_class(nn.Conv1d, nn.Conv2d, nn.Conv3d),
     verify=elementwise.verify_convolution,
     decline=elementwise.decline_convolution,
     forward=block(elementwise.convolution),
 )
-GATED_NORM = Rewrite(
+GATED_NORM = LayerRewrite(
     "gated RMSNorm",
     matches=_named("RMSNormGated"),
     verify=gated_norm.verify,
     decline=gated_norm.decline,
     forward=gated_norm.forward_of,
 )
-EMULATED = Rewrite(
+EMULATED = LayerRewrite(
     "float32 matmul",
     matches=partial(emulated.has_matmuls, EAGER_ATTENTION),
     verify=emulated.verify,
     decline=emulated.decline,
     forward=emulated.forward_of,
 )
-#: The function of a family that each of these rewrites wraps.
-RECURRENCES: dict[Rewrite, recurrence.Recurrence] = {
-    Rewrite(
+RECURRENCES = [
+    LayerRewrite(
         name,
         matches=_may_call(function.name),
         verify=partial(recurrence.verify, function),
         decline=recurrence.decline,
         forward=recurrence.forward_of,
+        install=partial(recurrence.install, function),
         expected_in=("granitemoehybrid", "lfm2", "qwen3_5"),
-    ): function
+    )
     for name, function in {
         "causal convolution": recurrence.Recurrence("causal_conv1d_fn", recurrent_functions.Convolution),
         "delta rule": recurrence.Recurrence("torch_chunk_gated_delta_rule", recurrent_functions.DeltaRule),
         "Mamba-2 scan": recurrence.Recurrence("mamba2_chunk_scan", recurrent_functions.Mamba2Scan),
     }.items()
-}
+]
 #: ``installation.py`` swaps the layers that these match, and ``decisions.py`` verifies them.
-OF_LAYERS: tuple[Rewrite, ...] = (
+OF_LAYERS: tuple[LayerRewrite, ...] = (
     *(NORM, GATED_NORM, MLP, ROPE, ATTENTION, SINKS, *RECURRENCES),
     *(GROUPS, GELU, DROPOUT, CONVOLUTION, EMULATED),
 )

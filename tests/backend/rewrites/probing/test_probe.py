@@ -232,7 +232,7 @@ def test_probes_run_once_for_each_state(probes):
         step(model, chats())
         return len(probes)
 
-    assert count_new() == 5 and count_new() == 0  # norm, MLP, RoPE, packing and the head
+    assert count_new() == 6 and count_new() == 0  # norm, MLP, RoPE, packing and the head
     model.eval()
     assert count_new() > 0
 
@@ -303,7 +303,7 @@ def test_simultaneous_first_requests_are_all_fused():
 )
 def test_code_that_draws_random_numbers_is_refused(draw):
     state = torch.get_rng_state()
-    assert run_probe(lambda: draw(torch.ones(2, 2))).startswith("the model draws random numbers")
+    assert run_probe(lambda: draw(torch.ones(2, 2))).reason.startswith("the model draws random numbers")
     assert torch.equal(torch.get_rng_state(), state)
 
 

@@ -5,6 +5,8 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
+from ...core.refusal import Refusal
+
 #: The arguments of a call, by name.
 Inputs = dict[str, Any]
 _CONSTANTS = (int, float, str, tuple)
@@ -27,7 +29,7 @@ def parameters_of(method: Callable[..., object]) -> list[str]:
 
 def bind(
     function: Callable[..., object], args: tuple[object, ...], kwargs: Mapping[str, object], known: Collection[str]
-) -> Inputs | str:
+) -> Inputs | Refusal:
     """Return the values of the ``known`` parameters in a call, or a refusal if another one does not have its default.
 
     Probes call a function with those defaults.
@@ -36,7 +38,7 @@ def bind(
     try:
         bound = signature.bind(*args, **kwargs)
     except TypeError as error:
-        return str(error)
+        return Refusal(str(error))
     bound.apply_defaults()
 
     for name, parameter in signature.parameters.items():
@@ -46,5 +48,5 @@ def bind(
         else:
             is_default = value is parameter.default or (type(value) in _CONSTANTS and value == parameter.default)
         if not (name in known or is_default):
-            return f"the call has the argument {name}"
+            return Refusal(f"the call has the argument {name}")
     return {name: value for name, value in bound.arguments.items() if name in known}

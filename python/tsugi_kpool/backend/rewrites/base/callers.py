@@ -9,10 +9,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers.utils import ModelOutput
 
+from ...core.refusal import Refusal
 from .arguments import Inputs
 
 IGNORED = -100
-BYPASSED = "the model calls the parts of its decoder by itself"
+BYPASSED = Refusal("the model calls the parts of its decoder by itself")
 #: Replaces a decoder's pass. It gets a function that runs that pass.
 Intercept = Callable[[Callable[[], ModelOutput]], ModelOutput]
 

@@ -7,6 +7,7 @@ from typing import TypeVar, cast
 
 from torch import Tensor, nn
 
+from ...core.refusal import Refusal
 from ...core.replay import repeated
 from .arguments import bind, parameters_of
 from .rewrite import NOT_NEEDED, OTHER_ARGUMENTS, TOO_SMALL, Forward, Rewrite
@@ -21,19 +22,23 @@ class Grant:
     """What the ``verify`` of each rewrite has returned for a layer whose class had the forward ``replaces``."""
 
     replaces: Forward
-    #: By the rewrite's name. A string is a refusal.
+    #: By the rewrite's name.
     verdicts: dict[str, object]
 
 
 granted: weakref.WeakKeyDictionary[nn.Module, Grant] = weakref.WeakKeyDictionary()
 
 
-def verdict_of(rewrite: Rewrite[Callable[..., V | str], object], plain: type[nn.Module], module: nn.Module) -> V | str:
+def verdict_of(
+    rewrite: Rewrite[Callable[..., V | Refusal], Callable[..., Refusal | None]],
+    plain: type[nn.Module],
+    module: nn.Module,
+) -> V | Refusal:
     """Return the verdict of the backbone's latest pass, or in a recomputation that of the forward pass."""
     grant = repeated((module, Grant), granted.get(module))
     if grant is None or grant.replaces is not plain.forward:
-        return "the layer is called outside its model's forward"
-    return cast(V | str, grant.verdicts.get(rewrite.name, NOT_NEEDED))
+        return Refusal("the layer is called outside its model's forward")
+    return cast(V | Refusal, grant.verdicts.get(rewrite.name, NOT_NEEDED))
 
 
 def inherit_grant(copy: nn.Module, module: nn.Module) -> None:
@@ -41,19 +46,19 @@ def inherit_grant(copy: nn.Module, module: nn.Module) -> None:
         granted[copy] = grant
 
 
-def refuse_size(x: Tensor) -> str | None:
+def refuse_size(x: Tensor) -> Refusal | None:
     return TOO_SMALL if x.numel() < MIN_ELEMENTS else None
 
 
-def only_input(plain: type[nn.Module], args: tuple[object, ...], kwargs: dict[str, object]) -> Tensor | str:
+def only_input(plain: type[nn.Module], args: tuple[object, ...], kwargs: dict[str, object]) -> Tensor | Refusal:
     """Return a call's first argument if all others have their defaults, or else a refusal."""
     if len(args) != 1 or kwargs:
         names = parameters_of(plain.forward)[:1]
         bound = bind(plain.forward, (None, *args), kwargs, ("self", *names))
-        if isinstance(bound, str) or not names:
+        if isinstance(bound, Refusal) or not names:
             return OTHER_ARGUMENTS
         args = (bound[names[0]],)
-    return args[0] if type(args[0]) is Tensor else "the input is not a plain tensor"
+    return args[0] if type(args[0]) is Tensor else Refusal("the input is not a plain tensor")
 
 
 def block(
@@ -67,23 +72,25 @@ def block(
     """
 
     def build(
-        rewrite: Rewrite[Callable[..., V | str], Callable[..., str | None]], plain: type[nn.Module], inner: Forward
+        rewrite: Rewrite[Callable[..., V | Refusal], Callable[..., Refusal | None]],
+        plain: type[nn.Module],
+        inner: Forward,
     ) -> Forward:
         def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
             verdict = verdict_of(rewrite, plain, self)
             x = only_input(plain, args, kwargs)
-            if isinstance(verdict, str):
+            if isinstance(verdict, Refusal):
                 rewrite.count(self, verdict)
-            elif isinstance(x, str):
+            elif isinstance(x, Refusal):
                 rewrite.count(self, x)
-                if x is OTHER_ARGUMENTS:
+                if x == OTHER_ARGUMENTS:
                     rewrite.warn_if_expected(self, x)
             else:
                 reason = rewrite.decline(verdict, self, x)
                 rewrite.count(self, reason)
                 if reason is None:
                     return compute(verdict, self, x)
-                if without_kernel is not None and reason is not TOO_SMALL:
+                if without_kernel is not None and reason != TOO_SMALL:
                     return without_kernel(verdict, self, x)
             return inner(self, *args, **kwargs)
 

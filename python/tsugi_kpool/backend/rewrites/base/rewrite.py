@@ -11,17 +11,18 @@ from ....ops.selftest import dtype_name
 from ....util.warn import warn_user
 from ...core.calls import CALLS, warned
 from ...core.plan import device_type, refuse_call, refuse_device
+from ...core.refusal import Refusal
 
-Verify = TypeVar("Verify", covariant=True)
-Decline = TypeVar("Decline", covariant=True)
+Verify = TypeVar("Verify", bound=Callable[..., object], covariant=True)
+Decline = TypeVar("Decline", bound=Callable[..., Refusal | None], covariant=True)
 Forward = Callable[..., object]
 
 #: The call has nothing that the rewrite could speed up, like dropout in evaluation. It is not counted.
-NOT_NEEDED = "the call does not need it"
-TOO_SMALL = "the input is too small to gain"
-CAPTURED = "the pass is captured in a CUDA graph"
-REPLICA = "the model is a replica of DataParallel"
-OTHER_ARGUMENTS = "it is called with arguments that the probe has not covered"
+NOT_NEEDED = Refusal("the call does not need it")
+TOO_SMALL = Refusal("the input is too small to gain")
+CAPTURED = Refusal("the pass is captured in a CUDA graph")
+REPLICA = Refusal("the model is a replica of DataParallel")
+OTHER_ARGUMENTS = Refusal("it is called with arguments that the probe has not covered")
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,8 +34,6 @@ class Rewrite(Generic[Verify, Decline]):
         matches: Selects, by their names, the modules that it may apply to.
         verify: Shows that it equals the library's code. That depends on the model, and not on the data.
         decline: Returns why it leaves one call to the library, or None.
-        forward: For a layer, builds the forward of the swapped class from this entry, the original class, and the
-            forward to fall back to.
         expected_in: The families of transformers in which a refusal means that the library has changed.
     """
 
@@ -42,15 +41,14 @@ class Rewrite(Generic[Verify, Decline]):
     matches: Callable[[nn.Module], bool]
     verify: Verify
     decline: Decline
-    forward: Callable[..., Forward] | None = None
     expected_in: tuple[str, ...] = ()
 
-    def count(self, module: nn.Module, reason: str | None = None) -> None:
+    def count(self, module: nn.Module, reason: Refusal | None = None) -> None:
         """Count a call of a swapped module that ran this rewrite, or that fell back for this reason."""
-        if reason is not NOT_NEEDED and (calls := module.__dict__.get(CALLS)) is not None:
+        if reason != NOT_NEEDED and (calls := module.__dict__.get(CALLS)) is not None:
             calls.rewrites[self.name, reason] += 1
 
-    def warn_if_expected(self, module: nn.Module, reason: str) -> None:
+    def warn_if_expected(self, module: nn.Module, reason: Refusal) -> None:
         if family_of(module) in self.expected_in:
             warn_of_version(self.name, "transformers", reason)
 
@@ -61,7 +59,7 @@ def family_of(module: nn.Module) -> str:
     return path.split(".")[2] if path.startswith("transformers.models.") else ""
 
 
-def warn_of_version(name: str, library: str, reason: str) -> None:
+def warn_of_version(name: str, library: str, reason: Refusal) -> None:
     """Warn once that the installed version of a library has turned a rewrite off."""
     version = getattr(sys.modules.get(library), "__version__", "")
     message = (
@@ -73,8 +71,10 @@ def warn_of_version(name: str, library: str, reason: str) -> None:
         warn_user(message)
 
 
-def no_kernel(family: str, *tensors: Tensor) -> str:
+def no_kernel(family: str, *tensors: Tensor) -> Refusal:
     """Return why a family of kernels does not take these tensors."""
     first = tensors[0]
     dtypes = " with ".join(dict.fromkeys(dtype_name(each.dtype) for each in tensors))
-    return refuse_call(first) or refuse_device(first, family) or f"no kernel for {dtypes} on {device_type(first)}"
+    return Refusal(
+        refuse_call(first) or refuse_device(first, family) or f"no kernel for {dtypes} on {device_type(first)}"
+    )

@@ -8,6 +8,7 @@ from transformers import Cache, PreTrainedModel, cache_utils
 
 from ....ops.selftest import LORA
 from ...core.plan import has_cpu_kernels
+from ...core.refusal import Refusal
 from ..base.rewrite import NOT_NEEDED, no_kernel
 from ..packing.batch import CACHES
 from ..packing.forms import TOLERANCE, CallForm, probe_batch
@@ -17,11 +18,11 @@ from .program import Input
 
 States = dict[Input, Tensor]
 _WINDOW, _RECURRENT = "DynamicSlidingWindowLayer", "LinearAttentionLayer"
-_OTHER_CACHE = "the cache is not the default one; leave out cache_implementation"
+_OTHER_CACHE = Refusal("the cache is not the default one", "leave out cache_implementation")
 _continues: weakref.WeakKeyDictionary[nn.Module, bool] = weakref.WeakKeyDictionary()
 
 
-def refuse(cache: Cache) -> str | None:
+def refuse(cache: Cache) -> Refusal | None:
     if type(cache) is not cache_utils.DynamicCache or cache.offloading:
         return _OTHER_CACHE
     if not cache.get_seq_length():
@@ -31,7 +32,7 @@ def refuse(cache: Cache) -> str | None:
         if type(layer).__name__ not in ("DynamicLayer", "DummyLayer", _WINDOW, _RECURRENT):
             return _OTHER_CACHE
         if vars(layer).get("record_past"):
-            return "the cache records its past for an assistant"
+            return Refusal("the cache records its past for an assistant")
     return None
 
 
@@ -49,7 +50,7 @@ def read(layer: object) -> States:
     return states
 
 
-def refuse_states(states: States) -> str | None:
+def refuse_states(states: States) -> Refusal | None:
     return next((no_kernel(LORA, each) for each in states.values() if not has_cpu_kernels(each)), None)
 
 

@@ -68,7 +68,7 @@ class Layer:
     def _attention(self, x: Value, module: nn.Module) -> Value:
         program, parts, own = self.program, parts_of(module, self._names.roles), vars(module)
         if own["training"] and own.get("attention_dropout"):
-            raise Unfit("attention has dropout; call model.eval()")
+            raise Unfit("attention has dropout", "call model.eval()")
         self.kind, self.shares_keys = own.get("layer_type"), own.get("store_full_length_kv", False)
 
         width, gate = own["head_dim"], None

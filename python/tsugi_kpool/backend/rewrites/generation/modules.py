@@ -19,7 +19,7 @@ _NO_ADAPTERS: Adapters = [], [], [], 0.0
 
 
 class Unfit(Exception):
-    """The message is the reason for the report."""
+    """Its arguments are those of the refusal."""
 
 
 def check_module(module: nn.Module) -> None:
@@ -65,7 +65,9 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
             adapters = plan.groups[0]
             counters.append(own[CALLS])
         elif not (isinstance(plan, str) and plan in IDLE):
-            raise Unfit(_HOOKED if is_hooked(linear) else "an adapter is not plain LoRA; call merge_and_unload()")
+            if is_hooked(linear):
+                raise Unfit(_HOOKED)
+            raise Unfit("an adapter is not plain LoRA", "call merge_and_unload()")
         elif own["_disable_adapters"] and own["merged_adapters"]:
             raise Unfit("PEFT is about to unmerge the disabled adapters")
 

@@ -15,6 +15,7 @@ from transformers.utils import ModelOutput
 from .... import ops
 from ....ops.autograd import native, overload
 from ...core.plan import original_class
+from ...core.refusal import Refusal
 from ...frozen.dense import SLOW_DTYPES
 from ..base.arguments import Inputs
 from ..packing.batch import CACHES, NOT_PADDING, OUTPUTS, TOKEN_TYPES, tokens_of
@@ -32,9 +33,9 @@ INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", "cache
 _UNUSED = ("image_grid_thw", "video_grid_thw")
 #: The most rows, where torch's matmul is fast and where it is emulated.
 _MAX_ROWS, _MAX_EMULATED_ROWS = 16, 32
-_OTHER_LAYERS = "the cache has other layers than the model"
+_OTHER_LAYERS = Refusal("the cache has other layers than the model")
 
-_readings: ContextVar[dict[nn.Module, list[Layer] | str] | None] = ContextVar("readings", default=None)
+_readings: ContextVar[dict[tuple[nn.Module, int], list[Layer] | Refusal] | None] = ContextVar("readings", default=None)
 
 
 @contextlib.contextmanager
@@ -51,7 +52,7 @@ def cache_of(inputs: Inputs) -> Cache | None:
     return next((inputs[name] for name in CACHES if inputs.get(name) is not None), None)
 
 
-def decline(decoder: PreTrainedModel, inputs: Inputs) -> str | None:
+def decline(decoder: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     """Return a refusal unless this call adds one token to each row of an ordinary cache, and asks for nothing else."""
     if reason := caches.refuse(cache_of(inputs)):
         return reason
@@ -61,22 +62,24 @@ def decline(decoder: PreTrainedModel, inputs: Inputs) -> str | None:
     config = decoder.config.get_text_config()
     others += [name for name in (*OUTPUTS, "return_shared_kv_states") if inputs.get(name) or getattr(config, name, 0)]
     if others:
-        return f"the step has {others[0]}"
+        return Refusal(f"the step has {others[0]}")
 
     mask, (rows, length) = inputs.get("attention_mask"), tokens_of(inputs).shape[:2]
     if not (rows and length) or (mask is not None and not (type(mask) is Tensor and mask.ndim == 2)):
         return NOT_PADDING
     most = _MAX_EMULATED_ROWS if rows > _MAX_ROWS and decoder.dtype in SLOW_DTYPES else _MAX_ROWS
-    return f"the step has more than {most} rows" if rows > most else None
+    return Refusal(f"the step has more than {most} rows") if rows > most else None
 
 
-def run(names: Names, decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | str:
+def run(names: Names, decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | Refusal:
     """Return the decoder's output and extend the cache, or return why a layer needs its own code."""
     readings = _readings.get()
     readings = {} if readings is None else readings
-    if decoder not in readings:
-        readings[decoder] = _read(names, decoder)
-    if isinstance(layers := readings[decoder], str):
+    # An early exit lowers the number of layers for its drafts.
+    key = decoder, decoder.config.get_text_config().num_hidden_layers
+    if key not in readings:
+        readings[key] = _read(names, decoder)
+    if isinstance(layers := readings[key], Refusal):
         return layers
 
     step = _Step(layers, cache_of(inputs))
@@ -87,17 +90,17 @@ def run(names: Names, decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput |
         return original_class(decoder).forward(stand_in, **inputs)
 
 
-def _read(names: Names, decoder: PreTrainedModel) -> list[Layer] | str:
+def _read(names: Names, decoder: PreTrainedModel) -> list[Layer] | Refusal:
     path = names.find_layers(decoder)
     if not can_replace(decoder, path):
-        return "the language model has a hook"
+        return Refusal("the language model has a hook")
 
     count = vars(part_at(decoder, path[:-1]))["config"].num_hidden_layers
     modules = [*vars(part_at(decoder, path))["_modules"].values()]
     try:
         return [Layer(names, module) for module in modules[:count]]
-    except Unfit as reason:
-        return str(reason)
+    except Unfit as unfit:
+        return Refusal(*unfit.args)
 
 
 class _Step:
@@ -107,7 +110,7 @@ class _Step:
         self._inputs = [*map(caches.read, cache.layers), *({} for _ in layers[len(cache.layers) :])]
         self._biases = {id(None): torch.empty(0, dtype=torch.float32, device="cpu")}
 
-    def refuse(self) -> str | None:
+    def refuse(self) -> Refusal | None:
         if any([*states] != layer.program.states for layer, states in zip(self._layers, self._inputs)):
             return _OTHER_LAYERS
         return caches.refuse_states(self._inputs[0])
@@ -177,7 +180,7 @@ def verify(names: Names, decoder: PreTrainedModel, windows: Sequence[int]) -> No
         return inputs | step | {name: cache}
 
     first = caches.refuse(ours) or run(names, twin, at(6, ours))
-    if isinstance(first, str):
+    if isinstance(first, Refusal):
         raise Mismatch(first)
     # The model's own code continues from the cache that the first step has left.
     for column, got in ((6, first), (7, twin.forward(**at(7, ours)))):

@@ -16,6 +16,7 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...core.plan import original_class
+from ...core.refusal import Refusal
 from ..base.arguments import Inputs
 from ..base.callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
 from ..base.layout import upload
@@ -75,17 +76,17 @@ class Split:
         with self._intercepting(lambda _: self._with_hidden(hidden)):
             return self._forward(**self._inputs).logits[0]
 
-    def refuse(self) -> str | None:
+    def refuse(self) -> Refusal | None:
         """Return why the loss may depend on more than the hidden states of the trained positions, or None."""
         if self.decoded is None:
             return BYPASSED
         if self.decoded.last_hidden_state.shape[:2] != self._targets.shape:
-            return "the labels are not as long as the hidden states"
+            return Refusal("the labels are not as long as the hidden states")
         config = self._model.config.get_text_config()
         for name in sorted(float_outputs(self.decoded) - {"last_hidden_state"}):
             is_requested = self._inputs.get(f"output_{name}") or getattr(config, f"output_{name}", False)
             if not (is_requested and name in ("hidden_states", "attentions")):
-                return f"the decoder returns {name}, which the loss may use"
+                return Refusal(f"the decoder returns {name}, which the loss may use")
         return None
 
     def finish_with_logits(self, inputs: Inputs) -> ModelOutput:
@@ -128,7 +129,7 @@ class Split:
 
         count = functools.partial(rewrite.count, self._model.base_model)
         head = rewrite.decline(len(hidden), self.output.logits.shape[-1]) or rewrite.verify(self.logits_of, hidden)
-        if isinstance(head, str):
+        if isinstance(head, Refusal):
             count(head)
             return None
         return functools.partial(screening.screened, head, count)
@@ -159,22 +160,22 @@ def _spread(total: Tensor, rows: int) -> Tensor:
     return (total / rows).expand(rows)
 
 
-def decline(model: PreTrainedModel, inputs: Inputs) -> str | None:
+def decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     """Return why the arguments of this call need all logits, or None."""
     function = model.loss_function
     if loss.verify(function) or inputs.get("ignore_index", IGNORED) != IGNORED:
-        return "the loss is not the usual cross entropy of a causal LM"
+        return Refusal("the loss is not the usual cross entropy of a causal LM")
     if name := loss.unknown_option(function, inputs):
-        return f"the call has {name}"
+        return Refusal(f"the call has {name}")
     config = model.config.get_text_config()
     if inputs.get("output_router_logits") or getattr(config, "output_router_logits", False):
-        return "the loss includes that of the MoE routers"
+        return Refusal("the loss includes that of the MoE routers")
     if inputs.get("return_dict") is False or not (config.return_dict and model.config.return_dict):
-        return "the call has return_dict=False"
+        return Refusal("the call has return_dict=False")
     if isinstance(kept := inputs.get("logits_to_keep"), Tensor) or kept:
-        return "the call has logits_to_keep"
+        return Refusal("the call has logits_to_keep")
     if not isinstance(inputs.get("labels"), Tensor):
-        return "the call has no labels"
+        return Refusal("the call has no labels")
     return None
 
 

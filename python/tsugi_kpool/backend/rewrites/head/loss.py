@@ -17,6 +17,7 @@ from .... import ops
 from ....ops import autograd
 from ...core.calls import CALLS
 from ...core.plan import has_kernels
+from ...core.refusal import Refusal
 from ..base.arguments import Inputs, bind, signature_of
 from ..base.layout import upload
 from ..base.rewrite import TOO_SMALL, Rewrite, no_kernel, warn_of_version
@@ -42,17 +43,17 @@ class _Loss(functools.partial[Tensor]):
     def __call__(self, logits: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         reason = self.rewrite.decline(logits) or self.rewrite.verify(self)
         arguments = reason or bind(self.func, (logits, *args), kwargs, _PARAMETERS)
-        if isinstance(arguments, str):
+        if isinstance(arguments, Refusal):
             self.count(arguments)
             if not reason:
                 warn_of_version(NAME, "transformers", arguments)
             return self.func(logits, *args, **kwargs)
 
         result = _causal_lm_loss(**arguments)
-        self.count("the labels are not classes, or are all ignored" if result is None else None)
+        self.count(Refusal("the labels are not classes, or are all ignored") if result is None else None)
         return self.func(logits, *args, **kwargs) if result is None else result
 
-    def count(self, reason: str | None = None) -> None:
+    def count(self, reason: Refusal | None = None) -> None:
         self.rewrite.count(self.part, reason)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -116,16 +117,16 @@ def install(rewrite: Rewrite, model_class: Any, original: Callable) -> None:
     model_class.loss_function = model_class.loss_function.getter(loss_function)
 
 
-def decline(logits: Tensor) -> str | None:
+def decline(logits: Tensor) -> Refusal | None:
     if logits.numel() < _MIN_LOGITS:
         return TOO_SMALL
     return None if has_kernel(logits) else no_kernel("loss", logits)
 
 
-def verify(function: object) -> str | None:
+def verify(function: object) -> Refusal | None:
     """Return a refusal unless this is ``ForCausalLMLoss``, and computes what this module does. Liger replaces it."""
     if not isinstance(function, _Loss):
-        return "the model has another loss"
+        return Refusal("the model has another loss")
     helpers = provenance.functions_of(function.func.__module__)
     return _verdict(function.func, (*helpers, ("cross_entropy", F.cross_entropy)))
 
@@ -137,7 +138,7 @@ def unknown_option(function: _Loss, inputs: Inputs) -> str | None:
 
 
 @functools.lru_cache(maxsize=8)
-def _verdict(original: Callable[..., Tensor], helpers: tuple[tuple[str, object], ...]) -> str | None:
+def _verdict(original: Callable[..., Tensor], helpers: tuple[tuple[str, object], ...]) -> Refusal | None:
     if reason := provenance.foreign_function((("loss_function", original), *helpers)):
         return reason
     if reason := run_probe(lambda: _probe(original)):

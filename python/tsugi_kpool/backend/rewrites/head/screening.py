@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from ....ops.autograd import below_autograd, overload
+from ...core.refusal import Refusal
 from ...frozen import dense as frozen
 from ...frozen import sparse_head
 from ..base.rewrite import NOT_NEEDED, TOO_SMALL
@@ -19,8 +20,8 @@ _MIN_ROWS = 128
 _MIN_CLASSES = 30_000
 #: Autograd nodes that change no value. With the right shape at the end, they select no features either.
 _VIEWS = ("AliasBackward0", "SelectBackward0", "SliceBackward0", "ToCopyBackward0", "UnsqueezeBackward0")
-CHANGED = "the model scales, caps or selects its logits"
-_COARSE = "some rows need all exact logits"
+CHANGED = Refusal("the model scales, caps or selects its logits")
+_COARSE = Refusal("some rows need all exact logits")
 
 
 class Head(NamedTuple):
@@ -28,13 +29,13 @@ class Head(NamedTuple):
     bias: Tensor | None
 
 
-def decline(rows: int, classes: int) -> str | None:
+def decline(rows: int, classes: int) -> Refusal | None:
     if classes < _MIN_CLASSES:
         return NOT_NEEDED
     return TOO_SMALL if rows < _MIN_ROWS else None
 
 
-def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | str:
+def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | Refusal:
     """Return the output layer, if the autograd graph of a call without rows shows that it alone makes the logits."""
     with torch.enable_grad(), torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
         logits = logits_of(hidden.detach()[:0].requires_grad_())
@@ -53,7 +54,7 @@ def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | str:
     return CHANGED if others or heads[0].weight.shape != (logits.shape[1], hidden.shape[1]) else heads[0]
 
 
-def screened(head: Head, count: Callable[[str | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
+def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
     """Return each row's loss, its entropy, and 1 if its target is the likeliest class."""
     rows = hidden.detach().to(head.weight.dtype)
     gradient, statistics = below_autograd(overload("_head_loss"), rows, *head, targets, SCALE)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from ...core.calls import CALLS
 from ...core.plan import compute_dtype, has_cpu_kernels, is_plain
+from ...core.refusal import Refusal
 from ...frozen import dense as frozen
 from ..base import callers
 from ..base.arguments import Inputs, bind, parameters_of, signature_of
@@ -63,14 +64,14 @@ def takes_its_flag(model: nn.Module) -> bool:
     return any(FLAG in each.__code__.co_varnames for each in functions_from("trl", model.forward))
 
 
-def install(rewrite: Rewrite, screen: Rewrite) -> str | None:
+def install(rewrite: Rewrite, screen: Rewrite) -> Refusal | None:
     """Make TRL's head faster in the passes of accelerated models, once. Return why that is not possible, or None."""
     utils = getattr(sys.modules.get("trl.trainer.utils"), "__dict__", {})
     theirs, uses_triton = utils.get(_FUNCTION), utils.get(_SWITCH)
     if uses_triton is not None and hasattr(theirs, "_tsugi_original"):
         return None
     if theirs is None or uses_triton is None or not hasattr(theirs, "forward"):
-        reason = f"trl.trainer.utils has no {_SWITCH if uses_triton is None else _FUNCTION}"
+        reason = Refusal(f"trl.trainer.utils has no {_SWITCH if uses_triton is None else _FUNCTION}")
         warn_of_version(NAME, "trl", reason)
         return reason
 
@@ -84,17 +85,17 @@ def install(rewrite: Rewrite, screen: Rewrite) -> str | None:
     return None
 
 
-def verify(theirs: Function) -> int | str:
+def verify(theirs: Function) -> int | Refusal:
     """Return the number of results of TRL's function, or why it differs from this module's."""
     return _verdict(theirs, theirs.forward, theirs.backward)
 
 
 @functools.lru_cache(maxsize=8)
-def _verdict(theirs: Function, *methods: object) -> int | str:
+def _verdict(theirs: Function, *methods: object) -> int | Refusal:
     if reason := foreign_function((theirs.__name__, method) for method in methods):
         return reason
     verdict = run_probe(functools.partial(_probe, theirs))
-    if isinstance(verdict, str):
+    if isinstance(verdict, Refusal):
         warn_of_version(NAME, "trl", verdict)
     return verdict
 
@@ -122,15 +123,15 @@ def _by_trl(theirs: Function, arguments: _Arguments) -> Results:
     return theirs.apply(*(values.get(each.name, each.default) for each in parameters))
 
 
-def decline(named: Inputs) -> str | None:
+def decline(named: Inputs) -> Refusal | None:
     if given := [name for name in _LEFT_TO_TRL if named.get(name) is not None]:
-        return f"the call has {given[0]}"
+        return Refusal(f"the call has {given[0]}")
     if unknown := set(named.get("outputs", ())) - {"log_probs", *_OUTPUTS}:
-        return f"the call asks for {min(unknown)}"
+        return Refusal(f"the call asks for {min(unknown)}")
 
     weight, bias = named["weight"], named["bias"]
     if not is_plain(weight) or weight.requires_grad or (bias is not None and bias.requires_grad):
-        return "the output layer is trained or quantized"
+        return Refusal("the output layer is trained or quantized")
     return None if len(named["targets"]) else NOT_NEEDED
 
 
@@ -147,8 +148,8 @@ def _log_probs(rewrite: Rewrite, screen: Rewrite, theirs: Function, *args: objec
         return theirs.apply(*args, **kwargs)
 
     count = rewrite.verify(theirs)
-    arguments = count if isinstance(count, str) else _read_call(rewrite, theirs, args, kwargs)
-    if isinstance(arguments, str):
+    arguments = count if isinstance(count, Refusal) else _read_call(rewrite, theirs, args, kwargs)
+    if isinstance(arguments, Refusal):
         rewrite.count(caller.decoder, arguments)
         return theirs.apply(*args, **kwargs)
 
@@ -159,9 +160,9 @@ def _log_probs(rewrite: Rewrite, screen: Rewrite, theirs: Function, *args: objec
     return *results, *[None] * (count - len(results))
 
 
-def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwargs: Inputs) -> _Arguments | str:
+def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwargs: Inputs) -> _Arguments | Refusal:
     named = bind(theirs.forward, (None, *args), kwargs, ("ctx", *_Arguments._fields, *_LEFT_TO_TRL))
-    if isinstance(named, str):
+    if isinstance(named, Refusal):
         warn_of_version(NAME, "trl", named)
         return named
     return rewrite.decline(named) or _Arguments(**{name: named[name] for name in _Arguments._fields if name in named})
@@ -170,11 +171,12 @@ def _read_call(rewrite: Rewrite, theirs: Function, args: tuple[object, ...], kwa
 def _logits_function(arguments: _Arguments) -> Callable[[Tensor], Tensor]:
     cap, scale = arguments.final_logit_softcapping, arguments.logit_scale
     dtype = compute_dtype(arguments.hidden)
+    decoder = caller.decoder if (caller := _fused_caller()) else None  # which has the model's setting of int8
     weight = arguments.weight[: arguments.vocab_size].to(dtype)
     bias = None if arguments.bias is None else arguments.bias[: arguments.vocab_size].to(dtype)
 
     def logits_of(rows: Tensor) -> Tensor:
-        logits = frozen.head_product(rows.to(dtype), weight, bias)
+        logits = frozen.head_product(rows.to(dtype), weight, bias, decoder)
         if cap is None and scale == 1 and arguments.temperature == 1:
             return logits
         logits = logits.float() * scale
@@ -189,7 +191,7 @@ def _screened(screen: Rewrite, decoder: nn.Module, theirs: Function, arguments: 
     if not (set(arguments.outputs) == _OF_SFT and decoder.training and hidden.requires_grad):
         return None
     head = screen.decline(len(hidden), classes) or screen.verify(_logits_function(arguments), hidden)
-    if isinstance(head, str):
+    if isinstance(head, Refusal):
         screen.count(decoder, head)
         return None
 

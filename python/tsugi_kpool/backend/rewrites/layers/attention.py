@@ -19,6 +19,7 @@ from torch.nn.attention import SDPBackend
 from ....ops import selftest, varlen
 from ...core.calls import CALLS, has_swapped_child
 from ...core.plan import DEVICE_TYPES, compute_dtype, has_cpu_kernels, is_ordinary_call
+from ...core.refusal import Refusal
 from ...frozen import dense as frozen
 from ..base import small_passes
 from ..base.arguments import parameters_of
@@ -32,9 +33,11 @@ from ..probing.survey import registered_functions
 from . import cpu_attention
 
 NAME = "attention"
+#: The attribute of a twin's layer that holds a function to call in place of attention (``packing/masks.py``).
+OBSERVER = "_tsugi_observer"
 _HOME = "transformers.integrations.sdpa_attention"
-OTHER_SCORES = "an option changes its scores, such as a cap, sinks or a bias"
-NO_KERNEL = "no enabled kernel takes its heads, dtype or window on this device"
+OTHER_SCORES = Refusal("an option changes its scores, such as a cap, sinks or a bias")
+NO_KERNEL = Refusal("no enabled kernel takes its heads, dtype or window on this device")
 #: The floating-point options that the kernels implement, or that only pass through on their way to the loss.
 _USUAL_OPTIONS = ("scaling", "dropout", "labels", "num_items_in_batch")
 #: The fewest queries of a row for the CPU's kernel.
@@ -53,6 +56,11 @@ def has_kernel(device: torch.device) -> bool:
 def packed_mask(device: torch.device) -> Tensor:
     """Return the mask of a packed batch. transformers passes a 4D mask on, and other attention fails on this one."""
     return torch.empty(1, 1, 0, 0, dtype=torch.bool, device=device)
+
+
+def is_causal(module: nn.Module, options: Options) -> bool:
+    given = options.get("is_causal")
+    return bool(getattr(module, "is_causal", True) if given is None else given)
 
 
 def _registered() -> AttentionFunction:
@@ -86,6 +94,8 @@ def install(rewrite: Rewrite) -> None:
             return original(module, query, key, value, attention_mask, *args, **options)
 
         named = dict(zip(parameters_of(original)[4:], args)) if args else {}
+        if OBSERVER in module.__dict__:
+            return module.__dict__[OBSERVER](query, value, attention_mask, named | options), None
         if len(named) < len(args) or (layout is None and not (CALLS in module.__dict__ and is_ordinary_call())):
             return _by_torch(original, module, query, key, value, attention_mask, *args, **options)
 
@@ -110,8 +120,7 @@ class _Call(NamedTuple):
 
     @property
     def is_causal(self) -> bool:
-        given = self.options.get("is_causal")
-        return bool(getattr(self.module, "is_causal", True) if given is None else given)
+        return is_causal(self.module, self.options)
 
     @property
     def is_verified(self) -> bool:
@@ -126,37 +135,39 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
     """A refused layer may never reach the wrapped function, so its calls are counted here."""
 
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
-        if (grant := granted.get(self)) and isinstance(reason := grant.verdicts.get(rewrite.name), str):
+        if (grant := granted.get(self)) and isinstance(reason := grant.verdicts.get(rewrite.name), Refusal):
             rewrite.count(self, reason)
         return inner(self, *args, **kwargs)
 
     return forward
 
 
-def refuse_implementation(config: object) -> str | None:
+def refuse_implementation(config: object) -> Refusal | None:
     """Return why the layers with this config do not call the wrapped function, or None."""
     implementation = getattr(config, "_attn_implementation", "sdpa")
     if implementation != "sdpa":
-        return f"attn_implementation is {implementation!r}, not 'sdpa'; load the model with 'sdpa' if it supports that"
+        return Refusal(
+            f"attn_implementation is {implementation!r}, not 'sdpa'", "load the model with 'sdpa' if it supports that"
+        )
     if reason := foreign_function(registered_functions()[:1]):
         return reason
     is_installed = getattr(_registered(), "__globals__", None) is globals()
-    return None if is_installed else "the attention function 'sdpa' is registered anew"
+    return None if is_installed else Refusal("the attention function 'sdpa' is registered anew")
 
 
-def verify(layer: Candidate) -> str | None:
+def verify(layer: Candidate) -> Refusal | None:
     """Return a refusal unless the kernels compute what the library's attention function does."""
     reason = refuse_implementation(vars(layer.module).get("config"))
     return reason or _refuse_function(vars(_registered())["_tsugi_original"])
 
 
-def _refuse_function(original: AttentionFunction) -> str | None:
+def _refuse_function(original: AttentionFunction) -> Refusal | None:
     helpers = filter(callable, vars(sys.modules[_HOME]).values())
     return _verdict(original, (getattr(original, "__code__", None), F.scaled_dot_product_attention, *helpers))
 
 
 @functools.lru_cache(maxsize=8)
-def _verdict(original: AttentionFunction, code: tuple[object, ...]) -> str | None:
+def _verdict(original: AttentionFunction, code: tuple[object, ...]) -> Refusal | None:
     """``code`` is what the verdict depends on."""
     functions: list[tuple[str, object]] = [
         ("the attention function 'sdpa'", original),
@@ -203,7 +214,7 @@ def _causal_on_cpu(states: Sequence[Tensor], options: Options) -> Tensor:
     return cpu_attention.attend(states, problem)
 
 
-def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: Tensor | None) -> str | None:
+def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: Tensor | None) -> Refusal | None:
     """Return why torch attends within this padded batch, or None."""
     query, key, value = states
     if not query.is_cpu:
@@ -214,7 +225,7 @@ def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: T
     dropout_p = options.get("dropout") or 0.0
     is_dense = not (is_causal or dropout_p) and mask is None and has_usual_scores(options)
     if is_dense and compute_dtype(query) is torch.float32:
-        return "torch is as fast in float32 without a mask or dropout"
+        return Refusal("torch is as fast in float32 without a mask or dropout")
     return None if cpu_attention.fits(query, key, value, dropout_p) else NO_KERNEL
 
 
@@ -234,7 +245,9 @@ def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple
         return _causal_on_cpu(states, options), None
     with cpu_attention.OnKernel() as mode:
         output = original(module, *states, mask, **options)
-    rewrite.count(module, None if mode.has_computed else "the kernel does not take its mask or its trained bias")
+    rewrite.count(
+        module, None if mode.has_computed else Refusal("the kernel does not take its mask or its trained bias")
+    )
     return output
 
 
@@ -256,10 +269,10 @@ def packed_problem(
 def _packed(call: _Call, layout: Layout, states: Sequence[Tensor]) -> Tensor:
     """Attend within each sequence of a packed batch."""
     output = _on_packed_row(states, layout, call.options) if call.is_verified else NOT_NEEDED
-    call.rewrite.count(call.module, output if isinstance(output, str) else None)
-    if output is OTHER_SCORES:
+    call.rewrite.count(call.module, output if isinstance(output, Refusal) else None)
+    if output == OTHER_SCORES:
         call.rewrite.warn_if_expected(call.module, OTHER_SCORES)
-    if not isinstance(output, str):
+    if not isinstance(output, Refusal):
         return output
 
     def by_torch(query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
@@ -283,7 +296,7 @@ def without_cudnn() -> Iterator[None]:
         backends.enable_cudnn_sdp(before)
 
 
-def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | str:
+def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | Refusal:
     """Attend with a kernel that reads the packed row, or return why none applies."""
     if not has_usual_scores(options):
         return OTHER_SCORES
@@ -298,11 +311,11 @@ def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -
     if layout.is_rectangular:  # torch has the most kernels for equal rows
         return NOT_NEEDED
     if dropout_p:
-        return "torch's kernels take dropout only in padded rows"
+        return Refusal("torch's kernels take dropout only in padded rows")
     return _without_padding(states, layout, options)
 
 
-def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | str:
+def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options) -> Tensor | Refusal:
     """Attend with one of torch's variable-length kernels, or return why none applies."""
     dtype, window = compute_dtype(states[0]), options.get("sliding_window") or 0
     query, key, value = (each.to(dtype) for each in states)
@@ -312,7 +325,7 @@ def _without_padding(states: Sequence[Tensor], layout: Layout, options: Options)
     if kernel is None:
         return NO_KERNEL
     if fault := selftest.fault(query.device, "attention"):
-        return fault
+        return Refusal(fault)
     return varlen.attend(kernel, (query, key, value), layout.segments(query.device), settings)
 
 

@@ -13,6 +13,7 @@ from ....ops.autograd import below_autograd, must_be_composed, overload
 from ....ops.selftest import LORA
 from ...core.plan import compute_dtype, has_cpu_kernels, is_autocast, original_class
 from ...core.recompute import recomputed
+from ...core.refusal import Refusal
 from ...frozen.dense import SLOW_DTYPES, fast
 from ..base.grants import only_input, refuse_size
 from ..base.rewrite import NOT_NEEDED, Forward, Rewrite, no_kernel
@@ -26,7 +27,7 @@ from .emulated import may_be_emulated
 _GELUS = (1, 2)
 
 
-def verify_gelu(layer: Candidate) -> int | str:
+def verify_gelu(layer: Candidate) -> int | Refusal:
     """Return which of :data:`_GELUS` an activation computes, or a refusal."""
     if not layer.evidence.on_cpu:
         return NOT_NEEDED
@@ -45,11 +46,11 @@ def _probe_gelu(module: nn.Module) -> int:
     raise Mismatch
 
 
-def _decline_input(x: Tensor) -> str | None:
+def _decline_input(x: Tensor) -> Refusal | None:
     return refuse_size(x) or (None if has_cpu_kernels(x) else no_kernel(LORA, x))
 
 
-def decline_gelu(kind: int, module: nn.Module, x: Tensor) -> str | None:
+def decline_gelu(kind: int, module: nn.Module, x: Tensor) -> Refusal | None:
     return _decline_input(x)
 
 
@@ -65,20 +66,20 @@ def gelu(kind: int, module: nn.Module, x: Tensor) -> Tensor:
     return recomputed(own_code, (x,), (forward, backward))
 
 
-def verify_dropout(layer: Candidate | None = None) -> str | None:
+def verify_dropout(layer: Candidate | None = None) -> Refusal | None:
     """This is one verdict for all layers, which every call asks for. So no hook or other pass can change its masks."""
     return _foreign_dropout(nn.Dropout.forward, F.dropout)
 
 
 @functools.lru_cache(maxsize=8)
-def _foreign_dropout(forward: object, function: object) -> str | None:
+def _foreign_dropout(forward: object, function: object) -> Refusal | None:
     return foreign_function([("Dropout.forward", forward), ("functional.dropout", function)])
 
 
-def decline_dropout(module: nn.Dropout, x: Tensor) -> str | None:
+def decline_dropout(module: nn.Dropout, x: Tensor) -> Refusal | None:
     if not x.is_cpu:
         return NOT_NEEDED
-    return "it works in place" if module.inplace else _decline_input(x)
+    return Refusal("it works in place") if module.inplace else _decline_input(x)
 
 
 def dropout_forward(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
@@ -87,7 +88,7 @@ def dropout_forward(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) ->
     def forward(self: nn.Dropout, *args: object, **kwargs: object) -> object:
         if self.training and 0 < self.p < 1:
             x = only_input(plain, args, kwargs)
-            reason = x if isinstance(x, str) else rewrite.decline(self, x) or rewrite.verify()
+            reason = x if isinstance(x, Refusal) else rewrite.decline(self, x) or rewrite.verify()
             rewrite.count(self, reason)
             if reason is None:
                 return _Dropout.apply(x, self.p, ops.draw_rng())
@@ -117,12 +118,12 @@ class _Dropout(torch.autograd.Function):
         return (grad * factors.view(grad.shape)).to(grad.dtype), None, None
 
 
-def verify_convolution(layer: Candidate) -> str | None:
+def verify_convolution(layer: Candidate) -> Refusal | None:
     """The rewrite calls the layer's own code, so it needs no probe."""
     return layer.refuse_code() if may_be_emulated(layer) else NOT_NEEDED
 
 
-def decline_convolution(verdict: None, module: nn.Module, x: Tensor) -> str | None:
+def decline_convolution(verdict: None, module: nn.Module, x: Tensor) -> Refusal | None:
     dtype = compute_dtype(x)
     is_emulated = x.is_cpu and dtype in SLOW_DTYPES and (is_autocast(x) or module.weight.dtype is dtype)
     return refuse_size(x) if is_emulated else NOT_NEEDED

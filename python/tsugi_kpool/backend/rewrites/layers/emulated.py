@@ -17,6 +17,7 @@ from transformers import PreTrainedModel
 
 from .... import ops
 from ...core.plan import compute_dtype, is_plain, original_class
+from ...core.refusal import Refusal
 from ...frozen import dense as frozen
 from ...frozen import widened
 from ..base.grants import verdict_of
@@ -58,13 +59,13 @@ def may_be_emulated(layer: Candidate) -> bool:
     return bool(frozen.SLOW_DTYPES) and (layer.evidence.on_cpu or not ops.available())
 
 
-def verify(layer: Candidate) -> str | None:
+def verify(layer: Candidate) -> Refusal | None:
     is_eager = getattr(vars(layer.module).get("config"), "_attn_implementation", None) == "eager"
     has_own = not _names_in(original_class(layer.module)).isdisjoint(_NAMES)
     return None if may_be_emulated(layer) and (is_eager or has_own) else NOT_NEEDED
 
 
-def decline(*arguments: object) -> str | None:
+def decline(*arguments: object) -> Refusal | None:
     x = next((each for each in arguments if isinstance(each, Tensor) and each.is_floating_point()), None)
     is_emulated = x is not None and x.is_cpu and compute_dtype(x) in frozen.SLOW_DTYPES
     return None if x is not None and is_emulated and x.shape[:-1].numel() >= widened.MIN_ROWS else NOT_NEEDED

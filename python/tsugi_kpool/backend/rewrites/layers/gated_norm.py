@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from ....ops.autograd import below_autograd, overload
 from ...core.recompute import Kernels, recomputed
+from ...core.refusal import Refusal
 from ..base.arguments import bind, parameters_of
 from ..base.grants import verdict_of
 from ..base.rewrite import NOT_NEEDED, OTHER_ARGUMENTS, TOO_SMALL, Forward, Rewrite
@@ -29,7 +30,7 @@ class Formula(NamedTuple):
     gates_first: bool
 
 
-def verify(layer: Candidate) -> Formula | None | str:
+def verify(layer: Candidate) -> Formula | None | Refusal:
     """Return the formula of a norm, None if the kernels do not have it, or a refusal."""
     if not layer.evidence.on_cpu:
         return NOT_NEEDED
@@ -51,20 +52,20 @@ def _probe(module: nn.Module) -> Formula | None:
     return None
 
 
-def decline(formula: Formula | None, module: nn.Module, x: Tensor, gate: Tensor) -> str | None:
+def decline(formula: Formula | None, module: nn.Module, x: Tensor, gate: Tensor) -> Refusal | None:
     if reason := norm.decline(None if formula is None else formula.of_norm, module, x):
         return reason
     is_alike = x.is_cpu and (gate.shape, gate.dtype) == (x.shape, x.dtype)
-    return None if is_alike else "its input and its gate differ in dtype or shape, so it only saves memory"
+    return None if is_alike else Refusal("its input and its gate differ in dtype or shape, so it only saves memory")
 
 
 def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         formula = verdict_of(rewrite, plain, self)
-        inputs = formula if isinstance(formula, str) else _input_and_gate(plain, args, kwargs)
-        reason = inputs if isinstance(inputs, str) else rewrite.decline(formula, self, *inputs)
+        inputs = formula if isinstance(formula, Refusal) else _input_and_gate(plain, args, kwargs)
+        reason = inputs if isinstance(inputs, Refusal) else rewrite.decline(formula, self, *inputs)
         rewrite.count(self, reason)
-        if isinstance(formula, str) or isinstance(inputs, str) or reason is TOO_SMALL:
+        if isinstance(formula, Refusal) or isinstance(inputs, Refusal) or reason == TOO_SMALL:
             return inner(self, *args, **kwargs)
         if (weight := norm.weight_of(self)) is None:
             return inner(self, *args, **kwargs)
@@ -73,10 +74,12 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
     return forward
 
 
-def _input_and_gate(plain: type[nn.Module], args: tuple[object, ...], kwargs: dict[str, object]) -> list[Tensor] | str:
+def _input_and_gate(
+    plain: type[nn.Module], args: tuple[object, ...], kwargs: dict[str, object]
+) -> list[Tensor] | Refusal:
     names = parameters_of(plain.forward)[:2]
     bound = bind(plain.forward, (None, *args), kwargs, ("self", *names))
-    inputs = [] if isinstance(bound, str) else [bound[name] for name in names]
+    inputs = [] if isinstance(bound, Refusal) else [bound[name] for name in names]
     return inputs if [*map(type, inputs)] == [Tensor, Tensor] else OTHER_ARGUMENTS
 
 

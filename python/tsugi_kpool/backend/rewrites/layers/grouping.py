@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Hashable, Mapping
 import torch
 from torch import Tensor, nn
 
+from ...core.refusal import Refusal
 from ...lora.projections import SharedInput
 from ..base.grants import verdict_of
 from ..base.rewrite import NOT_NEEDED, Forward, Rewrite
@@ -19,8 +20,8 @@ from ..probing.evidence import Candidate
 from ..probing.probe import run_probe
 from ..probing.twin import LowRankLinear, TwinBuilder
 
-_APART = "the layer does not call its projections in a row with one input"
-_UNUSUAL = "that needs layers without hooks, with frozen dense weights and one trained LoRA adapter each"
+_APART = Refusal("the layer does not call its projections in a row with one input")
+_UNUSUAL = Refusal("that needs layers without hooks, with frozen dense weights and one trained LoRA adapter each")
 #: The layers of a twin whose originals may have dropout.
 _MAY_DRAW = (LowRankLinear, nn.modules.conv._ConvNd, nn.Embedding, nn.modules.dropout._DropoutNd)
 
@@ -30,9 +31,9 @@ class Groups:
 
     def __init__(self, names: Collection[str]):
         self._names = names
-        self._by_form: dict[Hashable, list[str] | str] = {}
+        self._by_form: dict[Hashable, list[str] | Refusal] = {}
 
-    def of(self, module: nn.Module, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[str] | str:
+    def of(self, module: nn.Module, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[str] | Refusal:
         values = [*args, *kwargs.values()]
         ids = [*map(id, values)]
         form = *kwargs, *map(type, values), *map(ids.index, ids)
@@ -41,27 +42,29 @@ class Groups:
         return self._by_form[form]
 
 
-def verify(names: Collection[str], layer: Candidate) -> Groups | str:
+def verify(names: Collection[str], layer: Candidate) -> Groups | Refusal:
     """Each form of call is probed when it first occurs. Hooks do not matter, because a twin has none."""
     foreign = (layer.evidence.foreign_classes.get(type(each)) for each in (layer.module, *layer.module.children()))
     return next(filter(None, foreign), None) or Groups([name for name in names if name in layer.module._modules])
 
 
-def decline(module: nn.Module) -> str | None:
+def decline(module: nn.Module) -> Refusal | None:
     """A training pass without gradients groups too, so that its dropout draws the same masks in any case."""
     return None if torch.is_grad_enabled() or module.training else NOT_NEEDED
 
 
 def forward_of(
-    rewrite: Rewrite[Callable[..., Groups | str], Callable[..., str | None]], plain: type[nn.Module], inner: Forward
+    rewrite: Rewrite[Callable[..., Groups | Refusal], Callable[..., Refusal | None]],
+    plain: type[nn.Module],
+    inner: Forward,
 ) -> Forward:
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         if rewrite.decline(self):
             return inner(self, *args, **kwargs)
 
         groups = verdict_of(rewrite, plain, self)
-        names = groups if isinstance(groups, str) else groups.of(self, args, kwargs)
-        if isinstance(names, str):
+        names = groups if isinstance(groups, Refusal) else groups.of(self, args, kwargs)
+        if isinstance(names, Refusal):
             rewrite.count(self, names)
             return inner(self, *args, **kwargs)
 
@@ -82,7 +85,7 @@ class _AllCalled(Exception):
 
 def _find_group(
     names: Collection[str], module: nn.Module, args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> list[str] | str:
+) -> list[str] | Refusal:
     twin = TwinBuilder(device="meta").twin_of(module)
     calls: list[tuple[str, object]] = []
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from ....ops.autograd import below_autograd, overload
 from ...core.plan import has_hooks, has_kernels
 from ...core.recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
+from ...core.refusal import Refusal
 from ...lora.projections import SharedInput
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
@@ -51,18 +52,18 @@ class Gated(NamedTuple):
     drops: bool = False
 
 
-def verify(find_parts: Callable[[nn.Module], Parts | None], layer: Candidate) -> Gated | str:
+def verify(find_parts: Callable[[nn.Module], Parts | None], layer: Candidate) -> Gated | Refusal:
     parts = find_parts(layer.module)
     assert parts is not None
     activation = layer.module.get_submodule(parts.activation or "")  # or the MLP itself
     if reason := layer.refuse_code() or layer.refuse_code("transformers.activations", part=activation):
         return reason
     if activation._parameters or getattr(activation, "inplace", False):
-        return "its activation has parameters, or works in place"
+        return Refusal("its activation has parameters, or works in place")
 
     verdict = layer.probe(functools.partial(_probe, parts, layer.module), activation)
     model = layer.evidence
-    if isinstance(verdict, str) or not model.recomputes:
+    if isinstance(verdict, Refusal) or not model.recomputes:
         return verdict
     # On a GPU, slices cost time. Only under checkpointing are an MLP's temporary tensors much of the memory.
     return verdict._replace(slices=model.on_cpu or model.is_checkpointed, drops=not model.on_cpu)
@@ -85,12 +86,12 @@ def _probe(parts: Parts, module: nn.Module) -> Gated:
     raise Mismatch
 
 
-def decline(gated: Gated, module: nn.Module, x: Tensor) -> str | None:
+def decline(gated: Gated, module: nn.Module, x: Tensor) -> Refusal | None:
     if reason := refuse_size(x):
         return reason
     if not has_kernels("gated", x):
         return no_kernel("gated", x)
-    return "no kernel has its activation, so it only saves memory" if gated.kind is None else None
+    return Refusal("no kernel has its activation, so it only saves memory") if gated.kind is None else None
 
 
 def compute(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:

@@ -16,13 +16,14 @@ from ....ops.autograd import below_autograd, overload
 from ....ops.selftest import LORA
 from ...core.plan import has_cpu_kernels, has_hooks, original_class
 from ...core.recompute import Kernels, pays_off, recomputed
+from ...core.refusal import Refusal
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
 from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise
 from ..probing.twin import TwinBuilder
 
-_NO_FORMULA = "no kernel has its formula, so it only saves memory"
+_NO_FORMULA = Refusal("no kernel has its formula, so it only saves memory")
 
 
 class Formula(NamedTuple):
@@ -32,7 +33,7 @@ class Formula(NamedTuple):
     add_one: bool
 
 
-def verify(layer: Candidate) -> Formula | None | str:
+def verify(layer: Candidate) -> Formula | None | Refusal:
     """Return the formula of a norm, None if no kernel has it, or a refusal."""
     if reason := layer.refuse_code():
         return reason
@@ -90,18 +91,18 @@ def weight_of(module: nn.Module) -> Tensor | None:
     return None if may_move else module._parameters.get("weight")
 
 
-def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> str | None:
+def decline(formula: Formula | None, module: nn.Module, x: Tensor) -> Refusal | None:
     if reason := refuse_size(x):
         return reason
     if (weight := weight_of(module)) is None:
-        return "its weight is offloaded or sharded"
+        return Refusal("its weight is offloaded or sharded")
     if formula is None or weight.shape != x.shape[-1:]:
         return _NO_FORMULA
     if weight.dtype is not x.dtype:
-        return "its weight and its input differ in dtype, so it only saves memory"
+        return Refusal("its weight and its input differ in dtype, so it only saves memory")
 
     if x.is_cpu and weight.requires_grad:
-        return "its weight is trained, so it only saves memory"
+        return Refusal("its weight is trained, so it only saves memory")
     return None if not x.is_cpu or has_cpu_kernels(x, weight) else no_kernel(LORA, x)
 
 

@@ -12,14 +12,18 @@ import threading
 from collections.abc import Callable
 from typing import NamedTuple
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from transformers import Cache
 
 from ....ops.recurrence import Forest
 from ....ops.selftest import LORA
 from ...core.plan import has_cpu_kernels
+from ...core.refusal import Refusal
 from ..base.arguments import Inputs, bind
+from ..base.boundaries import BOUNDARIES, has_boundaries, starts_of
 from ..base.family_functions import original_of, wrap_function
 from ..base.grants import verdict_of
 from ..base.layout import LAYOUT, Layout
@@ -45,20 +49,23 @@ class Recurrence(NamedTuple):
 class _Current(threading.local):
     def __init__(self) -> None:
         #: For each rewrite, the accelerated layer that is running, and why it is refused.
-        self.layers: dict[Rewrite, tuple[nn.Module, str | None]] = {}
+        self.layers: dict[Rewrite, tuple[nn.Module, Refusal | None]] = {}
 
 
 _current = _Current()
 
 
-def install(rewrite: Rewrite, recurrence: Recurrence, plain: type[nn.Module]) -> None:
+def install(recurrence: Recurrence, rewrite: Rewrite, plain: type[nn.Module]) -> None:
     wrap_function(plain, recurrence.name, functools.partial(_call, rewrite, recurrence.arguments))
 
 
 def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         outer = _current.layers
-        _current.layers = outer | {rewrite: (self, verdict_of(rewrite, plain, self))}
+        verdict = verdict_of(rewrite, plain, self)
+        if verdict is None and has_boundaries(kwargs):
+            kwargs = _with_layout(args[0] if args else kwargs.get("hidden_states"), kwargs)
+        _current.layers = outer | {rewrite: (self, verdict)}
         try:
             return inner(self, *args, **kwargs)
         finally:
@@ -67,7 +74,22 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
     return forward
 
 
-def verify(recurrence: Recurrence, layer: Candidate) -> str | None:
+def _with_layout(hidden: object, kwargs: Inputs) -> Inputs:
+    """Replace the boundaries of a padding-free row by a layout, which reaches all functions of the layer.
+
+    The library's own functions refuse boundaries on the CPU. They still do so for a call with a cache.
+    """
+    if not isinstance(hidden, Tensor) or len(hidden) != 1 or any(isinstance(each, Cache) for each in kwargs.values()):
+        return kwargs
+    if (starts := starts_of(kwargs, hidden.shape[:2])) is None:
+        return kwargs
+
+    distinct = np.arange(starts.size).astype(">i8")[None]  # whose bytes sort the sequences in the order of the row
+    layout = Layout(np.ones_like(starts), starts, distinct, hidden.device)
+    return {name: value for name, value in kwargs.items() if name not in BOUNDARIES} | {LAYOUT: layout}
+
+
+def verify(recurrence: Recurrence, layer: Candidate) -> Refusal | None:
     if not layer.evidence.on_cpu or has_hub_kernel(layer.module):
         return NOT_NEEDED
 
@@ -105,7 +127,7 @@ def _probe(kind: type[Function], reference: Original) -> None:
             raise Mismatch
 
 
-def decline(call: Function) -> str | None:
+def decline(call: Function) -> Refusal | None:
     for tensor in vars(call).values():
         if isinstance(tensor, Tensor) and not (tensor.numel() and has_cpu_kernels(tensor)):
             return no_kernel(LORA, tensor)
@@ -118,7 +140,7 @@ def _call(rewrite: Rewrite, kind: type[Function], original: Original, *args: obj
     layout = kwargs.pop(LAYOUT, None)
     assert isinstance(layout, Layout | None)
     layer, reason = _current.layers.get(rewrite, (None, NOT_NEEDED))
-    if layout is None and reason is NOT_NEEDED and not is_probing():
+    if layout is None and reason == NOT_NEEDED and not is_probing():
         return original(*args, **kwargs)
 
     named = _by_name(kind, original, args, kwargs)
@@ -142,7 +164,7 @@ def _call(rewrite: Rewrite, kind: type[Function], original: Original, *args: obj
 def _by_name(kind: type[Function], original: Original, args: tuple[object, ...], kwargs: Inputs) -> Inputs | None:
     names = {field.name for field in dataclasses.fields(kind)}
     named = bind(original, args, kwargs, (*names, "kwargs"))
-    if isinstance(named, str) or any(kwargs.get(name) is not None for name in _NOT_IMPLEMENTED):
+    if isinstance(named, Refusal) or any(kwargs.get(name) is not None for name in _NOT_IMPLEMENTED):
         return None
     named.pop("kwargs", None)
     return named if named.keys() == names else None

@@ -15,12 +15,13 @@ from torch import Tensor
 from ....ops.autograd import wants_grad
 from ....ops.recurrence import Forest, Rule, causal_conv, scan
 from ...core.plan import is_autocast
+from ...core.refusal import Refusal
 from ..base.rewrite import OTHER_ARGUMENTS
 from ..probing.probe import noise
 
 #: The output, perhaps with the state after each row.
 Result = Tensor | tuple[Tensor, Tensor | None]
-_TRAINED_STATE = "its initial state needs a gradient"
+_TRAINED_STATE = Refusal("its initial state needs a gradient")
 #: The rows and the length of a probe.
 _BATCH = 2, 11
 
@@ -31,7 +32,7 @@ class Function:
     per_token: ClassVar[tuple[str, ...]]
     token_dim: ClassVar[int] = 1
 
-    def decline(self) -> str | None:
+    def decline(self) -> Refusal | None:
         raise NotImplementedError
 
     def compute(self, forest: Forest) -> Result:
@@ -53,10 +54,10 @@ class Convolution(Function):
     bias: Tensor | None = None
     activation: str | None = None
 
-    def decline(self) -> str | None:
+    def decline(self) -> Refusal | None:
         if self.activation not in (None, "silu", "swish"):
-            return f"no kernel has its activation {self.activation!r}"
-        return "its weights are trained" if wants_grad(self.weight, self.bias) else None
+            return Refusal(f"no kernel has its activation {self.activation!r}")
+        return Refusal("its weights are trained") if wants_grad(self.weight, self.bias) else None
 
     def compute(self, forest: Forest) -> Tensor:
         x = self.hidden_states.mT
@@ -86,7 +87,7 @@ class DeltaRule(Function):
     output_final_state: bool = False
     use_qk_l2norm_in_kernel: bool = True
 
-    def decline(self) -> str | None:
+    def decline(self) -> Refusal | None:
         if not self.use_qk_l2norm_in_kernel or not self.g.shape == self.beta.shape == self.value.shape[:3]:
             return OTHER_ARGUMENTS
         return _TRAINED_STATE if wants_grad(self.initial_state) else None
@@ -121,7 +122,7 @@ class Mamba2Scan(Function):
     dt_limit: tuple[float, float] = (0.0, math.inf)
     return_final_states: bool = False
 
-    def decline(self) -> str | None:
+    def decline(self) -> Refusal | None:
         return _TRAINED_STATE if wants_grad(self.initial_states) else None
 
     def compute(self, forest: Forest) -> Result:

@@ -15,6 +15,7 @@ from .... import ops
 from ....ops.autograd import below_autograd, eager_apply, must_be_composed, overload
 from ...core.calls import CALLS
 from ...core.plan import has_kernels, is_ordinary_call
+from ...core.refusal import Refusal
 from ..base.arguments import bind
 from ..base.family_functions import wrap_function
 from ..base.grants import verdict_of
@@ -44,7 +45,7 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
 
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         angles = inner(self, *args, **kwargs)
-        if isinstance(verdict := verdict_of(rewrite, plain, self), str):
+        if isinstance(verdict := verdict_of(rewrite, plain, self), Refusal):
             rewrite.count(self, verdict)
         elif isinstance(angles, tuple):
             setattr(angles[0], _MARK, _Mark(self, verdict))
@@ -53,16 +54,16 @@ def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forw
     return forward
 
 
-def install(rewrite: Rewrite, name: str, plain: type[nn.Module]) -> None:
+def install(name: str, rewrite: Rewrite, plain: type[nn.Module]) -> None:
     wrap_function(plain, name, functools.partial(_apply, rewrite))
 
 
-def verify(name: str, layer: Candidate) -> bool | str:
+def verify(name: str, layer: Candidate) -> bool | Refusal:
     """Return whether fewer angles rotate the first features of a head, or a refusal: some families pair neighbors."""
     home = type(layer.module).__module__
     function = vars(sys.modules[home]).get(name)
     if liger.is_known(function):
-        return "Liger-Kernel computes it"
+        return Refusal("Liger-Kernel computes it")
     if not ops.available():
         return NOT_NEEDED
     if reason := layer.refuse_code(home):
@@ -94,13 +95,13 @@ def _agrees(function: Rotate, rotated: int) -> bool:
         return False
 
 
-def decline(rotates_parts: bool, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> str | None:
+def decline(rotates_parts: bool, q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> Refusal | None:
     if cos.shape[-1] < q.shape[-1] and not rotates_parts:
-        return "it rotates a part of each head in its own way"
+        return Refusal("it rotates a part of each head in its own way")
     if q.ndim != 4 or q.shape[2:] != k.shape[2:] or cos.shape[1:-1] != q.shape[2:3] or cos.shape[2] > q.shape[3]:
-        return "its inputs are not [rows, heads, tokens, width]"
+        return Refusal("its inputs are not [rows, heads, tokens, width]")
     if cos.requires_grad or sin.requires_grad:
-        return "its angles are trained"
+        return Refusal("its angles are trained")
     return None if has_kernels("rope", q, k, cos, sin) else no_kernel("rope", q, k, cos, sin)
 
 
@@ -120,7 +121,7 @@ def _apply(rewrite: Rewrite, original: Rotate, *args: Tensor, **kwargs: object) 
 
 def _by_name(original: Rotate, args: tuple[Tensor, ...], kwargs: dict[str, object]) -> tuple[Tensor, ...]:
     bound = bind(original, args, kwargs, _PARAMETERS)
-    return () if isinstance(bound, str) or tuple(bound) != _PARAMETERS else tuple(bound.values())
+    return () if isinstance(bound, Refusal) or tuple(bound) != _PARAMETERS else tuple(bound.values())
 
 
 def _rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ...core.plan import is_plain, original_class
+from ...core.refusal import Refusal
 from ..base.family_functions import original_of, wrap_function
 from ..base.grants import verdict_of
 from ..base.layout import LAYOUT, Layout
@@ -26,20 +27,20 @@ from .attention import AttentionFunction, Options
 PARAMETER, _OPTION = "sinks", "s_aux"
 
 
-def install(rewrite: Rewrite, name: str, plain: type[nn.Module]) -> None:
+def install(name: str, rewrite: Rewrite, plain: type[nn.Module]) -> None:
     wrap_function(plain, name, functools.partial(_attend, rewrite))
 
 
 def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
     def forward(self: nn.Module, *args: object, **kwargs: object) -> object:
         if LAYOUT not in kwargs:
-            rewrite.count(self, verdict_of(rewrite, plain, self) or "the batch is not packed into one row")
+            rewrite.count(self, verdict_of(rewrite, plain, self) or Refusal("the batch is not packed into one row"))
         return inner(self, *args, **kwargs)
 
     return forward
 
 
-def verify(name: str, layer: Candidate) -> str | None:
+def verify(name: str, layer: Candidate) -> Refusal | None:
     if not layer.evidence.on_cpu:
         return NOT_NEEDED
     home = type(layer.module).__module__
@@ -63,9 +64,9 @@ def _probe(original: AttentionFunction, module: nn.Module) -> None:
         raise Mismatch
 
 
-def decline(sinks: Tensor, states: Sequence[Tensor], options: Options) -> str | None:
+def decline(sinks: Tensor, states: Sequence[Tensor], options: Options) -> Refusal | None:
     if not is_plain(sinks) or sinks.requires_grad:
-        return "its sinks are trained or sharded"
+        return Refusal("its sinks are trained or sharded")
     if not attention.has_usual_scores({name: value for name, value in options.items() if name != _OPTION}):
         return attention.OTHER_SCORES
     query, key, value = states
@@ -75,6 +76,10 @@ def decline(sinks: Tensor, states: Sequence[Tensor], options: Options) -> str | 
 def _attend(
     rewrite: Rewrite, original: AttentionFunction, module: nn.Module, *args: Tensor, **options: object
 ) -> tuple[Tensor, Tensor | None]:
+    if attention.OBSERVER in module.__dict__:
+        query, _, value, mask = args
+        return module.__dict__[attention.OBSERVER](query, value, mask, options), None
+
     layout = options.pop(LAYOUT, None)
     if not isinstance(layout, Layout):
         return original(module, *args, **options)

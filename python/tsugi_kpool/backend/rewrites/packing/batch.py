@@ -11,8 +11,10 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...core.calls import DecoderCalls
-from ...core.plan import is_capturing
-from ..base.arguments import Inputs
+from ...core.plan import is_capturing, original_class
+from ...core.refusal import Refusal
+from ..base.arguments import Inputs, parameters_of
+from ..base.boundaries import BOUNDARIES, has_boundaries, starts_of
 from ..base.callers import caller_of
 from ..base.layout import Layout, upload
 from ..base.rewrite import CAPTURED
@@ -24,15 +26,15 @@ TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
 INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", *TOKEN_TYPES)
 #: The names of the cache in the versions of transformers.
 CACHES = ("cache", "past_key_values", "cache_params")
-#: Attention ignores these, but recurrent layers do not.
-_BOUNDARIES = ("cu_seq_lens_q", "cu_seq_lens_k", "seq_idx")
 #: Arguments that pass through a backbone.
-_UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *_BOUNDARIES)
+_UNUSED = ("labels", "shift_labels", "num_items_in_batch", "logits_to_keep", *BOUNDARIES)
 #: Outputs that would have the packed shape, or that would be copies outside the loss's graph.
 _OF_LAYERS = ("output_attentions", "output_hidden_states")
 OUTPUTS = (*_OF_LAYERS, "output_router_logits")
-GENERATES = "the pass generates with a cache"
-NOT_PADDING = "attention_mask does not just mark the padding"
+_FLAGS = ("return_dict", "use_cache", "is_causal", *OUTPUTS)
+GENERATES = Refusal("the pass generates with a cache")
+ODD_POSITIONS = Refusal("position_ids are negative, fractional or too large")
+NOT_PADDING = Refusal("attention_mask does not just mark the padding")
 
 
 def tokens_of(inputs: Inputs) -> Any:
@@ -77,10 +79,10 @@ def unpack_router_logits(output: ModelOutput, layout: Layout) -> None:
         output["router_logits"] = tuple(map(unpack, output.router_logits))
 
 
-def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_decoder: bool) -> str | None:
+def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_decoder: bool) -> Refusal | None:
     """Return why a call cannot be packed in any way, without reading its tensors."""
     if calls.packing is False:
-        return "packing is False"
+        return Refusal("packing is False")
     if is_capturing():
         return CAPTURED
     caches = [name for name in CACHES if inputs.get(name) is not None]
@@ -90,48 +92,59 @@ def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_d
     # The config asks for a cache by default, which training does not need.
     drops_cache = calls.packing and backbone.training and not inputs.get("use_cache")
     if is_decoder and option(backbone, inputs, "use_cache") and not drops_cache:
-        return "the pass returns a cache; pass use_cache=False"
+        return Refusal("the pass returns a cache", "pass use_cache=False")
 
     # TRL asks every mixture of experts for the logits of its routers, and masks their padding.
     caller = caller_of(backbone)
     outputs = OUTPUTS if caller is None or caller.fused_head is None else _OF_LAYERS
     refused = [name for name in outputs if option(backbone, inputs, name) not in (None, False)]
 
+    refused += [name for name, value in inputs.items() if _is_unknown_flag(backbone, name, value)]
     # A multimodal model puts its other inputs in the place of tokens.
     is_multimodal = is_decoder and backbone.config.get_text_config() is not backbone.config
     refused += caches if is_multimodal else other_inputs(inputs)
     if refused:
-        return f"the pass has {refused[0]}"
+        return Refusal(f"the pass has {refused[0]}")
+
+    if isinstance(positions := inputs.get("position_ids"), Tensor) and positions.is_floating_point():
+        return ODD_POSITIONS
 
     tokens, mask = tokens_of(inputs), inputs.get("attention_mask")
     is_plain = mask is None or (type(mask) is Tensor and mask.shape == tokens.shape[:2])
     return None if is_plain and not tokens.is_meta else NOT_PADDING
 
 
+def _is_unknown_flag(backbone: PreTrainedModel, name: str, value: object) -> bool:
+    """Probes have the flags in the forward's signature, but a model may also read one from its other arguments."""
+    is_set = value is True or (name.startswith(("return_", "output_")) and isinstance(value, int | str) and value)
+    return bool(is_set) and name not in _FLAGS and name not in parameters_of(original_class(backbone).forward)
+
+
 def decline_row(
     find_stack: Callable[[nn.Module], Path], backbone: PreTrainedModel, inputs: Inputs, batch: "Batch", form: CallForm
-) -> str | None:
+) -> Refusal | None:
     """Return why attention needs this call's padded rows, or None."""
     refused = other_inputs(inputs)
-    refused += [name for name in _BOUNDARIES if form.is_recurrent and inputs.get(name) is not None]
     if refused:
-        return f"the pass has {refused[0]}"
+        return Refusal(f"the pass has {refused[0]}")
+    if form.is_recurrent and has_boundaries(inputs) and not batch.follows_boundaries:
+        return Refusal("the boundaries of the sequences differ from those of position_ids")
     if stack := find_stack(backbone):
-        return "the model's layers are sharded" if has_own_hooks(part_at(backbone, stack)) else None
+        return Refusal("the model's layers are sharded") if has_own_hooks(part_at(backbone, stack)) else None
 
     if batch.has_token_types:
-        return f"the pass has {form.token_types[0]} other than zero"
+        return Refusal(f"the pass has {form.token_types[0]} other than zero")
     if batch.has_gap.any():
         return NOT_PADDING
     rope = str(getattr(backbone.config.get_text_config(), "rope_parameters", None))
     if batch.positions[batch.real].max() != batch.positions.max() and ("dynamic" in rope or "longrope" in rope):
-        return "the model's RoPE depends on the padded length"
+        return Refusal("the model's RoPE depends on the padded length")
     return None
 
 
 def refuse_masked_tokens(
     backbone: PreTrainedModel, inputs: Inputs, padding: np.ndarray, is_decoder: bool
-) -> str | None:
+) -> Refusal | None:
     """Return a refusal if a masked position has a token that the config does not name for padding.
 
     Such a token is there to be read, like those with which ColBERT expands a query.
@@ -146,7 +159,9 @@ def refuse_masked_tokens(
     others = [token for token in masked if token not in fillers]
     if not others or (len(masked) == 1 and getattr(config, "pad_token_id", None) is None):
         return None
-    return "masked positions hold tokens that the caller may read; if those are padding, set config.pad_token_id"
+    return Refusal(
+        "masked positions hold tokens that the caller may read", "if those are padding, set config.pad_token_id"
+    )
 
 
 class Batch:
@@ -185,6 +200,18 @@ class Batch:
         """Processors return zeros for a batch of text."""
         types = (self._inputs[name] for name in TOKEN_TYPES if self._inputs.get(name) is not None)
         return any(each.shape != self.real.shape or each.any() for each in types)
+
+    @property
+    def has_usual_positions(self) -> bool:
+        """Left padding often has the position -1."""
+        positions = self.positions[self.real]
+        return bool(((positions >= 0) & (positions < 2**31)).all())
+
+    @property
+    def follows_boundaries(self) -> bool:
+        """Whether the call's boundaries are where attention separates its sequences."""
+        starts = starts_of(self._inputs, self.real.shape)
+        return starts is not None and bool(self.real.all() and (starts == self._starts).all())
 
     def row_layout(self, device: torch.device, shares_prefixes: bool, isolated: np.ndarray | None) -> Layout:
         sharing = np.full(len(self.real), shares_prefixes)

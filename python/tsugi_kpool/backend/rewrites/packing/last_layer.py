@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ...core.refusal import Refusal
 from ..base.layout import Layout
 from ..base.rewrite import NOT_NEEDED
 from ..probing.copies import Path, Replacements
@@ -30,7 +31,7 @@ class Selection:
     fill: float = 0.0
 
 
-def decline(layout: Layout, read: np.ndarray) -> str | None:
+def decline(layout: Layout, read: np.ndarray) -> Refusal | None:
     """Return why all tokens are computed if the positions ``read`` [rows, length] are read, or None."""
     if read.shape != layout.source.shape:
         return NOT_NEEDED

@@ -9,6 +9,7 @@ from transformers.utils import ModelOutput
 
 from ...core.plan import original_class
 from ..base.arguments import Inputs, by_name
+from ..base.boundaries import BOUNDARIES
 from ..base.layout import LAYOUT, Layout
 from ..layers import attention
 from ..probing.copies import Path, Replacements, replacing
@@ -46,6 +47,7 @@ def _at_the_stack(path: Path, backbone: nn.Module, inputs: Inputs, layout: Layou
 
 
 def _on_row(forward: Callable[..., ModelOutput], inputs: Inputs, layout: Layout) -> ModelOutput:
+    inputs = {name: value for name, value in inputs.items() if name not in BOUNDARIES}  # the layout has them
     output = forward(**inputs | {"attention_mask": attention.packed_mask(layout.device), LAYOUT: layout})
     output["last_hidden_state"] = layout.unpack(output.last_hidden_state)
     unpack_router_logits(output, layout)

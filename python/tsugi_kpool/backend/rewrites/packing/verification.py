@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ...core.refusal import Refusal
 from ..base.arguments import Inputs
 from ..base.layout import Layout
 from ..probing.copies import Path, Replacements, can_replace
@@ -57,6 +58,8 @@ class _Comparison:
     def run_padded(self) -> None:
         with WithoutDropout() as dropout:
             self._padded = self.twin.forward(**self._inputs, return_dict=True)
+        if nested := [name for name, value in self._padded.items() if isinstance(value, Mapping) and value]:
+            raise Mismatch(f"the model returns {nested[0]}")
         self.may_share = self._form.is_causal and not dropout.was_used
 
     def run_packed(self, run: Run, layout: Layout, parts: Replacements | None = None) -> ModelOutput:
@@ -167,6 +170,6 @@ def verify_blocks(find_last_block: FindPath, backbone: PreTrainedModel, form: Ca
     )
 
 
-def verify_narrowing(packing: Packing) -> str | None:
+def verify_narrowing(packing: Packing) -> Refusal | None:
     """Both probes of packing include this, which saves building another twin."""
-    return None if packing.narrows_last_layer else str(Mismatch())
+    return None if packing.narrows_last_layer else Mismatch().refusal

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ....util.texts import first_line
+from ...core.refusal import Refusal
 from .isolation import DrawsRandomNumbers, Isolated
 
 T = TypeVar("T")
@@ -18,13 +19,14 @@ _THREAD = "tsugi-probe"
 
 
 class Mismatch(Exception):
-    """A rewrite differs from the library's code. The message is the reason for the report."""
+    """A rewrite differs from the library's code. Only probes raise it, and :func:`run_probe` returns its refusal."""
 
-    def __init__(self, reason: str = "the probe gave a different result"):
-        super().__init__(reason)
+    def __init__(self, reason: Refusal | str = "the probe gave a different result"):
+        super().__init__(str(reason))
+        self.refusal = reason if isinstance(reason, Refusal) else Refusal(reason)
 
 
-def run_probe(probe: Callable[[], T]) -> T | str:
+def run_probe(probe: Callable[[], T]) -> T | Refusal:
     """Return the result of a probe, or why it failed.
 
     A new thread has none of the caller's autocast, grad mode, default device, dispatch modes or saved-tensor hooks.
@@ -39,11 +41,11 @@ def run_probe(probe: Callable[[], T]) -> T | str:
         try:
             return thread.submit(isolated).result()
         except Mismatch as mismatch:
-            return str(mismatch)
+            return mismatch.refusal
         except DrawsRandomNumbers as name:
-            return f"the model draws random numbers in its own way ({name})"
+            return Refusal(f"the model draws random numbers in its own way ({name})")
         except Exception as error:
-            return f"the probe could not run ({type(error).__name__}: {first_line(error)[:120]})"
+            return Refusal(f"the probe could not run ({type(error).__name__}: {first_line(error)[:120]})")
 
 
 def is_probing() -> bool:

@@ -9,6 +9,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from torch import nn
 
 from ...core.plan import original_class
+from ...core.refusal import Refusal
 from . import liger
 
 #: Packages whose layers are quantized equivalents of ``nn.Linear``.
@@ -91,11 +92,11 @@ def _origin_of(function: object) -> str:
     return type(function).__module__
 
 
-def foreign_function(functions: Iterable[tuple[str, object]]) -> str | None:
+def foreign_function(functions: Iterable[tuple[str, object]]) -> Refusal | None:
     """Return which of these named functions is not the libraries' own, or None."""
     for name, function in functions:
         if origin := foreign_origin(function):
-            return f"{name} is compiled" if origin == _COMPILED else f"{name} is replaced by {origin}"
+            return Refusal(f"{name} is compiled") if origin == _COMPILED else Refusal(f"{name} is replaced by {origin}")
     return None
 
 
@@ -112,16 +113,20 @@ def model_classes(cls: type) -> list[type]:
     return [base for base in cls.__mro__ if base.__module__.startswith(("transformers.models.", "transformers.activ"))]
 
 
-def foreign_class(cls: type[nn.Module]) -> str | None:
+def foreign_class(cls: type[nn.Module]) -> Refusal | None:
     """Return why the modules of this class do not run the libraries' own code, or None."""
     bases = [base for base in cls.__mro__ if "_tsugi_peft_class" not in vars(base)]
     accepted = _LIBRARIES | {"liger_kernel"} if liger.is_known(cls.forward) else _LIBRARIES
     if any(package_of(base.__module__) not in accepted for base in bases):
-        return f"{cls.__name__} is not a class of transformers, PEFT or torch"
+        return Refusal(f"{cls.__name__} is not a class of transformers, PEFT or torch")
 
     for home in (base.__module__ for base in bases if issubclass(base, nn.Module)):
         if package_of(home) == "torch" and not home.startswith(_TORCH_LAYERS):
-            return "a module is compiled" if home.startswith("torch._dynamo") else f"{cls.__name__} wraps a module"
+            return (
+                Refusal("a module is compiled")
+                if home.startswith("torch._dynamo")
+                else Refusal(f"{cls.__name__} wraps a module")
+            )
 
     plain = getattr(cls, "_tsugi_peft_class", cls)
     methods = [("forward", plain.forward), ("__call__", plain.__call__)]

@@ -30,6 +30,8 @@ class Survey:
     patches: dict[int, str]
     configs: list[str]
     functions: list[object]
+    #: The classes of the LoRA variants.
+    variants: set[type]
 
 
 def modules_of(root: nn.Module, leaf: nn.Module | None = None) -> list[nn.Module]:
@@ -59,6 +61,7 @@ def take_survey(modules: list[nn.Module]) -> Survey:
     with_settings = {cls for cls in distinct if _has_settings(cls)}
 
     settings, patches, configs = {}, {}, {}
+    kinds: set[type] = set()
     for index, module in enumerate(modules):
         own = module.__dict__
         patch = None
@@ -78,12 +81,12 @@ def take_survey(modules: list[nn.Module]) -> Survey:
                 settings[index].append(provenance.has_hub_kernel(module))
             if "config" in own:
                 configs[id(own["config"])] = own["config"]
-        elif own.get("lora_variant") and any(map(provenance.foreign_origin, own["lora_variant"].values())):
-            patch = "has a LoRA variant of its own"
-
+        elif variants := own.get("lora_variant"):
+            kinds.update(map(type, variants.values()))
+            patch = "has a LoRA variant of its own" if any(map(provenance.foreign_origin, variants.values())) else patch
         if patch:
             patches[index] = patch
-    return Survey(classes, settings, patches, [*map(_describe, configs.values())], _functions(distinct))
+    return Survey(classes, settings, patches, [*map(_describe, configs.values())], _functions(distinct), kinds)
 
 
 @functools.cache

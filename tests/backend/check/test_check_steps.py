@@ -1,0 +1,123 @@
+"""``check_backend`` runs the step of a loss function or a trainer, and finds a fault of 10% in each approximation."""
+
+import copy
+
+import pytest
+import torch
+from datasets import Dataset
+
+from decoders import adapted
+from support.chat_models import byte_tokenizer
+from tsugi_kpool import check_backend, use_backend
+from tsugi_kpool.backend.check.audit import Audit
+from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.lora import group
+
+pytestmark = [pytest.mark.long("runs many steps"), pytest.mark.filterwarnings("ignore")]
+needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="this CPU does not use int8")
+
+BATCH = dict.fromkeys(
+    ("input_ids", "labels"), torch.randint(6, 200, (2, 66), generator=torch.Generator().manual_seed(0))
+)
+#: The operator, the options under which it approximates, and the comparison that checks it.
+PATHS = {
+    "int8 backward": ("_lora_backward", {}, "worst int8 GEMM"),
+    "int8 forward": ("_lora_apply", {"int8": "all"}, "worst int8 GEMM"),
+    "int16": ("_lora_backward", {"int8": "off"}, "worst frozen GEMM"),
+    "sparse head": ("_head_backward", {}, "worst sparse output layer"),
+    "screened logits": ("_head_loss", {"logits": False}, "worst screened logits"),
+}
+
+
+def wide_llama(dtype=torch.float32, **fields):
+    return adapted(dtype=dtype, hidden_size=256, intermediate_size=256, initializer_range=0.03, **fields)
+
+
+def differing(check):
+    return {each.subject for each in check.comparisons if each.verdict == "DIFFERS"}
+
+
+class Faulty:
+    """An operator whose first result has a random error of 10%."""
+
+    def __init__(self, op, only_int8):
+        self._op, self._only_int8, self._schema, self.name = op, only_int8, op._schema, op.name
+
+    def __call__(self, **named):
+        result = self._op(**named)
+        if named.get("allow_int8") or not self._only_int8:
+            first = result[0] if isinstance(result, tuple) else result
+            first *= 1 + 0.1 * torch.randn(first.shape, generator=torch.Generator().manual_seed(0))
+        return result
+
+
+@needs_int8
+@pytest.mark.parametrize("path", PATHS)
+def test_a_fault_in_a_kernel(path, monkeypatch, precision):
+    name, options, subject = PATHS[path]
+    precision("medium")
+    model = wide_llama(vocab_size=30_011 if "head" in name else 256)
+    model.get_output_embeddings().weight *= 8  # as in a pretrained model, few tokens are likely
+    use_backend(model, **options)
+    right = check_backend(model, BATCH)
+    assert right.agrees and max(each.difference for each in right.comparisons if each.subject == "gradient") < 0.01
+
+    def intercept(audit, op, *args, plain=Audit._intercept):
+        return plain(audit, Faulty(op, "int8" in path) if op.name().endswith(name) else op, *args)
+
+    monkeypatch.setattr(Audit, "_intercept", intercept)
+    assert subject in differing(check_backend(model, BATCH))
+
+
+@needs_int8
+def test_a_fault_around_the_int8_kernel_does_not_widen_a_bound(monkeypatch):
+    def backward(grad, x, weight, member, *others, plain=group.Kernels.backward):
+        return plain(grad, x, weight if weight is None or member.int8 == "off" else 0.9 * weight, member, *others)
+
+    model = wide_llama(torch.bfloat16, lora={"init_lora_weights": True})
+    right = check_backend(model, BATCH)
+    monkeypatch.setattr(group.Kernels, "backward", backward)
+    wrong = check_backend(model, BATCH)
+    assert right.agrees and "gradient" in differing(wrong)
+    assert [each.bound for each in wrong.comparisons] == [each.bound for each in right.comparisons]
+
+
+def test_a_loss_function_gets_the_model_and_any_batch():
+    model, rows = adapted(), list(BATCH["input_ids"][:, None])
+
+    def loss(model, rows):
+        return model(rows[0], labels=rows[0]).loss - 2 * model(rows[1], labels=rows[1]).loss
+
+    check = check_backend(model, rows, loss=loss)
+    assert check.agrees and check.peft_loss == pytest.approx(loss(model, rows).item())
+    with pytest.raises(TypeError, match=r"loss returned the shape \[1, 66, \d+\], expected a tensor with one value"):
+        check_backend(model, rows, loss=lambda model, rows: model(rows[0]).logits)
+
+
+def ran(report):
+    return {name for name, calls in report.rewrite_calls.items() if calls.fast_calls}
+
+
+@pytest.mark.parametrize(("kind", "int8"), [("SFT", "backward"), ("DPO", "off")])
+def test_a_trainer_is_checked_with_the_rewrites_that_it_trains(kind, int8, tmp_path):
+    trl = pytest.importorskip("trl")
+    answers = {"completion": "Yes."} if kind == "SFT" else {"chosen": "Yes.", "rejected": "No."}
+    rows = Dataset.from_list([{"prompt": "Is it big? " * count, **answers} for count in (1, 2, 3)])
+    args = getattr(trl, f"{kind}Config")(tmp_path, max_steps=1, use_cpu=True, bf16=False, report_to=[])
+    trainer = getattr(trl, f"{kind}Trainer")(
+        adapted(), args=args, train_dataset=rows, processing_class=byte_tokenizer()
+    )
+    report = use_backend(trainer.model)
+
+    before = copy.deepcopy(trainer._metrics), trainer.model.is_gradient_checkpointing
+    check = check_backend(trainer)
+    assert check.agrees and check.is_conclusive and "recomputation" in str(check)
+    assert (trainer._metrics, trainer.model.is_gradient_checkpointing) == before
+
+    batch = next(iter(trainer.get_train_dataloader()))
+    without_trainer = check_backend(trainer.model, batch)
+    assert without_trainer.is_conclusive == (kind == "SFT") == ("TRL's head" in ran(without_trainer.report))
+
+    trainer.train()
+    assert {"packing", "last layer", "TRL's head"} <= ran(report) == ran(check.report)
+    assert [chosen for chosen, _ in report.precisions] == [int8]
