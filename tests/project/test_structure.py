@@ -36,11 +36,16 @@ BELOW = {
     "ops": set(),
     "data": set(),
 }
-#: The parts of ``finetuning``. Each imports only earlier ones.
-FINETUNING = (
-    "errors console config disk dataset folder models scoring goal result tasks planning training export prediction "
-    "run api"
-).split()
+#: The parts of a package. Each imports only earlier ones.
+PARTS = {
+    "finetuning.": "errors console config disk dataset folder models scoring goal result tasks planning training "
+    "export prediction run api",
+    "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
+    "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning passes model "
+    "installation",
+    "data.": "rows files tokens examples",
+    "ops::": "scratch arguments activations lora layers head decode sync",
+}
 UTILITIES = {"util", "_version"}
 #: The modules of ``compat`` that import nothing else, so that any package may use them.
 FORWARDING = {"compat.moved", "compat.decode_layer", "compat.linears", "compat.lora_parts"}
@@ -67,9 +72,14 @@ def test_modules_import_only_lower_layers():
     assert violations(graph) == [] and not any(graph[name] for name in FORWARDING)
 
 
-def test_finetuning_imports_in_one_direction():
-    graph = imports.python_graph(ROOT)
-    layers = {name: FINETUNING.index(name.split(".")[1]) for name in graph if name.startswith("finetuning.")}
+@pytest.mark.parametrize("package", PARTS)
+def test_the_parts_of_a_package_import_in_one_direction(package):
+    graph = imports.rust_graph(ROOT) if "::" in package else imports.python_graph(ROOT)
+    order = PARTS[package].split()
+    parts = {name: re.match(r"\w+", name.removeprefix(package))[0] for name in graph if name.startswith(package)}
+    assert set(parts.values()) == set(order)
+
+    layers = {name: order.index(part) for name, part in parts.items()}
     assert [(name, other) for name in layers for other in graph[name] if layers.get(other, 0) > layers[name]] == []
 
 
