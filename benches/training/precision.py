@@ -1,8 +1,9 @@
 """What the int8 GEMM costs in held-out loss: paired training runs against PEFT in float32.
 
 All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs once for
-each setting of TSUGI_KPOOL_INT8, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
+each setting of ``int8``, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
 float32. "kept" is the run's fall in held-out loss divided by that of float32. "screened" is "backward" with ``logits=False``.
+The task "preference" is DPO between a passage and a copy in which one late token is replaced.
 """
 
 from __future__ import annotations
@@ -24,12 +25,15 @@ from benches import measure
 from benches.training import step
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.frozen.precision import SETTINGS
 from tsugi_kpool.backend.rewrites.head import screening
 from tsugi_kpool.cli.workload import silence_transformers
 
 ROWS, TOKENS = 1, 128
 #: One row in this many is held out.
 HELD_OUT = 25
+#: The token of a rejected passage that is replaced, and TRL's default beta.
+REPLACED, BETA = -8, 0.1
 
 
 def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
@@ -56,6 +60,30 @@ def split_text(model: str) -> tuple[Tensor, Tensor]:
     return rows[~is_held_out], rows[is_held_out]
 
 
+def text_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
+    return model(input_ids=rows, labels=rows).loss
+
+
+def preference_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
+    """A row's first half is preferred, and its second half supplies the wrong token."""
+    chosen, other = rows.chunk(2, 1)
+    rejected = chosen.clone()
+    rejected[:, REPLACED] = other[:, REPLACED]
+    ids = torch.cat([chosen, rejected])
+
+    def margins() -> Tensor:
+        log_probs = model(input_ids=ids).logits[:, :-1].float().log_softmax(-1).gather(-1, ids[:, 1:, None])
+        of_chosen, of_rejected = log_probs.sum((1, 2)).chunk(2)
+        return of_chosen - of_rejected
+
+    with torch.no_grad(), model.disable_adapter():
+        reference = margins()
+    return -torch.nn.functional.logsigmoid(BETA * (margins() - reference)).mean()
+
+
+LOSSES = {"text": text_loss, "preference": preference_loss}
+
+
 def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> float:
     """Train with a linear schedule, and return the CPU seconds per step."""
     generator, steps = torch.Generator().manual_seed(seed), options.steps
@@ -65,7 +93,7 @@ def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> f
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda i: min(20 * (i + 1) / steps, 1 - i / steps))
     start = time.process_time()
     for batch in rows[torch.cat(epochs)[: steps * ROWS]].split(ROWS):
-        model(input_ids=batch, labels=batch).loss.backward()
+        LOSSES[options.task](model, batch).backward()
         torch.nn.utils.clip_grad_norm_(parameters, 1.0)
         optimizer.step()
         optimizer.zero_grad()
@@ -74,8 +102,8 @@ def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> f
 
 
 @torch.no_grad()
-def evaluate(model: Any, rows: Tensor) -> float:
-    return sum(model(input_ids=batch, labels=batch).loss.item() * len(batch) for batch in rows.split(4)) / len(rows)
+def evaluate(model: Any, rows: Tensor, task: str) -> float:
+    return sum(LOSSES[task](model, batch).item() * len(batch) for batch in rows.split(4)) / len(rows)
 
 
 def adapters_of(model: Any) -> dict[str, Tensor]:
@@ -87,21 +115,22 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     for seed in range(options.seeds):
         exact = load(options, torch.float32, seed)
         initial = adapters_of(exact)
-        before, seconds = evaluate(exact, held_out), train(exact, rows, options, seed)
-        best = evaluate(exact, held_out)
+        before, seconds = evaluate(exact, held_out, options.task), train(exact, rows, options, seed)
+        best = evaluate(exact, held_out, options.task)
         yield {"seed": seed, "run": "peft float32", "before": before, "loss": best, "kept": 1.0, "step_s": seconds}
         for setting in options.int8:
             model = load(options, getattr(torch, options.dtype), seed)
             model.load_state_dict(initial, strict=False)
             is_screened = setting == "screened"
-            use_backend(model, "tsugi", logits=not is_screened)
+            int8 = "backward" if is_screened else setting
+            # A shared prefix would cancel before it is rounded.
+            use_backend(model, "tsugi", packing=False, logits=not is_screened, int8=int8)
             torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
-            int8 = mock.patch.object(quantized, "INT8", "backward" if is_screened else setting)
-            with int8, mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
+            with mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
                 seconds = train(model, rows, options, seed)
             torch.set_float32_matmul_precision("highest")
             exact.load_state_dict(adapters_of(model), strict=False)
-            loss = evaluate(exact, held_out)
+            loss = evaluate(exact, held_out, options.task)
             kept = (before - loss) / (before - best)
             yield {"seed": seed, "run": f"int8 {setting}", "loss": loss, "kept": kept, "step_s": seconds}
 
@@ -109,15 +138,14 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches precision", description=__doc__)
     parser.add_argument("--model", default=step.MODEL, help="a causal language model (default: %(default)s)")
+    parser.add_argument("--task", choices=LOSSES, default="text", help="default: %(default)s")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
     parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
-    settings = ["off", "backward", "all"]
-    parser.add_argument(
-        "--int8", nargs="+", choices=[*settings, "screened"], default=settings[1:], help="default: backward all"
-    )
+    settings = [*SETTINGS, "screened"]
+    parser.add_argument("--int8", nargs="+", choices=settings, default=["auto", "all"], help="default: auto all")
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
     if not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
@@ -127,5 +155,5 @@ def main(arguments: list[str]) -> None:
     names = [f"int8 {setting}" for setting in options.int8]
     kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
     print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
-    described = {name: getattr(options, name) for name in ("model", "nf4", "dtype", "steps", "lr")}
+    described = {name: getattr(options, name) for name in ("model", "task", "nf4", "dtype", "steps", "lr")}
     measure.write(options.json, {**described, "kept": kept, "rows": rows})
