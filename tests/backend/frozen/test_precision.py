@@ -7,8 +7,9 @@ import torch
 import torch.nn.functional as F
 
 from decoders import adapted, gradient
-from tsugi_kpool import use_backend
+from tsugi_kpool import FinetuneConfig, use_backend
 from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.finetuning.models.model import accelerate
 
 pytestmark = pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU does not use int8")
 
@@ -97,3 +98,11 @@ def test_the_argument_overrides_the_variable_and_lasts(monkeypatch):
     assert gradient_of(copy.deepcopy(model), with_labels, packing=False)[0].equal(want)
     with pytest.raises(ValueError, match="int8 is 'on', expected one of 'auto', 'off'"):
         use_backend(model, int8="on")
+
+
+@pytest.mark.parametrize(("variable", "chosen"), [("auto", "backward"), ("off", "off"), ("all", "all")])
+def test_train_uses_int8_under_each_of_its_losses(variable, chosen, monkeypatch):
+    monkeypatch.setattr(quantized, "INT8", variable)
+    accelerate(model := wide_llama(), FinetuneConfig("model", "rows.csv"))
+    _, report = gradient_of(model, LOSSES["squared error"][0])
+    assert [int8 for int8, _ in report.precisions] == [chosen]

@@ -178,9 +178,11 @@ def fast_matmuls() -> Iterator[None]:
 
 def accelerate(model: Any, options: FinetuneConfig) -> str:
     """Switch to the fused kernels, and describe the result."""
+    # The loss of an encoder is more than a cross entropy, but it compares no rows, and was benchmarked with int8.
+    int8 = True if quantized.INT8 == "auto" else None
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
-        report = use_backend(model, packing=True, logits=False)
+        report = use_backend(model, packing=True, logits=False, int8=int8)
     for backbone in find_backbones(model):
         if calls := vars(backbone).get(CALLS):
             calls.is_quiet = True
