@@ -105,6 +105,7 @@ def _resolves_to(path: str, public: str) -> bool:
 
 def _is_compatible(before: list[list[str]], now: list[list[str]]) -> bool:
     """Return whether every call that was valid for the old signature means the same for the new one."""
+    now = [a[:1] if a[:1] in before else a for a in now]  # a required argument may gain a default
     named = [[a for a in arguments if a[0] != "*"] for arguments in (before, now)]
     positional_count = next((k for k, a in enumerate(before) if a[0] == "*"), len(before))
     return (
