@@ -30,7 +30,7 @@ def accelerated(layer: nn.Module) -> nn.Module:
     """Return the layer on the fused operators. Its adapter is zero, so that only the frozen matmul is measured."""
     model = nn.Sequential(layer, nn.Linear(FEATURES, 1))  # the last layer counts as the head, which never uses int8
     peft.inject_adapter_in_model(peft.LoraConfig(r=16, target_modules=["0"]), model)
-    use_backend(model, "tsugi")
+    use_backend(model, "tsugi", int8="backward")
     return model[0]
 
 
