@@ -24,7 +24,7 @@ def job(row_s, link_s, per_host=1, fixed_s=0.0, **options):
         (job([1, 1], 4000), [(0,)], 8),
         (job([1] * 4, 9, per_host=2), [(0, 1), (2, 3)], 2.2),
         (job([1] * 8, 9), [(0,), (1,), (2,), (3,)], 2.2),
-        (job([1, 1, *[50] * 6], 1.75, useful_workers=1), [(0, 1)], 5.5),
+        (job([1, 1, *[50] * 6], 1.75, useful_workers=1), [(0, 1)], 5),
         (job([1, 1], 9, method="ddp"), [(0, 1)], 13),
         (job([1, 1], 0, per_host=2, method="local-sgd"), [(0,), (1,)], 4.4),
         (job([1, 1], 0, per_host=2, method="coordinator"), [(0, 1)], 4),

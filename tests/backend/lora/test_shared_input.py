@@ -65,7 +65,7 @@ def assert_equal(got, want, tolerance=1e-5):
 
 
 class Calls(Counter):
-    """Call counts of the native operators, except whole-layer forward calls."""
+    """Call counts of the native operators."""
 
     def assert_added_in_place(self, times: int) -> None:
         assert self["_lora_backward_onto_"] == times
@@ -98,7 +98,7 @@ def compare(calls, expected_onto, tolerance=1e-5, model=None, **how):
 
 def test_single_input_gradient(calls):
     compare(calls, 2)
-    assert calls == {"_lora_backward": 1, "_lora_backward_onto_": 2}
+    assert calls == {"_lora_apply": 3, "_lora_backward": 1, "_lora_backward_onto_": 2}
 
 
 def test_several_adapters_with_unequal_ranks(calls):
