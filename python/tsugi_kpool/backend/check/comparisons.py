@@ -113,11 +113,9 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
 
 def _compare_approximations(plain: _Plain, rounding: float) -> Iterator[Comparison]:
     """In bfloat16, a gradient that is 10% too large can be within PEFT's rounding, but not along the gradient."""
-    yield Comparison(
-        "effect of the approximations", gradient_difference(plain.ours, plain.dense), _MOST_BY_INT8 + rounding
-    )
+    yield Comparison("effect of the int8 GEMM", gradient_difference(plain.ours, plain.dense), _MOST_BY_INT8 + rounding)
     bound = _ALONG * rounding + _NEGLIGIBLE_SCALE
-    yield Comparison("size of their gradient", scale_difference(plain.audited, plain.dense), bound)
+    yield Comparison("size of its gradient", scale_difference(plain.audited, plain.dense), bound)
 
 
 def _compare_factors(plain: _Plain) -> Iterator[Comparison]:

@@ -83,7 +83,7 @@ def test_with_dropout_and_checkpointing(model_type, fields, without_logits, is_r
     report = use_backend(model, logits=False, packing=True)
     assert compare(model) == without_logits
     fallbacks = report.rewrite_calls["screened logits"].fallback_calls
-    assert fallbacks == ({} if without_logits is SCREENED else {screening.CHANGED: 1})
+    assert fallbacks == ({} if without_logits is SCREENED else {screening.CHANGED.reason: 1})
     assert compare(model.eval()) == SPARSE
 
 
