@@ -23,13 +23,17 @@ SIZES = dict(hidden_size=64, intermediate_size=128, head_dim=16, vocab_size=1500
 QWEN3_5 = dict(head_dim=32, linear_key_head_dim=32, linear_value_head_dim=32)
 LEAN = dict(packing=True, logits=False)
 #: The sizes from which a path is taken, lowered so that a tiny model takes those of a real one.
-_USUAL = {"rewrites.grants.MIN_ELEMENTS": 0, "rewrites.loss._MIN_LOGITS": 0, "dequantized.MIN_ROWS": 32}
+_USUAL = {
+    "rewrites.base.grants.MIN_ELEMENTS": 0,
+    "rewrites.head.loss._MIN_LOGITS": 0,
+    "frozen.dequantized.MIN_ROWS": 32,
+}
 _LARGE = {
-    "rewrites.recompute._MIN_ELEMENTS": 0,
-    "rewrites.mlp.MAX_ELEMENTS": 2**13,
-    "rewrites.head.chunk_rows": lambda *_: 24,
-    "shared_input._WORTH_IT": 0,
-    "linear._SHORT": 0,
+    "core.recompute._MIN_ELEMENTS": 0,
+    "rewrites.layers.mlp.MAX_ELEMENTS": 2**13,
+    "rewrites.head.chunked.chunk_rows": lambda *_: 24,
+    "lora.shared_input._WORTH_IT": 0,
+    "lora.linear._SHORT": 0,
 }
 
 
