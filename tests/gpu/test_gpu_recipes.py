@@ -213,7 +213,7 @@ def test_train(name):
 
 
 @only_as(80)
-def test_train_follows_the_cpu_and_waits_only_between_steps():
+def test_train_follows_the_cpu_and_waits_only_to_check_the_gradient():
     save(num_hidden_layers=1, vocab_size=len(byte_tokenizer()), max_position_embeddings=96)
     want, waits = train(facts(2), max_steps=3, use_cpu=True, dtype="float32"), []
 
@@ -222,7 +222,7 @@ def test_train_follows_the_cpu_and_waits_only_between_steps():
 
     found = train(facts(2), max_steps=3, merge=True, gguf="none", on_step_begin=count, on_optimizer_step=count)
     assert found.loss == pytest.approx(want.loss, rel=0.01) and found.merged.is_dir()
-    assert waits[-2] == waits[-1]
+    assert waits[-1] - waits[-2] == 1
 
 
 @only_as(75)
