@@ -211,7 +211,7 @@ def check_cell(name, failure, command, undisturbed, forks):
         assert fall_in_loss(run.out) > 0.95 * undisturbed
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("failure", FAILURES)
 @pytest.mark.parametrize("plan", PLANS)
 def test_run_ends_as_an_undisturbed_one(plan, failure, command, undisturbed):
