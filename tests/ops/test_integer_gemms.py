@@ -12,7 +12,7 @@ from tsugi_kpool.backend.frozen.quantized import KERNELS
 from tsugi_kpool.cli.machine import cpu_flags
 
 TESTS = Path(__file__).parents[1]
-FILES = ["ops/test_int16.py", "ops/test_int8.py", "backend/test_cpu_step.py", "backend/test_int8_policy.py"]
+FILES = ["ops/test_int16.py", "ops/test_int8.py", "backend/test_cpu_step.py", "backend/frozen/test_int8_policy.py"]
 
 
 @pytest.mark.long("runs four test files in a new process")
