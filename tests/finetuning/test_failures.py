@@ -218,7 +218,7 @@ def test_run_ends_as_an_undisturbed_one(plan, failure, command, undisturbed):
     check_cell(plan, failure, command, undisturbed, forks=True)
 
 
-@pytest.mark.sample(1)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("failure", FAILURES[1:])
 @pytest.mark.parametrize("plan", ["DDP on one host", "rank 0 stands by", "local SGD"])
 def test_so_it_does_with_new_interpreters(plan, failure, command, undisturbed):
