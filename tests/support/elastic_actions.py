@@ -131,7 +131,7 @@ class Schedule:
         """Stand in for the forward and backward passes."""
         launch = self.current
         launch.trainer = trainer
-        trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
+        trainer.signals.received = signal.SIGINT * launch.must_stop
         if not inputs["indexes"]:
             return torch.zeros(())
 
@@ -142,7 +142,7 @@ class Schedule:
         for name, p in trainer.model.named_parameters():
             if "lora_B" in name:
                 p.grad = torch.zeros_like(p).index_fill_(1, torch.tensor(launch.experiment), -1.0)
-        trainer.checkpoints.signal = signal.SIGINT * launch.must_stop
+        trainer.signals.received = signal.SIGINT * launch.must_stop
         return torch.ones(())
 
     def check(self, launch: Launch) -> None:
@@ -189,7 +189,7 @@ class Schedule:
         for launch in launches:
             launch.must_stop = True
             if launch.trainer is not None:  # it may stand by, and take no step
-                launch.trainer.checkpoints.signal = signal.SIGINT
+                launch.trainer.signals.received = signal.SIGINT
         self.wait(lambda: all(launch.outcome for launch in launches))
 
     def wait(self, is_done: Any) -> None:
