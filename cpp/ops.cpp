@@ -73,7 +73,7 @@ std::tuple<Torch, List, List, List> gradients(const std::vector<Tensor>& out, si
 
 std::tuple<Torch, Torch> _lora_apply(
     Maybe base, Torch x, Maybe weight, Maybe bias, List a, List b, std::vector<double> scaling,
-    double dropout_p, Maybe rng, Maybe row_weights, bool every_row, bool allow_int8) {
+    double dropout_p, Maybe rng, Maybe row_weights, bool every_row, bool allow_int8, Maybe column_scales, Maybe exact_rows) {
   const Borrow borrow_of(weight ? "lora_linear" : "lora_delta");
   const auto out = bridge::lora_apply({
       .base = borrow_of("base", base),
@@ -88,6 +88,8 @@ std::tuple<Torch, Torch> _lora_apply(
       .row_weights = borrow_of("row_weights", row_weights),
       .every_row = every_row,
       .allow_int8 = allow_int8,
+      .column_scales = borrow_of("column_scales", column_scales),
+      .exact_rows = borrow_of("exact_rows", exact_rows),
   });
   return {out->at(0).torch(), out->at(1).torch()};
 }
@@ -97,7 +99,7 @@ Torch lora_linear(
     double dropout_p, Maybe rng, Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::nullopt, std::move(x), std::move(weight), std::move(bias), std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt));
 }
 
 Torch lora_delta(
@@ -105,7 +107,7 @@ Torch lora_delta(
     Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::move(base), std::move(x), std::nullopt, std::nullopt, std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt));
 }
 
 Torch lora_shrink(Torch x, List a, double dropout_p, Maybe rng) {
@@ -247,7 +249,7 @@ std::tuple<Torch, List, List, List> _lora_experts_backward(
 // With adapters, followed by lora_delta: for one token a second call from Python costs as much as the matmul.
 Torch _quantized_linear(
     Torch x, List weight, Maybe bias, int64_t out_features, int64_t in_features, int64_t block_size, bool backward,
-    bool allow_int16, List a, List b, std::vector<double> scaling, bool allow_int8) {
+    bool allow_int16, List a, List b, std::vector<double> scaling, bool allow_int8, Maybe column_scales, Maybe exact_rows) {
   const Borrow borrow_of("quantized_linear");
   const auto out = bridge::quantized_linear({
       .x = borrow_of("x", x),
@@ -259,6 +261,8 @@ Torch _quantized_linear(
       .backward = backward,
       .allow_int16 = allow_int16,
       .allow_int8 = allow_int8,
+      .column_scales = borrow_of("column_scales", column_scales),
+      .exact_rows = borrow_of("exact_rows", exact_rows),
   });
   if (a.empty()) {
     return out->at(0).torch();
@@ -315,7 +319,7 @@ void sparse_add_(Torch sum, Torch message, double factor) {
 STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("lora_linear(Tensor x, Tensor weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
   m.def("lora_delta(Tensor base, Tensor x, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
-  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False) -> (Tensor, Tensor)");
+  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> (Tensor, Tensor)");
   m.def("lora_shrink(Tensor x, Tensor[] A, float dropout_p=0.0, Tensor? rng=None) -> Tensor");
   m.def("lora_expand_(Tensor(a!) y, Tensor h, Tensor[] B, float[] scaling) -> ()");
   m.def("lora_backward(Tensor grad, Tensor x, Tensor h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor[], Tensor[])");
@@ -325,7 +329,7 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("_lora_experts_apply(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False) -> (Tensor, Tensor)");
   m.def("_lora_experts_add_(Tensor(a!) y, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling) -> Tensor");
   m.def("_lora_experts_backward(Tensor grad, Tensor? x, Tensor? h, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
-  m.def("_quantized_linear(Tensor x, Tensor[] weight, Tensor? bias, int out_features, int in_features, int block_size, bool backward, bool allow_int16, Tensor[] A, Tensor[] B, float[] scaling, bool allow_int8=False) -> Tensor");
+  m.def("_quantized_linear(Tensor x, Tensor[] weight, Tensor? bias, int out_features, int in_features, int block_size, bool backward, bool allow_int16, Tensor[] A, Tensor[] B, float[] scaling, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> Tensor");
   m.def("sideband_accumulate_(Tensor(a!)[] sum, Tensor(b!) stats, Tensor(c!)[] grad, float weight=1.0, bool zero_grad=False) -> ()");
   m.def("sideband_stats(Tensor[] sum, Tensor stats) -> Tensor");
   m.def("sideband_drain_(Tensor(a!)[] sum, Tensor(b!) stats, Tensor(c!)[] grad, float scale) -> ()");

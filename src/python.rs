@@ -36,7 +36,7 @@ fn int8_mode() -> PyResult<&'static str> {
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     use crate::cpu::choice::{DTYPES, cpu_class, fastest};
     use crate::cpu::{instruction_set, torch_product_is_fast};
-    use crate::ops::lora::frozen::{MIN_INT8_WIDTH, MIN_INT16_WIDTH};
+    use crate::ops::lora::frozen::{MIN_INT8_ROWS, MIN_INT8_WIDTH, MIN_INT16_WIDTH};
     use crate::tensor::{DType, Precision};
     let info = pyo3::types::PyDict::new(py);
     info.set_item("version", env!("CARGO_PKG_VERSION"))?;
@@ -71,6 +71,7 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     let failed = crate::cpu::integer::Kernel::failed().map(|kernel| kernel.to_string());
     info.set_item("failed_kernels", Vec::from_iter(failed))?;
     info.set_item("int16_min_width", MIN_INT16_WIDTH)?;
+    info.set_item("int8_min_rows", MIN_INT8_ROWS)?;
     info.set_item("int8_min_width", MIN_INT8_WIDTH)?;
     info.set_item("cuda_kernels", cfg!(feature = "cuda"))?;
     Ok(info)

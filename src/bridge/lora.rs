@@ -10,7 +10,7 @@ use crate::cuda::{self};
 use crate::error::Result;
 use crate::ops::arguments::Gradients;
 use crate::ops::lora::{
-    lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink, quantized_linear,
+    balance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink, quantized_linear,
 };
 use crate::tensor::{MatMut, StackMut};
 use crate::torch::{self, Tensor, Tensors};
@@ -34,6 +34,8 @@ mod ffi {
         row_weights: &'a CxxVector<Tensor>,
         every_row: bool,
         allow_int8: bool,
+        column_scales: &'a CxxVector<Tensor>,
+        exact_rows: &'a CxxVector<Tensor>,
     }
 
     /// Arguments of `lora_backward`.
@@ -102,6 +104,8 @@ mod ffi {
         backward: bool,
         allow_int16: bool,
         allow_int8: bool,
+        column_scales: &'a CxxVector<Tensor>,
+        exact_rows: &'a CxxVector<Tensor>,
     }
 
     unsafe extern "C++" {
@@ -161,6 +165,7 @@ fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
             row_weights: optional_view(op, &row_weights)?,
             every_row: args.every_row,
             allow_int8: args.allow_int8,
+            balance: balance_of(op, args.column_scales, args.exact_rows)?,
         })?;
         let sizes = x.get().sizes();
         let y = torch::empty(
@@ -186,6 +191,18 @@ fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
             }
         }
         Ok(torch::list([y, h]))
+    })
+}
+
+fn balance_of<'a>(
+    op: &'static str,
+    column_scales: &'a CxxVector<Tensor>,
+    exact_rows: &'a CxxVector<Tensor>,
+) -> Result<balance::Args<'a>> {
+    let view = |list: &'a CxxVector<Tensor>| list.get(0).map(|tensor| tensor.view(op)).transpose();
+    Ok(balance::Args {
+        column_scales: view(column_scales)?,
+        exact_rows: view(exact_rows)?,
     })
 }
 
@@ -375,6 +392,7 @@ fn quantized_linear(args: &ffi::QuantizedLinear<'_>) -> Result<Tensors> {
             backward: args.backward,
             allow_int16: args.allow_int16,
             allow_int8: args.allow_int8,
+            balance: balance_of(op, args.column_scales, args.exact_rows)?,
         })?;
         let sizes = with_last(x.get().sizes(), call.columns);
         let y = torch::empty(op, &sizes, x.get().dtype(), x.get())?;

@@ -52,7 +52,7 @@ pub struct Quantized<'a> {
 
 impl Quantized<'_> {
     #[inline(always)]
-    fn scale(&self, block: usize) -> f32 {
+    pub(super) fn scale(&self, block: usize) -> f32 {
         match &self.scales {
             Scales::Plain(scales) => scales[block],
             Scales::Nested {
@@ -92,12 +92,12 @@ impl Quantized<'_> {
         }
     }
 
-    /// Whether every `NIBBLES` elements from the start of a row on share a scale, which a shift finds.
+    /// Whether every `count` elements from the start of a row on share a scale, which a shift finds.
     #[inline(always)]
-    fn is_aligned(&self) -> bool {
-        self.cols.is_multiple_of(NIBBLES)
+    pub(super) fn is_aligned_to(&self, count: usize) -> bool {
+        self.cols.is_multiple_of(count)
             && self.block_size.is_power_of_two()
-            && self.block_size >= NIBBLES
+            && self.block_size >= count
     }
 
     /// Decodes `columns` of the rows from `first` on into the start of each row of `out`.
@@ -112,7 +112,7 @@ impl Quantized<'_> {
         let is_whole = columns.len() == WIDTH && (WIDTH | columns.start).is_multiple_of(NIBBLES);
         match self.codes {
             // The rows of a tile are so short that `decode` would spend most of its time finding their blocks.
-            Codes::Nibbles(bytes, table) if is_whole && self.is_aligned() => {
+            Codes::Nibbles(bytes, table) if is_whole && self.is_aligned_to(NIBBLES) => {
                 let (groups, shift) = (bytes.as_chunks().0, self.block_size.trailing_zeros());
                 for (row, out) in (first..).zip(out) {
                     for (i, out) in out.as_chunks_mut().0.iter_mut().enumerate() {
@@ -178,7 +178,7 @@ impl Quantized<'_> {
             let rows = groups.start * GROUP..self.rows.min(groups.end * GROUP);
             let mut sums = Lines::piece(x.rows, rows.len());
             match &self.codes {
-                Codes::Nibbles(bytes, table) if x.rows == 1 && self.is_aligned() => {
+                Codes::Nibbles(bytes, table) if x.rows == 1 && self.is_aligned_to(NIBBLES) => {
                     sums.iter_mut().for_each(|out| {
                         self.nibble_dots((bytes, table), tokens.line(0), rows.start, out)
                     });

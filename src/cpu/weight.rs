@@ -22,6 +22,15 @@ pub struct Matmul<'a> {
     pub allow_int16: bool,
     /// Whether the caller accepts an error of about 1%. A dense float32 weight also needs torch's setting `"medium"`.
     pub allow_int8: bool,
+    pub balance: Option<&'a Balance>,
+}
+
+/// Makes an int8 GEMM more accurate (`integer/balance.rs`). Other kernels have no use for it.
+pub struct Balance {
+    /// For each column of x, a positive number by which it is divided, and the weight's row is multiplied.
+    pub column_scales: Vec<f32>,
+    /// The rows of x that are multiplied in float32, in ascending order.
+    pub exact_rows: Vec<usize>,
 }
 
 impl<'a> Matmul<'a> {
@@ -37,10 +46,11 @@ impl<'a> Matmul<'a> {
             accumulate: false,
             allow_int16: false,
             allow_int8: false,
+            balance: None,
         }
     }
 
-    /// The same for a range of rows.
+    /// The same for a range of rows, without the balance.
     pub fn rows(&self, rows: Range<usize>) -> Self {
         Matmul {
             x: self.x.row_range(rows.clone()),
@@ -49,6 +59,7 @@ impl<'a> Matmul<'a> {
                 left: term.left.row_range(rows),
                 ..term
             }),
+            balance: None,
             ..*self
         }
     }

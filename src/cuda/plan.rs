@@ -167,6 +167,7 @@ fn of_linear(machine: &Recorder, layer: &Layer<'_>, rng: Option<TensorRef<'_>>) 
         row_weights: None,
         every_row: false,
         allow_int8: false,
+        balance: Default::default(),
     })?;
     let mask = mask(layer, rng.as_ref());
     let (y_rows, h_rows) = (y.rows(X)?, h.rows(call.h_dtype)?);

@@ -538,6 +538,7 @@ impl<X: Float, P: Float> Call<X, P> {
             row_weights: self.weights.as_ref().map(Tensor::view),
             every_row: true,
             allow_int8: false,
+            balance: Default::default(),
         })
         .unwrap();
         match on {

@@ -387,7 +387,9 @@ def expected(op: str, values: dict):
     ):
         # The operator skips non-finite values in rows of weight 0, while the reference multiplies them by 0.
         return [None]
-    values = {name: value for name, value in values.items() if name != "allow_int8"}
+    values = {
+        name: value for name, value in values.items() if name not in ("allow_int8", "column_scales", "exact_rows")
+    }
     if "need_weights" in values:  # without weights there is no gradient of them
         values = values | {"need_weights": values["need_weights"] and weights is not None}
     if op == "_lora_apply":

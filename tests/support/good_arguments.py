@@ -107,6 +107,8 @@ class _Family:
             "row_weights": self.row_weights(lead, len(ranks)),
             "every_row": dice.random() < 0.5,
             "allow_int8": False,
+            "column_scales": None,
+            "exact_rows": None,
             "dx": normal(*lead, inputs, dtype=dtype),
         }
         values["need_weights"] = values["row_weights"] is not None and dice.random() < 0.5

@@ -1,7 +1,7 @@
 //! The right-hand operands of up to `NC` output columns, packed.
 
-use super::pack::{Checksum, Packed, Source, Stage};
-use super::{NC, STRIPS};
+use super::pack::{Checksum, Packed, Prefetcher, Source, Stage};
+use super::{NC, STRIPS, chunks};
 use crate::cpu::aligned::Aligned;
 use crate::cpu::weight::LowRank;
 use std::ops::Range;
@@ -14,6 +14,8 @@ pub(super) struct Columns<const WORDS: usize> {
     pub weight: Vec<Packed<WORDS>>,
     /// The right factor of the low-rank term, as `[r][NC]` float32 values.
     pub low_rank: Aligned<f32>,
+    /// The exact rows of x times the part of the weight that was packed.
+    pub exact_sums: Vec<[f32; NC]>,
     /// Of the values that `weight` was packed from, if it is kept between calls.
     checksum: Option<Checksum>,
 }
@@ -41,17 +43,70 @@ impl<const WORDS: usize> Columns<WORDS> {
             return true;
         }
 
-        let count = source.blocks(depth.len()) * STRIPS;
-        self.checksum = None;
-        self.weight.clear();
-        if self.weight.try_reserve_exact(count).is_err() {
-            return false;
-        }
-        let target = &mut self.weight.spare_capacity_mut()[..count];
-        let ok = source.pack(depth, self.range.clone(), stage, target);
-        // SAFETY: `pack` initializes its whole target.
-        unsafe { self.weight.set_len(count) };
+        let ok = self.clear(source, depth.len())
+            && self.append(source, depth, stage, &mut Prefetcher::default());
         self.checksum = checksum.filter(|_| ok);
+        ok
+    }
+
+    /// Packs the weight of adjacent columns one block of each at a time, and calls `fail` with those that cannot be quantized.
+    ///
+    /// In the backward pass, `NC` columns are only two cache lines from each page of the weight. Those compete for the same few
+    /// cache sets, and each needs an address translation. A band uses more of a page while it is at hand.
+    pub fn pack_band(
+        band: &mut [Self],
+        source: &Source<'_>,
+        depth: Range<usize>,
+        stage: &mut Stage,
+        fail: impl Fn(&Self),
+    ) {
+        if !band.iter_mut().all(|each| each.clear(source, depth.len())) {
+            return band.iter().for_each(fail);
+        }
+
+        let lines = band[0].range.start..band[band.len() - 1].range.end;
+        for block in chunks(depth.clone(), source.block_depth()) {
+            let next = block.end..depth.end.min(block.end + block.len());
+            let mut next = source.prefetcher(next, lines.clone(), band.len() * STRIPS);
+            for each in band.iter_mut() {
+                if !each.append(source, block.clone(), stage, &mut next) {
+                    fail(each);
+                }
+            }
+        }
+    }
+
+    /// Makes room for a weight of this depth. Returns whether there is enough memory.
+    fn clear(&mut self, source: &Source<'_>, depth: usize) -> bool {
+        self.checksum = None;
+        self.exact_sums.clear();
+        self.exact_sums.resize(source.exact_rows().len(), [0.0; NC]);
+        self.weight.clear();
+        self.weight
+            .try_reserve_exact(source.blocks(depth) * STRIPS)
+            .is_ok()
+    }
+
+    /// Packs the next blocks. Returns whether they could be quantized.
+    fn append(
+        &mut self,
+        source: &Source<'_>,
+        depth: Range<usize>,
+        stage: &mut Stage,
+        next: &mut Prefetcher,
+    ) -> bool {
+        let count = source.blocks(depth.len()) * STRIPS;
+        let target = &mut self.weight.spare_capacity_mut()[..count];
+        let ok = source.pack(
+            depth,
+            self.range.clone(),
+            stage,
+            target,
+            &mut self.exact_sums,
+            next,
+        );
+        // SAFETY: `pack` initializes its whole target.
+        unsafe { self.weight.set_len(self.weight.len() + count) };
         ok
     }
 }

@@ -39,6 +39,8 @@ pub(super) struct Quantize<'a, const COLUMNS: usize, const WORDS: usize> {
     pub block: &'a mut [[f32; COLUMNS]],
     /// The first of the columns.
     pub first: usize,
+    /// What each row is multiplied by.
+    pub factors: Option<&'a [f32]>,
     pub side: Side,
     pub out: &'a mut MaybeUninit<Packed<WORDS>>,
 }
@@ -81,13 +83,22 @@ impl<const COLUMNS: usize, const WORDS: usize> Quantize<'_, COLUMNS, WORDS> {
         unsafe {
             // The Hadamard matrix of order 64 is the Kronecker product of two of order 8, each of which fits in registers.
             for start in (0..depth).step_by(ROTATION) {
-                for k in start..start + 8 {
-                    rotate(simd, row(k), 8 * COLUMNS);
+                let factors = self.factors.map(|factors| &factors[start..][..ROTATION]);
+                for k in 0..8 {
+                    let mut values = load_eight(simd, row(start + k), 8 * COLUMNS);
+                    if let Some(factors) = factors {
+                        for i in 0..8 {
+                            values[i] =
+                                simd.mul_f32s(values[i], simd.splat_f32s(factors[k + 8 * i]));
+                        }
+                    }
+                    rotate(simd, values, row(start + k), 8 * COLUMNS);
                 }
             }
             let mut extent = Extent::new(simd);
             for k in (0..depth).step_by(8) {
-                extent.add::<WORDS, IS_INPUT>(simd, rotate(simd, row(k), COLUMNS));
+                let values = load_eight(simd, row(k), COLUMNS);
+                extent.add::<WORDS, IS_INPUT>(simd, rotate(simd, values, row(k), COLUMNS));
             }
             let max = extent.max(simd);
             let mut step = simd.mul_f32s(max, simd.splat_f32s(1.0 / 127.0));
@@ -224,18 +235,34 @@ impl<S: Simd> Extent<S> {
     }
 }
 
-/// Multiplies eight vectors by the Hadamard matrix of order 8, in place, and returns them.
-///
 /// # Safety
-/// Eight vectors, `stride` values apart from `first` on, may be read and written.
+/// Eight vectors, `stride` values apart from `first` on, may be read.
 #[inline(always)]
-unsafe fn rotate<S: Simd>(simd: S, first: *mut S::f32s, stride: usize) -> [S::f32s; 8] {
-    let at = |i: usize| first.wrapping_byte_add(i * stride * size_of::<f32>());
+unsafe fn load_eight<S: Simd>(simd: S, first: *const S::f32s, stride: usize) -> [S::f32s; 8] {
     let mut v = [simd.splat_f32s(0.0); 8];
     for i in 0..8 {
         // SAFETY: guaranteed by the caller.
-        v[i] = unsafe { at(i).read_unaligned() };
+        v[i] = unsafe {
+            first
+                .byte_add(i * stride * size_of::<f32>())
+                .read_unaligned()
+        };
     }
+    v
+}
+
+/// Multiplies eight vectors by the Hadamard matrix of order 8, and stores and returns the results.
+///
+/// # Safety
+/// Eight vectors, `stride` values apart from `first` on, may be written.
+#[inline(always)]
+unsafe fn rotate<S: Simd>(
+    simd: S,
+    mut v: [S::f32s; 8],
+    first: *mut S::f32s,
+    stride: usize,
+) -> [S::f32s; 8] {
+    let at = |i: usize| first.wrapping_byte_add(i * stride * size_of::<f32>());
     for _ in 0..3 {
         let from = v;
         for i in 0..4 {

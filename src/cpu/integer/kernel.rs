@@ -119,11 +119,12 @@ impl Kernel {
     }
 
     /// Initializes `out` from the columns `first..first + LINES` of `block`, which it may overwrite. Returns whether all values
-    /// could be quantized.
+    /// could be quantized. In int8, each row is first multiplied by its one of the `factors`.
     pub(super) fn quantize<const COLUMNS: usize, const WORDS: usize>(
         self,
         block: &mut [[f32; COLUMNS]],
         first: usize,
+        factors: Option<&[f32]>,
         side: Side,
         out: &mut MaybeUninit<Packed<WORDS>>,
     ) -> bool {
@@ -146,6 +147,7 @@ impl Kernel {
         arch.dispatch(int8::Quantize {
             block,
             first,
+            factors,
             side,
             out,
         })
@@ -193,7 +195,7 @@ impl Kernel {
                 .map(|k| from_fn(|l| value(first + l, k)))
                 .collect();
             let mut packed = MaybeUninit::<Packed<WORDS>>::uninit();
-            self.quantize(&mut block, 0, side, &mut packed);
+            self.quantize(&mut block, 0, None, side, &mut packed);
             // SAFETY: `quantize` initializes its output.
             unsafe { packed.assume_init() }
         };

@@ -15,12 +15,15 @@
 
 #[cfg(target_arch = "aarch64")]
 mod arm;
+mod balance;
 mod columns;
 #[cfg(target_arch = "x86_64")]
 mod int16;
 mod int8;
 pub mod kept;
 mod kernel;
+#[cfg(target_arch = "x86_64")]
+mod nibbles;
 mod pack;
 #[cfg(target_arch = "x86_64")]
 mod x86;
@@ -32,6 +35,7 @@ use super::weight::{Matmul, Weight};
 use super::{arch, room};
 use crate::error::Result;
 use crate::host::{parallel_queue, threads};
+use balance::Balanced;
 use columns::{Columns, Slot};
 use pack::{LINES, Packed, Prefetcher, Side, Source, Stage};
 use std::mem::MaybeUninit;
@@ -47,6 +51,8 @@ const NC: usize = 64;
 const KC: usize = 1024;
 /// Packed blocks across `NC` columns.
 const STRIPS: usize = NC / LINES;
+/// Tasks whose columns are packed together if the weight's rows run across them. See [`Columns::pack_band`].
+const BAND: usize = 4;
 
 /// The integer type that both operands are quantized to.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -100,13 +106,20 @@ pub fn gemm(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
 fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
     let m = matmul.x.rows;
     let step = m.div_ceil(m.div_ceil(MC).max(1));
-    let mut kept = kept::take::<Vec<Slot<WORDS>>>(kernel, &matmul.weight);
+    let balance = matmul.balance.filter(|_| kernel.format() == Format::Int8);
+    let mut kept = match balance {
+        Some(_) => None, // the exact rows need the weight itself
+        None => kept::take::<Vec<Slot<WORDS>>>(kernel, &matmul.weight),
+    };
     let mut skipped = Vec::new();
     for rows in chunks(0..m, step.max(1).next_multiple_of(LINES)) {
+        let balanced =
+            balance.map(|balance| Balanced::new(matmul.op, balance, &matmul.x, rows.clone()));
         let matmul = matmul.rows(rows.clone());
         let problem = Problem::<WORDS> {
             kernel,
             matmul,
+            balanced: balanced.transpose()?,
             out: Out::one(matmul.out, matmul.accumulate),
             n: matmul.out.mat().cols,
         };
@@ -129,6 +142,7 @@ fn chunks(range: Range<usize>, step: usize) -> impl Iterator<Item = Range<usize>
 struct Problem<'a, const WORDS: usize> {
     kernel: Kernel,
     matmul: Matmul<'a>,
+    balanced: Option<Balanced>,
     out: Out,
     n: usize,
 }
@@ -157,6 +171,10 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         self.n.min(group * NC)..self.n.min((group + 1) * NC)
     }
 
+    fn source<'a>(&'a self, side: Side, matrix: Weight<'a>) -> Source<'a> {
+        Source::new(self.kernel, side, matrix, self.balanced.as_ref())
+    }
+
     /// Computes the output and returns the columns that were left untouched. `kept` has a slot for each pass and group.
     fn run(&self, kept: Option<&mut Vec<Slot<WORDS>>>) -> Result<Vec<Range<usize>>> {
         let (op, k) = (self.matmul.op, self.matmul.x.cols);
@@ -175,7 +193,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
             let grain = (2 * GRAIN).div_ceil(LINES * NC * depth.len());
             let pass = Pass {
                 depth,
-                source: Source::new(self.kernel, Side::Weight, self.matmul.weight),
+                source: self.source(Side::Weight, self.matmul.weight),
                 partial: &Shared(partial.as_mut_ptr()),
                 failed: &failed,
                 slots: &slots[if is_kept { index * groups } else { 0 }..][..groups],
@@ -202,7 +220,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         let blocks = depth.len().div_ceil(self.kernel.depth());
         x.clear();
         let target = Shared(x.spare_capacity_mut()[..panels * blocks].as_mut_ptr());
-        let source = Source::new(self.kernel, Side::Input, Weight::Dense(self.matmul.x.t()));
+        let source = self.source(Side::Input, Weight::Dense(self.matmul.x.t()));
         let ok = AtomicBool::new(true);
 
         // A group has `STRIPS` times the lines of a panel, so it takes as many places in the queue.
@@ -227,13 +245,27 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                     std::slice::from_raw_parts_mut(target.get().add(panel * blocks), blocks)
                 };
                 let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
-                if !source.pack(depth.clone(), rows, stage, target) {
+                if !source.pack(
+                    depth.clone(),
+                    rows,
+                    stage,
+                    target,
+                    &mut [],
+                    &mut Prefetcher::default(),
+                ) {
                     ok.store(false, Relaxed);
                 }
             }
         })?;
         // SAFETY: `pack` initializes its whole target, and the queue has covered every panel.
         unsafe { x.set_len(panels * blocks) };
+
+        // The integer sums of the exact rows do not count.
+        for row in source.exact_rows() {
+            for block in &mut x[row / LINES * blocks..][..blocks] {
+                block.scales[row % LINES] = 0.0;
+            }
+        }
         Ok(ok.into_inner())
     }
 
@@ -244,6 +276,13 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         });
     }
 
+    fn begin_group(&self, pass: &Pass<'_, WORDS>, group: usize, right: &mut Columns<WORDS>) {
+        right.range = self.columns(group);
+        if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
+            right.pack_low_rank(&term);
+        }
+    }
+
     fn pack_group(
         &self,
         pass: &Pass<'_, WORDS>,
@@ -251,10 +290,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         stage: &mut Stage,
         right: &mut Columns<WORDS>,
     ) {
-        right.range = self.columns(group);
-        if let Some(term) = self.matmul.low_rank.filter(|_| pass.depth.start == 0) {
-            right.pack_low_rank(&term);
-        }
+        self.begin_group(pass, group, right);
         if !right.pack_weight(&pass.source, pass.depth.clone(), stage, pass.is_kept) {
             pass.failed[group].store(true, Relaxed);
         }
@@ -263,30 +299,84 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     /// Computes output tiles, which are numbered by rows first so that consecutive ones share the packed weight.
     fn multiply(&self, pass: &Pass<'_, WORDS>, x: &[Packed<WORDS>], tiles: Range<usize>) {
         let panels = self.panels();
-        let (mut private, stage) = (Columns::default(), &mut Stage::new());
-        for group in tiles.start / panels..tiles.end.div_ceil(panels) {
-            let own = tiles.start.max(group * panels)..tiles.end.min((group + 1) * panels);
-            // A thread that has a whole group reuses one buffer, which stays in its cache.
-            let is_private = own.len() == panels && pass.packed[group].get().is_none();
-            let shared;
-            let right = if is_private && !pass.is_kept {
-                self.pack_group(pass, group, stage, &mut private);
-                &private
-            } else {
-                self.pack_slot(pass, group, stage);
-                shared = pass.slots[group].read();
-                &*shared
-            };
-            if pass.failed[group].load(Relaxed) {
-                continue;
-            }
+        let stage = &mut Stage::new();
+        let mut private: [Columns<WORDS>; BAND] = Default::default();
+        let widest = if pass.source.rows_are_lines() {
+            1
+        } else {
+            BAND
+        };
+        let own =
+            |group: usize| tiles.start.max(group * panels)..tiles.end.min((group + 1) * panels);
+        // A thread that has whole groups reuses its buffers, which stay in its cache.
+        let is_private = |group: &usize| {
+            own(*group).len() == panels && !pass.is_kept && pass.packed[*group].get().is_none()
+        };
 
-            let steps = own.len() * x.len() / panels;
-            let mut next =
-                pass.source
-                    .prefetcher(pass.depth.clone(), self.columns(group + 1), steps);
-            for tile in own {
-                self.tile(pass, x, tile, right, &mut next);
+        let mut group = tiles.start / panels;
+        while !own(group).is_empty() {
+            let count = (group..group + widest).take_while(is_private).count();
+            match &mut private[..count] {
+                [] => {
+                    self.pack_slot(pass, group, stage);
+                    self.multiply_group(pass, x, own(group), &pass.slots[group].read());
+                }
+                [right] => {
+                    self.pack_group(pass, group, stage, right);
+                    self.multiply_group(pass, x, own(group), right);
+                }
+                band => self.multiply_band(pass, x, group, band, stage),
+            }
+            group += count.max(1);
+        }
+    }
+
+    /// Computes tiles of one group, and meanwhile prefetches the weight of the next.
+    fn multiply_group(
+        &self,
+        pass: &Pass<'_, WORDS>,
+        x: &[Packed<WORDS>],
+        tiles: Range<usize>,
+        right: &Columns<WORDS>,
+    ) {
+        let group = tiles.start / self.panels();
+        if pass.failed[group].load(Relaxed) {
+            return;
+        }
+
+        let steps = tiles.len() * x.len() / self.panels();
+        let mut next = pass
+            .source
+            .prefetcher(pass.depth.clone(), self.columns(group + 1), steps);
+        for tile in tiles {
+            self.tile(pass, x, tile, right, &mut next);
+        }
+    }
+
+    /// Packs the groups from `first` on together, and computes all of their tiles.
+    fn multiply_band(
+        &self,
+        pass: &Pass<'_, WORDS>,
+        x: &[Packed<WORDS>],
+        first: usize,
+        band: &mut [Columns<WORDS>],
+        stage: &mut Stage,
+    ) {
+        for (group, right) in (first..).zip(band.iter_mut()) {
+            self.begin_group(pass, group, right);
+        }
+        let failed = |right: &Columns<WORDS>| &pass.failed[right.range.start / NC];
+        Columns::pack_band(band, &pass.source, pass.depth.clone(), stage, |right| {
+            failed(right).store(true, Relaxed)
+        });
+
+        let nothing = &mut Prefetcher::default();
+        for (group, right) in (first..)
+            .zip(band)
+            .filter(|(_, right)| !failed(right).load(Relaxed))
+        {
+            for tile in group * self.panels()..(group + 1) * self.panels() {
+                self.tile(pass, x, tile, right, nothing);
             }
         }
     }
@@ -362,6 +452,9 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                 words: self.kernel.words(depth.len()),
             };
             self.kernel.multiply(x, weight, shape, tile);
+        }
+        if let Some(balanced) = &self.balanced {
+            balanced.add(&right.exact_sums, rows.clone(), tile);
         }
         if !is_last {
             return;

@@ -1,6 +1,9 @@
 //! Packing: reads an operand in any supported format and quantizes it into the microkernel's layout.
 
-use super::{Kernel, chunks};
+use super::balance::Balanced;
+#[cfg(target_arch = "x86_64")]
+use super::nibbles::Nibbles;
+use super::{Kernel, NC, chunks};
 use crate::cpu::num::Stored;
 use crate::cpu::simd::{LANES, Lanes, on_lanes};
 use crate::cpu::weight::Weight;
@@ -18,7 +21,7 @@ pub(super) const ORDINARY: Range<f32> = 1e-15..1e15;
 /// Larger values could overflow when an integer sum is multiplied by their scale.
 pub(super) const TOO_LARGE: f32 = (1u128 << 100) as f32;
 /// A block is converted to float32 in pieces of this depth, and padded with zeros to whole pieces.
-const PIECE: usize = 64;
+pub(super) const PIECE: usize = 64;
 
 /// One block of each of `LINES` lines.
 #[derive(Clone, Copy)]
@@ -56,6 +59,9 @@ pub(super) struct Source<'a> {
     /// The matrix as it is stored: its rows are contiguous if any direction is.
     stored: Weight<'a>,
     rows_are_lines: bool,
+    #[cfg(target_arch = "x86_64")]
+    nibbles: Option<Nibbles<'a>>,
+    balanced: Option<&'a Balanced>,
 }
 
 /// A rectangle of a [`Source`], and its blocks as `out[block][strip]`.
@@ -64,6 +70,9 @@ struct Target<'a, const WORDS: usize> {
     lines: Range<usize>,
     strips: usize,
     out: &'a mut [MaybeUninit<Packed<WORDS>>],
+    exact_sums: &'a mut [[f32; NC]],
+    /// Advances with each strip of lines that are stored as columns.
+    next: &'a mut Prefetcher,
     /// Whether all values so far could be quantized.
     ok: bool,
 }
@@ -78,14 +87,35 @@ impl<const WORDS: usize> Target<'_, WORDS> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(kernel: Kernel, side: Side, matrix: Weight<'a>) -> Self {
+    pub fn new(
+        kernel: Kernel,
+        side: Side,
+        matrix: Weight<'a>,
+        balanced: Option<&'a Balanced>,
+    ) -> Self {
         let rows_are_lines = matrix.is_column_major();
+        let stored = if rows_are_lines { matrix.t() } else { matrix };
         Source {
             kernel,
             side,
-            stored: if rows_are_lines { matrix.t() } else { matrix },
+            stored,
+            #[cfg(target_arch = "x86_64")]
+            nibbles: Nibbles::new(stored),
             rows_are_lines,
+            balanced,
         }
+    }
+
+    pub fn exact_rows(&self) -> &[usize] {
+        self.balanced.map_or(&[], |balanced| &balanced.exact_rows)
+    }
+
+    pub fn rows_are_lines(&self) -> bool {
+        self.rows_are_lines
+    }
+
+    pub fn block_depth(&self) -> usize {
+        self.kernel.depth()
     }
 
     pub fn blocks(&self, depth: usize) -> usize {
@@ -93,12 +123,16 @@ impl<'a> Source<'a> {
     }
 
     /// Initializes `out[block][strip]` from a rectangle, padded with zeros. Returns whether all values could be quantized.
+    ///
+    /// For the weight, it also adds the exact rows of x times the rectangle to `exact_sums`.
     pub fn pack<const WORDS: usize>(
         &self,
         depth: Range<usize>,
         lines: Range<usize>,
         stage: &mut Stage,
         out: &mut [MaybeUninit<Packed<WORDS>>],
+        exact_sums: &mut [[f32; NC]],
+        next: &mut Prefetcher,
     ) -> bool {
         let blocks = self.blocks(depth.len());
         assert!(out.len().is_multiple_of(blocks));
@@ -107,6 +141,8 @@ impl<'a> Source<'a> {
             lines,
             strips: out.len() / blocks,
             out,
+            exact_sums,
+            next,
             ok: true,
         };
         self.fill(&mut stage.0, &mut target);
@@ -149,8 +185,7 @@ impl<'a> Source<'a> {
                 for (depth, piece) in chunks(depth, PIECE).zip(block.as_chunks_mut().0) {
                     self.load_transposed(lanes, lines.clone(), depth, rows, piece);
                 }
-                let out = &mut target.out[i * target.strips + strip];
-                target.ok &= self.kernel.quantize(block, 0, self.side, out);
+                self.quantize(block, 0, [i, strip], target);
             }
         }
     }
@@ -165,6 +200,12 @@ impl<'a> Source<'a> {
         rows: &mut [[f32; PIECE]],
         piece: &mut [[f32; LINES]; PIECE],
     ) {
+        #[cfg(target_arch = "x86_64")]
+        if let Some(nibbles) = &self.nibbles
+            && (lines.len(), depth.len()) == (LINES, PIECE)
+        {
+            return nibbles.load_transposed(lines.start, depth.start, piece);
+        }
         if let Weight::Dense(mat) = self.stored
             && (mat.cs, lines.len(), depth.len()) == (1, LINES, PIECE)
         {
@@ -201,17 +242,56 @@ impl<'a> Source<'a> {
             for strip in 0..target.strips {
                 let first = strip * LINES % COLUMNS;
                 if first == 0 {
-                    self.stored.load_tile(
+                    self.load(
                         lanes,
                         depth.clone(),
                         target.lines_from(strip, COLUMNS),
                         block,
                     );
                 }
-                let out = &mut target.out[i * target.strips + strip];
-                target.ok &= self.kernel.quantize(block, first, self.side, out);
+                target.next.advance();
+                self.quantize(block, first, [i, strip], target);
             }
         }
+    }
+
+    #[inline(always)]
+    fn load<L: Lanes, const COLUMNS: usize>(
+        &self,
+        lanes: L,
+        depth: Range<usize>,
+        lines: Range<usize>,
+        block: &mut [[f32; COLUMNS]],
+    ) {
+        #[cfg(target_arch = "x86_64")]
+        if let Some(nibbles) = &self.nibbles
+            && (depth.len(), lines.len()) == (block.len(), COLUMNS)
+        {
+            return nibbles.load(depth.start, lines.start, block);
+        }
+        self.stored.load_tile(lanes, depth, lines, block);
+    }
+
+    /// Initializes `out[index][strip]` from the columns `first..first + LINES` of `block`.
+    #[inline(always)]
+    fn quantize<const COLUMNS: usize, const WORDS: usize>(
+        &self,
+        block: &mut [[f32; COLUMNS]],
+        first: usize,
+        [index, strip]: [usize; 2],
+        target: &mut Target<'_, WORDS>,
+    ) {
+        let start = target.depth.start + index * self.kernel.depth();
+        if let Some(balanced) = self.balanced {
+            balanced.multiply((block, first), start, (target.exact_sums, strip));
+        }
+
+        let factors = self.balanced.map(|balanced| match self.side {
+            Side::Input => &balanced.input_factors[start..],
+            Side::Weight => &balanced.weight_factors[start..],
+        });
+        let out = &mut target.out[index * target.strips + strip];
+        target.ok &= self.kernel.quantize(block, first, factors, self.side, out);
     }
 
     /// The stored rows and columns of a rectangle.
@@ -278,6 +358,7 @@ impl Checksum {
 }
 
 /// Spreads the cache misses of a rectangle of a row-major matrix over the multiplications that precede its use.
+#[derive(Default)]
 pub(super) struct Prefetcher {
     /// The start of the current row, and the offset of the next cache line from it.
     row: *const u8,

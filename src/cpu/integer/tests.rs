@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::cpu::num::Stored;
-use crate::cpu::weight::LowRank;
+use crate::cpu::quantized::{Codes, NibbleTable, Quantized, Scales};
+use crate::cpu::weight::{Balance, LowRank};
 use crate::tensor::{Mat, MatMut};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -389,5 +390,118 @@ fn a_kept_weight_gives_the_same_bits_after_any_change() {
             assert_eq!(kept, packed);
         }
         kept::set_kept(address, false);
+    }
+}
+
+#[test]
+fn a_quantized_weight_gives_the_bits_of_its_values() {
+    let rng = &mut StdRng::seed_from_u64(0);
+    let (rows, cols) = (2 * NC + 3, (2 * BAND + 1) * NC);
+    let bytes: Vec<u8> = (0..rows * cols / 2).map(|_| rng.random()).collect();
+    let scales: Vec<f32> = (0..rows * cols / 32).map(|_| rng.random()).collect();
+    let table = NibbleTable::new(std::array::from_fn(|_| values(0, rng)));
+
+    for block_size in [32, 64, 256] {
+        let codes = Codes::Nibbles(&bytes, table);
+        let quantized = Quantized {
+            rows,
+            cols,
+            codes,
+            scales: Scales::Plain(&scales),
+            block_size,
+        };
+        let value = |at: usize| scales[at / block_size] * table.get(&bytes, at);
+        let dense = Matrix::new((rows, cols), 1, |i, j| value(i * cols + j));
+
+        let backward = [Weight::Quantized(&quantized), Weight::Dense(dense.view())];
+        for (weights, k, n) in [
+            (backward, rows, cols),
+            (backward.map(Weight::t), cols, rows),
+        ] {
+            let x = Matrix::new((5, k), 0, |_, _| values(0, rng));
+            for &kernel in Kernel::all() {
+                let [got, want] = weights.map(|weight| {
+                    let mut out = Matrix::new((5, n), 0, |_, _| f32::NAN);
+                    gemm(
+                        kernel,
+                        &Matmul::new("test", x.view(), weight, out.view_mut()),
+                    )
+                    .unwrap();
+                    out.data[..5 * n].to_vec()
+                });
+                assert!(got == want, "{kernel}, blocks of {block_size}, depth {k}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_band_leaves_out_only_the_group_that_cannot_be_quantized() {
+    let (k, n) = (70, 16 * BAND * NC);
+    let x = Matrix::new((3, k), 0, |_, _| 1.0);
+    let w = Matrix::new(
+        (k, n),
+        0,
+        |i, j| if (i, j) == (5, NC) { f32::NAN } else { 1.0 },
+    );
+    for &kernel in Kernel::all() {
+        let mut out = Matrix::new((3, n), 0, |_, _| 0.0);
+        let columns = NC..2 * NC;
+        assert_eq!(
+            multiply(kernel, &x, &w, &mut out),
+            [Region {
+                rows: 0..3,
+                columns
+            }]
+        );
+        assert!((0..n).all(|j| (out.get(2, j) - if j / NC == 1 { 0.0 } else { 70.0 }).abs() < 1.0));
+    }
+}
+
+#[test]
+fn a_balance_removes_outliers_and_keeps_rows_exact() {
+    let size = |k: usize| if k % 29 == 3 { 300.0 } else { 1.0 };
+    for &kernel in Kernel::all()
+        .iter()
+        .filter(|each| each.format() == Format::Int8)
+    {
+        let shapes = [
+            (MC + 40, 70, 40),
+            (20, pass_depth(kernel) + 70, 70),
+            (35, 130, 9 * NC + 5),
+        ];
+        for ((m, k, n), layout) in shapes
+            .into_iter()
+            .flat_map(|shape| [(shape, 0), (shape, 1)])
+        {
+            let rng = &mut StdRng::seed_from_u64(0);
+            let x = Matrix::new((m, k), 0, |_, k| values(0, rng) * size(k));
+            let w = Matrix::new((k, n), layout, |k, _| values(0, rng) / size(k));
+            let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+            let balance = Balance {
+                column_scales: (0..k).map(size).collect(),
+                exact_rows: vec![0, 15, 16, m - 1],
+            };
+            let matmul = Matmul {
+                balance: Some(&balance),
+                ..Matmul::new("test", x.view(), Weight::Dense(w.view()), out.view_mut())
+            };
+            assert_eq!(gemm(kernel, &matmul).unwrap(), []);
+
+            for i in 0..m {
+                let want = |j: usize| (0..k).map(|d| x.get(i, d) * w.get(d, j)).sum::<f64>();
+                let squares: f64 = (0..n).map(|j| (out.get(i, j) - want(j)).powi(2)).sum();
+                let error = (squares / (n * k) as f64).sqrt() * 3.0; // a product has the variance 1/9
+                let expected = if balance.exact_rows.contains(&i) {
+                    0.0..2e-6
+                } else {
+                    1e-3..0.03
+                };
+                assert!(
+                    expected.contains(&error),
+                    "{kernel}, row {i} of {m}, layout {layout}: {error}"
+                );
+            }
+        }
     }
 }

@@ -27,6 +27,10 @@ impl NibbleTable {
         NibbleTable { values, planes }
     }
 
+    pub fn values(&self) -> &[f32; 16] {
+        &self.values
+    }
+
     /// The value of code number `index` in `bytes`, where the high half of a byte comes first.
     #[inline(always)]
     pub(crate) fn get(&self, bytes: &[u8], index: usize) -> f32 {

@@ -24,7 +24,7 @@ const MAX_SHORT_ROWS: usize = 64;
 const MIN_INT16_ROWS: usize = 17;
 pub(crate) const MIN_INT16_WIDTH: usize = 64;
 /// The same for the int8 GEMM against the int16 GEMM and bfloat16 instructions.
-const MIN_INT8_ROWS: usize = 64;
+pub(crate) const MIN_INT8_ROWS: usize = 64;
 pub(crate) const MIN_INT8_WIDTH: usize = 128;
 /// Most rows for which a quantized weight is multiplied straight from its codes.
 const MAX_DECODE_ROWS: usize = 8;

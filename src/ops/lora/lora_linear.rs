@@ -4,12 +4,13 @@
 //! Row weights (`row_weights.rs`) scale each adapter per row.
 //! `frozen.rs` computes the base matmul; the adapters' matmuls read X once and add to Y in place.
 
+use super::balance;
 use super::few_rows;
 use super::lora_expand::expand;
 use super::lora_shrink::shrink;
 use super::row_weights::{self, RowWeights};
 use crate::cpu::num::Real;
-use crate::cpu::weight::{LowRank, Matmul, Weight};
+use crate::cpu::weight::{Balance, LowRank, Matmul, Weight};
 use crate::error::{Error, Result};
 use crate::ops::arguments::{
     Adapters, check_adapters, check_dropout, check_in_features, check_out_features, matrix, rows,
@@ -42,6 +43,7 @@ pub struct Call {
     pub h_dtype: DType,
     pub out_features: usize,
     allow_int8: bool,
+    balance: Option<Balance>,
 }
 
 /// Arguments of both operators: exactly one of `base` and `weight` is given.
@@ -60,6 +62,7 @@ pub struct Args<'a> {
     pub every_row: bool,
     /// Whether the frozen matmul may run in int8 on the CPU.
     pub allow_int8: bool,
+    pub balance: balance::Args<'a>,
 }
 
 pub fn check(args: &Args<'_>) -> Result<Call> {
@@ -147,6 +150,7 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
         dropout,
         out_features,
         allow_int8: args.allow_int8,
+        balance: balance::check(op, &args.balance, &x_mat)?,
     })
 }
 
@@ -176,6 +180,7 @@ impl Call {
                 let mut matmul = Matmul {
                     bias,
                     allow_int8: self.allow_int8,
+                    balance: self.balance.as_ref(),
                     ..Matmul::new(op, x, Weight::Dense(weight.t()), y)
                 };
                 let kernel = matmul.integer_kernel();
@@ -292,6 +297,7 @@ mod tests {
                 row_weights: None,
                 every_row: false,
                 allow_int8: false,
+                balance: Default::default(),
             })
             .unwrap();
             call.run(y.view_mut().rows().unwrap(), h.view_mut().rows().unwrap())
@@ -347,6 +353,7 @@ mod tests {
             row_weights: None,
             every_row: false,
             allow_int8: false,
+            balance: Default::default(),
         };
         let text = |args: &Args<'_>| check(args).err().unwrap().to_string();
         assert!(text(&args).starts_with("lora_linear: x is [5, 6] but A[0] is [3, 7]"));

@@ -6,6 +6,7 @@
 //! - `zero_rows`: skipping all-zero gradient rows
 //! - `torch_products`: the adapters' matmuls through torch, where that is faster
 
+pub mod balance;
 mod few_rows;
 pub(crate) mod frozen;
 pub mod kernel_check;

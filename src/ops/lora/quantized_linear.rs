@@ -1,8 +1,9 @@
 //! `_quantized_linear`: `x W^T + bias`, or the input gradient `x W`, for a weight that bitsandbytes has quantized. CPU only.
 
+use super::balance;
 use super::zero_rows::Tokens;
 use crate::cpu::quantized::{Codes, NESTED_BLOCK, NibbleTable, Quantized, Scales};
-use crate::cpu::weight::{Matmul, Weight};
+use crate::cpu::weight::{Balance, Matmul, Weight};
 use crate::error::Result;
 use crate::ops::arguments::{rows, same_device, same_dtype};
 use crate::refuse;
@@ -29,6 +30,7 @@ pub struct Args<'a> {
     pub allow_int16: bool,
     /// Whether the matmul may run in int8.
     pub allow_int8: bool,
+    pub balance: balance::Args<'a>,
 }
 
 /// A checked call.
@@ -39,6 +41,7 @@ pub struct Call<'a> {
     backward: bool,
     allow_int16: bool,
     allow_int8: bool,
+    balance: Option<Balance>,
     /// The last size of the result.
     pub columns: usize,
 }
@@ -77,6 +80,9 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
             );
         }
     }
+    if args.backward && args.balance.exact_rows.is_some() {
+        refuse!(OP, "exact_rows is given, but backward is true");
+    }
     Ok(Call {
         x: x_mat,
         weight,
@@ -84,6 +90,7 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
         backward: args.backward,
         allow_int16: args.allow_int16,
         allow_int8: args.allow_int8,
+        balance: balance::check(OP, &args.balance, &x_mat)?,
         columns,
     })
 }
@@ -151,6 +158,7 @@ impl Call<'_> {
                 bias: self.bias,
                 allow_int16: self.allow_int16,
                 allow_int8: self.allow_int8,
+                balance: self.balance.as_ref(),
                 ..Matmul::new(OP, x, weight, out)
             };
             matmul.run()
