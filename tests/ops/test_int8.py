@@ -115,3 +115,21 @@ def test_medium_precision_keeps_narrow_float32_layers_right(is_transposed, ranks
         y = torch.ops.tsugi.lora_linear(x, weight, bias, A, B, [0.5] * len(ranks))
         results.append([y, *torch.autograd.grad(y, inputs, grad)])
     assert all((got - want).norm() < 0.02 * want.norm() for want, got in zip(*results))
+
+
+@pytest.mark.parametrize(
+    ("scales", "rows", "message"),
+    [
+        (torch.ones(4), None, "only one of column_scales and exact_rows"),
+        (torch.ones(3), [0], "column_scales has 3 scales, but x has 4 columns"),
+        (torch.zeros(4), [0], "column_scales has the scale 0"),
+        (torch.ones(4).double(), [0], "column_scales is float64"),
+        (torch.ones(4), [1, 1], r"exact_rows is \[1, 1\]"),
+        (torch.ones(4), [2], "ascending indexes of the 2 rows of x"),
+    ],
+)
+def test_a_bad_balance_is_refused(scales, rows, message):
+    x, weight = torch.ones(2, 4), torch.ones(4, 4)
+    balance = {"column_scales": scales, "exact_rows": rows and torch.tensor(rows)}
+    with pytest.raises(RuntimeError, match=message):
+        torch.ops.tsugi._lora_apply(None, x, weight, None, [weight], [weight], [1.0], 0.0, None, **balance)

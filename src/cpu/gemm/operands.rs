@@ -63,7 +63,7 @@ impl Plain {
                 for (line, out) in scratch.chunks_exact_mut(length).enumerate().take(lines) {
                     if by_rows {
                         let row = rows.start + line;
-                        prefetch(&self.mat, row + 1, ks.clone());
+                        prefetch(&self.mat, row + 4, ks.clone());
                         load_line(&self.mat, row, ks.start, 1.0, out);
                         if let Some(dropout) = &self.dropout {
                             mask_line(dropout, row, ks.start, out);

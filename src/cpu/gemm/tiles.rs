@@ -1,6 +1,6 @@
 //! The microkernel, which multiplies packed operands in register tiles.
 
-use super::Block;
+use super::{Block, KC};
 use crate::cpu::num::Real;
 use crate::cpu::{arch, prefetch};
 use pulp::{Simd, WithSimd};
@@ -115,6 +115,7 @@ impl<T: Real> Tiles<T> {
             // The last tile of a panel prefetches an R that is read in place, as for dA and dB.
             let is_last = row + ROWS == self.rows;
             match (self.left.rs, self.left.cs) {
+                (rs, 1) if WIDE == 1 && rs == KC as isize => add_all!(KC as isize, 1, false),
                 (rs, 1) => add_all!(rs, 1, false),
                 (1, cs) if is_last => add_all!(1, cs, true),
                 (1, cs) => add_all!(1, cs, false),

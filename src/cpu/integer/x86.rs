@@ -9,27 +9,25 @@ use super::{Format, Instructions, NC, STRIPS, Shape, Tile};
 use std::arch::asm;
 use std::mem::offset_of;
 
-/// Words per iteration. With one, the loop's own instructions cost 7% on Zen 4.
-const UNROLL: usize = 4;
-
 /// Defines a kernel that multiplies 5 or 6 lines of one packed block by one strip of the weight, or by four with AVX-512, and adds
 /// the rescaled result to a tile.
 ///
 /// `$v` is the register prefix. `$start` initializes the sums of a row, `$dot` adds one word's products to them, and `$finish`
-/// makes them 32 bits wide. An iteration takes `UNROLL` words. The first one starts at the label 3 if `$start` has added a word.
+/// makes them 32 bits wide. An iteration takes `$unroll` words, 2 or 4. The first one starts at the label 3 if `$start` has added
+/// a word.
 macro_rules! microkernel {
-    ($name:ident, $v:tt, $start:ident, $dot:tt $(, $finish:ident)?) => {
+    ($name:ident, $v:tt, $unroll:literal, $start:ident, $dot:tt $(, $finish:ident)?) => {
         /// # Safety
         /// The CPU supports the instructions. `x` points to a line of a [`Packed`] with `ROWS` lines from there on, `weight` to
-        /// those strips, and `tile` to `ROWS` rows of their columns. The `iterations`, at least one, stay
-        /// within `WORDS`. `ahead` is the block to prefetch.
+        /// those strips, and `tile` to `ROWS` rows of their columns. `words` is from 1 to `WORDS`.
+        /// `ahead` is the block to prefetch.
         #[inline(always)]
         unsafe fn $name<const ROWS: usize, const WORDS: usize>(
             x: *const i32,
             weight: *const Packed<WORDS>,
             ahead: *const Packed<WORDS>,
             tile: *mut f32,
-            iterations: usize,
+            words: usize,
         ) {
             // SAFETY: the caller's promise covers every access; all vector registers are declared as clobbered.
             unsafe {
@@ -41,7 +39,10 @@ macro_rules! microkernel {
                     "2:",
                     multiply_words!($v, $dot, "0"),
                     "3:",
-                    multiply_words!($v, $dot, "1, 2, 3"),
+                    multiply_words!($v, $dot, "1"),
+                    concat!(".if ", $unroll, " == 4"),
+                    multiply_words!($v, $dot, "2, 3"),
+                    ".endif",
                     ".irp pointer, r8, r9, r10",
                     "add \\pointer, {advance}",
                     ".endr",
@@ -52,7 +53,7 @@ macro_rules! microkernel {
                     each_row!($v, ("vbroadcastss", "rdi + {scales}"), rescale()),
                     "/* {starts} is unused in int16 */",
                     rows = const ROWS,
-                    advance = const 64 * UNROLL,
+                    advance = const 64 * $unroll,
                     bytes = const vector_bytes!($v),
                     next = const if vector_bytes!($v) == 64 { size_of::<Packed<WORDS>>() } else { 32 },
                     scales = const offset_of!(Packed<WORDS>, scales),
@@ -62,7 +63,7 @@ macro_rules! microkernel {
                     in("rsi") weight,
                     in("rdx") tile,
                     inout("r10") ahead => _,
-                    inout("rcx") iterations => _,
+                    inout("rcx") words.div_ceil($unroll) => _, // blocks are padded with zeros
                     clobber_abi("sysv64"),
                     options(nostack),
                 );
@@ -219,14 +220,15 @@ macro_rules! fused {
     };
 }
 
-microkernel! { int16_avx2, "ymm", first_word, (separate, "vpmaddwd", "vpaddd") }
-microkernel! { int16_avx512, "zmm", first_word, (separate, "vpmaddwd", "vpaddd") }
-microkernel! { int16_avx_vnni, "ymm", first_word, (fused, "{{vex}} vpdpwssd") }
-microkernel! { int16_avx512_vnni, "zmm", first_word, (fused, "vpdpwssd") }
-microkernel! { int8_avx2, "ymm", cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
-microkernel! { int8_avx512, "zmm", cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
-microkernel! { int8_avx_vnni, "ymm", cancel_offset, (fused, "{{vex}} vpdpbusd") }
-microkernel! { int8_avx512_vnni, "zmm", cancel_offset, (fused, "vpdpbusd") }
+// With one word per iteration, the loop's own instructions cost 7% on Zen 4. Skylake gains up to 5% from a shorter loop.
+microkernel! { int16_avx2, "ymm", 4, first_word, (separate, "vpmaddwd", "vpaddd") }
+microkernel! { int16_avx512, "zmm", 4, first_word, (separate, "vpmaddwd", "vpaddd") }
+microkernel! { int16_avx_vnni, "ymm", 4, first_word, (fused, "{{vex}} vpdpwssd") }
+microkernel! { int16_avx512_vnni, "zmm", 4, first_word, (fused, "vpdpwssd") }
+microkernel! { int8_avx2, "ymm", 4, cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
+microkernel! { int8_avx512, "zmm", 2, cancel_offset, (separate, "vpmaddubsw", "vpaddw"), add_lanes }
+microkernel! { int8_avx_vnni, "ymm", 4, cancel_offset, (fused, "{{vex}} vpdpbusd") }
+microkernel! { int8_avx512_vnni, "zmm", 4, cancel_offset, (fused, "vpdpbusd") }
 
 /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`.
 ///
@@ -241,7 +243,9 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     shape: Shape,
     tile: &mut Tile,
 ) {
-    let iterations = shape.words.clamp(1, WORDS).div_ceil(UNROLL); // blocks are padded with zeros
+    let words = shape.words.clamp(1, WORDS);
+    // If the compiler knew this bound, it would unroll the loop over the rows, and copy the kernel.
+    let rows = std::hint::black_box(shape.rows.min(LINES));
     let next_x = std::ptr::from_ref(x).wrapping_add(1);
     let x = std::ptr::from_ref(x).cast::<i32>();
     let tile = std::ptr::from_mut(tile).cast::<f32>();
@@ -253,12 +257,11 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
                 unsafe {
                     let (weight, tile) = (weight.as_ptr().add(strip), tile.add(strip * LINES));
                     // The next blocks follow in memory. The first rows prefetch x's, and the others the weight's.
-                    $kernel::<6, WORDS>(x, weight, next_x, tile, iterations);
-                    for (row, ahead) in [(6, $strips), (11, $strips + $strips / 2)] {
-                        if row < shape.rows {
-                            let ahead = weight.wrapping_add(ahead);
-                            $kernel::<5, WORDS>(x.add(row), weight, ahead, tile.add(row * NC), iterations);
-                        }
+                    $kernel::<6, WORDS>(x, weight, next_x, tile, words);
+                    let (mut row, mut ahead) = (6, weight.wrapping_add($strips));
+                    while row < rows {
+                        $kernel::<5, WORDS>(x.add(row), weight, ahead, tile.add(row * NC), words);
+                        (row, ahead) = (row + 5, ahead.wrapping_add($strips / 2));
                     }
                 }
             }
@@ -279,5 +282,4 @@ pub(super) unsafe fn multiply<const WORDS: usize>(
     unsafe { asm!("vzeroupper", clobber_abi("sysv64"), options(nostack, nomem)) };
 }
 
-const _: () = assert!(UNROLL == 4, "`microkernel` lists the steps 0 to 3");
 const _: () = assert!(LINES == 6 + 5 + 5 && STRIPS.is_multiple_of(4));
