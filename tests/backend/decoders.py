@@ -5,6 +5,7 @@ import re
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
+from transformers import DataCollatorWithFlattening
 
 from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
@@ -29,6 +30,10 @@ def device_kind(request, monkeypatch):
 
 def adapted(model_type="llama", dtype=torch.float32, lora=None, **fields):
     return with_lora(tiny_model(model_type, **fields).to(dtype), lora)
+
+
+def wide_llama(dtype=torch.float32, **fields):
+    return adapted(dtype=dtype, hidden_size=256, intermediate_size=256, initializer_range=0.03, **fields)
 
 
 def with_lora(base, lora=None):
@@ -60,6 +65,12 @@ def chats(side="right", length=24):
     if side == "left":
         batch = {k: torch.stack([row.roll(length - int(n)) for row, n in zip(v, lengths)]) for k, v in batch.items()}
     return batch | {"use_cache": False}
+
+
+def joined(batch, **options):
+    rows = zip(batch["input_ids"], batch["labels"], batch["attention_mask"].bool())
+    rows = [{"input_ids": ids[real].tolist(), "labels": labels[real].tolist()} for ids, labels, real in rows]
+    return dict(DataCollatorWithFlattening(**options)(rows), use_cache=False)
 
 
 def gradient(model):

@@ -4,9 +4,11 @@ import pytest
 import torch
 from datasets import Dataset
 
-from decoders import adapted, device_kind, error  # noqa: F401
+from decoders import adapted, device_kind, error, wide_llama  # noqa: F401
+from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 
 trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
 
@@ -29,12 +31,16 @@ METHODS = {
 }
 
 
-def train(method, backend, folder, checkpointing, dropout=0.0, **more):
-    columns, settings, arguments = METHODS[method]
+def distillation():
+    return ["prompt"], dict(max_completion_length=6), dict(teacher_model=tiny_model("llama"))
+
+
+def train(method, backend, folder, checkpointing, dropout=0.0, model=None, **more):
+    columns, settings, arguments = METHODS.get(method) or distillation()
     common = dict(use_cpu=True, bf16=False, optim="sgd", learning_rate=0.05, max_steps=3, per_device_train_batch_size=4)
     common |= dict(gradient_checkpointing=checkpointing, save_strategy="no", report_to="none", disable_tqdm=True)
     config = getattr(trl, f"{method}Config")(folder, **common, **settings, **more)
-    model = adapted(lora={"lora_dropout": dropout})
+    model = model or adapted(lora={"lora_dropout": dropout})
     data = Dataset.from_list([row(index) for index in range(1, 9)]).select_columns(columns)
     trainer = getattr(trl, f"{method}Trainer")(
         model, args=config, train_dataset=data, processing_class=byte_tokenizer(), **arguments
@@ -68,3 +74,21 @@ def test_checkpointing_changes_nothing_with_dropout(method, reentrant, tmp_path)
     )
     assert error(got, want) < 1e-3
     assert method != "GRPO" or report.rewrites["generation"] == ""
+
+
+@pytest.mark.long("trains twice")
+@pytest.mark.parametrize(("method", "settings"), [("SFT", {"neftune_noise_alpha": 5.0}), ("Distillation", {})])
+def test_neftune_and_distillation_pack(method, settings, tmp_path):
+    if not hasattr(trl, f"{method}Trainer"):
+        pytest.skip("this version of TRL has no such trainer")
+    want, _ = train(method, "peft", tmp_path, True, **settings)
+    got, report = train(method, "auto", tmp_path, True, **settings)
+    assert error(got, want) < 1e-3 and report.rewrite_calls["packing"].fast_calls == 3, report
+
+
+@pytest.mark.long("trains a wide model")
+@pytest.mark.skipif(torch.bfloat16 not in INT8_KERNELS, reason="this CPU does not use int8")
+@pytest.mark.parametrize(("method", "chosen"), [("SFT", "all"), ("DPO", "off")])
+def test_only_sft_has_an_int8_forward_pass(method, chosen, tmp_path):
+    _, report = train(method, "auto", tmp_path, True, model=wide_llama(torch.bfloat16, num_hidden_layers=1))
+    assert [int8 for int8, _ in report.precisions] == [chosen], report

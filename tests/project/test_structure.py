@@ -41,8 +41,8 @@ PARTS = {
     "finetuning.": "errors console config disk dataset folder models scoring goal result tasks planning training "
     "export prediction run api",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
-    "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning passes model "
-    "installation",
+    "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
+    "passes hint int8_forward model installation",
     "data.": "rows files tokens examples",
     "ops::": "scratch arguments activations lora layers head decode sync",
 }

@@ -49,7 +49,8 @@ def use_backend(
     (``lm_head``, MoE experts, bitsandbytes layers).
     Code of transformers is replaced only where it is unpatched, and where a numerical probe finds the two equal.
     Where it is faster, large frozen matmuls run in int16 (relative error about 1e-4). Under a cross entropy, their input
-    gradients run in int8 (about 1e-2 per layer). Unless ``int8`` is off, a frozen head samples its small
+    gradients run in int8 (about 1e-2 per layer), as does a forward pass that returns only that loss.
+    Unless ``int8`` is off, a frozen head samples its small
     gradients, and without logits also its unlikely classes (about 3e-3). Float32 needs
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
@@ -60,14 +61,15 @@ def use_backend(
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.
         packing: If True, the model skips padding, and a decoder computes common prefixes once. The hidden states of
             padding that no label or pooler reads are then zero, and training passes return no cache unless they ask for one.
-            By default it packs only where the caller cannot tell, as under TRL or in a BERT classifier. False turns it off.
+            By default it packs only where the caller cannot tell, as under a trainer or in a BERT classifier. False turns it off.
         logits: If False, a training pass with ``labels`` returns ``logits=None``, and computes the loss in chunks. Like
-            ``packing``, it stays in effect until it is given again, and warns once if it has no effect.
+            ``packing``, it stays in effect until it is given again, and warns once if it has no effect. By default, that
+            happens where ``Trainer`` reads only the loss. True turns it off.
         prepack: If True, the CPU's integer GEMMs keep their packed copies of the frozen weights, which take up to 3.25
             bytes per weight. Every use checks the weight, so it may still be changed. After moving or casting the
             model, pass it again. False frees the copies.
         int8: Overrides ``TSUGI_KPOOL_INT8`` until it is given again. ``"auto"`` chooses by the loss. ``"backward"``
-            or True computes input gradients in int8 under any loss, ``"all"`` also the forward pass, and ``"off"`` or
+            or True computes input gradients in int8 under any loss, ``"all"`` also any forward pass, and ``"off"`` or
             False nothing.
 
     Returns:

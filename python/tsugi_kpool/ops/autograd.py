@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
 from . import fakes, reference
-from .int8 import in_backward
+from .int8 import forward_arguments, in_backward, in_forward
 
 T = TypeVar("T")
 
@@ -159,7 +159,7 @@ class _LoraApply(torch.autograd.Function):
 
     ``settings`` is (scaling, dropout_p, K, chained, int8). With ``chained``, an alias of x is a third output for the next
     layer that reads x, and backward accumulates into that output's gradient in place. The alias is saved instead of x,
-    so that a weak reference can detect when x is freed. ``int8`` is a value of ``TSUGI_KPOOL_INT8``.
+    so that a weak reference can detect when x is freed. ``int8`` is an ``int8.Passes``.
     """
 
     @staticmethod
@@ -178,7 +178,7 @@ class _LoraApply(torch.autograd.Function):
             rng,
             row_weights,
             need[5],
-            ctx.int8 == "all",
+            *forward_arguments(ctx.int8),
         )
         try:
             y, h = native(overload("_lora_apply"), *args)  # falls through the autograd keys
@@ -323,7 +323,9 @@ def lora_linear(x, weight, bias, A, B, scaling, dropout_p=0.0, rng=None, row_wei
     args = (x, weight, bias, A, B, scaling, dropout_p, rng, row_weights)
     if transformed():
         return fakes.composed(torch.ops.tsugi.lora_linear.default)(*args)
-    if not ((int8 == "all" or wants_grad(x, bias, A, B, row_weights)) and are_lists(A, B) and torch.is_tensor(weight)):
+    if not (
+        (in_forward(int8) or wants_grad(x, bias, A, B, row_weights)) and are_lists(A, B) and torch.is_tensor(weight)
+    ):
         return below_autograd(overload("lora_linear"), *args)
     return differentiable(None, x, weight, bias, rng, row_weights, (scaling, dropout_p, len(A), False, int8), *A, *B)[0]
 

@@ -1,6 +1,22 @@
-"""Whether the running backward pass may multiply in int8. ``backend/frozen/precision.py`` decides that."""
+"""Which matmuls with a frozen weight may run in int8. ``backend/frozen/precision.py`` decides that."""
 
 import threading
+from typing import NamedTuple
+
+from torch import Tensor
+
+
+class Balanced(NamedTuple):
+    """A forward matmul in int8, with what makes it accurate (``src/cpu/integer/balance.rs``)."""
+
+    column_scales: Tensor
+    exact_rows: Tensor
+    #: The value of ``TSUGI_KPOOL_INT8``, for the backward pass.
+    setting: str
+
+
+#: A string is a value of ``TSUGI_KPOOL_INT8``.
+Passes = str | Balanced
 
 
 class _Backward(threading.local):
@@ -12,6 +28,20 @@ class _Backward(threading.local):
 backward = _Backward()
 
 
-def in_backward(setting: str) -> bool:
-    """Return whether an input gradient uses int8 now, under this value of ``TSUGI_KPOOL_INT8``."""
+def setting_of(passes: Passes) -> str:
+    return passes if isinstance(passes, str) else passes.setting
+
+
+def forward_arguments(passes: Passes) -> tuple[bool] | tuple[bool, Tensor, Tensor]:
+    """Return the last arguments of an operator's forward pass, from ``allow_int8`` on."""
+    return (passes == "all",) if isinstance(passes, str) else (True, passes.column_scales, passes.exact_rows)
+
+
+def in_forward(passes: Passes) -> bool:
+    return forward_arguments(passes)[0]
+
+
+def in_backward(passes: Passes) -> bool:
+    """Return whether an input gradient uses int8 now."""
+    setting = setting_of(passes)
     return backward.allows_int8 if setting == "auto" else setting != "off"

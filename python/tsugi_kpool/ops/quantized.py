@@ -6,14 +6,19 @@ import torch
 from torch import Tensor
 
 from .autograd import native
-from .int8 import in_backward
+from .int8 import Passes, forward_arguments, in_backward
 
 #: (out_features, in_features, block_size)
 Sizes = tuple[int, int, int]
 
 
 def quantized_linear(
-    x: Tensor, weight: list[Tensor], bias: Tensor | None, sizes: Sizes, allows: tuple[bool, str], backward: bool = False
+    x: Tensor,
+    weight: list[Tensor],
+    bias: Tensor | None,
+    sizes: Sizes,
+    allows: tuple[bool, Passes],
+    backward: bool = False,
 ) -> Tensor:
     """Compute ``x W^T + bias``, or ``x W`` if ``backward``. Differentiable any number of times in ``x`` and ``bias``.
 
@@ -21,8 +26,11 @@ def quantized_linear(
     """
     if torch.is_grad_enabled() and (x.requires_grad or (bias is not None and bias.requires_grad)):
         return _QuantizedLinear.apply(x, bias, sizes, allows, backward, *weight)
-    int16, int8 = allows[0], allows[1] == "all" or (backward and in_backward(allows[1]))
-    return native(torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, int16, [], [], [], int8)
+    int16, passes = allows
+    int8 = (in_backward(passes),) if backward else forward_arguments(passes)
+    return native(
+        torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, int16, [], [], [], *int8
+    )
 
 
 class _QuantizedLinear(torch.autograd.Function):

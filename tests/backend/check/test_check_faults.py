@@ -10,6 +10,7 @@ from test_replay import t5_with_dropout
 from tsugi_kpool import check_backend, ops, use_backend
 from tsugi_kpool.backend.core.calls import CALLS
 from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 from tsugi_kpool.backend.lora import group
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.backend.rewrites.layers import cpu_attention, elementwise
@@ -179,7 +180,8 @@ QUANTIZATIONS = {
 TEXTS = [
     "The night train to the coast was late again, so we sat on our bags, shared the last two oranges, and counted the "
     "freight cars that rolled past the empty platform.",
-    "Knead the dough for ten minutes, and let it rise in a warm place.",
+    "Knead the dough for ten minutes, and let it rise in a warm place. When it has doubled, press the air out, shape "
+    "two round loaves, dust them with flour, and bake them until they sound hollow.",
 ]
 
 
@@ -207,3 +209,5 @@ def test_a_pretrained_model_raises_no_false_alarm(name, weights):
     use_backend(model, packing=True)
     check = check_backend(model, inputs)
     assert check.agrees and (check.is_conclusive or weights != "float32")
+    if weights != "float32" and torch.bfloat16 in INT8_KERNELS:
+        assert "worst int8 GEMM" in {each.subject for each in check.comparisons}

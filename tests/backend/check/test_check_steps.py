@@ -6,7 +6,7 @@ import pytest
 import torch
 from datasets import Dataset
 
-from decoders import adapted
+from decoders import adapted, wide_llama
 from support.chat_models import byte_tokenizer
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.check.audit import Audit
@@ -23,14 +23,11 @@ BATCH = dict.fromkeys(
 PATHS = {
     "int8 backward": ("_lora_backward", {}, "worst int8 GEMM"),
     "int8 forward": ("_lora_apply", {"int8": "all"}, "worst int8 GEMM"),
+    "int8 forward with a balance": ("_lora_apply", {"int8": "all", "logits": False}, "worst int8 GEMM"),
     "int16": ("_lora_backward", {"int8": "off"}, "worst frozen GEMM"),
     "sparse head": ("_head_backward", {}, "worst sparse output layer"),
     "screened logits": ("_head_loss", {"logits": False}, "worst screened logits"),
 }
-
-
-def wide_llama(dtype=torch.float32, **fields):
-    return adapted(dtype=dtype, hidden_size=256, intermediate_size=256, initializer_range=0.03, **fields)
 
 
 def differing(check):

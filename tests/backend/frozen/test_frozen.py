@@ -273,7 +273,7 @@ def test_experts(monkeypatch, family, implementation, adapted):
     theirs, truth = experts_run(model), experts_run(copy.deepcopy(model).float())
     report = use_backend(model)
     products = []
-    monkeypatch.setattr(frozen, "_product", lambda *a, original=frozen._product: products.append(a) or original(*a))
+    monkeypatch.setattr(frozen, "product", lambda *a, original=frozen.product: products.append(a) or original(*a))
     assert_as_exact(experts_run(model), theirs, truth, 1.5)
     # In transformers 5.27, the other implementations reject an empty batch when gradients are enabled.
     with torch.set_grad_enabled(implementation == "eager" or not adapted):
@@ -291,7 +291,7 @@ def test_experts(monkeypatch, family, implementation, adapted):
 
 
 def test_trainable_or_autocast_experts_use_torch(monkeypatch):
-    monkeypatch.setattr(frozen, "_product", None)  # must not be called
+    monkeypatch.setattr(frozen, "product", None)  # must not be called
     model = lora_model(small_moe("qwen3_moe"), count=1, targets=["q_proj"], dtype=torch.bfloat16)
     use_backend(model)
     experts_run(model, context=lambda: torch.autocast("cpu", torch.bfloat16))

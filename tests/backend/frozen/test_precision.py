@@ -5,8 +5,9 @@ import copy
 import pytest
 import torch
 import torch.nn.functional as F
+from transformers import LlamaForTokenClassification
 
-from decoders import adapted, gradient
+from decoders import gradient, wide_llama, with_lora
 from tsugi_kpool import FinetuneConfig, use_backend
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.finetuning.models.model import accelerate
@@ -16,9 +17,8 @@ pytestmark = pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, re
 IDS = torch.randint(6, 200, (2, 72), generator=torch.Generator().manual_seed(0))
 
 
-def wide_llama(**fields):
-    sizes = dict(hidden_size=256, intermediate_size=256, num_hidden_layers=1, initializer_range=0.03)
-    return adapted(dtype=torch.bfloat16, **sizes, **fields)
+def llama(**fields):
+    return wide_llama(torch.bfloat16, num_hidden_layers=1, **fields)
 
 
 def of_rows(logits):
@@ -61,7 +61,7 @@ def gradient_of(model, loss, **options):
 @pytest.mark.parametrize("reentrant", [None, False, True])
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_loss_decides(name, reentrant):
-    (loss, reason), model = LOSSES[name], wide_llama()
+    (loss, reason), model = LOSSES[name], llama()
     if reentrant is not None:
         model.gradient_checkpointing_enable({"use_reentrant": reentrant})
     by_setting = {int8: gradient_of(model, loss, int8=int8)[0] for int8 in ("off", "backward")}
@@ -73,14 +73,14 @@ def test_the_loss_decides(name, reentrant):
     assert f"int8: {int8}, because {why}" in str(report)
 
 
-@pytest.mark.parametrize(("sign", "int8"), [(1, "backward"), (-1, "off")])
+@pytest.mark.parametrize(("sign", "int8"), [(1, "all"), (-1, "forward")])
 def test_a_loss_without_logits(sign, int8):
-    _, report = gradient_of(wide_llama(), lambda model: sign * with_labels(model), logits=False)
+    _, report = gradient_of(llama(), lambda model: sign * with_labels(model), logits=False)
     assert [chosen for chosen, _ in report.precisions] == [int8]
 
 
 def test_a_graph_that_is_never_used_costs_one_step():
-    report = use_backend(model := wide_llama())
+    report = use_backend(model := llama())
     kept = with_labels(model)
     for _ in range(3):
         with_labels(model).backward()
@@ -88,7 +88,7 @@ def test_a_graph_that_is_never_used_costs_one_step():
 
 
 def test_the_argument_overrides_the_variable_and_lasts(monkeypatch):
-    model = wide_llama(vocab_size=2**14)
+    model = llama(vocab_size=2**14)
     monkeypatch.setattr(quantized, "INT8", "off")
     want, _ = gradient_of(model, with_labels)
 
@@ -101,8 +101,9 @@ def test_the_argument_overrides_the_variable_and_lasts(monkeypatch):
 
 
 @pytest.mark.parametrize(("variable", "chosen"), [("auto", "backward"), ("off", "off"), ("all", "all")])
-def test_train_uses_int8_under_each_of_its_losses(variable, chosen, monkeypatch):
+def test_train_uses_int8_under_each_loss_of_a_classifier(variable, chosen, monkeypatch):
     monkeypatch.setattr(quantized, "INT8", variable)
-    accelerate(model := wide_llama(), FinetuneConfig("model", "rows.csv"))
+    model = with_lora(LlamaForTokenClassification(llama().config).bfloat16(), {"task_type": None})
+    accelerate(model, FinetuneConfig("model", "rows.csv"))
     _, report = gradient_of(model, LOSSES["squared error"][0])
     assert [int8 for int8, _ in report.precisions] == [chosen]

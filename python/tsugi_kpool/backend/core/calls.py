@@ -71,6 +71,7 @@ class DecoderCalls(Calls):
         self.packing, self.logits = packing, logits
         self.is_quiet = False
         self.positions = self.computed = 0
+        self.passes_weighed = 0  # for the hint about the options
         self.has_packed = False  # in a pass with gradients
         self.precisions: Counter[tuple[str, str]] = Counter()  # the backward passes, by their choice and its reason
         self.refusals: dict[str, Refusal] = {}  # the rewrites that the last pass could not verify for some layers

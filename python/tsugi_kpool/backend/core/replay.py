@@ -57,6 +57,10 @@ def repeated(key: Hashable, value: T) -> T:
     return value
 
 
+def is_recording() -> bool:
+    return bool(_running.passes)
+
+
 def _weakly(part: Hashable) -> Hashable:
     """An interrupted pass lasts as long as its exception, and must not keep the module copies of later ones."""
     return weakref.ref(part) if isinstance(part, torch.nn.Module) else part

@@ -12,6 +12,7 @@ MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces 
 Without the native library, only the emulated dtypes are covered, and torch multiplies them in float32.
 """
 
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -22,7 +23,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from ... import ops
+from ...ops import autocast, autograd
 from ...ops.autograd import wants_grad
+from ...ops.int8 import Passes, in_forward
 from ..core.calls import CALLS
 from ..core.plan import (
     BY_TORCH,
@@ -38,7 +41,17 @@ from ..core.plan import (
     weight_of,
 )
 from . import sparse_head, widened
-from .quantized import BUILD_INFO, HALF, INT8_KERNELS, KERNELS, int8_passes, int8_setting, is_quantized, read_layout
+from .quantized import (
+    BUILD_INFO,
+    HALF,
+    INT8_KERNELS,
+    KERNELS,
+    int8_passes,
+    int8_setting,
+    is_quantized,
+    read_layout,
+    setting_of_layer,
+)
 
 SLOW_DTYPES = frozenset(each for each in HALF if KERNELS[each] != "torch") if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
@@ -120,7 +133,7 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
         plan = read_layout(layer)
         if isinstance(plan, str):
             return f"bitsandbytes, because {plan}" if layer.weight.is_cpu else ""
-        compute, int8 = layer.__dict__.get("compute_dtype"), int8_passes(layer, layer.weight)
+        compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
         kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
         return f"{plan.format} decoded into {kernel}"
     weight = layer._parameters.get("weight") if is_linear(layer) else None
@@ -128,7 +141,7 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     if weight is None or not weight.is_cpu or weight.requires_grad or type(weight) not in (Tensor, nn.Parameter):
         return ""
     has_int8 = weight.ndim == 2 and (weight.dtype in HALF or _float32_precision() == "bf16")
-    name = kernel_name(weight.dtype, min(weight.shape[-2:]), int8_passes(layer, weight) if has_int8 else "off")
+    name = kernel_name(weight.dtype, min(weight.shape[-2:]), setting_of_layer(layer, weight) if has_int8 else "off")
     is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype, layer)
     return f"{name}; backward: sparse, with small gradients sampled" if is_sparse else name
 
@@ -157,7 +170,7 @@ class FrozenPlan(Plan):
             return None
         if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
-        gains = weight.dtype in HALF or gains_now(weight) or x.requires_grad or int8_passes(layer, x) == "all"
+        gains = weight.dtype in HALF or gains_now(weight) or x.requires_grad or in_forward(int8_passes(layer, x))
         if _is_too_small(x.shape[:-1].numel(), weight) or not gains:
             return BY_TORCH
         return None if x.dtype is weight.dtype or torch.is_autocast_enabled("cpu") else BY_TORCH
@@ -165,7 +178,7 @@ class FrozenPlan(Plan):
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
         if _is_head(layer):
             return head_product(x, weight_of(layer), layer._parameters["bias"], layer)
-        return _product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
+        return product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
 
 def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[nn.Linear, Tensor], Tensor]:
@@ -215,16 +228,22 @@ def linear(x: Tensor, weight: Tensor) -> Tensor:
     """Compute ``F.linear(x, weight)`` with the faster implementation."""
     if weight.requires_grad or not gains_now(weight) or _is_too_small(x.shape[:-1].numel(), weight):
         return F.linear(x, weight)
-    return _product(x, weight)
+    return product(x, weight)
 
 
-def lora_linear(x: Tensor, *others: Any, int8: str) -> Tensor:
+def lora_linear(x: Tensor, *others: Any, int8: Passes) -> Tensor:
     """Like ``ops.lora_linear``, but allow the int8 GEMM in these passes."""
+    if not isinstance(int8, str):  # which happens only in eager mode, and has no place in a schema
+        operands = [x, *others[:4]]
+        if torch.is_autocast_enabled("cpu"):
+            operands = autocast.caster("cpu")(operands)
+        return functools.partial(autograd.lora_linear, int8=int8)(*operands, *others[4:])
+
     is_used = int8 == "all" or (int8 != "off" and x.requires_grad)
     return torch.ops.tsugi._lora_linear.default(x, *others, int8=int8) if is_used else ops.lora_linear(x, *others)
 
 
-def _product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: str = "off") -> Tensor:
+def product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: Passes = "off") -> Tensor:
     """Compute x W^T + b as a ``lora_linear`` of rank 0."""
     if not ops.available():
         return _product_by_torch(x, weight, bias)
@@ -248,8 +267,8 @@ def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Modul
     """Compute the logits of an output layer whose weight is frozen."""
     dtype = compute_dtype(x)
     if not (has_sparse_backward(weight, dtype, layer) and wants_grad(x)) or wants_grad(bias):
-        return _product(x, weight, bias)
-    return sparse_head.linear(_product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
+        return product(x, weight, bias)
+    return sparse_head.linear(product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
 
 
 def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -313,7 +332,7 @@ def is_grouped_fallback(function: Any) -> bool:
 def _linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:
     if weight.ndim != 2 or x.shape[-1:] != weight.shape[1:]:
         return None
-    return _product(x, weight, bias) if is_slow_in_torch(weight) or x.shape[:-1].numel() >= _MIN_ROWS else None
+    return product(x, weight, bias) if is_slow_in_torch(weight) or x.shape[:-1].numel() >= _MIN_ROWS else None
 
 
 def _matmul(x: Tensor, weight: Tensor, *others: Any, **named: Any) -> Tensor | None:
@@ -323,7 +342,7 @@ def _matmul(x: Tensor, weight: Tensor, *others: Any, **named: Any) -> Tensor | N
         return _linear(x, weight.mT)
     if weight.ndim != 3 or x.ndim != 3 or x.shape[1] == 1 or not len(x) or (len(x), x.shape[2]) != weight.shape[:2]:
         return None
-    return torch.stack([_product(rows, one.mT) for rows, one in zip(x.unbind(), weight.unbind())])
+    return torch.stack([product(rows, one.mT) for rows, one in zip(x.unbind(), weight.unbind())])
 
 
 def _grouped(x: Tensor, weight: Tensor, offs: Tensor | None = None, *others: Any, **named: Any) -> Tensor | None:
@@ -337,7 +356,7 @@ def _grouped(x: Tensor, weight: Tensor, offs: Tensor | None = None, *others: Any
     if _is_too_small(max(rows), weight[0]):
         return None
     *parts, rest = x.split(rows)
-    products = [_product(part, one.mT) for part, one in zip(parts, weight.unbind()) if len(part)]
+    products = [product(part, one.mT) for part, one in zip(parts, weight.unbind()) if len(part)]
     return torch.cat([*products, rest.new_zeros(len(rest), weight.shape[2])])
 
 

@@ -1,15 +1,19 @@
-"""Decides whether a pass computes its input gradients in int8, from what its caller does with the result.
+"""Decides which matmuls of a pass run in int8, from what its caller does with the result.
 
 int8 rounds each token's gradient by about 1%. Under a cross entropy, training runs show that to be harmless. A loss
 that subtracts the gradients of similar rows, as DPO does, keeps their errors while their signal cancels. A forward
 pass cannot know its loss, so the choice is made when the gradient of the model's output arrives.
+
+The forward pass itself uses int8 only if it returns nothing but a cross entropy (``rewrites/int8_forward.py``). Even
+those can be subtracted, so it stops once a backward pass has shown another use.
 """
 
 import enum
 import functools
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import torch
@@ -22,6 +26,8 @@ from ...ops.autograd import must_be_composed
 SETTINGS = ("auto", "off", "backward", "all")
 #: The classes of each token whose gradients are inspected.
 _INSPECTED = 16
+#: The backward passes whose use is remembered. A program may alternate between several losses.
+_REMEMBERED = 8
 
 
 class Use(enum.Enum):
@@ -34,16 +40,29 @@ class Use(enum.Enum):
 
 
 class Precision(NamedTuple):
-    #: The passes in int8: "off", "backward" or "all".
+    #: The passes in int8: "off", "forward", "backward" or "all".
     int8: str
     reason: str
 
 
-def choose(setting: str, use: Use) -> Precision:
+class Forward(NamedTuple):
+    """The verdict on a forward pass that returns only a cross entropy."""
+
+    is_accurate: bool
+    reason: str
+
+
+def choose(setting: str, use: Use, forward: Forward | None = None) -> Precision:
     """``setting`` is the ``int8`` of ``use_backend``, or else ``TSUGI_KPOOL_INT8``."""
     if setting != "auto":
         return Precision(setting, "use_backend(int8=...) or TSUGI_KPOOL_INT8 says so")
-    return Precision("backward" if use is Use.CROSS_ENTROPY else "off", use.value)
+    if use is not Use.CROSS_ENTROPY:
+        return Precision("forward" if forward and forward.is_accurate else "off", use.value)
+    if forward is None:
+        return Precision("backward", use.value)
+    if forward.is_accurate:
+        return Precision("all", f"{use.value}, and {forward.reason}")
+    return Precision("backward", f"{use.value}, but {forward.reason}")
 
 
 class _Pass:
@@ -52,11 +71,26 @@ class _Pass:
     is_alone = True
 
 
-#: For each model, the passes since its latest backward pass.
-_waiting: weakref.WeakKeyDictionary[nn.Module, weakref.WeakSet[_Pass]] = weakref.WeakKeyDictionary()
+@dataclass
+class _History:
+    #: The passes since the latest backward pass.
+    waiting: weakref.WeakSet[_Pass] = field(default_factory=weakref.WeakSet)
+    uses: deque[Use] = field(default_factory=lambda: deque(maxlen=_REMEMBERED))
 
 
-def follow(model: nn.Module, output: object, setting: str, chosen: Counter[tuple[str, str]]) -> None:
+_histories: weakref.WeakKeyDictionary[nn.Module, _History] = weakref.WeakKeyDictionary()
+
+
+def may_begin_in_int8(model: nn.Module, setting: str) -> bool:
+    """Return whether an accurate forward pass would be chosen under every use that this model has lately had."""
+    history = _histories.get(model, _History())
+    uses = {Use.SEVERAL_PASSES if history.waiting else Use.CROSS_ENTROPY, *history.uses}
+    return all(choose(setting, use, Forward(True, "")).int8 == "all" for use in uses)
+
+
+def follow(
+    model: nn.Module, output: object, setting: str, forward: Forward | None, chosen: Counter[tuple[str, str]]
+) -> None:
     """Let the backward pass of a model's output choose its precision, and count that in ``chosen``."""
     if torch._C._current_graph_task_id() < 0:
         _forbid_int8()  # the latest backward pass may have ended with an error
@@ -66,13 +100,13 @@ def follow(model: nn.Module, output: object, setting: str, chosen: Counter[tuple
         return
 
     own = _Pass()
-    waiting = _waiting.setdefault(model, weakref.WeakSet())
-    for other in waiting:
+    history = _histories.setdefault(model, _History())
+    for other in history.waiting:
         own.is_alone = other.is_alone = False
-    waiting.add(own)
+    history.waiting.add(own)
 
     def decide(index: int, grads: tuple[Tensor | None, ...]) -> None:
-        waiting.clear()
+        history.waiting.clear()
         if not own.is_alone:
             use = Use.SEVERAL_PASSES
         elif (grad := grads[index]) is None or must_be_composed(grad, None):
@@ -80,9 +114,10 @@ def follow(model: nn.Module, output: object, setting: str, chosen: Counter[tuple
         else:
             use = use_of(grad)
 
-        precision = choose(setting, use)
+        history.uses.append(use)
+        precision = choose(setting, use, forward)
         chosen[precision] += 1
-        int8.backward.allows_int8 = precision.int8 != "off"
+        int8.backward.allows_int8 = precision.int8 in ("backward", "all")
         torch.autograd.Variable._execution_engine.queue_callback(_forbid_int8)
 
     tensor.grad_fn.register_prehook(functools.partial(decide, tensor.output_nr))

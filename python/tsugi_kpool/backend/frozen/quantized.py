@@ -12,9 +12,11 @@ from torch import Tensor, nn
 
 from ... import ops
 from ...ops.autograd import native, overload
+from ...ops.int8 import Passes, forward_arguments
 from ...ops.quantized import Sizes, quantized_linear
 from ..core.calls import CALLS, Calls
 from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, refuse_context, refuse_hooks
+from .balancing import passes_of
 
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
@@ -31,7 +33,15 @@ def int8_setting(calls: Calls | None) -> str:
     return (calls.int8 if calls is not None else None) or INT8
 
 
-def int8_passes(base: nn.Module, x: Tensor) -> str:
+def int8_passes(base: nn.Module, x: Tensor) -> Passes:
+    """Return how this call of a base layer uses int8."""
+    setting = setting_of_layer(base, x)
+    if setting == "off" or torch.compiler.is_compiling():
+        return setting
+    return passes_of(base, x, setting)
+
+
+def setting_of_layer(base: nn.Module, x: Tensor) -> str:
     """Return the passes in which a base layer may multiply in int8. With "auto", ``precision.py`` decides later."""
     calls = base.__dict__.get(CALLS)  # a layer that was not swapped may be a new head
     setting = int8_setting(calls) if x.is_cpu and calls is not None and not calls.is_head else "off"
@@ -91,7 +101,7 @@ def lora_without_grad(
     if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or _matmul_dtype(layer, x) is not x.dtype:
         return None
     args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
-    return native(overload("_quantized_linear"), x, *args, A, B, scaling, int8_passes(layer, x) == "all")
+    return native(overload("_quantized_linear"), x, *args, A, B, scaling, *forward_arguments(int8_passes(layer, x)))
 
 
 def read_layout(layer: Any) -> QuantizedPlan | str:

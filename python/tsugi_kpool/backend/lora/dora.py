@@ -37,7 +37,7 @@ from ..core.plan import (
     refuse_input,
 )
 from ..frozen.dense import linear, lora_linear
-from ..frozen.quantized import int8_passes
+from ..frozen.quantized import setting_of_layer
 from .adapters import Adapter, is_dora
 
 _HALF = (torch.bfloat16, torch.float16)
@@ -86,7 +86,7 @@ class DoraPlan(Plan):
                 continue
             is_whole, probe_output = not part.own_base or (u is None and not part.p), None
             if is_whole:
-                is_first, u = u is None, _plus(u, x, rows, part, int8_passes(base, x))
+                is_first, u = u is None, _plus(u, x, rows, part, setting_of_layer(base, x))
                 probe_output = u[-1] if probed and is_first else None
             scale = part.magnitude.float() if part.magnitude.dtype in _HALF else part.magnitude
             scale = scale / norm(layer if kept else None, weight, part, self.transposed, probe_output)

@@ -15,7 +15,7 @@ from torch.autograd.function import FunctionCtx
 from ... import ops
 from ...ops import reference
 from ...ops.autograd import LazyWeight, eager_apply, matrix_of, must_be_composed, native, overload
-from ...ops.int8 import in_backward
+from ...ops.int8 import Passes, forward_arguments, in_backward
 from ..frozen.widened import product_of
 
 
@@ -28,8 +28,7 @@ class Member(NamedTuple):
     b: Tensor
     scaling: float
     dropout_p: float
-    #: A value of ``TSUGI_KPOOL_INT8``.
-    int8: str
+    int8: Passes
 
 
 #: What the backward pass needs of a member: A and B as they were multiplied, h, and what determines the dropout mask.
@@ -45,7 +44,7 @@ class Kernels:
     def forward(x: Tensor, member: Member) -> tuple[Tensor, Saved]:
         weight, bias, a, b, scaling, p, int8 = member
         rng = ops.draw_rng(x.device) if p else None
-        arguments = matrix_of(weight), bias, [a], [b], [scaling], p, rng, None, False, int8 == "all"
+        arguments = matrix_of(weight), bias, [a], [b], [scaling], p, rng, None, False, *forward_arguments(int8)
         y, h = native(overload("_lora_apply"), None, x, *arguments)
         return y, (a, b, h, rng)
 

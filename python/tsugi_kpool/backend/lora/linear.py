@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from ... import ops
 from ...ops.autograd import native, overload
+from ...ops.int8 import forward_arguments
 from ...util.warn import warn_user
 from ..core.plan import (
     UNCOMMON,
@@ -151,7 +152,7 @@ class LinearPlan(Plan):
         """The shortest way to the operator, because generation is bound by the host."""
         base, (A, B, scaling, _) = self.base, self.groups[0]
         others = weight_of(base), base._parameters["bias"], A, B, scaling, 0.0, None, None, False
-        return native(overload("_lora_apply"), None, x, *others, int8_passes(base, x) == "all")[0]
+        return native(overload("_lora_apply"), None, x, *others, *forward_arguments(int8_passes(base, x)))[0]
 
     def as_member(self, x: Tensor) -> group.Member | None:
         """Describe this call for ``group.py``, or return None unless that covers it."""

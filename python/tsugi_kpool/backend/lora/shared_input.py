@@ -16,6 +16,7 @@ from torch import Tensor
 
 from ... import ops
 from ...ops import autocast, autograd
+from ...ops.int8 import Passes
 from ..core.plan import device_type, is_autocast
 from ..frozen import dense as frozen
 
@@ -81,7 +82,7 @@ def keeps_float32(x: Tensor, A: list[Tensor]) -> bool:
     return is_wide and sum([a.shape[0] for a in A]) <= _MOST_FLOAT32_COLUMNS
 
 
-def _apply(int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
+def _apply(int8: Passes, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
     """Apply the layer to x in eager mode, continuing the previous layer's chain if it had the same input."""
     weight, bias, A, B, scaling, dropout_p, rng, row_weights = others
     cast = autocast.caster(device_type(x)) if is_autocast(x) else lambda value: value
@@ -98,7 +99,7 @@ def _apply(int8: str, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
     return y
 
 
-def lora_linear(x: Tensor, *others: Any, int8: str = "off") -> Tensor:
+def lora_linear(x: Tensor, *others: Any, int8: Passes = "off") -> Tensor:
     """Like ``ops.lora_linear``, but share x with the next layer."""
     # With or without gradients, the adapters are rounded alike.
     if not (_is_trained(x) or (ops.is_eager() and keeps_float32(x, others[2]))):

@@ -82,6 +82,10 @@ class Totals:
         """Return what the user can change."""
         advice = list(self._remedies)
         has_large_logits = LOSS.name in self.calls and self.calls[LOSS.name].fast_calls
-        if has_large_logits and any(each.logits is None for each in self._backbones):
+        if (
+            has_large_logits
+            and CHUNKED_HEAD.name not in self.calls
+            and any(each.logits is None for each in self._backbones)
+        ):
             advice.append("pass logits=False to use_backend, if training needs only the loss")
         return [*dict.fromkeys(advice)]

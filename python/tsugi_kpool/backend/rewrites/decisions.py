@@ -62,14 +62,14 @@ class BackboneDecisions(Decisions):
         no_packed_row: Why attention or a recurrence needs the padded rows of any call, or None.
         is_sparse: Whether attention may be sparse. That equals the usual kind on a short batch, so no probe could tell.
         may_look_ahead: Whether a text layer is not causal. A mask overrides that, so a probe with padding cannot tell.
-        has_dropout: Whether a dropout layer is active. The probe finds the dropout that needs no layer.
+        has_dropout: Whether a dropout layer or NEFTune is active. The probe finds the dropout that needs no layer.
     """
 
     def __init__(self, modules: list[nn.Module], survey: Survey, on_cpu: bool):
         super().__init__(modules, survey, on_cpu)
         layers = [modules[index] for index in survey.settings]
         self.windows = _windows_of(layers)
-        self.has_dropout = any(map(_drops, layers))
+        self.has_dropout = any(_drops(layer) or provenance.adds_noise(layer) for layer in layers)
         self.is_bidirectional = {vars(layer).get("is_causal") for layer in layers} - {None} == {False}
 
         config = cast(PreTrainedModel, modules[0]).config.get_text_config()
@@ -196,9 +196,9 @@ def refuse_head(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     return decisions.refuse_chunks(model, head.LossForm.of(inputs))
 
 
-def has_usual_head(model: PreTrainedModel) -> bool:
-    """Return whether the layers around the decoder are the libraries' own, so that it is known what they read."""
-    decisions = _decide(HeadDecisions, modules_of(model, leaf=model.base_model), False)
+def has_usual_head(model: PreTrainedModel, backbone: nn.Module) -> bool:
+    """Return whether the layers around a backbone are the libraries' own, so that it is known what they read."""
+    decisions = _decide(HeadDecisions, modules_of(model, leaf=backbone), False)
     return not decisions.foreign
 
 

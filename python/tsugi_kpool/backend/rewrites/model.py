@@ -9,7 +9,6 @@ import functools
 from collections.abc import Callable
 
 import torch
-import torch.nn.functional as F
 from peft.tuners.tuners_utils import BaseTuner
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
@@ -18,22 +17,24 @@ from transformers.utils import ModelOutput
 
 from ...util.warn import warn_user
 from ..core.calls import CALLS, DecoderCalls
-from ..core.plan import has_hooks, is_capturing, is_hooked, is_ordinary_call, original_class
+from ..core.plan import is_capturing, is_hooked, is_ordinary_call, original_class
 from ..core.refusal import Refusal
+from . import int8_forward, reading
 from .backbones import is_decoder
 from .base.arguments import Inputs, by_name
 from .base.callers import BYPASSED, IGNORED, Caller, caller_of, calling, has_labels, targets_of
 from .base.outer_call import note_backbone, run_outer_call
 from .base.rewrite import CAPTURED, REPLICA, family_of, warn_of_version
-from .decisions import has_usual_head, reach_of, refuse_head
+from .decisions import has_usual_head, refuse_head
 from .generation.step import unchanged_models
 from .head import trl_head
 from .head.chunked import Split
+from .hint import suggest_options
 from .packing.batch import tokens_of
-from .packing.forms import first_tokens_of
 from .passes import count_pass
 from .probing.provenance import hooks_of, wraps_class_forward
-from .table import CHUNKED_HEAD, SCREENING, TRL_HEAD, is_sequence_classifier, is_token_classifier
+from .probing.trainers import TrainerStep, is_step_of_sft
+from .table import CHUNKED_HEAD, SCREENING, TRL_HEAD
 
 
 def find_heads(model: nn.Module, backbones: list[nn.Module]) -> list[PreTrainedModel]:
@@ -59,12 +60,13 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return plain.forward(self, *args, **kwargs)
 
         if not is_decoder(self.base_model):
-            with calling(_caller_of_encoder(self, calls, inputs) if calls.packing is not False else None):
+            with calling(reading.caller_of_encoder(self, calls, inputs) if calls.packing is not False else None):
                 return plain.forward(self, *args, **kwargs)
 
-        if calls.logits is False and (output := _without_logits(self, calls, inputs)) is not None:
+        step = reading.training_step(self)
+        if (output := _without_logits(self, calls, inputs, step)) is not None:
             return output
-        return _with_logits(self, calls, inputs, functools.partial(plain.forward, self, *args, **kwargs))
+        return _with_logits(self, calls, inputs, step, functools.partial(plain.forward, self, *args, **kwargs))
 
     if getattr(plain, "generate", None) is not GenerationMixin.generate:
         return {"__call__": call, "forward": forward}
@@ -140,7 +142,7 @@ def _with_replaced_forward(
     kwargs: Inputs,
 ) -> object:
     if inputs.get(trl_head.FLAG) and has_labels(inputs):
-        return _with_head_of_trl(model, inputs, functools.partial(call, *args, **kwargs))
+        return _with_head_of_trl(model, calls, inputs, functools.partial(call, *args, **kwargs))
     if TRL_HEAD.matches(model) and torch.is_grad_enabled() and not trl_head.takes_its_flag(model):
         reason = Refusal(f"its forward has no {trl_head.FLAG}")
         TRL_HEAD.count(model.base_model, reason)
@@ -148,25 +150,37 @@ def _with_replaced_forward(
 
     # A wrapper that is older than use_backend holds the forward of the original class.
     passes = calls.total(CHUNKED_HEAD.name)
-    if calls.logits is False and not (wraps_class_forward(model) or hooks_of(model)):
-        if (output := _without_logits(model, calls, inputs, call)) is not None:
+    step = reading.training_step(model)
+    if not (wraps_class_forward(model) or hooks_of(model)):
+        if (output := _without_logits(model, calls, inputs, step, call)) is not None:
             return output
-    output = _with_logits(model, calls, inputs, functools.partial(call, *args, **kwargs))
+    output = _with_logits(model, calls, inputs, step, functools.partial(call, *args, **kwargs))
     if calls.logits is False and calls.total(CHUNKED_HEAD.name) == passes and torch.is_grad_enabled():
         _count_logits(model, calls, Refusal("the model's forward is replaced"))
     return output
 
 
-def _with_head_of_trl(model: PreTrainedModel, inputs: Inputs, call: Callable[[], object]) -> object:
+def _with_head_of_trl(
+    model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, call: Callable[[], object]
+) -> object:
     if reason := trl_head.install(TRL_HEAD, SCREENING):
         TRL_HEAD.count(model.base_model, reason)
 
     read = targets_of(inputs) != IGNORED
     with calling(Caller(model.base_model, read, hides_the_rest=True, fused_head=model.get_output_embeddings())):
-        return call()
+        with int8_forward.if_accurate(model, calls, inputs) if is_step_of_sft() else contextlib.nullcontext():
+            return call()
 
 
-def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, call: Callable[[], object]) -> object:
+def _with_logits(
+    model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, step: TrainerStep | None, call: Callable[[], object]
+) -> object:
+    if step and calls.packing is None and (read := reading.read_by_trainer(model, calls, inputs, step)) is not None:
+        with calling(Caller.under_trainer(model.base_model, read)):
+            return call()
+    if not (step or is_capturing()):
+        suggest_options(model, calls, inputs)
+
     if not calls.packing or is_capturing():  # padding is then computed, whatever the call reads
         note_backbone(calls, CAPTURED if calls.packing else None)  # also if the model calls its parts by itself
         return call()
@@ -176,7 +190,7 @@ def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, ca
         return call()
 
     positions = calls.positions
-    read = _positions_read(model, inputs) if has_usual_head(model) else None
+    read = reading.positions_read(model, inputs) if has_usual_head(model, model.base_model) else None
     with calling(Caller(model.base_model, read)):
         output = call()
     if calls.positions == positions and torch.is_grad_enabled():
@@ -185,9 +199,16 @@ def _with_logits(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, ca
 
 
 def _without_logits(
-    model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, call: Callable[..., ModelOutput] | None = None
+    model: PreTrainedModel,
+    calls: DecoderCalls,
+    inputs: Inputs,
+    step: TrainerStep | None,
+    call: Callable[..., ModelOutput] | None = None,
 ) -> ModelOutput | None:
-    """Return the output of a call under ``logits=False``, or None to leave it to the model."""
+    """Return the output under ``logits=False``, which a trainer implies, or None to leave the call to the model."""
+    is_implied = step is not None and calls.logits is None and has_labels(inputs) and CHUNKED_HEAD.matches(model)
+    if not (calls.logits is False or is_implied):
+        return None
     if not torch.is_grad_enabled() and not (model.training and has_labels(inputs)):  # evaluation or generation
         return None
     if reason := _refuse_mode(model) or refuse_head(model, inputs):
@@ -197,7 +218,8 @@ def _without_logits(
         CHUNKED_HEAD.count(model.base_model, Refusal("no token is trained"))
         return None
 
-    split = Split(model, inputs, call)
+    with int8_forward.if_accurate(model, calls, inputs):
+        split = Split(model, inputs, call, hides_the_cache=step is not None)
     if reason := split.refuse():
         _count_logits(model, calls, reason)
         return split.finish_with_logits(inputs)
@@ -217,61 +239,5 @@ def _refuse_mode(model: PreTrainedModel) -> Refusal | None:
 
 def _count_logits(model: PreTrainedModel, calls: DecoderCalls, reason: Refusal) -> None:
     CHUNKED_HEAD.count(model.base_model, reason)
-    calls.warn_of_option("logits=False", reason, has_applied=bool(calls.rewrites[CHUNKED_HEAD.name, None]))
-
-
-def _positions_read(model: PreTrainedModel, inputs: Inputs) -> Tensor | None:
-    """Return the positions that this call's loss depends on, or None if it may depend on all."""
-    mask, labels = inputs.get("attention_mask"), inputs.get("labels")
-    if not isinstance(mask, Tensor) or mask.ndim != 2:
-        return None
-
-    if is_sequence_classifier(model):
-        return _pooled(model, inputs, mask)
-    if not (model.can_generate() or is_token_classifier(model)):
-        return None
-    if not has_labels(inputs):
-        # The caller has labels of its own. As collators write them, a row's first token is predicted from left padding.
-        return F.pad(mask, (0, 1))[:, 1:].bool()
-
-    read = targets_of(inputs) != IGNORED
-    if isinstance(labels, Tensor) and labels.shape == read.shape:
-        read = read | (labels != IGNORED)  # some models do not shift their labels
-    return read
-
-
-def _pooled(model: PreTrainedModel, inputs: Inputs, mask: Tensor) -> Tensor:
-    """A classifier reads the first token, or the last that is not its config's padding, whatever the mask says."""
-    padding_token = model.config.get_text_config().pad_token_id
-    columns = torch.arange(mask.shape[1], device=tokens_of(inputs).device)
-    if padding_token is None or inputs.get("input_ids") is None:
-        last = columns[-1:].expand(len(mask))
-    else:
-        last = (columns * (inputs["input_ids"] != padding_token)).argmax(1)
-    return (columns == last[:, None]) | (columns == 0)
-
-
-def _caller_of_encoder(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> Caller:
-    """Return what this call of a model with a head reads of its encoder's output."""
-    tokens, mask, labels = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("labels")
-    if not (type(tokens) is Tensor and tokens.ndim >= 2 and tokens.numel()):
-        return Caller(model.base_model)
-    if not tokens.is_cpu and (not calls.packing or tokens.is_meta or is_capturing()):
-        return Caller(model.base_model)
-
-    is_padded = type(mask) is Tensor and not mask.all()
-    is_classifier = is_sequence_classifier(model)
-    if not (is_padded or is_classifier) or isinstance(reach := reach_of(model), Refusal):
-        return Caller(model.base_model)
-    # A hook of `train` averages the real tokens.
-    if reach.reads_first_tokens and is_classifier and not has_hooks(model.base_model):
-        return Caller(model.base_model, torch.from_numpy(first_tokens_of(tokens.shape[:2])), hides_the_rest=True)
-    if reach.hides_padding or not is_padded:
-        return Caller(model.base_model, hides_the_rest=reach.hides_padding)
-
-    # The head has an output for each token.
-    if labels is None:
-        return Caller(model.base_model, tokens.new_zeros(tokens.shape[:2], dtype=torch.bool))
-    if type(labels) is not Tensor or labels.shape != tokens.shape[:2]:
-        return Caller(model.base_model)
-    return Caller(model.base_model, _positions_read(model, inputs) if model.can_generate() else labels != IGNORED)
+    if calls.logits is False:
+        calls.warn_of_option("logits=False", reason, has_applied=bool(calls.rewrites[CHUNKED_HEAD.name, None]))

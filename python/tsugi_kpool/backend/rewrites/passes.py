@@ -14,11 +14,12 @@ from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import is_capturing, original_class
 from ..core.recompute import dropping_results
 from ..core.refusal import Refusal
+from ..frozen import balancing
 from .backbones import is_decoder
 from .base import small_passes
 from .base.arguments import Inputs, parameters_of
 from .base.boundaries import has_boundaries
-from .base.callers import Caller, caller_of
+from .base.callers import Caller, caller_of, calling
 from .base.layout import Layout, upload
 from .base.outer_call import note_backbone
 from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
@@ -27,6 +28,7 @@ from .generation import step
 from .layers import attention
 from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
 from .planning import NO_PADDING, TOO_LITTLE, Planner
+from .reading import caller_without_head
 from .table import GENERATION, LAYER_NAMES, PACKING
 
 #: With these, ``packing=True`` has nothing to gain.
@@ -35,6 +37,10 @@ _HARMLESS = (GENERATES, NO_PADDING, TOO_LITTLE, TOO_SMALL)
 
 def run_backbone(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> ModelOutput:
     caller = caller_of(backbone)
+    if caller is None and calls.packing is None and (caller := caller_without_head(backbone, inputs)):
+        with calling(caller):
+            return _run(backbone, calls, inputs, caller)
+
     run = functools.partial(_run, backbone, calls, inputs, caller)
     return run() if caller is None or caller.intercept is None else caller.intercept(run)
 
@@ -64,6 +70,9 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     planner = Planner(backbone, decisions, inputs, caller, device)
     plan = planner.plan()
     count_pass(backbone, plan if isinstance(plan, Refusal) else plan.layout, positions)
+    if balanced := balancing.running.balanced:
+        for is_first in planner.first_tokens(plan):
+            balanced.expect(is_first)
 
     # On a GPU, hooks on every saved tensor would cost too much host time. There, only the MLPs drop their products.
     drops_results = decodes and decisions.recomputes and device.type == "cpu"

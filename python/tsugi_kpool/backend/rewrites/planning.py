@@ -1,6 +1,7 @@
 """Chooses how one batch is packed (``packing/``), from what its caller reads and from what the probes have shown."""
 
 import dataclasses
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +24,7 @@ from .packing.batch import (
     ODD_POSITIONS,
     TOKEN_TYPES,
     Batch,
+    marks_padding,
     option,
     other_inputs,
     refuse_masked_tokens,
@@ -105,6 +107,23 @@ class Planner:
         reason = LAST_LAYER.decline(plan.layout, read) or LAST_LAYER.verify(plan.packing)
         LAST_LAYER.count(self._backbone, reason)
         return {} if reason else last_layer.narrowing(block, plan.layout, read)
+
+    def first_tokens(self, plan: Plan | Refusal) -> Iterator[np.ndarray]:
+        """Yield which tokens begin a sequence: in the padded batch, the packed one, and its part that is read."""
+        if not marks_padding(self._inputs):
+            return
+        batch = Batch(self._inputs, self._form.is_causal)
+        # Left padding attends to no token either, and a label may read its end.
+        is_first = batch.starts | (batch.leading & np.roll(batch.starts, -1, 1))
+        yield is_first
+        if isinstance(plan, Refusal):
+            return
+
+        is_first = is_first.ravel()[plan.layout.kept]
+        yield is_first
+        read = self._only_read()
+        if read is not None and not LAST_LAYER.decline(plan.layout, read):
+            yield is_first[np.unique(plan.layout.source[read])]
 
     def _only_read(self) -> np.ndarray | None:
         """Return the positions outside of which no output reaches anybody, if those are known."""

@@ -178,8 +178,8 @@ def fast_matmuls() -> Iterator[None]:
 
 def accelerate(model: Any, options: FinetuneConfig) -> str:
     """Switch to the fused kernels, and describe the result."""
-    # The loss of an encoder is more than a cross entropy, but it compares no rows, and was benchmarked with int8.
-    int8 = True if quantized.INT8 == "auto" else None
+    # A classifier's loss may be more than a cross entropy, but it compares no rows, so no signal cancels.
+    int8 = True if quantized.INT8 == "auto" and not model.can_generate() else None
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the description has the reason
         report = use_backend(model, packing=True, logits=False, int8=int8)

@@ -42,7 +42,7 @@ class PassTimer:
         examples = (self._typical(count) * 2)[:count]  # the data may have a single row
         batches = examples[:1], examples
 
-        time_examples(batches[0])
+        time_examples(batches[0] if is_relative else batches[1])  # one row may be too short to start every probe
         rounds: list[list[float]] = []
         while len(rounds) < 3 and sum(map(sum, rounds)) < _TIMING_S:
             rounds.append([time_examples(batch) for batch in batches])

@@ -7,10 +7,9 @@ import peft
 import pytest
 import torch
 from datasets import Dataset
-from transformers import DataCollatorWithFlattening
 
 from architectures import build
-from decoders import adapted, chats, compare_step, error, step
+from decoders import adapted, chats, compare_step, error, joined, step
 from support.chat_models import byte_tokenizer
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites.packing.blocks import _Tokens
@@ -80,12 +79,6 @@ def test_an_interrupted_checkpoint_keeps_no_later_pass():
     assert counts[1] == counts[0]
 
 
-def joined(batch, **options):
-    rows = zip(batch["input_ids"], batch["labels"], batch["attention_mask"].bool())
-    rows = [{"input_ids": ids[real].tolist(), "labels": labels[real].tolist()} for ids, labels, real in rows]
-    return dict(DataCollatorWithFlattening(**options)(rows), use_cache=False)
-
-
 @pytest.mark.pairwise
 @pytest.mark.parametrize("checkpoints", [False, True])
 @pytest.mark.parametrize("packing", [None, False])
@@ -99,6 +92,21 @@ def test_a_padding_free_row_of_a_hybrid_equals_its_separate_rows(model_type, bou
     report = use_backend(model, packing=packing)
     assert error(step(model, joined(batch, **BOUNDARIES[boundaries]))[1], want) < 1e-3
     assert report.rewrite_calls["packing"].fast_calls == (packing is None), report
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("reentrant", [False, True])
+@pytest.mark.parametrize("packing", [None, False])
+@pytest.mark.parametrize("model_type", HYBRIDS)
+def test_checkpointing_changes_no_padding_free_row_with_dropout(model_type, packing, reentrant):
+    def seeded():
+        torch.manual_seed(0)
+        return step(model, joined(chats(length=100), **BOUNDARIES["seq_idx"]))[1]
+
+    use_backend(model := adapted(model_type, lora={"lora_dropout": 0.2}), packing=packing)
+    want = seeded()
+    model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    assert error(seeded(), want) < 1e-4
 
 
 @pytest.mark.parametrize("model_type", HYBRIDS)

@@ -30,6 +30,12 @@ class Caller:
     intercept: Intercept | None = None
     #: The output layer, if TRL multiplies by its weight.
     fused_head: nn.Module | None = None
+    #: Whether a cache would reach nobody either.
+    hides_the_cache: bool = False
+
+    @classmethod
+    def under_trainer(cls, decoder: nn.Module, read: Tensor | None) -> "Caller":
+        return cls(decoder, read, hides_the_rest=True, hides_the_cache=True)
 
 
 current: ContextVar[Caller | None] = ContextVar("caller", default=None)

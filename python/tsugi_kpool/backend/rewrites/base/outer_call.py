@@ -19,6 +19,7 @@ _Part = tuple[DecoderCalls, Refusal | None]
 
 class _Current(threading.local):
     parts: list[_Part] | None = None
+    forward: precision.Forward | None = None
 
 
 _current = _Current()
@@ -30,7 +31,7 @@ def run_outer_call(model: nn.Module, call: Callable[[], T]) -> T:
         return call()
 
     parts: list[_Part] = []
-    _current.parts = parts
+    _current.parts, _current.forward = parts, None
     try:
         output = call()
     finally:
@@ -39,7 +40,7 @@ def run_outer_call(model: nn.Module, call: Callable[[], T]) -> T:
         return output
 
     calls, failure = parts[0]
-    precision.follow(model, output, int8_setting(calls), calls.precisions)
+    precision.follow(model, output, int8_setting(calls), _current.forward, calls.precisions)
     if calls.packing and failure and all(each for _, each in parts):
         calls.warn_of_option("packing=True", failure, has_applied=any(each.has_packed for each, _ in parts))
     return output
@@ -48,3 +49,7 @@ def run_outer_call(model: nn.Module, call: Callable[[], T]) -> T:
 def note_backbone(calls: DecoderCalls, failure: Refusal | None = None) -> None:
     if _current.parts is not None:
         _current.parts.append((calls, failure))
+
+
+def note_forward(verdict: precision.Forward) -> None:
+    _current.forward = verdict

@@ -35,14 +35,21 @@ class Split:
         model: The causal LM.
         inputs: The arguments of its call, with labels.
         call: Calls the model with its hooks, if the caller is outside of those. By default, its class's forward runs.
+        hides_the_cache: Whether the decoder may leave out its cache.
 
     Attributes:
         output: The model's output, with logits for no token.
         decoded: The decoder's output. None if the model has not called an accelerated decoder, and has all logits.
     """
 
-    def __init__(self, model: PreTrainedModel, inputs: Inputs, call: Callable[..., ModelOutput] | None = None):
-        self._model = model
+    def __init__(
+        self,
+        model: PreTrainedModel,
+        inputs: Inputs,
+        call: Callable[..., ModelOutput] | None = None,
+        hides_the_cache: bool = False,
+    ):
+        self._model, self._hides_the_cache = model, hides_the_cache
         self._forward = model.forward if call else functools.partial(original_class(model).forward, model)
         # Reading them later would wait for the decoder's work on a GPU.
         self._targets = targets_of(inputs).contiguous().cpu()
@@ -53,7 +60,8 @@ class Split:
             self.output = (call or self._forward)(**self._inputs)
 
     def _intercepting(self, intercept: Intercept) -> AbstractContextManager[None]:
-        return calling(Caller(self._model.base_model, self._targets != IGNORED, True, intercept))
+        read = self._targets != IGNORED
+        return calling(Caller(self._model.base_model, read, True, intercept, hides_the_cache=self._hides_the_cache))
 
     def _decode(self, run: Callable[[], ModelOutput]) -> ModelOutput:
         self.decoded = run()

@@ -18,9 +18,10 @@ from ..base.boundaries import BOUNDARIES, has_boundaries, starts_of
 from ..base.callers import caller_of
 from ..base.layout import Layout, upload
 from ..base.rewrite import CAPTURED
-from ..probing.copies import Path, part_at
+from ..probing.copies import Path, can_replace, part_at
 from ..probing.provenance import has_own_hooks
 from .forms import CallForm
+from .neftune import noisy_embeddings
 
 TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
 INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", *TOKEN_TYPES)
@@ -90,12 +91,13 @@ def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_d
         return GENERATES
 
     # The config asks for a cache by default, which training does not need.
+    caller = caller_of(backbone)
     drops_cache = calls.packing and backbone.training and not inputs.get("use_cache")
+    drops_cache = drops_cache or (caller is not None and caller.hides_the_cache)
     if is_decoder and option(backbone, inputs, "use_cache") and not drops_cache:
         return Refusal("the pass returns a cache", "pass use_cache=False")
 
     # TRL asks every mixture of experts for the logits of its routers, and masks their padding.
-    caller = caller_of(backbone)
     outputs = OUTPUTS if caller is None or caller.fused_head is None else _OF_LAYERS
     refused = [name for name in outputs if option(backbone, inputs, name) not in (None, False)]
 
@@ -109,9 +111,12 @@ def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_d
     if isinstance(positions := inputs.get("position_ids"), Tensor) and positions.is_floating_point():
         return ODD_POSITIONS
 
-    tokens, mask = tokens_of(inputs), inputs.get("attention_mask")
-    is_plain = mask is None or (type(mask) is Tensor and mask.shape == tokens.shape[:2])
-    return None if is_plain and not tokens.is_meta else NOT_PADDING
+    return None if marks_padding(inputs) and not tokens_of(inputs).is_meta else NOT_PADDING
+
+
+def marks_padding(inputs: Inputs) -> bool:
+    mask = inputs.get("attention_mask")
+    return mask is None or (type(mask) is Tensor and mask.shape == tokens_of(inputs).shape[:2])
 
 
 def _is_unknown_flag(backbone: PreTrainedModel, name: str, value: object) -> bool:
@@ -132,6 +137,8 @@ def decline_row(
     if stack := find_stack(backbone):
         return Refusal("the model's layers are sharded") if has_own_hooks(part_at(backbone, stack)) else None
 
+    if (path := noisy_embeddings(backbone)) and not can_replace(backbone, path):
+        return Refusal("the embeddings of NEFTune are sharded")
     if batch.has_token_types:
         return Refusal(f"the pass has {form.token_types[0]} other than zero")
     if batch.has_gap.any():
@@ -172,6 +179,7 @@ class Batch:
         leading: True for the padding before a row's first token.
         has_inner_padding: [rows], true if some padding comes before the row's last token.
         has_gap: [rows], true if some padding is between two tokens.
+        starts: True for the first token of each sequence.
         is_joined: Whether any row has several sequences.
     """
 
@@ -190,10 +198,10 @@ class Batch:
         self.has_gap = np.asarray((inner & ~self.leading).any(1))
 
         # Without a mask, transformers starts a new causal sequence wherever the positions jump.
-        self._starts = self.real & (counts == 1)
+        self.starts = self.real & (counts == 1)
         if mask is None and is_causal:
-            self._starts[:, 1:] = np.diff(self.positions) != 1
-        self.is_joined = bool(self._starts.sum() > shape[0])
+            self.starts[:, 1:] = np.diff(self.positions) != 1
+        self.is_joined = bool(self.starts.sum() > shape[0])
 
     @functools.cached_property
     def has_token_types(self) -> bool:
@@ -211,11 +219,11 @@ class Batch:
     def follows_boundaries(self) -> bool:
         """Whether the call's boundaries are where attention separates its sequences."""
         starts = starts_of(self._inputs, self.real.shape)
-        return starts is not None and bool(self.real.all() and (starts == self._starts).all())
+        return starts is not None and bool(self.real.all() and (starts == self.starts).all())
 
     def row_layout(self, device: torch.device, shares_prefixes: bool, isolated: np.ndarray | None) -> Layout:
         sharing = np.full(len(self.real), shares_prefixes)
-        return Layout(self.real, self._starts, self._keys(sharing), device, isolated, self._is_causal)
+        return Layout(self.real, self.starts, self._keys(sharing), device, isolated, self._is_causal)
 
     def block_layout(self, device: torch.device, shares_prefixes: bool, computed: np.ndarray) -> Layout:
         """The model may count columns, so only rows that begin in the first one share their prefixes."""

@@ -13,6 +13,7 @@ from ..base.boundaries import BOUNDARIES
 from ..base.layout import LAYOUT, Layout
 from ..layers import attention
 from ..probing.copies import Path, Replacements, replacing
+from . import neftune
 from .batch import TOKEN_TYPES, on_device, tokens_of, unpack_router_logits
 
 
@@ -29,7 +30,7 @@ def run(stack: Path, backbone: nn.Module, inputs: Inputs, layout: Layout, parts:
     per_token = {name: inputs.get(name) for name in ("input_ids", "inputs_embeds", *TOKEN_TYPES)}
     per_token["position_ids"] = positions.expand(shape)
     packed = {name: layout.pack(value) for name, value in per_token.items() if value is not None}
-    with replacing(backbone, parts) as copy:
+    with replacing(backbone, {**parts, **neftune.on_padded_rows(backbone, layout)}) as copy:
         return _on_row(functools.partial(original_class(backbone).forward, copy), inputs | packed, layout)
 
 

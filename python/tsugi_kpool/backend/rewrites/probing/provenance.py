@@ -31,6 +31,8 @@ _TORCH_LAYERS = (
 _CAPTURING_HOOK = "output_capturing_hook"
 #: Hooks of the libraries that treat all tokens alike, by a part of their qualified name.
 _HARMLESS_HOOKS = ("make_inputs_require_grad", _CAPTURING_HOOK, "FSDPState", "_register_group_forward_hooks")
+#: ``packing/neftune.py`` gives this hook the rows that it expects.
+_NEFTUNE_HOOK = "neftune_post_forward_hook"
 #: The parts of this package whose hooks only count passes, and read their losses or their real tokens.
 _OBSERVERS = tuple(f"tsugi_kpool.{part}." for part in ("finetuning.tasks", "handle", "hf_trainer", "pool", "sync"))
 HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
@@ -141,15 +143,30 @@ def patch_of(module: nn.Module) -> str | None:
     if own.get("_compiled_call_impl") is not None:
         return "is compiled"
 
-    for hook in hooks_of(module):
-        name = getattr(hook, "__qualname__", None) or type(hook).__name__
-        is_harmless = _origin_of(hook).startswith(_OBSERVERS) or any(part in name for part in _HARMLESS_HOOKS)
-        if foreign_origin(hook) or not is_harmless:
-            return f"has a hook ({name})"
+    if name := foreign_hook(module):
+        return f"has a hook ({name})"
 
     if "forward" in own and not _has_usual_forward(module):
         return "is compiled" if foreign_origin(own["forward"]) == _COMPILED else "has a forward of its own"
     return None
+
+
+def foreign_hook(module: nn.Module) -> str | None:
+    """Return the name of a hook of this instance that may read or change any result, or None."""
+    for hook in hooks_of(module):
+        name = getattr(hook, "__qualname__", None) or type(hook).__name__
+        is_harmless = _origin_of(hook).startswith(_OBSERVERS) or any(part in name for part in _HARMLESS_HOOKS)
+        is_harmless |= name == _NEFTUNE_HOOK and isinstance(module, nn.Embedding)
+        if foreign_origin(hook) or not is_harmless:
+            return name
+    return None
+
+
+def adds_noise(module: nn.Module) -> bool:
+    """Return whether NEFTune is active on these embeddings."""
+    if not (isinstance(module, nn.Embedding) and module.training):
+        return False
+    return any(getattr(hook, "__name__", None) == _NEFTUNE_HOOK for hook in module._forward_hooks.values())
 
 
 def foreign_attribute(module: nn.Module) -> str | None:

@@ -75,6 +75,7 @@ def take_survey(modules: list[nn.Module]) -> Survey:
             settings[index] = [own["training"], own["p"]]
         elif classes[index] in with_settings:
             settings[index] = [value for value in own.values() if type(value) in _SCALARS]
+            settings[index].append(provenance.adds_noise(module))
             if any(map(callable, own.values())):
                 patch = patch or provenance.foreign_attribute(module)
             if "_kernel_funcs" in own:

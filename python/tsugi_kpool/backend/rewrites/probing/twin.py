@@ -33,7 +33,7 @@ _RANK = 8
 #: The number of offsets at which synthetic tensors begin in one run of random values.
 _OFFSETS = 2**12
 #: The most elements of a tensor that a twin may compute with. A larger one is left without data, so using it fails.
-_MAX_ELEMENTS = 2**24
+MAX_ELEMENTS = 2**24
 _LEFT_OUT = {CALLS, "forward", "_old_forward", "_hf_hook", "_compiled_call_impl", "_output_capturing_hooks_installed"}
 
 
@@ -84,11 +84,11 @@ class TwinBuilder:
     def _build(self, module: nn.Module) -> nn.Module:
         if isinstance(module, BaseTunerLayer):
             base = module.get_base_layer()
-            features = _features_of(base)
+            features = features_of(base)
             return self.linear(*features, _has_bias(module)) if features else self.twin_of(base)
         if isinstance(module, AuxiliaryTrainingWrapper):
             return self.twin_of(module.original_module)
-        if features := _features_of(module):
+        if features := features_of(module):
             return self.linear(*features, _has_bias(module))
 
         twin = self.copy_without_children(module)
@@ -123,14 +123,18 @@ class TwinBuilder:
             else:
                 own[name] = self._copy(name, value)
 
+        if forward := liger.forward_in_torch(type(twin)):
+            own["forward"] = MethodType(forward, twin)
+        self._make_synthetic(twin)
+        return twin
+
+    def _make_synthetic(self, twin: nn.Module) -> None:
+        own = vars(twin)
         # Gemma 4 has this scale in its norms' weights. Without it, a deep twin would amplify every rounding.
         if type(own.get("scaling")) is float and type(own.get("head_dim")) is int:
             own["scaling"] = min(own["scaling"], own["head_dim"] ** -0.5)
-        if forward := liger.forward_in_torch(type(twin)):
-            own["forward"] = MethodType(forward, twin)
-        if isinstance(module, nn.Embedding):  # which reads only the rows that it needs
-            own["_parameters"]["weight"] = self._synthetic(module.num_embeddings, module.embedding_dim)
-        return twin
+        if isinstance(twin, nn.Embedding):  # which reads only the rows that it needs
+            own["_parameters"]["weight"] = self._synthetic(twin.num_embeddings, twin.embedding_dim)
 
     def _copy(self, name: str, value: object) -> object:
         if isinstance(value, Tensor):
@@ -155,7 +159,7 @@ class TwinBuilder:
 
     def _copy_tensor(self, tensor: Tensor) -> Tensor:
         """Buffers keep their values, because masks and the frequencies of RoPE are part of a model's definition."""
-        if self._is_meta or tensor.numel() > _MAX_ELEMENTS:
+        if self._is_meta or tensor.numel() > MAX_ELEMENTS:
             dtype = torch.float32 if tensor.is_floating_point() else tensor.dtype
             return torch.empty(tensor.shape, dtype=dtype, device="meta")
         if not tensor.is_floating_point():
@@ -203,7 +207,7 @@ def _has_bias(layer: nn.Module) -> bool:
     return getattr(base, "bias", None) is not None or any(vars(layer).get("lora_bias", {}).values())
 
 
-def _features_of(module: nn.Module) -> tuple[int, int] | None:
+def features_of(module: nn.Module) -> tuple[int, int] | None:
     """Return the input and output features of a linear layer, or None for any other module."""
     cls = original_class(module)
     own = vars(module)

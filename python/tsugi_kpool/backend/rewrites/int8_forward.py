@@ -1,0 +1,112 @@
+"""Runs the decoder of a causal LM in int8, if only a cross entropy leaves its pass and the probe finds it accurate."""
+
+import functools
+import weakref
+from collections.abc import Hashable
+from contextlib import AbstractContextManager
+
+import torch
+from torch import nn
+from transformers import PreTrainedModel
+
+from ..core.calls import DecoderCalls
+from ..core.plan import is_linear, is_plain
+from ..core.refusal import Refusal
+from ..frozen import balancing, precision
+from ..frozen.dense import is_experts
+from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_quantized
+from .base.arguments import Inputs
+from .base.outer_call import note_forward
+from .decisions import decide_backbone
+from .packing.batch import NOT_PADDING, OUTPUTS, marks_padding, option, other_inputs
+from .probing.calibration import Calibration, calibrate
+from .probing.probe import run_probe
+from .probing.survey import SHARED_CODE, modules_of
+
+#: The most millinats by which int8 may move the probe's predictions.
+BOUND = 5.0
+#: These initializations of PEFT move a part of each weight into the adapter.
+_SPLIT_WEIGHTS = ("pissa", "olora", "corda", "lora_ga")
+#: Parts of the names of the parameters that PEFT adds.
+_OF_ADAPTERS = ("lora_", "modules_to_save", "trainable_tokens")
+
+#: For each model, what identifies its weights, and the result of its probe. It outlives a switch to PEFT and back.
+_calibrations: weakref.WeakKeyDictionary[nn.Module, tuple[Hashable, Calibration | Refusal]]
+_calibrations = weakref.WeakKeyDictionary()
+
+
+def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> AbstractContextManager[None]:
+    """Return the context for a pass that returns only its cross entropy."""
+    setting = int8_setting(calls)
+    if not (precision.may_begin_in_int8(model, setting) and (layers := _layers_that_gain(model, inputs))):
+        return balancing.inside(None)
+
+    found = _decline(model, inputs) or _calibration_of(model, layers)
+    if isinstance(found, Refusal):
+        note_forward(precision.Forward(False, str(found)))
+        return balancing.inside(None)
+
+    is_accurate = found.divergence <= BOUND
+    share = f"{len(found.column_scales)} of {len(layers)} layers"
+    figure = (
+        f"an int8 forward pass in {share} moves the base model by {found.divergence:.2f} millinats (bound: {BOUND:g})"
+    )
+    note_forward(precision.Forward(is_accurate, figure))
+
+    scales = found.column_scales if is_accurate or setting == "all" else {}
+    return balancing.inside(balancing.BalancedPass(scales, found.sensitive_in_backward))
+
+
+def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]:
+    """Return the decoder's layers with 16-bit or quantized weights, or none if this pass is too small for int8."""
+    if not (INT8_KERNELS and model.training and torch.is_grad_enabled() and model.device.type == "cpu"):
+        return []
+    tokens, width = inputs.get("input_ids"), getattr(model.config.get_text_config(), "hidden_size", 0)
+    if tokens is None or tokens.numel() < BUILD_INFO["int8_min_rows"] or width < BUILD_INFO["int8_min_width"]:
+        return []
+
+    def gains(layer: nn.Module) -> bool:
+        weight = layer._parameters.get("weight")
+        if weight is None or weight.requires_grad:
+            return False
+        return is_quantized(layer) or (is_linear(layer) and weight.dtype in HALF and weight.dtype in INT8_KERNELS)
+
+    return [*filter(gains, modules_of(model.base_model))]
+
+
+def _decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
+    """The probe has only text, and runs only the libraries' code."""
+    backbone = model.base_model
+    others = other_inputs(inputs) + [name for name in OUTPUTS if option(backbone, inputs, name)]
+    if others:
+        return Refusal(f"the pass has {others[0]}")
+    if not marks_padding(inputs):
+        return NOT_PADDING
+    return decide_backbone(backbone, backbone.device).first_foreign(*SHARED_CODE)
+
+
+def _calibration_of(model: PreTrainedModel, layers: list[nn.Module]) -> Calibration | Refusal:
+    weights = [layer.get_parameter("weight") for layer in layers]
+    if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(layers, weights)):
+        return Refusal("the weights are sharded or offloaded")
+
+    identity = tuple((each.data_ptr(), each.is_inference() or each._version) for each in weights)
+    if model not in _calibrations or _calibrations[model][0] != identity:
+        refusal = _refuse_model(model)
+        _calibrations[model] = identity, refusal if refusal else run_probe(functools.partial(calibrate, model))
+    return _calibrations[model][1]
+
+
+def _refuse_model(model: PreTrainedModel) -> Refusal | None:
+    """Return why a probe of the base model would say little about the model that is trained, or None."""
+    if any(is_experts(type(module)) for module in model.modules()):
+        return Refusal("an int8 forward pass could route tokens to other experts")
+
+    for config in getattr(model, "peft_config", {}).values():
+        if (method := str(getattr(config, "init_lora_weights", "")).lower()).startswith(_SPLIT_WEIGHTS):
+            return Refusal(f"the base model cannot be probed without its {method} adapter")
+
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and not any(part in name for part in _OF_ADAPTERS):
+            return Refusal(f"the base model's {name} is trained")
+    return None

@@ -1,0 +1,194 @@
+"""The probe of the int8 forward pass, which alone needs a model's real weights.
+
+A twin without adapters reads fixed tokens twice. Its first pass gives each linear layer its column scales, and its
+second pass measures how far int8 then moves the predictions. Neither depends on the user's data or on the training.
+"""
+
+import math
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+import torch.nn.functional as F
+from peft.tuners.tuners_utils import BaseTunerLayer
+from torch import Tensor, nn
+from transformers import PreTrainedModel
+
+from ....ops.int8 import Balanced, Passes
+from ....ops.quantized import quantized_linear
+from ...core.plan import is_linear, weight_of
+from ...frozen import dense
+from ...frozen.quantized import is_quantized, read_layout
+from ...frozen.widened import product_of
+from .probe import Mismatch, noise
+from .twin import MAX_ELEMENTS, TwinBuilder
+
+_ROWS, _LENGTH = 2, 64
+#: Tokenizers give frequent tokens low ids, after their special tokens and bytes. The probe has only so many classes.
+_CLASSES = 2**14
+#: The random combinations from which the sizes of a weight's rows and columns are estimated.
+_COMBINATIONS = 32
+#: The largest scale, and the inverse of the smallest.
+_MAX_SCALE = 2**10
+#: The columns that the int8 GEMM rounds together.
+_BLOCK = 64
+#: A layer stays out of int8 if its relative error would be this many times that of random operands.
+_MAX_AMPLIFICATION = 2.5
+#: Flatter logits than a trained model's would hide their errors, so they are scaled to this standard deviation.
+_MIN_SPREAD = 2.0
+
+
+@dataclass(frozen=True)
+class Calibration:
+    column_scales: weakref.WeakKeyDictionary[nn.Module, Tensor]
+    sensitive_in_backward: weakref.WeakSet[nn.Module]
+    #: The mean KL divergence of the next token under int8, in millinats.
+    divergence: float
+
+
+@torch.no_grad()
+def calibrate(model: PreTrainedModel) -> Calibration:
+    builder = _RealTwinBuilder(model.get_output_embeddings())
+    twin = builder.twin_of(model).eval()
+    tokens = _tokens(min(model.config.get_text_config().vocab_size, _CLASSES))
+
+    def predict() -> Tensor:
+        return twin.forward(input_ids=tokens, use_cache=False, return_dict=True).logits.float()
+
+    want = predict()
+    for each in builder.layers:
+        each.uses_int8 = True
+    divergence = _divergence(predict(), want)
+
+    scales = {each.layer: each.scales for each in builder.layers if each.scales is not None}
+    return Calibration(weakref.WeakKeyDictionary(scales), weakref.WeakSet(_sensitive_in_backward(twin)), divergence)
+
+
+def _sensitive_in_backward(twin: nn.Module) -> Iterator[nn.Module]:
+    """If large inputs of a layer cancel, so do their gradients in the other layers of its block."""
+    for block in twin.modules():
+        layers = [each for each in block.children() if isinstance(each, _Linear)]
+        cancels = any(each.is_sensitive for each in layers)
+        yield from (each.layer for each in layers if cancels or each.has_uneven_rows)
+
+
+def _divergence(got: Tensor, want: Tensor) -> float:
+    sharpening = (_MIN_SPREAD / want.std(-1, keepdim=True)).clamp_min(1)
+    got, want = ((logits * sharpening).log_softmax(-1) for logits in (got, want))
+    return 1000 * float(F.kl_div(got, want, reduction="none", log_target=True).sum(-1).mean())
+
+
+def _tokens(classes: int) -> Tensor:
+    """Return ids with about the frequencies of words."""
+    spread = torch.rand(_ROWS, _LENGTH, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    return (classes / 64**spread).long()
+
+
+class _Linear(nn.Module):
+    """Multiplies by a frozen layer's weight with the kernels of training. Its result is in float32."""
+
+    layer: nn.Module
+    bias: Tensor | None
+
+    def __init__(self, layer: nn.Module):
+        super().__init__()
+        vars(self).update(layer=layer, weight=layer.weight, bias=layer._parameters["bias"])
+        self.scales: Tensor | None = None
+        self.is_sensitive = self.has_uneven_rows = False
+        self.uses_int8 = False
+
+    def forward(self, x: Tensor) -> Tensor:
+        has_tokens = x.shape[:-1] == (_ROWS, _LENGTH)
+        if has_tokens and not self.uses_int8:
+            y = self._calibrate(x.float())
+        elif has_tokens and self.scales is not None:
+            y = self._multiply(x, Balanced(self.scales, torch.arange(_ROWS) * _LENGTH, "off"))
+        else:
+            y = self._multiply(x)
+        return y if self.bias is None else y + self.bias
+
+    def _calibrate(self, x: Tensor) -> Tensor:
+        """Return the result for x. Some random rows beside it show the sizes of the weight's rows."""
+        with_noise = torch.cat([x, noise(_ROWS, _COMBINATIONS // _ROWS, x.shape[-1])], 1)
+        y, combinations = self._multiply(with_noise).split(_LENGTH, 1)
+
+        squares = combinations.square().mean((0, 1))
+        self.has_uneven_rows = bool(squares.mean() > _MAX_AMPLIFICATION**2 * squares.median())
+        self.scales = self._balance(x[:, 1:].flatten(0, 1), y[:, 1:].flatten(0, 1))
+        self.is_sensitive = self.scales is None
+        return y.contiguous()
+
+    def _multiply(self, x: Tensor, int8: Passes = "off", is_backward: bool = False) -> Tensor:
+        if not is_quantized(self.layer):
+            weight = weight_of(self.layer)
+            return dense.product(x.to(weight.dtype), weight.mT if is_backward else weight, None, int8).float()
+
+        plan = read_layout(self.layer)
+        if isinstance(plan, str):
+            raise Mismatch(plan)
+        return quantized_linear(x.float(), plan.weight, None, plan.sizes, (True, int8), is_backward)
+
+    def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
+        """Return the scales for which the error is least, or None if even that is too large."""
+        of_input = x.norm(dim=0)
+        combinations = self._multiply(noise(_COMBINATIONS, y.shape[1]), is_backward=True)
+        of_weight = combinations.square().mean(0).sqrt()
+
+        # Each column gets the same norm in both operands. One that is idle here may be active on other tokens.
+        scales = (of_input.hypot(of_input.median() / 2) / of_weight).sqrt()
+        scales = (scales / scales.nanmedian()).nan_to_num(1).clamp(1 / _MAX_SCALE, _MAX_SCALE)
+
+        # A block's error is proportional to the norms of its operands, however much their products cancel.
+        errors = _norms_of_blocks(of_input / scales) * _norms_of_blocks(of_weight * scales) / math.sqrt(_BLOCK)
+        return scales if errors.norm() <= _MAX_AMPLIFICATION * y.norm() else None
+
+
+def _norms_of_blocks(values: Tensor) -> Tensor:
+    return F.pad(values, (0, -len(values) % _BLOCK)).view(-1, _BLOCK).norm(dim=1)
+
+
+class _Head(_Linear):
+    """Logits in 16 bits would move as far by their own rounding."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        if is_quantized(self.layer):
+            logits = self._multiply(x)[..., :_CLASSES]
+        else:
+            logits = product_of(x.float(), weight_of(self.layer)[:_CLASSES].mT)
+        return logits if self.bias is None else logits + self.bias[:_CLASSES]
+
+
+class _RealTwinBuilder(TwinBuilder):
+    """Builds a twin that shares the model's large weights, and computes in float32 between them."""
+
+    def __init__(self, head: nn.Module):
+        super().__init__()
+        self._of_head = set(head.modules())
+        self.layers: list[_Linear] = []
+
+    def _build(self, module: nn.Module) -> nn.Module:
+        if isinstance(module, BaseTunerLayer):
+            return self.twin_of(module.get_base_layer())
+        if is_linear(module) or is_quantized(module):
+            self.layers.append(_Head(module) if module in self._of_head else _Linear(module))
+            return self.layers[-1]
+        if isinstance(module, nn.Embedding):
+            return self._embedding(module)
+        return super()._build(module)
+
+    def _embedding(self, module: nn.Embedding) -> nn.Module:
+        twin = self.copy_without_children(module)
+        twin.register_forward_hook(lambda module, args, output: output.float())
+        return twin
+
+    def linear(self, in_features: int, out_features: int, has_bias: bool = False) -> nn.Module:
+        raise Mismatch("the model has linear layers of another kind")
+
+    def _make_synthetic(self, twin: nn.Module) -> None:
+        """Every setting stays as it is."""
+
+    def _copy_tensor(self, tensor: Tensor) -> Tensor:
+        if tensor.numel() > MAX_ELEMENTS or not tensor.is_floating_point():
+            return tensor.detach()
+        return tensor.detach().to(torch.float32, copy=True)
