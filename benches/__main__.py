@@ -11,6 +11,7 @@ FOLDER = Path(__file__).parent
 #: Python benchmarks. Each module has ``main(arguments)``, and its docstring's first paragraph is its summary.
 PYTHON = {
     "step": "training.step",
+    "trainer": "training.trainer",
     "encoders": "training.encoders",
     "families": "training.families",
     "builds": "training.builds",

@@ -92,15 +92,25 @@ class Turns:
         for worker in self._workers:
             worker.close()
 
-    def time(self, loaders: Mapping[str, Loader], seconds: float) -> dict[str, list[float]]:
-        """Time rounds of one step each for about ``seconds``. Return the seconds of each contender's steps."""
+    def add_worker(self) -> None:
+        """Start the process of the next contender, with the present ``sys.path``."""
+        self._workers.append(_Worker())
+
+    def time(
+        self, loaders: Mapping[str, Loader], seconds: float, check: Callable[[], None] = lambda: None
+    ) -> dict[str, list[float]]:
+        """Time rounds of one step each for about ``seconds``. Return the seconds of each contender's steps.
+
+        ``check`` runs after the first step of each, which is not timed.
+        """
         while len(self._workers) < len(loaders):
-            self._workers.append(_Worker())
+            self.add_worker()
         workers, cores = dict(zip(loaders, self._workers)), os.sched_getaffinity(0)
         for name, worker in workers.items():
             worker.run_on(cores)
             worker.connection.send(loaders[name])
         warm_up = {name: worker.wait() for name, worker in workers.items()}
+        check()
         for worker in workers.values():
             worker.run_on(set(sorted(cores)[: torch.get_num_threads()]))
 

@@ -1,11 +1,11 @@
 """A training step and a generated token of 16 popular model families, against eager PEFT in float32.
 
-"as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, and "tuned" is bfloat16 with
-``packing=True, logits=False``. "peft_tuned" is the best that plain PEFT gets for free: the fastest of padded rows,
-rows split by length and one padding-free row, with Mamba-2 in chunks of 32 tokens. ``--compile`` adds "peft_compiled",
-which is the fastest with compiled layers. For generation, the baseline is a merged model. Gradients are checked
-without dropout, and steps are timed with it. Peak memory is the weights and the most that a step adds. The weights are
-random (``family_models.py``), so nothing is downloaded.
+"as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, under ``Trainer`` or that of sentence-
+transformers. "tuned" is a plain loop in bfloat16, with ``packing=True, logits=False``. "peft_tuned" is the best that
+plain PEFT gets for free: the fastest of padded rows, rows split by length and one padding-free row, with Mamba-2 in
+chunks of 32 tokens. ``--compile`` adds "peft_compiled", which is the fastest with compiled layers. For generation, the
+baseline is a merged model. Gradients are checked without dropout, and steps are timed with it. Peak memory is the
+weights and the most that a step adds. The weights are random (``family_models.py``), so nothing is downloaded.
 """
 
 import argparse
@@ -23,13 +23,15 @@ from pathlib import Path
 import torch
 import torch.nn.functional as F
 from peft import PeftModel
-from torch import Tensor, nn
+from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from benches import measure
 from benches.training.compiled import compile_layers
 from benches.training.family_models import FAMILIES, Batch, Family, adapted_model, batch_for, loaded_as
+from benches.training.family_trainers import Loss, loss_under_trainer, target_embeddings
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend.check.setups import without_dropout
 from tsugi_kpool.cli.demo.passes import candidates_for, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import silence_transformers
@@ -46,15 +48,18 @@ class Contender:
     #: Their gradients are accumulated.
     batches: list[Batch]
     is_padding_free: bool = False
+    loss_of_trainer: Loss | None = None
 
     def loss(self, batch: Batch) -> Tensor:
+        if self.loss_of_trainer:
+            return self.loss_of_trainer(batch)
         if self.is_padding_free:
             return next(padding_free(self.model, batch))
         if self.family.task != "embedding":
             return self.model(**batch, use_cache=False).loss
         mask = batch["attention_mask"]
         hidden = self.model(input_ids=batch["input_ids"], attention_mask=mask, use_cache=False).last_hidden_state
-        return F.cross_entropy(20 * F.normalize((hidden.float() * mask[..., None]).sum(1)), batch["labels"])
+        return F.mse_loss(F.normalize((hidden.float() * mask[..., None]).sum(1)), target_embeddings(self.model, batch))
 
     def step(self) -> float:
         """Return its seconds."""
@@ -67,9 +72,8 @@ class Contender:
         return time.perf_counter() - start
 
     def gradient(self) -> dict[str, Tensor]:
-        self.model.train(not any(isinstance(each, nn.Dropout) and each.p for each in self.model.modules()))
-        self.step()
-        self.model.train()
+        with without_dropout(self.model.train()):
+            self.step()
         found = (each.grad for name, each in self.model.named_parameters() if "lora_" in name)
         return {"gradient": torch.cat([each.flatten() for each in found if each is not None])}
 
@@ -154,6 +158,7 @@ def compare_steps(
     family: Family, models: Mapping[str, PeftModel], batch: Batch, rounds: int, compiles: bool
 ) -> dict[str, float | str]:
     contenders = {name: Contender(family, model, [batch]) for name, model in models.items()}
+    contenders["as_loaded"].loss_of_trainer = loss_under_trainer(family, models["as_loaded"])
     peers = peers_of(contenders["PEFT"])
     contenders |= peers
     if compiles:
@@ -198,6 +203,7 @@ def generate(model: PeftModel) -> tuple[Tensor, float]:
         attention_mask=torch.ones_like(prompt),
         max_new_tokens=12,
         do_sample=False,
+        use_cache=True,
         logits_processor=[force_next],
         output_logits=True,
         return_dict_in_generate=True,

@@ -2,7 +2,8 @@
 
 All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs once for
 each setting of ``int8``, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
-float32. "kept" is the run's fall in held-out loss divided by that of float32. "screened" is "backward" with ``logits=False``.
+float32. "kept" is the run's fall in held-out loss divided by that of float32. "screened" is "backward" with ``logits=False``,
+and "trainer" is "auto" with it, which is what ``use_backend(model)`` does under ``Trainer``.
 The task "preference" is DPO between a passage and a copy in which one late token is replaced.
 """
 
@@ -34,6 +35,8 @@ ROWS, TOKENS = 1, 128
 HELD_OUT = 25
 #: The token of a rejected passage that is replaced, and TRL's default beta.
 REPLACED, BETA = -8, 0.1
+#: The runs that return only their loss, and their settings.
+WITHOUT_LOGITS = {"screened": "backward", "trainer": "auto"}
 
 
 def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
@@ -112,6 +115,7 @@ def adapters_of(model: Any) -> dict[str, Tensor]:
 
 def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     rows, held_out = split_text(options.model)
+    held_out = held_out[: options.held_out]
     for seed in range(options.seeds):
         exact = load(options, torch.float32, seed)
         initial = adapters_of(exact)
@@ -121,10 +125,9 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         for setting in options.int8:
             model = load(options, getattr(torch, options.dtype), seed)
             model.load_state_dict(initial, strict=False)
-            is_screened = setting == "screened"
-            int8 = "backward" if is_screened else setting
+            int8 = WITHOUT_LOGITS.get(setting, setting)
             # A shared prefix would cancel before it is rounded.
-            use_backend(model, "tsugi", packing=False, logits=not is_screened, int8=int8)
+            report = use_backend(model, "tsugi", packing=False, logits=setting not in WITHOUT_LOGITS, int8=int8)
             torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
             with mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
                 seconds = train(model, rows, options, seed)
@@ -132,7 +135,15 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
             exact.load_state_dict(adapters_of(model), strict=False)
             loss = evaluate(exact, held_out, options.task)
             kept = (before - loss) / (before - best)
-            yield {"seed": seed, "run": f"int8 {setting}", "loss": loss, "kept": kept, "step_s": seconds}
+            chosen = "; ".join(map(": ".join, report.precisions))
+            yield {
+                "seed": seed,
+                "run": f"int8 {setting}",
+                "chosen": chosen,
+                "loss": loss,
+                "kept": kept,
+                "step_s": seconds,
+            }
 
 
 def main(arguments: list[str]) -> None:
@@ -143,9 +154,12 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
+    parser.add_argument("--held-out", type=int, help="the most rows to evaluate (default: all)")
     parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
-    settings = [*SETTINGS, "screened"]
-    parser.add_argument("--int8", nargs="+", choices=settings, default=["auto", "all"], help="default: auto all")
+    settings = [*SETTINGS, *WITHOUT_LOGITS]
+    parser.add_argument(
+        "--int8", nargs="+", choices=settings, default=["auto", "trainer"], help="default: auto trainer"
+    )
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
     if not quantized.INT8_KERNELS.get(getattr(torch, options.dtype)):
@@ -155,5 +169,5 @@ def main(arguments: list[str]) -> None:
     names = [f"int8 {setting}" for setting in options.int8]
     kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
     print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
-    described = {name: getattr(options, name) for name in ("model", "task", "nf4", "dtype", "steps", "lr")}
+    described = {name: getattr(options, name) for name in ("model", "task", "nf4", "dtype", "steps", "lr", "held_out")}
     measure.write(options.json, {**described, "kept": kept, "rows": rows})

@@ -16,8 +16,6 @@ import contextlib
 import itertools
 import json
 import os
-import random
-import re
 import runpy
 import subprocess
 import sys
@@ -33,10 +31,11 @@ import transformers
 from torch import Tensor
 
 from benches import measure
+from benches.training.chats import chat_rows
 from benches.training.compiled import compile_layers
 from support.manual import block_with
 from tsugi_kpool import use_backend
-from tsugi_kpool.cli.workload import PLAYS, packaged_text, read, silence_transformers
+from tsugi_kpool.cli.workload import silence_transformers
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 HELD_OUT = 50
@@ -93,15 +92,7 @@ def write_rows(folder: Path, count: int, own_system_prompts: bool, method: str =
 
     Random replies teach DPO nothing about other rows, so it is scored on rows that it has trained.
     """
-    rows = []
-    for title, file in PLAYS.items():
-        speeches = [" ".join(text.split()) for text in re.split(r"\n\s*\n", read(packaged_text(file)))]
-        for prompt, reply in zip(speeches[::2], speeches[1::2]):
-            if 20 <= len(prompt) <= 400 and 20 <= len(reply) <= 400:
-                system = [{"role": "system", "content": f"{len(rows)}: {title}"}] * own_system_prompts
-                user, assistant = {"role": "user", "content": prompt}, {"role": "assistant", "content": reply}
-                rows.append({"prompt": [*system, user], "completion": [assistant]})
-    random.Random(0).shuffle(rows)
+    rows = chat_rows(own_system_prompts)
     if method == "dpo":
         pairs = zip(rows, rows[1:])
         rows = [{"prompt": a["prompt"], "chosen": a["completion"], "rejected": b["completion"]} for a, b in pairs]
