@@ -3,8 +3,8 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::pack::{LINES, Packed};
-use super::{STRIPS, Shape, Tile};
+use super::pack::Packed;
+use super::{LINES, STRIPS, Shape, Tile};
 use std::arch::{aarch64::*, asm};
 
 /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`, in pieces of 4 rows by 16 columns.

@@ -8,9 +8,7 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::int8::ROTATION;
-use super::pack::LINES;
-use super::{NC, Tile};
+use super::{LINES, NC, PIECE, Tile};
 use crate::cpu::gemm::load_line;
 use crate::cpu::weight::Balance;
 use crate::cpu::{arch, zeros};
@@ -19,7 +17,7 @@ use crate::tensor::Mat;
 use pulp::{Simd, WithSimd};
 use std::ops::Range;
 
-/// A [`Balance`] for some rows of x. Everything along the reduction dimension is padded with zeros to whole rotations.
+/// A [`Balance`] for some rows of x. Everything along the reduction dimension is padded with zeros to whole pieces.
 pub(super) struct Balanced {
     pub input_factors: Vec<f32>,
     pub weight_factors: Vec<f32>,
@@ -32,7 +30,7 @@ pub(super) struct Balanced {
 impl Balanced {
     /// The exact rows are then counted from the start of `rows`.
     pub fn new(op: &'static str, balance: &Balance, x: &Mat, rows: Range<usize>) -> Result<Self> {
-        let depth = x.cols.next_multiple_of(ROTATION);
+        let depth = x.cols.next_multiple_of(PIECE);
         let (mut input_factors, mut weight_factors) = (zeros(op, depth)?, zeros(op, depth)?);
         for (k, scale) in balance.column_scales.iter().enumerate() {
             (input_factors[k], weight_factors[k]) = (scale.recip(), *scale);

@@ -16,7 +16,8 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::pack::{LINES, ORDINARY, Packed, Side, TOO_LARGE, shift_left, store};
+use super::LINES;
+use super::pack::{ORDINARY, Packed, Side, TOO_LARGE, shift_left, store};
 use pulp::{Simd, WithSimd};
 use std::mem::MaybeUninit;
 

@@ -1,8 +1,8 @@
 //! The integer kernels that this CPU can run, each checked against a scalar reference before its first use.
 
 use super::int8::{self, NARROW};
-use super::pack::{LINES, Packed, Side};
-use super::{Format, Instructions, NC, STRIPS, Shape, Tile};
+use super::pack::{Packed, Side};
+use super::{Format, Instructions, LINES, NC, STRIPS, Shape, Tile};
 use crate::cpu::features::features;
 use std::array::from_fn;
 use std::fmt;

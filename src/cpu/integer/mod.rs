@@ -37,12 +37,16 @@ use crate::error::Result;
 use crate::host::{parallel_queue, threads};
 use balance::Balanced;
 use columns::{Columns, Slot};
-use pack::{LINES, Packed, Prefetcher, Side, Source, Stage};
+use pack::{Packed, Prefetcher, Side, Source, Stage};
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+/// Rows of x, or output columns of the weight, that are packed together.
+const LINES: usize = 16;
+/// A block is converted to float32 in pieces of this depth, and padded with zeros to whole pieces.
+const PIECE: usize = 64;
 /// Most rows of x that are packed at once.
 const MC: usize = 1024;
 /// Output columns of a task.

@@ -5,7 +5,7 @@
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::pack::{LINES, PIECE};
+use super::{LINES, PIECE};
 use crate::cpu::features::features;
 use crate::cpu::quantized::{Codes, Quantized};
 use crate::cpu::weight::Weight;

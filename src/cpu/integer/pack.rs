@@ -3,7 +3,7 @@
 use super::balance::Balanced;
 #[cfg(target_arch = "x86_64")]
 use super::nibbles::Nibbles;
-use super::{Kernel, NC, chunks};
+use super::{Kernel, LINES, NC, PIECE, chunks};
 use crate::cpu::num::Stored;
 use crate::cpu::simd::{LANES, Lanes, on_lanes};
 use crate::cpu::weight::Weight;
@@ -14,14 +14,10 @@ use pulp::Simd;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
-/// Rows of x, or output columns of the weight, that are packed together.
-pub(super) const LINES: usize = 16;
 /// Block maxima for which squares neither overflow nor underflow in float32.
 pub(super) const ORDINARY: Range<f32> = 1e-15..1e15;
 /// Larger values could overflow when an integer sum is multiplied by their scale.
 pub(super) const TOO_LARGE: f32 = (1u128 << 100) as f32;
-/// A block is converted to float32 in pieces of this depth, and padded with zeros to whole pieces.
-pub(super) const PIECE: usize = 64;
 
 /// One block of each of `LINES` lines.
 #[derive(Clone, Copy)]

@@ -4,8 +4,8 @@
 //! broadcast word of x, 12 and 13 hold a pair of vectors of the weight, and 0 to 11 their sums. AVX-512 has a second pair in
 //! the registers 16 to 29, which halves the broadcasts per product.
 
-use super::pack::{LINES, Packed};
-use super::{Format, Instructions, NC, STRIPS, Shape, Tile};
+use super::pack::Packed;
+use super::{Format, Instructions, LINES, NC, STRIPS, Shape, Tile};
 use std::arch::asm;
 use std::mem::offset_of;
 
