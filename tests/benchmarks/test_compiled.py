@@ -22,6 +22,7 @@ def compiler():
 
 @pytest.mark.long("traces a model")
 @pytest.mark.parametrize(("model_type", "task", "graphs"), [("llama", "text", 3), ("mpnet", "embedding", 2)])
+@pytest.mark.sample(2, of="compiled layers")
 def test_layers_and_lengths_share_their_graphs(compiler, model_type, task, graphs):
     """The first layer has its own graph, because its input needs no gradient. So has the loss of a decoder."""
     family = Family(model_type, SIZES, task)

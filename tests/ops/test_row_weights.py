@@ -181,6 +181,7 @@ def test_gradcheck_and_gradgradcheck(dropout_p):
 
 
 @pytest.mark.long("compiles with Inductor")
+@pytest.mark.sample(2, of="compiled layers")
 def test_opcheck_and_compile():
     args = arguments(Case((2, 5), 12, 7, (2, 3)), torch.float32, torch.float32)
     weights = weights_of(sparse_gate, (2, 5), 2, torch.float32, True)

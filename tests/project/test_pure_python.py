@@ -56,6 +56,7 @@ def test_wheel_is_the_package_without_its_library(wheel):
 
 
 @pytest.mark.long("two processes import torch and PEFT")
+@pytest.mark.sample(1, of="processes of the pure Python build")
 def test_commands_work(pure, tmp_path):
     command = [sys.executable, HERE / "installed.py", "python"]
     done = subprocess.run(command, env=pure, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT_S)
@@ -66,6 +67,7 @@ def test_commands_work(pure, tmp_path):
 
 
 @pytest.mark.long("a process imports torch and PEFT")
+@pytest.mark.sample(1, of="processes of the pure Python build")
 def test_emulated_dtypes_are_multiplied_in_float32(pure):
     command = [sys.executable, "-m", "pytest", "-q", "--override-ini=pythonpath=tests", HERE / "pure_steps.py"]
     subprocess.run(command, env=pure | {"TSUGI_CPU_PRODUCT": "own"}, check=True, timeout=TIMEOUT_S)

@@ -582,6 +582,7 @@ def test_experts_implementation_can_change():
 
 
 @pytest.mark.long("compiles a model")
+@pytest.mark.sample(2, of="compiled layers")
 def test_compile():
     model = adapted_moe("qwen3_moe", ranks=(3,), num_hidden_layers=1)
     expected = run(model, IDS)
