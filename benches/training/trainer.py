@@ -38,6 +38,7 @@ _LIMIT = 0.25
 def batch_of(model: str, tokens: int) -> Batch:
     """Return the first rows that together are nearest to this many tokens."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(model, padding_side="right")
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
     examples: list[dict[str, list[int]]] = []
     for row in chat_rows(own_system_prompts=True):
         ids = tokenizer.apply_chat_template(row["prompt"] + row["completion"])["input_ids"]
