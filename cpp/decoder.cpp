@@ -1,4 +1,4 @@
-// Registers the operators of a decoder layer. They are internal, and have no autograd or fake kernels.
+// Registers the operators of a decoder layer and the quantizer. They are internal, and have no autograd or fake kernels.
 
 #include <optional>
 #include <tuple>
@@ -9,6 +9,7 @@
 #include "tsugi-kpool/src/bridge/decode.rs.h"
 #include "tsugi-kpool/src/bridge/head.rs.h"
 #include "tsugi-kpool/src/bridge/layers.rs.h"
+#include "tsugi-kpool/src/bridge/lora.rs.h"
 #include "tsugi-kpool/src/bridge/recurrence.rs.h"
 
 namespace tsugi {
@@ -162,6 +163,10 @@ std::tuple<Torch, Torch> _softmax_gradient(Torch logits, Torch targets, double s
   return pair(*bridge::softmax_gradient(BORROW(logits), BORROW(targets), scale));
 }
 
+std::tuple<Torch, Torch> _quantize_4bit(Torch values, Floats table, int64_t block_size) {
+  return pair(*bridge::quantize_4bit(BORROW(values), borrow(table), block_size));
+}
+
 Torch _head_backward(Torch grad, Torch weight) {
   return bridge::head_backward(BORROW(grad), BORROW(weight))->torch();
 }
@@ -193,6 +198,7 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
   m.def("_head_backward(Tensor grad, Tensor weight) -> Tensor");
   m.def("_head_loss(Tensor hidden, Tensor weight, Tensor? bias, Tensor targets, float scale) -> (Tensor, Tensor)");
+  m.def("_quantize_4bit(Tensor values, float[] table, int block_size) -> (Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }
 
@@ -222,6 +228,7 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   TSUGI_OP(m, _dropout);
   TSUGI_OP(m, _head_backward);
   TSUGI_OP(m, _head_loss);
+  TSUGI_OP(m, _quantize_4bit);
   implement_on_every_device(m);
 }
 

@@ -11,6 +11,7 @@ from .backend import RewriteReport as RewriteReport
 from .backend import adapter_rows as adapter_rows
 from .backend import check_backend as check_backend
 from .backend import use_backend as use_backend
+from .backend.frozen.quantizer import fast_quantization as fast_quantization
 from .comm.errors import NonFiniteError as NonFiniteError
 from .comm.errors import SyncError as SyncError
 from .compat.legacy import apply_kpool_step as apply_kpool_step

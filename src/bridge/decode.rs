@@ -47,12 +47,13 @@ fn decode(args: &ffi::Decode<'_>) -> Result<Tensors> {
             .map(|each| addressable(op, each, has_whole_rows));
         let inputs = inputs.collect::<Result<Vec<_>>>()?;
 
+        let (weights, inputs) = (row_views(op, &weights)?, row_views(op, &inputs)?);
         let program = decode::check(decode::Args {
             x: x.view(op)?,
             code: args.code,
             numbers: args.numbers,
-            weights: &row_views(op, &weights)?,
-            inputs: &row_views(op, &inputs)?,
+            weights: &weights,
+            inputs: &inputs,
             rng: args.rng,
         })?;
         run_program(op, &program, args.x)
@@ -60,7 +61,7 @@ fn decode(args: &ffi::Decode<'_>) -> Result<Tensors> {
 }
 
 /// Returns the layer's output, and then its new states.
-fn run_program(op: &'static str, program: &decode::Program, x: &Tensor) -> Result<Tensors> {
+fn run_program(op: &'static str, program: &decode::Program<'_>, x: &Tensor) -> Result<Tensors> {
     let (out, mut states) = (empty_like(op, x)?, Vec::new());
     for (sizes, dtype) in program.states() {
         states.push(torch::empty(op, &sizes, dtype, x)?);

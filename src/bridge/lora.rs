@@ -9,10 +9,11 @@ use super::views::{
 use crate::cuda::{self};
 use crate::error::Result;
 use crate::ops::arguments::Gradients;
+use crate::ops::lora::quantize::{self, Quantizer};
 use crate::ops::lora::{
     balance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink, quantized_linear,
 };
-use crate::tensor::{MatMut, StackMut};
+use crate::tensor::{DType, MatMut, StackMut};
 use crate::torch::{self, Tensor, Tensors};
 use cxx::{CxxVector, UniquePtr};
 
@@ -116,6 +117,11 @@ mod ffi {
     }
 
     extern "Rust" {
+        fn quantize_4bit(
+            values: &Tensor,
+            table: &[f64],
+            block_size: i64,
+        ) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn lora_apply(args: &Apply<'_>) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn lora_shrink(
             x: &Tensor,
@@ -511,5 +517,18 @@ fn lora_experts_backward(args: &ffi::ExpertsBackward<'_>) -> Result<Tensors> {
             }
         }
         Ok(torch::list([dx].into_iter().chain(da).chain(db).chain(dw)))
+    })
+}
+
+fn quantize_4bit(values: &Tensor, table: &[f64], block_size: i64) -> Result<Tensors> {
+    let op = quantize::OP;
+    guard(op, || {
+        let quantizer = Quantizer::check(&values.view_anywhere(op)?, table, block_size)?;
+        let [bytes, blocks] = quantizer.output_lengths();
+        let codes = torch::empty(op, &[bytes], DType::U8, values)?;
+        let scales = torch::empty(op, &[blocks], DType::F32, values)?;
+
+        quantizer.run(codes.view_mut(op)?, scales.view_mut(op)?)?;
+        Ok(torch::list([codes, scales]))
     })
 }

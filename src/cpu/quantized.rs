@@ -8,7 +8,7 @@ use super::gemm::{GRAIN, Out};
 pub use super::simd::NibbleTable;
 use super::simd::{LANES, Lanes, NIBBLES, on_lanes};
 use crate::error::Result;
-use crate::host::parallel_for;
+use crate::host::{parallel_for, parallel_queue};
 use crate::tensor::{Mat, MatMut};
 use std::ops::Range;
 
@@ -174,22 +174,28 @@ impl Quantized<'_> {
     ) -> Result<()> {
         let (tokens, k) = (Lines::of(op, x, 1.0, None)?, self.cols);
         let grain = (2 * GRAIN).div_ceil(GROUP * k * x.rows.max(1));
-        parallel_for(op, self.rows.div_ceil(GROUP), grain, &|groups| {
+        parallel_queue(op, self.rows.div_ceil(GROUP), grain, 1, &|groups| {
             let rows = groups.start * GROUP..self.rows.min(groups.end * GROUP);
-            let mut sums = Lines::piece(x.rows, rows.len());
-            match &self.codes {
-                Codes::Nibbles(bytes, table) if x.rows == 1 && self.is_aligned_to(NIBBLES) => {
-                    sums.iter_mut().for_each(|out| {
-                        self.nibble_dots((bytes, table), tokens.line(0), rows.start, out)
-                    });
-                }
-                _ => self.buffered_dots(&tokens, rows.clone(), &mut sums),
-            }
+            let mut sums = self.dots(&tokens, rows.clone());
             if let Some(bias) = &bias {
                 sums.add(bias, rows.start);
             }
             sums.write(&out, rows.start);
         })
+    }
+
+    /// Returns the dot products of `rows` with each token.
+    pub(crate) fn dots(&self, tokens: &Lines, rows: Range<usize>) -> Lines {
+        let mut sums = Lines::piece(tokens.count(), rows.len());
+        match &self.codes {
+            Codes::Nibbles(bytes, table) if tokens.count() == 1 && self.is_aligned_to(NIBBLES) => {
+                for out in sums.iter_mut() {
+                    self.nibble_dots((bytes, table), tokens.line(0), rows.start, out);
+                }
+            }
+            _ => self.buffered_dots(tokens, rows, &mut sums),
+        }
+        sums
     }
 
     /// Dot products of `rows` with each token, decoding `GROUP` rows at a time into the L1 cache.

@@ -2,6 +2,7 @@
 
 use crate::cpu::few_rows::{Lines, dots};
 use crate::cpu::gemm::GRAIN;
+use crate::cpu::quantized::Quantized;
 use crate::cpu::segments::chunks;
 use crate::error::Result;
 use crate::host::parallel_queue;
@@ -12,10 +13,24 @@ use crate::tensor::Mat;
 const BLOCK: usize = 64;
 
 /// A frozen layer with its adapters.
-pub(super) struct Linear {
-    pub weight: Mat,
+pub(super) struct Linear<'a> {
+    pub weight: Frozen<'a>,
     pub bias: Option<Mat>,
     pub adapters: Vec<Adapter>,
+}
+
+pub(super) enum Frozen<'a> {
+    Dense(Mat),
+    Quantized(Box<Quantized<'a>>),
+}
+
+impl Frozen<'_> {
+    pub fn rows(&self) -> usize {
+        match self {
+            Frozen::Dense(weight) => weight.rows,
+            Frozen::Quantized(weight) => weight.rows,
+        }
+    }
 }
 
 /// Adds `scaling B A dropout(x)`.
@@ -27,12 +42,12 @@ pub(super) struct Adapter {
 }
 
 /// Returns the outputs of these layers, which share one parallel loop.
-pub(super) fn project(op: &'static str, x: &Lines, layers: &[Linear]) -> Result<Vec<Lines>> {
+pub(super) fn project(op: &'static str, x: &Lines, layers: &[Linear<'_>]) -> Result<Vec<Lines>> {
     let rows = x.count();
     let (mut blocks, mut inner, mut results) = (Vec::new(), Vec::new(), Vec::new());
     for (index, layer) in layers.iter().enumerate() {
-        blocks.extend(chunks(0..layer.weight.rows, BLOCK).map(|features| (index, features)));
-        results.push(Lines::new(op, rows, layer.weight.rows)?);
+        blocks.extend(chunks(0..layer.weight.rows(), BLOCK).map(|features| (index, features)));
+        results.push(Lines::new(op, rows, layer.weight.rows())?);
 
         let shrunk = layer.adapters.iter().map(|adapter| shrink(op, adapter, x));
         inner.push(shrunk.collect::<Result<Vec<_>>>()?);
@@ -43,9 +58,11 @@ pub(super) fn project(op: &'static str, x: &Lines, layers: &[Linear]) -> Result<
             .iter()
             .zip(inner)
             .map(|(adapter, h)| (adapter.b, h));
-        std::iter::once((layer.weight, x))
-            .chain(adapters)
-            .collect::<Vec<_>>()
+        let dense = match layer.weight {
+            Frozen::Dense(weight) => Some((weight, x)),
+            Frozen::Quantized(_) => None,
+        };
+        dense.into_iter().chain(adapters).collect::<Vec<_>>()
     });
     let factors: Vec<_> = factors.collect();
 
@@ -55,6 +72,9 @@ pub(super) fn project(op: &'static str, x: &Lines, layers: &[Linear]) -> Result<
         for (index, features) in &blocks[tasks] {
             let mut piece = Lines::piece(rows, features.len());
             dots(&factors[*index], features.clone(), &mut piece);
+            if let Frozen::Quantized(weight) = &layers[*index].weight {
+                piece.add(&weight.dots(x, features.clone()).mat(), 0);
+            }
             if let Some(bias) = &layers[*index].bias {
                 piece.add(bias, features.start);
             }

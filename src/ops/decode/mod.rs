@@ -25,7 +25,7 @@ pub const OP: &str = "_decode";
 /// The index of a [rows, width] result. The layer's input is 0, and each step adds the next.
 type Value = usize;
 
-enum Step {
+enum Step<'a> {
     Load(Mat),
     Scale(Value, Mat),
     Add(Value, Value),
@@ -34,7 +34,7 @@ enum Step {
     Slice(Value, Slice),
     Norm(Value, Norm),
     /// Adds one value for each layer.
-    Project(Value, Vec<Linear>),
+    Project(Value, Vec<Linear<'a>>),
     Rotate(Value, Rotation),
     /// The queries, and the new key and value unless the cache has them.
     Attend(Value, Option<[Value; 2]>, Attention),
@@ -44,15 +44,15 @@ enum Step {
 }
 
 /// A validated call.
-pub struct Program {
+pub struct Program<'a> {
     op: &'static str,
     x: Mat,
-    steps: Vec<Step>,
+    steps: Vec<Step<'a>>,
     /// Of each value.
     widths: Vec<usize>,
 }
 
-impl Program {
+impl<'a> Program<'a> {
     fn new(op: &'static str, x: Mat) -> Self {
         Program {
             op,
@@ -63,13 +63,15 @@ impl Program {
     }
 
     /// Appends a step, and returns its first value.
-    fn push(&mut self, step: Step) -> Value {
+    fn push(&mut self, step: Step<'a>) -> Value {
         let widths = &mut self.widths;
         let first = widths.len();
         match &step {
             Step::Load(input) => widths.push(input.cols),
             Step::Slice(x, slice) => widths.push(widths[*x] / slice.parts),
-            Step::Project(_, layers) => widths.extend(layers.iter().map(|layer| layer.weight.rows)),
+            Step::Project(_, layers) => {
+                widths.extend(layers.iter().map(|layer| layer.weight.rows()))
+            }
             Step::DeltaRule(_, rule) => widths.push(rule.heads * rule.state.cols),
             Step::Scale(x, _)
             | Step::Add(x, _)

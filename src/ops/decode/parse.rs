@@ -3,17 +3,18 @@
 //! A step is its number in `code`, followed by its operands. It takes what else it needs from the front of the other lists.
 
 use super::attention::Attention;
-use super::linear::{Adapter, Linear};
+use super::linear::{Adapter, Frozen, Linear};
 use super::recurrence::{Convolution, DeltaRule};
 use super::rowwise::{Gate, Norm, Rotation, Slice};
 use super::{OP, Program, Step, Value};
 use crate::cpu::few_rows::reads;
 use crate::error::Result;
+use crate::ops::lora::quantized_linear::check_weight;
 use crate::philox::Dropout;
 use crate::refuse;
 use crate::tensor::{DType, Device, Mat, TensorRef, shape};
 
-/// Every tensor is float32, bfloat16 or float16, and has contiguous rows.
+/// Every tensor has contiguous rows, and all but quantized weights are float32, bfloat16 or float16.
 pub struct Args<'a> {
     /// [rows, 1, width]
     pub x: TensorRef<'a>,
@@ -27,7 +28,7 @@ pub struct Args<'a> {
     pub rng: &'a [i64],
 }
 
-pub fn check(args: Args<'_>) -> Result<Program> {
+pub fn check(args: Args<'_>) -> Result<Program<'_>> {
     let [rows, _, width] = sizes_of("x", &args.x)?;
     if rows == 0 || width == 0 {
         refuse!(OP, "x is {}; it must not be empty", shape(args.x.sizes()));
@@ -69,12 +70,12 @@ pub fn check(args: Args<'_>) -> Result<Program> {
 struct Parser<'a> {
     /// What is left of each list.
     args: Args<'a>,
-    program: Program,
+    program: Program<'a>,
     rows: usize,
 }
 
 impl<'a> Parser<'a> {
-    fn step(&mut self) -> Result<Step> {
+    fn step(&mut self) -> Result<Step<'a>> {
         let number = self.operand("the number of a step", |number| number <= 10)?;
         let (x, width) = self.value()?;
         Ok(match number {
@@ -116,9 +117,9 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn linear(&mut self, inputs: usize) -> Result<Linear> {
-        let weight = self.weight_with_columns(inputs)?;
-        let bias = self.optional_weight(weight.rows)?;
+    fn linear(&mut self, inputs: usize) -> Result<Linear<'a>> {
+        let weight = self.frozen(inputs)?;
+        let bias = self.optional_weight(weight.rows())?;
         let dropout_p = self.number()?;
         if !(0.0..1.0).contains(&dropout_p) {
             refuse!(
@@ -139,7 +140,7 @@ impl<'a> Parser<'a> {
             let a = self.weight_with_columns(inputs)?;
             adapters.push(Adapter {
                 a,
-                b: self.weight([weight.rows, a.rows])?,
+                b: self.weight([weight.rows(), a.rows])?,
                 scaling: self.number()? as f32,
                 dropout: Dropout::new(dropout_p, rng, index),
             });
@@ -149,6 +150,19 @@ impl<'a> Parser<'a> {
             bias,
             adapters,
         })
+    }
+
+    /// A quantized weight begins with its codes. Its operands are the number of its tensors, its rows and its block size.
+    fn frozen(&mut self, columns: usize) -> Result<Frozen<'a>> {
+        if self.args.weights.first().map(TensorRef::dtype) != Some(DType::U8) {
+            return self.weight_with_columns(columns).map(Frozen::Dense);
+        }
+
+        let parts = (0..self.count()?).map(|_| take("weights", &mut self.args.weights));
+        let parts = parts.collect::<Result<Vec<_>>>()?;
+        let sizes = [self.count()?, columns, self.count()?];
+        let weight = check_weight(OP, &parts, sizes.map(|size| size as i64))?;
+        Ok(Frozen::Quantized(Box::new(weight)))
     }
 
     fn rotation(&mut self, total: usize) -> Result<Rotation> {
@@ -168,7 +182,7 @@ impl<'a> Parser<'a> {
     }
 
     /// An empty mask stands for none.
-    fn attention(&mut self, queries: Value, width: usize) -> Result<Step> {
+    fn attention(&mut self, queries: Value, width: usize) -> Result<Step<'a>> {
         let (keys, values, mask) = (self.input()?, self.input()?, self.input()?);
         let [_, kv_heads, length, head_dim] = sizes_of("keys", &keys)?;
         if keys.numel() == 0 || !width.is_multiple_of(kv_heads * head_dim) {
@@ -216,7 +230,7 @@ impl<'a> Parser<'a> {
         })
     }
 
-    fn delta_rule(&mut self, qkv: Value, width: usize) -> Result<Step> {
+    fn delta_rule(&mut self, qkv: Value, width: usize) -> Result<Step<'a>> {
         const STATE: &str = "the delta rule's state";
         let (a, heads) = self.value()?;
         let b = self.value_of_width(heads)?;

@@ -15,6 +15,7 @@ pub mod lora_expand;
 pub mod lora_experts;
 pub mod lora_linear;
 pub mod lora_shrink;
+pub mod quantize;
 pub mod quantized_linear;
 pub mod row_weights;
 mod torch_products;

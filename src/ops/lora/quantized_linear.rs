@@ -56,7 +56,8 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
             x.device()
         );
     }
-    let weight = check_weight(args)?;
+    let sizes = [args.out_features, args.in_features, args.block_size];
+    let weight = check_weight(OP, args.weight, sizes)?;
     let (depth, columns) = match args.backward {
         true => (weight.rows, weight.cols),
         false => (weight.cols, weight.rows),
@@ -95,35 +96,39 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
     })
 }
 
-fn check_weight<'a>(args: &Args<'a>) -> Result<Quantized<'a>> {
-    let sizes = [args.out_features, args.in_features, args.block_size];
+/// Reads the tensors of [`Args::weight`], given its out_features, in_features and block_size.
+pub(crate) fn check_weight<'a>(
+    op: &'static str,
+    parts: &[TensorRef<'a>],
+    sizes: [i64; 3],
+) -> Result<Quantized<'a>> {
     if sizes.iter().any(|size| !(1..1 << 31).contains(size)) {
         refuse!(
-            OP,
+            op,
             "out_features, in_features and block_size are {sizes:?}; each must be positive and below 2^31"
         );
     }
     let [rows, cols, block_size] = sizes.map(|size| size as usize);
-    let (parts, count) = (args.weight, rows * cols);
+    let count = rows * cols;
     let blocks = count.div_ceil(block_size);
     let scales = match parts.len() {
-        2 | 3 => Scales::Plain(part(parts, 1, blocks)?),
+        2 | 3 => Scales::Plain(part(op, parts, 1, blocks)?),
         6 => Scales::Nested {
-            codes: part(parts, 1, blocks)?,
-            table: &part(parts, 3, 256)?.as_chunks().0[0],
-            scales: part(parts, 4, blocks.div_ceil(NESTED_BLOCK))?,
-            offset: part(parts, 5, 1)?[0],
+            codes: part(op, parts, 1, blocks)?,
+            table: &part(op, parts, 3, 256)?.as_chunks().0[0],
+            scales: part(op, parts, 4, blocks.div_ceil(NESTED_BLOCK))?,
+            offset: part(op, parts, 5, 1)?[0],
         },
         other => refuse!(
-            OP,
+            op,
             "weight has {other} tensors; it must have 2 (int8), 3 (4-bit) or 6 (double quantization)"
         ),
     };
     let codes = if parts.len() == 2 {
-        Codes::Int8(part(parts, 0, count)?)
+        Codes::Int8(part(op, parts, 0, count)?)
     } else {
-        let table = NibbleTable::new(part(parts, 2, 16)?.as_chunks().0[0]);
-        Codes::Nibbles(part(parts, 0, count.div_ceil(2))?, table)
+        let table = NibbleTable::new(part(op, parts, 2, 16)?.as_chunks().0[0]);
+        Codes::Nibbles(part(op, parts, 0, count.div_ceil(2))?, table)
     };
     Ok(Quantized {
         rows,
@@ -135,13 +140,18 @@ fn check_weight<'a>(args: &Args<'a>) -> Result<Quantized<'a>> {
 }
 
 /// The elements of `weight[index]`, which must be `length` contiguous values on the CPU.
-fn part<'a, E: Element>(parts: &[TensorRef<'a>], index: usize, length: usize) -> Result<&'a [E]> {
+fn part<'a, E: Element>(
+    op: &'static str,
+    parts: &[TensorRef<'a>],
+    index: usize,
+    length: usize,
+) -> Result<&'a [E]> {
     let part = &parts[index];
-    same_device(OP, &format!("weight[{index}]"), part, Device::Cpu, "x")?;
+    same_device(op, &format!("weight[{index}]"), part, Device::Cpu, "x")?;
     match part.as_slice() {
         Some(values) if values.len() == length => Ok(values),
         _ => refuse!(
-            OP,
+            op,
             "weight[{index}] is {} of {}; it must be {length} contiguous, aligned values of {}",
             shape(part.sizes()),
             part.dtype(),

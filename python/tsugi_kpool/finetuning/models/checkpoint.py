@@ -22,10 +22,10 @@ class Stored(NamedTuple):
 
 
 class Checkpoint:
-    """The tensors of a model's files. Those of bitsandbytes are dequantized to ``dtype``."""
+    """The tensors of a model's files. Those of bitsandbytes and in FP8 are dequantized to ``dtype``."""
 
     def __init__(self, model: str, dtype: torch.dtype):
-        self._dtype = dtype
+        self._model, self._dtype = model, dtype
         self._files, self._stored = dict[str, Path](), dict[str, Stored]()
         for file in _weight_files(model):
             listed = _list(file)
@@ -34,6 +34,9 @@ class Checkpoint:
 
         #: For each tensor, the key from which it is read.
         self.keys = {key: key for key in self._files if not any(part in key for part in _QUANTIZATION)}
+        for key in [*filter(self._is_fp8, self.keys)]:
+            del self.keys[f"{key}_scale_inv"]
+            self.keys.pop(key.removesuffix("weight") + "activation_scale", None)
         self.is_dequantized = len(self.keys) < len(self._files)
 
     def __getitem__(self, key: str) -> Tensor:
@@ -44,10 +47,25 @@ class Checkpoint:
 
             parts = {name: _read(file, name) for name, file in self._files.items() if name.startswith(f"{key}.")}
             state = QuantState.from_dict(parts, torch.device("cpu"))
-            return dequantize_4bit(tensor, state).view(state.shape).to(self._dtype)
+            # As one row, because its CPU kernel misreads a block that continues in the next row.
+            shape, state.shape = state.shape, torch.Size([1, state.shape.numel()])
+            return dequantize_4bit(tensor, state).view(shape).to(self._dtype)
         if scales in self._files:
             return (tensor * _read(self._files[scales], scales)[:, None] / 127).to(self._dtype)
-        return tensor
+        return self._from_fp8(key, tensor) if self._is_fp8(key) else tensor
+
+    def _is_fp8(self, key: str) -> bool:
+        return self._stored[key].dtype is torch.float8_e4m3fn and f"{key}_scale_inv" in self._files
+
+    def _from_fp8(self, key: str, codes: Tensor) -> Tensor:
+        """There is one scale for the tensor, or one for each block of a matrix."""
+        scales = _read(self._files[f"{key}_scale_inv"], f"{key}_scale_inv").float()
+        config = json.loads((find_file(self._model, "config.json") or Path(self._model, "config.json")).read_bytes())
+        block = config.get("quantization_config", {}).get("weight_block_size")
+        if block and scales.numel() > 1:
+            for dim in (-2, -1):
+                scales = scales.repeat_interleave(block[dim], dim).narrow(dim, 0, codes.shape[dim])
+        return codes.float().mul_(scales).to(self._dtype)
 
     def stored(self, key: str) -> Stored:
         """Describe a tensor without reading it. One of 4 bits has the right size, but is a single row."""
@@ -55,7 +73,7 @@ class Checkpoint:
         shape, dtype = self._stored[key]
         if f"{key}.absmax" in self._files:
             return Stored((1, 2 * math.prod(shape) * dtype.itemsize), self._dtype)
-        return Stored(shape, self._dtype if _scales_of(key) in self._files else dtype)
+        return Stored(shape, self._dtype if _scales_of(key) in self._files or self._is_fp8(key) else dtype)
 
     @property
     def file_bytes(self) -> int:

@@ -6,12 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from peft import LoraConfig
-from transformers import AutoModelForCausalLM, DynamicCache
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM, BitsAndBytesConfig, DynamicCache
 
 from decoders import adapted, chats, error
+from support.causal_models import save_model
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.rewrites.generation import step
+from tsugi_kpool.finetuning.models.checkpoint import Checkpoint
 from tsugi_kpool.finetuning.models.generation import PromptCache, generate
 
 PROMPTS = {name: chats("left")[name] for name in ("input_ids", "attention_mask")}
@@ -94,6 +96,37 @@ def test_16_bit_steps_are_as_close_to_float32_as_pefts(model_type, autocast, lay
 def test_other_models_keep_their_own_code(model_type, fields, lora, reason, layer_calls):
     report = compare(adapted(model_type, lora=lora, **fields))
     assert report.rewrites.get("generation") == reason and len(layer_calls) <= 2
+
+
+@pytest.mark.parametrize(
+    ("quantization", "width"),
+    [
+        (dict(load_in_4bit=True, bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True), 192),
+        (dict(load_in_4bit=True, bnb_4bit_quant_type="fp4"), 78),
+        (dict(load_in_8bit=True), 78),
+    ],
+)
+def test_quantized_steps_match_peft_on_the_dequantized_weights(quantization, width, layer_calls, tmp_path):
+    folder = save_model(tmp_path, intermediate_size=width, attention_bias=True)
+    plain = AutoModelForCausalLM.from_pretrained(folder)
+    base = AutoModelForCausalLM.from_pretrained(folder, quantization_config=BitsAndBytesConfig(**quantization))
+    base.save_pretrained(tmp_path / "quantized")
+    dequantized = Checkpoint(str(tmp_path / "quantized"), torch.float32)
+    for name, module in base.named_modules():
+        if name.endswith("proj"):
+            plain.get_submodule(name).weight.data = dequantized[f"{name}.weight"]
+        if name.endswith("v_proj"):
+            plain.get_submodule(name).bias.data = module.bias.data.normal_()
+
+    def adapt(model):
+        torch.manual_seed(0)
+        return get_peft_model(model, LoraConfig(target_modules=["q_proj", "down_proj"], init_lora_weights=False))
+
+    theirs, ours = adapt(plain), adapt(base)
+    report = use_backend(ours)
+    for prompts in PROMPTS, {"input_ids": torch.tensor([[5, 6]])}:
+        assert error(logits(ours, prompts), logits(theirs, prompts)) < 1e-4
+    assert report.rewrites["generation"] == "" and len(layer_calls) == base.config.num_hidden_layers * (1 + 2 * 3)
 
 
 def layer(model):

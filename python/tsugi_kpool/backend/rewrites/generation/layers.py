@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
+import torch
 from torch import nn
 
 from ...core.calls import Calls
@@ -40,7 +41,7 @@ class Layer:
         self.kind, self.shares_keys = None, False
 
         self._compose(module)
-        if not all(each.is_cpu and each.dtype in FLOATS for each in self.program.weights):
+        if not all(each.is_cpu and each.dtype in (*FLOATS, torch.uint8) for each in self.program.weights):
             raise Unfit("a weight is not float32, bfloat16 or float16 on the CPU")
 
     def _compose(self, module: nn.Module) -> None:

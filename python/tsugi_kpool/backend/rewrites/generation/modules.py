@@ -8,6 +8,7 @@ from torch import nn
 
 from ...core.calls import CALLS, Calls
 from ...core.plan import IDLE, Adapters, is_dense, is_hooked, weight_of
+from ...frozen.quantized import QuantizedPlan, is_quantized, read_layout
 from ...lora.linear import LinearPlan
 from ...lora.projections import plan_of
 from ..probing.provenance import only_captures
@@ -71,6 +72,17 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
         elif own["_disable_adapters"] and own["merged_adapters"]:
             raise Unfit("PEFT is about to unmerge the disabled adapters")
 
+    if is_quantized(base) and not is_hooked(base):
+        return Linear(_read_quantized(base), base._parameters["bias"], adapters)
     if not is_dense(base, may_train=True):
-        raise Unfit(_HOOKED if is_hooked(base) else "a weight is quantized or sharded")
+        raise Unfit(_HOOKED if is_hooked(base) else "a weight is sharded, or has an unknown format")
     return Linear(weight_of(base), base._parameters["bias"], adapters)
+
+
+def _read_quantized(layer: nn.Module) -> QuantizedPlan:
+    plan = read_layout(layer)
+    if isinstance(plan, str):
+        raise Unfit(plan)
+    if any(part.data_ptr() % part.itemsize or not part.is_contiguous() for part in plan.weight):
+        raise Unfit("a quantized weight is not contiguous and aligned")
+    return plan

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ...core.plan import Adapters
+from ...frozen.quantized import QuantizedPlan
 
 #: The index of a [rows, width] result.
 Value = int
@@ -32,7 +33,7 @@ class Input(enum.IntEnum):
 
 
 class Linear(NamedTuple):
-    weight: Tensor
+    weight: Tensor | QuantizedPlan
     bias: Tensor | None
     adapters: Adapters
 
@@ -65,6 +66,14 @@ class Program:
         self.weights.append(weight)
         return 1
 
+    def _frozen(self, weight: Tensor | QuantizedPlan) -> None:
+        if isinstance(weight, QuantizedPlan):
+            rows, _, block_size = weight.sizes
+            self.code += len(weight.weight), rows, block_size
+            self.weights += weight.weight
+        else:
+            self.weights.append(weight)
+
     def load(self, tensor: Input, like: Value) -> Value:
         self.inputs.append(tensor)
         return self._step(_LOAD, like)
@@ -91,7 +100,7 @@ class Program:
     def project(self, x: Value, layers: Sequence[Linear]) -> range:
         first = self._step(_PROJECT, x, len(layers))
         for weight, bias, (A, B, scaling, dropout_p) in layers:
-            self.weights.append(weight)
+            self._frozen(weight)
             self.code += self._optional(bias), len(A)
             for factors in zip(A, B):
                 self.weights += factors
