@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from .cli.common import CommandError, handling
 from .cli.options import read_options
-from .util.system import write_output_as_utf8
+from .util.system import is_windows, write_output_as_utf8
 
 INTERRUPTED = 128 + signal.SIGINT
 OUTPUT_CLOSED = 128 + 13  # SIGPIPE, which Windows lacks
@@ -20,6 +20,8 @@ OUTPUT_CLOSED = 128 + 13  # SIGPIPE, which Windows lacks
 def main(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit status. torch and PEFT are imported only after the options are parsed."""
     write_output_as_utf8()
+    if is_windows():  # the Fortran runtime of Anaconda's SciPy would abort the process on Ctrl-C
+        os.environ.setdefault("FOR_DISABLE_CONSOLE_CTRL_HANDLER", "1")
     try:
         options = read_options(arguments)
         name = "coordinator" if options.command == "meet" else options.command

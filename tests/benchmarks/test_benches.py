@@ -15,6 +15,7 @@ import torch
 from benches import __main__ as benches
 from benches.training import ablation, link
 from support import forked
+from support.causal_models import save_model
 from tsugi_kpool import ops
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import bench
@@ -26,6 +27,7 @@ SMALL = {
     "layer": ["--tokens", "2", "--adapters", "1", "2", "--dtypes", "float32", "--features", "32", "--seconds", "0.01"],
     "models": ["--families", "Llama", "--variants", "DoRA", "--tokens", "8", "--seconds", "0.01"],
     "families": ["--families", "Granite-4-H-350M", "--lengths", "12", "5", "--rounds", "1"],
+    "quantize": ["--shape", "64", "128", "--seconds", "0.01"],
     "launches": ["--adapters", "1", "--seconds", "0.01"],
 }
 
@@ -170,3 +172,18 @@ def test_encoder_benchmark_checks_its_gradients(tmp_path):
     *peers, ours = json.loads((tmp_path / "out.json").read_text())["rows"]
     assert [peer["contender"] for peer in peers] == ["PEFT", "PEFT split"]
     assert 0 < ours["gradient_error"] < 1e-3
+
+
+@pytest.mark.sample(1)
+@pytest.mark.long("starts new interpreters")
+@pytest.mark.parametrize(
+    ("arguments", "figure"),
+    [
+        (["trainer", "--tokens", "300", "--seconds", "0", "--json"], "our_speedup"),
+        (["needs", "--max-steps", "1", "--jsonl"], "estimated_minutes"),
+    ],
+)
+def test_benchmark_of_a_large_model_runs_on_a_tiny_one(arguments, figure, tmp_path):
+    model = save_model(tmp_path / "model")
+    assert benches.main([*arguments, str(tmp_path / "result"), "--model", model]) == 0
+    assert figure in (tmp_path / "result").read_text()

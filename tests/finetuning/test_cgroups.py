@@ -59,3 +59,12 @@ def test_threads_follow_the_quota_unless_the_user_chose_them(simulate, monkeypat
     with fast_matmuls():
         assert calls == expected[:1]
     assert calls == expected
+
+
+@pytest.mark.parametrize(
+    ("layout", "file", "name"), [("Slurm", "job", "anon"), ("Docker with cgroup v1", "memory", "total_rss")]
+)
+def test_what_the_group_uses_is_not_free(simulate, layout, file, name):
+    membership, files = LAYOUTS[layout]
+    simulate(membership, files | {f"{file}/memory.stat": f"file {GIB}\n{name} {3 * GIB - 1000}"})
+    assert free_memory(tiny_model()) == 1000

@@ -149,3 +149,32 @@ def test_the_stored_masks_of_gpt2_are_left_out():
     expected, _ = save_adapter("base")
     torch.testing.assert_close(export(), expected, atol=1e-3, rtol=1e-3)
     assert load_file("merged/model.safetensors").keys() == weights.keys()
+
+
+@pytest.mark.parametrize("block", [None, [24, 20]])
+def test_fp8_checkpoint_is_dequantized(block, monkeypatch):
+    monkeypatch.setattr(merged_weights, "_CHUNK", 200)
+    file = Path(save_model("base"), "model.safetensors")
+    weights, quantized = {key: value.clone() for key, value in load_file(file).items()}, {}
+    for key, weight in [each for each in weights.items() if "proj" in each[0]]:
+        rows, columns = (torch.arange(size) // each for size, each in zip(weight.shape, block or weight.shape))
+        scales = 0.01 * (1 + torch.rand(rows[-1] + 1, columns[-1] + 1))
+        quantized[key] = (weight / scales[rows][:, columns]).to(torch.float8_e4m3fn)
+        quantized[f"{key}_scale_inv"] = scales if block else scales.squeeze()
+        quantized[key.replace("weight", "activation_scale")] = torch.ones(())
+        weights[key] = quantized[key].float() * scales[rows][:, columns]
+    save_file(weights, file)
+    expected, _ = save_adapter("base")
+
+    save_file(weights | quantized, file)
+    settings = {"quantization_config": {"quant_method": "fp8", "weight_block_size": block}}
+    Path("base/config.json").write_text(json.dumps(json.loads(Path("base/config.json").read_text()) | settings))
+    torch.testing.assert_close(export(), expected, atol=1e-4, rtol=1e-4)
+    assert Path("merged/model.gguf").exists()
+
+
+def test_weights_that_cannot_be_merged_stop_the_run_before_its_first_step(train):
+    file = Path(save_model("base"), "model.safetensors")
+    save_file({key: value.to(torch.float8_e5m2) for key, value in load_file(file).items()}, file)
+    with pytest.raises(RuntimeError, match="format that cannot be merged"):
+        train("base", merge=True, on_train_begin=lambda *_, **__: pytest.fail("it trains"))

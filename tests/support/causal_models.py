@@ -32,6 +32,7 @@ TEXT = {
     "gpt2": dict(resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0),
     "gpt_neox": {},
     "gemma4_text": _GEMMA4,
+    "gemma4_unified_text": _GEMMA4,
     "lfm2": dict(layer_types=["conv", "full_attention"]),
     "qwen3_moe": _MOE,
     "qwen3_next": _DELTA | _SHARED,

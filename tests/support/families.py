@@ -103,6 +103,8 @@ FAMILIES = {
     "qwen3.5": Family("qwen3_5", partial(byte_level, "qwen3.5"), "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5),
     "gemma4": Family("gemma4", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_SMALL, _GEMMA4_TOKENS),
     "gemma4-large": Family("gemma4_text", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_LARGE, _GEMMA4_TOKENS),
+    "gemma4-12b": Family("gemma4_unified_text", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_LARGE, _GEMMA4_TOKENS),
+    "lfm2.5": Family("lfm2", partial(byte_level, "respelled"), "lfm2", "<|startoftext|>", "<|im_end|>"),
     "lfm2": Family("lfm2", partial(byte_level, "cl100k"), "lfm2", "<|startoftext|>", "<|im_end|>"),
     "ministral3": Family("mistral3", _tekken, MISTRAL3, "<s>", "</s>", _MINISTRAL3, _INST),
     "smollm3": Family("smollm3", _llama3, "smollm3", None, "<|im_end|>", {"num_hidden_layers": 4}),

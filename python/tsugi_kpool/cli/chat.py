@@ -32,7 +32,7 @@ def main(options: argparse.Namespace) -> int:
         conversation = Conversation(model, source, options, console)
         if is_interactive:
             console.say("model", description)
-            console.say("keys", "Ctrl-C stops an answer, /new forgets the conversation, Ctrl-D quits")
+            console.say("keys", "Ctrl-C stops an answer, /new forgets the conversation, /exit quits")
         with fast_matmuls():
             for text in _typed() if is_interactive else [message]:
                 if is_interactive and text == "/new":

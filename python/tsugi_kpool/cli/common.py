@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 
-from ..util import system
+from ..util import system, windows
 from ..util.texts import first_line, is_run_address, without_key
 
 __all__ = ["CommandError", "colored", "first_line", "handling", "is_run_address", "shell_assignment", "without_key"]
@@ -35,7 +35,7 @@ def colored(text: str, color: str) -> str:
     """Color ``text`` if stdout is a terminal and NO_COLOR is unset (https://no-color.org)."""
     if not sys.stdout.isatty() or "NO_COLOR" in os.environ or os.environ.get("TERM") == "dumb":
         return text
-    return f"\x1b[{_COLORS[color]}m{text}\x1b[0m"
+    return f"\x1b[{_COLORS[color]}m{text}\x1b[0m" if windows.enable_colors() else text
 
 
 def shell_assignment(name: str, value: str) -> str:

@@ -77,7 +77,7 @@ class FinetuneConfig:
     lora_target_modules: Sequence[str] = _option(("all-linear",), "model", "layers of the language model to adapt", str, "NAME")
     use_dora: bool = _option(False, "model", "train DoRA")
     load_in_4bit: bool = _option(False, "model", "quantize the model to NF4 (QLoRA); needs bitsandbytes")
-    dtype: str | None = _option(None, "model", "dtype of the base model (default: the fastest)", choices=readers.DTYPES)
+    dtype: str | None = _option(None, "model", "dtype of the base model (default: the fastest that fits)", choices=readers.DTYPES)
     use_cpu: bool = _option(False, "model", "ignore GPUs")
     trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
 
@@ -106,6 +106,7 @@ class FinetuneConfig:
     gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit)", choices=("16bit", "q8_0", "none"))
     sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
+    ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")
     # fmt: on
 
     def __post_init__(self) -> None:

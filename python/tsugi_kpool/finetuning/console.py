@@ -11,8 +11,12 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import TextIO, TypeVar
 
+from .progress import Phase, as_bar, counting, ticking
+
 T = TypeVar("T")
 _LABEL_WIDTH = 10
+#: Outside a terminal, a phase prints a line after this long a silence.
+SILENT_S = 20
 #: Libraries whose log messages a user cannot act on.
 _NOISY = ("bitsandbytes", "torchao", "accelerate", "huggingface_hub", "datasets", "kernels")
 
@@ -26,10 +30,13 @@ class Console:
         self.is_animated = self.is_printing and sys.stderr.isatty()
         self.warnings: list[str] = []
         self._file = file
+        self._said_at = time.monotonic()
+        self._phases: list[Phase] = []
 
     def say(self, label: str, text: str, file: TextIO | None = None, wrap: bool = True) -> None:
         """Print labeled text. On a terminal, it wraps below itself, unless it is a command to be copied."""
         file = file or self._file or sys.stdout
+        self._said_at = time.monotonic()
         if self.is_printing:
             width = shutil.get_terminal_size().columns - _LABEL_WIDTH - 1 if wrap and file.isatty() else sys.maxsize
             wrapper = textwrap.TextWrapper(max(width, 20), break_long_words=False, break_on_hyphens=False)
@@ -45,13 +52,15 @@ class Console:
                 self.say("warning", sentence, sys.stderr)
 
     def counting(self, rows: Iterable[T], label: str) -> Iterator[T]:
-        """Show a row count on a terminal, once ``rows`` has taken a second."""
+        """Show a row count on a terminal once ``rows`` has taken a second, and elsewhere after a silence."""
         due, line = time.monotonic() + 1 if self.is_animated else float("inf"), ""
         try:
             for count, row in enumerate(rows):
                 if time.monotonic() > due:
                     due, line = time.monotonic() + 0.2, f"{label} ... {count:,} rows"
                     print(f"\r{line}", end="", file=sys.stderr, flush=True)
+                elif self._is_line_due():
+                    self.say("data", f"{label} ... {count:,} rows", sys.stderr)
                 yield row
         finally:
             if line:
@@ -60,21 +69,35 @@ class Console:
     def progress(
         self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1, unit: str = "rows"
     ) -> Iterator[T]:
-        """Show a bar for ``total`` rows on a terminal, and elsewhere a line every 30 s."""
-        from tqdm import tqdm
-
-        layout = f"{label:{_LABEL_WIDTH}}|{{bar}}| {{n:,}}/{{total:,}} {unit}, {{remaining}} left"
-        done, due = 0, time.monotonic() + 30
-        with tqdm(
-            total=total, disable=not (self.is_animated and total), bar_format=layout, dynamic_ncols=True, leave=False
-        ) as bar:
+        """Show the progress of a loop over ``total`` rows."""
+        phase = Phase(label, total, unit)
+        with self._showing(phase) if total else contextlib.nullcontext():
             for item in items:
                 yield item
-                done += rows_in(item)
-                bar.update(rows_in(item))
-                if time.monotonic() > due and not self.is_animated:
-                    due = time.monotonic() + 30
-                    self.say(label, f"{done:,}/{total:,} {unit}", sys.stderr)
+                phase.done += rows_in(item)
+
+    @contextlib.contextmanager
+    def phase(self, label: str, unit: str, total: int = 0) -> Iterator[None]:
+        """Show the progress of a block, which ``progress.advance`` reports. Without a total, ``unit`` describes it."""
+        phase = Phase(label, total, unit)
+        with self._showing(phase), counting(phase):
+            yield
+
+    @contextlib.contextmanager
+    def _showing(self, phase: Phase) -> Iterator[None]:
+        def log() -> None:
+            if self._phases[-1] is phase and self._is_line_due():
+                self.say(phase.label, str(phase), sys.stderr)
+
+        with contextlib.ExitStack() as stack:
+            self._phases.append(phase)
+            stack.callback(self._phases.remove, phase)
+            if self.is_printing:
+                stack.enter_context(as_bar(phase) if self.is_animated else ticking(log))
+            yield
+
+    def _is_line_due(self) -> bool:
+        return not self.is_animated and time.monotonic() - self._said_at > SILENT_S
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:

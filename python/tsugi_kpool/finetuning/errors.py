@@ -50,6 +50,7 @@ def is_out_of_memory(error: BaseException) -> bool:
         "cannot allocate memory",
         "not enough memory",
         "invalid buffer size",
+        "os error 1455",  # the page file of Windows is too small to map a file
     )
     is_named = isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError"
     return is_named or any(phrase in str(error).lower() for phrase in phrases)

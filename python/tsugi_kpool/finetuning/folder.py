@@ -21,6 +21,8 @@ from .errors import FinetuneError
 
 SETTINGS, RUN = "train_settings.json", "elastic_run.json"
 CONFIG, RESULTS = "train_config.yaml", "train_results.json"
+#: What was measured on the untrained model.
+MEASURED = "train_start.json"
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
 CHAT_TEMPLATE = "chat_template.jinja"
@@ -56,6 +58,7 @@ def delete_run(out: Path) -> None:
     for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
         shutil.rmtree(checkpoint)
     (checkpoints_in(out) / RUN).unlink(missing_ok=True)
+    (out / MEASURED).unlink(missing_ok=True)
 
 
 def record(out: Path, settings: dict[str, Any]) -> None:
@@ -66,7 +69,7 @@ def record(out: Path, settings: dict[str, Any]) -> None:
 
 
 def settings_in(out: Path) -> dict[str, Any]:
-    return _read_json(out / SETTINGS)
+    return read_json(out / SETTINGS)
 
 
 def _write_settings(out: Path, settings: dict[str, Any]) -> None:
@@ -75,13 +78,13 @@ def _write_settings(out: Path, settings: dict[str, Any]) -> None:
 
 def base_model_folder(adapter: str) -> str | None:
     """Return where the model was when an adapter was trained, which its own config may give as a relative path."""
-    return _read_json(Path(adapter, SETTINGS)).get("model folder")
+    return read_json(Path(adapter, SETTINGS)).get("model folder")
 
 
 def trained_in(folder: Path) -> Trained | None:
     """Return how to read rows for the adapter or merged model in a folder, or None unless ``train`` has written it."""
     run = folder.resolve().parent if folder.resolve().name == "merged" else folder
-    settings, of_run = _read_json(folder / CHAT_SETTINGS), _read_json(run / SETTINGS)
+    settings, of_run = read_json(folder / CHAT_SETTINGS), read_json(run / SETTINGS)
     if not (settings or of_run):
         return None
 
@@ -100,7 +103,7 @@ def trained_in(folder: Path) -> Trained | None:
 def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
     """Return the settings of the run that this config would resume, if there is one."""
     out = Path(config.out)
-    return _read_json(out / SETTINGS) if not config.overwrite and has_run(out) else {}
+    return read_json(out / SETTINGS) if not config.overwrite and has_run(out) else {}
 
 
 def with_run_format(config: FinetuneConfig) -> FinetuneConfig:
@@ -160,7 +163,7 @@ def has_model(out: Path) -> bool:
 
 def conflict(out: Path, settings: dict[str, Any]) -> str | None:
     """Describe what the folder holds of a run with other settings, if anything."""
-    stored = _read_json(out / SETTINGS)
+    stored = read_json(out / SETTINGS)
     if not has_run(out):
         return "already holds an adapter or a model" if has_model(out) and not stored.get("failed") else None
     if stored.get("format", 1) > RUN_FORMAT:
@@ -178,7 +181,7 @@ def conflict(out: Path, settings: dict[str, Any]) -> str | None:
 def complete_checkpoints(out: Path) -> dict[Path, int]:
     """Return the checkpoints with their steps, the newest last. The state file of each is written last."""
     files = checkpoints_in(out).glob("checkpoint-*/trainer_state.json")
-    steps = {file.parent: step for file in files if (step := _read_json(file).get("global_step"))}
+    steps = {file.parent: step for file in files if (step := read_json(file).get("global_step"))}
     return dict(sorted(steps.items(), key=lambda item: item[1]))
 
 
@@ -198,11 +201,11 @@ def note_run(out: Path, run_id: str, result_steps: int = 0) -> None:
 
 def noted_run(out: Path) -> tuple[str | None, int]:
     """Return what :func:`note_run` has recorded."""
-    noted = _read_json(checkpoints_in(out) / RUN)
+    noted = read_json(checkpoints_in(out) / RUN)
     return noted.get("id"), noted.get("result", 0)
 
 
-def _read_json(path: Path) -> dict[str, Any]:
+def read_json(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError):

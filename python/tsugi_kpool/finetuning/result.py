@@ -36,3 +36,5 @@ class FinetuneResult:
     planned_steps: int = 0
     #: The steps that a worker skipped, because their loss or gradient was not finite.
     nonfinite_steps: int = 0
+    #: The answers that were checked before training. For a large model, they are a sample of ``answers``.
+    answers_before: int = 0

@@ -11,14 +11,16 @@ from transformers import TrainerCallback
 from ..comm.job import all_ranks
 from ..data.rows.formats import FORMATS
 from ..sync.config import SyncConfig
-from ..util import shell
+from ..util import shell, windows
 from .config import FinetuneConfig
 from .console import Console
 from .dataset import Examples
 from .disk import explaining_full_disk
 from .export import hub
-from .export.merged import check_merge, write_merged
+from .export.checks import check_config, rehearse_merge
+from .export.merged import write_merged
 from .models.model import fast_matmuls
+from .planning.needs import check_needs
 from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
 from .tasks import writes_text
@@ -62,24 +64,19 @@ def _run(
     resume: str,
 ) -> FinetuneResult:
     sync, method = sync_config(given, sync), requested_method(given, sync)
-    plan = make_plan(given, examples, held_out, console)
-    if has_earlier_classifier(plan, examples.digest):
-        console.say("note", "an earlier release began this run, so it keeps that release's recipe")
-        given, examples.format = dataclasses.replace(given, run_format=3), FORMATS[3]
-        plan = make_plan(given, examples, held_out, console)
+    plan = _checked_plan(given, examples, held_out, console)
     callbacks = trackers(given.report_to) + callbacks
-    plan = with_common_dtype(plan, console)
     out = Path(given.out)
     folders = OutputFolders(out, given.save_on_each_node)
     args = arguments_for(plan, folders)
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
     claim = folders.claim(plan.settings, given.overwrite)
-    with claim, explaining_failures(out, resume), explaining_full_disk(out), fast_matmuls():
+    with claim, explaining_failures(out, resume), explaining_full_disk(out), fast_matmuls(), windows.at_full_speed():
         device = torch.device("cpu") if args.use_cpu else args.device
         plan, model = load(plan, args, device, console)
         if given.merge and args.should_save:
-            check_merge(given, plan.source, out / "merged", console)
+            rehearse_merge(given, plan.source, model, out / "merged", console)
         trainer = build_trainer(plan, model, folders, callbacks, sync, method, console)
         reporter = Reporter(plan, console)
         saved = train(plan, trainer, reporter, resume)
@@ -117,6 +114,19 @@ def _run(
 
     console.say("next", "\n".join(commands), wrap=False)
     return result
+
+
+def _checked_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | None, console: Console) -> Plan:
+    plan = make_plan(given, examples, held_out, console)
+    if has_earlier_classifier(plan, examples.digest):
+        console.say("note", "an earlier release began this run, so it keeps that release's recipe")
+        given, examples.format = dataclasses.replace(given, run_format=3), FORMATS[3]
+        plan = make_plan(given, examples, held_out, console)
+
+    plan = with_common_dtype(plan, console)
+    check_needs(plan, console)
+    check_config(given, plan.source, console)
+    return plan
 
 
 def _next_commands(plan: Plan, out: Path) -> list[str]:

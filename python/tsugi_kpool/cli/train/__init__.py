@@ -7,7 +7,7 @@ from ...finetuning.api import finetune
 from ...finetuning.config import FinetuneConfig
 from ...finetuning.console import Console
 from ...finetuning.dataset import read_data
-from ...finetuning.errors import Interrupted
+from ...finetuning.errors import FinetuneError, Interrupted
 from ...finetuning.folder import with_run_format
 from ..common import CommandError, colored
 from ..finetuning import config_from, explained
@@ -39,11 +39,18 @@ def main(options: argparse.Namespace) -> int:
 def _show_first_row(config: FinetuneConfig, console: Console) -> None:
     examples, held_out = read_data(config, console)
     with console.capturing():
+        from ...finetuning.export.checks import check_config
+        from ...finetuning.planning.needs import check_needs
         from ...finetuning.planning.plan import make_plan
         from ...finetuning.tasks import writes_text
 
         plan = make_plan(config, examples, held_out, console)
-    console.say("plan", str(plan))
+        console.say("plan", str(plan))
+        try:
+            check_needs(plan, console)
+            check_config(config, plan.source, console)
+        except FinetuneError as error:  # the run may be meant for another machine
+            console.warn(str(error))
 
     train = plan.data.train
     shown = [train[i] for i in range(1 if plan.data.examples.texts else int((train.rows == train.rows[0]).sum()))]

@@ -77,6 +77,10 @@ class TokenStore:
         """Return the examples of which ``other`` has no copy."""
         return self._select(~np.isin(self._index[:, 2], other._index[:, 2]))
 
+    def sample(self, count: int) -> "TokenStore":
+        """Return this many examples, at equal distances."""
+        return self._select(np.arange(count) * len(self) // count) if count < len(self) else self
+
     def _select(self, rows: np.ndarray) -> "TokenStore":
         subset = copy.copy(self)
         subset._selected = self._index[rows]

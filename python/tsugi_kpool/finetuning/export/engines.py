@@ -29,6 +29,13 @@ _COMPARED_PROMPTS = 200
 _LLAMA_CPP, _CONVERTER = "https://github.com/ggml-org/llama.cpp", "convert_hf_to_gguf.py"
 
 
+def warn_of_no_file(error: UnsupportedError, console: Console) -> None:
+    console.warn(
+        f"the merged model gets no GGUF file, which llama.cpp and Ollama need, because {error}. "
+        f"llama.cpp's {_CONVERTER} may support it; its commands are printed after the merge"
+    )
+
+
 class EngineFiles:
     """The GGUF file and the Modelfile of the merged model in ``folder``. ``gguf`` is the value of ``--gguf``."""
 
@@ -58,7 +65,7 @@ class EngineFiles:
             try:
                 self._model.write(staging / GGUF_FILE, self._name, progress)
             except UnsupportedError as error:
-                self._refuse(error)
+                warn_of_no_file(error, self._console)
                 self._model = None
             else:
                 self._compare_tokens(self._model.vocabulary)
@@ -94,7 +101,7 @@ class EngineFiles:
         try:
             model = convert(self._source, checkpoint, self._is_quantized)
         except UnsupportedError as error:
-            self._refuse(error)
+            warn_of_no_file(error, self._console)
             return None
         self._console.warn(*model.warnings)
         return model
@@ -122,12 +129,6 @@ class EngineFiles:
         pairs = rows.pairs if rows else []
         chosen = sample_rows(range(len(pairs)), _COMPARED_PROMPTS)
         return [pairs[index].prompt for index in sorted(chosen)]
-
-    def _refuse(self, error: UnsupportedError) -> None:
-        self._console.warn(
-            f"the merged model gets no GGUF file, which llama.cpp and Ollama need, because {error}. "
-            f"llama.cpp's {_CONVERTER} may support it; its commands are printed after the merge"
-        )
 
     def _converter_commands(self) -> list[str]:
         """The converter needs llama.cpp's source. Its own requirements file would replace torch and transformers."""

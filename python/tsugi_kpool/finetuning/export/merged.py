@@ -62,18 +62,22 @@ def check_merge(
     return engines
 
 
-def write_merged(
-    options: FinetuneConfig, adapter: Path, folder: Path, console: Console, base: str | None, dtype: str | None = None
-) -> Merged:
-    """Merge a saved adapter into its base."""
-    source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
+def check_folder(folder: Path, adapter: Path, source: ModelSource) -> None:
     is_ours = folder == adapter / "merged" or has_our_modelfile(folder) or _is_our_classifier(folder)
     if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
         folder.exists() and not (folder.is_dir() and (is_ours or not any(folder.iterdir())))
     ):
         raise FinetuneError(f"{folder} already holds other files. Choose a new folder for the merged model")
 
-    with _replacing(folder) as staging:
+
+def write_merged(
+    options: FinetuneConfig, adapter: Path, folder: Path, console: Console, base: str | None, dtype: str | None = None
+) -> Merged:
+    """Merge a saved adapter into its base."""
+    source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
+    check_folder(folder, adapter, source)
+
+    with _replacing(folder) as staging, console.phase("merging", f"into {folder}"):
         engines = check_merge(options, source, folder, console, dtype)
         for settings in filter(None, (find_file(str(adapter), name) for name in (CHAT_SETTINGS, LABELS))):
             shutil.copyfile(settings, staging / settings.name)
@@ -81,7 +85,7 @@ def write_merged(
         if source.labels() and not writes_text(source):
             rounding = _write_classifier(options, source, staging, dtype)
         else:
-            rounding = _write_language_model(options, source, staging, dtype)
+            rounding = _write_language_model(options, source, staging, dtype, console)
         if engines is not None:
             engines.write(staging, Checkpoint(str(staging), torch.float32))
     return Merged(rounding, engines.commands() if engines else [])
@@ -129,10 +133,13 @@ def _write_classifier(options: FinetuneConfig, source: ModelSource, folder: Path
     return error / update if update else 0.0
 
 
-def _write_language_model(options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None) -> float:
+def _write_language_model(
+    options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None, console: Console
+) -> float:
     original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
     merger = Merger(source, str(source.adapter), getattr(torch, dtype) if dtype else None)
-    merger.write(folder)
+    with console.phase("merging", "tensors", len(merger.checkpoint.keys)):
+        merger.write(folder)
     for file in _files_of(source.base):
         if file.name != LABELS and not (folder / file.name).exists():
             shutil.copyfile(file, folder / file.name)

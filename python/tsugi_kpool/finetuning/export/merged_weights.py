@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 from peft import load_peft_weights
-from peft.tuners.lora import LoraLayer
+from peft.tuners.lora import Linear, LoraLayer
 from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers.core_model_loading import revert_weight_conversion
@@ -18,8 +18,11 @@ from ..errors import FinetuneError, loading
 from ..models.checkpoint import Checkpoint
 from ..models.model import load_adapter, model_class
 from ..models.source import ModelSource
+from ..progress import advance
 
 _SHARD_BYTES = 2**30
+#: The values that are merged at once, so that they stay in the cache.
+_CHUNK = 2**18
 #: Old checkpoints of GPT-2 store its causal masks. transformers ignores them, but llama.cpp's converter fails on them.
 _STORED_MASKS = (".attn.bias", ".attn.masked_bias")
 
@@ -69,6 +72,7 @@ class Merger:
         for name, layer in targets.items():
             shape = getattr(layer.get_base_layer(), name.rpartition(".")[2]).shape
             self._add(name, shape, functools.partial(self._merge, name, layer))
+            self._check_dtypes(self._find(name, shape))
         self._errors = self._updated = 0.0
 
     @property
@@ -95,15 +99,45 @@ class Merger:
             raise FinetuneError(f"the checkpoint has no weight {name} to merge into. Use PEFT's merge_and_unload")
         self._updates |= dict.fromkeys(keys, lambda: update(keys))
 
+    def _check_dtypes(self, keys: list[str]) -> None:
+        for key in keys:
+            dtype = self.checkpoint.stored(key).dtype
+            if not dtype.is_floating_point or dtype.itemsize < 2:
+                raise FinetuneError(
+                    f"{key} is quantized in a format that cannot be merged. Merge into the 16-bit model"
+                )
+
+    def _is_plain(self, name: str, layer: LoraLayer, weights: list[Tensor]) -> bool:
+        """Return whether this is plain LoRA, on a weight that the checkpoint stores as the model has it."""
+        if type(layer) is not Linear or layer.lora_variant or layer.fan_in_fan_out or len(weights) > 1:
+            return False
+        empty = torch.empty(layer.out_features, layer.in_features, device="meta")
+        return weights[0].shape == empty.shape and all(each is empty for each in self._stored(name, empty).values())
+
+    @torch.no_grad()
+    def _merge_plain(self, layer: Linear, weight: Tensor) -> Tensor:
+        down, up = (factor["default"].weight.float() for factor in (layer.lora_A, layer.lora_B))
+        merged = weight.to(self._dtype or weight.dtype)
+        size = max(_CHUNK // weight.shape[1], 1)
+        for out, rows, of_up in zip(merged.split(size), weight.split(size), up.split(size)):
+            out.copy_(self._rounded_sum(rows, (of_up @ down).mul_(layer.scaling["default"])))
+        return merged
+
+    def _rounded_sum(self, weight: Tensor, update: Tensor) -> Tensor:
+        wide = weight.to(torch.promote_types(weight.dtype, torch.float32))
+        rounded = (wide + update).to(self._dtype or weight.dtype)
+        self._updated += update.norm().item() ** 2
+        self._errors += rounded.float().sub(wide).sub_(update).norm().item() ** 2
+        return rounded
+
     def _merge(self, name: str, layer: Any, keys: list[str]) -> dict[str, Tensor]:
         """Let PEFT merge one layer in float32. Only DoRA needs the weight; otherwise zeros yield the update itself."""
         module, attribute = layer.get_base_layer(), name.rpartition(".")[2]
         empty, is_dora = getattr(module, attribute), any(layer.use_dora.values())
         weights = {key: self.checkpoint[key] for key in keys}
-        if any(not weight.is_floating_point() or weight.itemsize < 2 for weight in weights.values()):
-            raise FinetuneError(
-                f"{keys[0]} is quantized in a format that cannot be merged. Merge into the 16-bit model"
-            )
+        if self._is_plain(name, layer, [*weights.values()]):
+            return {keys[0]: self._merge_plain(layer, weights[keys[0]])}
+
         start = weights[keys[0]].to(torch.float32, copy=True) if is_dora else torch.zeros(empty.shape)
         setattr(module, attribute, nn.Parameter(start, requires_grad=False))
         layer.float().merge()
@@ -112,11 +146,7 @@ class Merger:
         parts = list(self._stored(name, result).values())
         is_as_in_memory = len(keys) == 1 and (len(parts) > 1 or parts[0].shape != weights[keys[0]].shape)
         for key, part in zip(keys, [result] if is_as_in_memory else parts, strict=True):
-            update = part - weights[key] if is_dora else part
-            rounded = (update + weights[key]).to(self._dtype or weights[key].dtype)
-            self._updated += update.norm().item() ** 2
-            self._errors += rounded.float().sub(weights[key]).sub_(update).norm().item() ** 2
-            weights[key] = rounded
+            weights[key] = self._rounded_sum(weights[key], part - weights[key] if is_dora else part)
         return weights
 
     def _tensors(self) -> Iterator[tuple[str, Tensor]]:
@@ -125,6 +155,7 @@ class Merger:
         for key in (key for key in self.checkpoint.keys if key not in done):
             tensors = self._updates[key]() if key in self._updates else {key: self.checkpoint[key]}
             done.update(tensors)
+            advance(len(tensors), "tensors")
             for name, tensor in tensors.items():
                 is_cast = self._dtype and tensor.is_floating_point() and tensor.itemsize > 1
                 yield name, (tensor.to(self._dtype) if is_cast else tensor).contiguous()

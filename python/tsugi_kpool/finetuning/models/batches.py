@@ -14,6 +14,7 @@ from ...backend.rewrites.head import chunked as head
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...backend.rewrites.planning import can_pack
 from ...data.tokens.encoder import Tokens
+from ..progress import advance
 
 #: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
 _CPU_PASS_TOKENS = 100
@@ -62,6 +63,7 @@ class Collator:
                 found.append(logits.argmax(-1))
             counts = [int(example.trained.sum()) for example in group]
             likeliest |= dict(zip(map(id, group), torch.cat(found).cpu().split(counts)))
+            advance(len(group), "rows")
         return total, [likeliest[id(example)].numpy() for example in examples]
 
     def _groups(self, examples: Sequence[Tokens]) -> Iterator[list[Tokens]]:

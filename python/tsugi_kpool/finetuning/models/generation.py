@@ -1,6 +1,7 @@
 """Generate text without the sampling settings that a model ships with, which would hide what it has learned."""
 
 import copy
+import inspect
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,11 +14,14 @@ from transformers.cache_utils import DynamicCache, DynamicLayer
 from ...backend.rewrites.backbones import find_backbones
 from ...backend.rewrites.generation.caches import continues_its_cache
 from ...backend.rewrites.generation.step import unchanged_models
+from ...backend.rewrites.planning import can_pack
 
 #: The most rows and the most positions of a batch, which bound the memory of its cache.
 _BATCH_ROWS, _BATCH_POSITIONS = 32, 8192
 #: How many of a prompt's last tokens the next prompt may lack. Qwen's templates drop a reply's opening <think> block.
 _UNSETTLED = 16
+#: The tokens that a batch must save by computing its common start once, which takes another pass.
+_LEAST_SHARED = 64
 
 
 class _Saved(NamedTuple):
@@ -121,12 +125,47 @@ def generate_batch(
         pad_token_id=padding,
         **{"num_beams": 1, "repetition_penalty": 1.0, "do_sample": False}
         | options
-        | (cache.take(prompts[0]) if cache else {}),
+        | (cache.take(prompts[0]) if cache else _shared_start(model, prompts, stop_ids)),
     )
     if cache is not None:
         cache.keep(output)
     replies = output.sequences[:, length:].tolist()
     return [row[: next((i + 1 for i, token in enumerate(row) if token in stop_ids), None)] for row in replies]
+
+
+def _shared_start(model: Any, prompts: Sequence[Sequence[int]], stop_ids: list[int]) -> dict[str, DynamicCache]:
+    """Return the argument of ``generate`` that holds what all prompts begin with, such as a system prompt.
+
+    Each row's copy moves right by its padding. The tokens that it thereby loses are computed with the rest of the row.
+    """
+    start = [*os.path.commonprefix([[*prompt[:-1]] for prompt in prompts])]
+    if len(start) * (len(prompts) - 1) < _LEAST_SHARED or not _can_shift(model):
+        return {}
+
+    kept = PromptCache()
+    generate_batch(model, [start], stop_ids, 1, kept)
+    if kept.reusable(prompts[0]) != len(start):
+        return {}
+
+    arguments, length = kept.take(prompts[0]), max(map(len, prompts))
+    for layer in (layer for cache in arguments.values() for layer in cache.layers):
+        layer.keys = torch.cat([layer.keys.roll(length - len(prompt), -2) for prompt in prompts])
+        layer.values = torch.cat([layer.values.roll(length - len(prompt), -2) for prompt in prompts])
+    return arguments
+
+
+def _can_shift(model: Any) -> bool:
+    """Return whether a token's keys and values are the same in any column, given its position."""
+    is_adapted = hasattr(model, "get_base_model")
+    if is_adapted and model.active_peft_config.is_prompt_learning:
+        return False
+
+    base = model.get_base_model() if is_adapted else model
+    has_positions = "position_ids" in inspect.signature(base.forward).parameters
+    is_text = base.config.get_text_config() is base.config
+    if not (has_positions and is_text and _has_plain_cache(model) and _can_continue(model)):
+        return False
+    return any(map(can_pack, find_backbones(base)))  # whose probe has moved tokens to other columns
 
 
 def _can_continue(model: Any) -> bool:

@@ -8,6 +8,8 @@ import math
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
+import psutil
+
 _MEMBERSHIP, _ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 
 
@@ -17,6 +19,27 @@ def memory_limit() -> int | None:
     for group in _groups("memory"):
         limits += _numbers(group / "memory.max") + _numbers(group / "memory.limit_in_bytes")
     return min(limits, default=None)
+
+
+def total_host_memory() -> int:
+    total = psutil.virtual_memory().total
+    return min(total, memory_limit() or total)
+
+
+def free_host_memory() -> int:
+    """Return what the machine and each group have left. Cached files count as free."""
+    free = [psutil.virtual_memory().available]
+    for group in _groups("memory"):
+        for limit in _numbers(group / "memory.max") + _numbers(group / "memory.limit_in_bytes"):
+            free.append(max(limit - _anonymous_bytes(group), 0))
+    return min(free)
+
+
+def _anonymous_bytes(group: Path) -> int:
+    with contextlib.suppress(OSError, ValueError):
+        counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+        return int(counts.get("anon") or counts.get("total_rss") or 0)
+    return 0
 
 
 def cpu_limit() -> int | None:

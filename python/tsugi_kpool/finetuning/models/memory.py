@@ -14,7 +14,7 @@ from torch import Tensor
 from ...backend.rewrites.head.chunks import chunk_rows
 from ..config import FinetuneConfig
 from .batches import Collator
-from .limits import memory_limit
+from .limits import free_host_memory, total_host_memory
 from .placement import devices_of, free_bytes_on
 
 #: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
@@ -23,6 +23,10 @@ _MAX_TOKENS = {"cpu": 1024, "other": 8192}
 _PER_PARAMETER = 28
 #: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
 _PLANNED = 0.85
+
+
+def max_pass_tokens(device: torch.device) -> int:
+    return _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"])
 
 
 class MemoryPlan:
@@ -42,7 +46,7 @@ class MemoryPlan:
         if fitting < needed and self._offload():
             fitting = capacity.offloaded
         # A power of two does not follow every change of the free memory, which would change the rounding.
-        tokens = min(2 ** (max(fitting, 1).bit_length() - 1), _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"]))
+        tokens = min(2 ** (max(fitting, 1).bit_length() - 1), max_pass_tokens(device))
         collator.max_tokens = config.micro_batch_tokens or tokens
         if device.type == "cpu" and platform.libc_ver()[0] == "glibc" and saved * longest > 2**30:
             # glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
@@ -146,10 +150,9 @@ def free_memory(model: Any) -> int:
 
 
 def _free_host_memory(weight_bytes: int) -> int:
-    memory, processes = psutil.virtual_memory(), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    total = min(memory.total, memory_limit() or memory.total)
+    processes = int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     # Weights that are mapped from their file count as available, and torch itself takes about 1 GiB.
-    return min(memory.available // processes, total // processes - weight_bytes - 2**30)
+    return max(min(free_host_memory() // processes, total_host_memory() // processes - weight_bytes - 2**30), 0)
 
 
 def saved_per_token(model: Any, longest: int) -> float:

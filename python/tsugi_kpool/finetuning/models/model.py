@@ -18,6 +18,7 @@ from ... import ops
 from ...backend import use_backend
 from ...backend.core.calls import CALLS
 from ...backend.frozen import quantized
+from ...backend.frozen.quantizer import fast_quantization
 from ...backend.rewrites.backbones import find_backbones
 from ...backend.rewrites.layers.attention import without_cudnn
 from ...data.rows.report import counted
@@ -26,13 +27,15 @@ from ...util.warn import warn_user
 from ..config import FinetuneConfig
 from ..errors import FinetuneError, loading
 from .hub_kernels import load_recurrent_kernels
-from .limits import cpu_limit
+from .limits import cpu_limit, total_host_memory
 from .placement import devices_of, placement
 from .source import ModelSource
 
 #: An output embedding this close to another, relative to the median norm, was never trained. SmolLM2's <|im_end|> has
 #: 0.015 in the base model, and over 0.13 in the instruction-tuned ones.
 _UNLEARNED_DISTANCE = 0.05
+#: The share of the main memory that float32 weights may take. Training and other programs need the rest.
+_FLOAT32_SHARE = 0.5
 _SENTENCE = "Hello.\nThe ferry leaves at 9, and arrives before noon."
 
 
@@ -56,6 +59,19 @@ def choose_dtype(name: str | None, device: torch.device, model_type: str) -> tor
     return torch.float32
 
 
+def dtype_for(source: ModelSource, options: FinetuneConfig, device: torch.device) -> torch.dtype:
+    """Return the dtype in which a model is loaded: the fastest, unless that would fill a CPU's memory."""
+    if source.is_encoder:
+        return getattr(torch, options.dtype or "float32")
+
+    dtype = choose_dtype(options.dtype, device, source.config.model_type)
+    if options.dtype or dtype is not torch.float32 or device.type != "cpu" or source.shape is None:
+        return dtype
+    in_4_bits = source.shape.quantizable if options.load_in_4bit else 0
+    nbytes = 4 * (source.shape.total - in_4_bits) + in_4_bits / 2
+    return dtype if nbytes <= _FLOAT32_SHARE * total_host_memory() else torch.bfloat16
+
+
 def model_class(source: ModelSource, text_only: bool = False) -> Any:
     """Return the class in ``config.architectures``. ``AutoModelForCausalLM`` would rename a multimodal model's layers."""
     config, names = source.config, source.config.architectures or ()
@@ -73,7 +89,7 @@ def model_class(source: ModelSource, text_only: bool = False) -> Any:
 
 def load_base(source: ModelSource, options: FinetuneConfig, device: torch.device, text_only: bool = False) -> Any:
     """Load the weights, and refuse a checkpoint in which any is missing or misshapen."""
-    dtype, cls = choose_dtype(options.dtype, device, source.config.model_type), model_class(source, text_only)
+    dtype, cls = dtype_for(source, options, device), model_class(source, text_only)
     if dtype is torch.float16 and not options.dtype and source.chat_settings().get("dtype") == "float32":
         dtype = torch.float32  # training may have left float16
     return load_finite(functools.partial(_load_weights, cls, source, options, device), dtype, source)
@@ -105,7 +121,7 @@ def _load_weights(
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
         arguments["trust_remote_code"] = source.trust_remote_code
-    with loading(source.base):
+    with loading(source.base), fast_quantization() if options.load_in_4bit else contextlib.nullcontext():
         arguments |= placement(source, options, device, dtype)
         if options.load_in_4bit:
             arguments["quantization_config"] = BitsAndBytesConfig(

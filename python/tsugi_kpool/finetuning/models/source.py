@@ -1,6 +1,7 @@
 """Everything about a model that is known without its weights: its base, config, tokenizer and stop tokens."""
 
 import contextlib
+import functools
 import json
 import os
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, base_model_folder, trained_in
+from .shape import Shape, shape_of
 
 #: The length to which conversations may grow if the user has not chosen one.
 _LONGEST_DEFAULT = 8192
@@ -58,6 +60,15 @@ class ModelSource:
         is_causal = any(name.endswith(("CausalLM", "LMHeadModel")) for name in config.architectures or ())
         has_heads = kind in MODEL_FOR_MASKED_LM_MAPPING and kind in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
         return has_heads and not (is_causal or getattr(config, "is_decoder", False))
+
+    @functools.cached_property
+    def shape(self) -> Shape | None:
+        return shape_of(self.config, self.is_encoder, self.trust_remote_code)
+
+    @property
+    def quantization(self) -> dict[str, object]:
+        """The settings of a checkpoint that is stored quantized."""
+        return dict(getattr(self.config, "quantization_config", None) or {})
 
     def fit_conversations(self, options: FinetuneConfig) -> None:
         """Raise a default ``max_length``, because a truncated answer teaches the model not to stop."""

@@ -50,6 +50,15 @@ class Plan:
     def is_resumed(self) -> bool:
         return bool(stored_settings(dataclasses.replace(self.config, overwrite=False)))
 
+    @property
+    def steps(self) -> int:
+        per_epoch = steps_per_epoch(self.config, len(self.data.train))
+        return self.config.max_steps or math.ceil((self.config.num_train_epochs or 1) * per_epoch)
+
+    @property
+    def epochs(self) -> float:
+        return self.steps / steps_per_epoch(self.config, len(self.data.train))
+
     def again(self, console: Console) -> "Plan":
         """Return the plan after the task's tokens have changed."""
         data = self.data
@@ -60,9 +69,7 @@ class Plan:
         return dataclasses.replace(self, given=given, config=config)
 
     def __str__(self) -> str:
-        config, per_epoch = self.config, steps_per_epoch(self.config, len(self.data.train))
-        steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
-        return f"{counted(steps, 'step')} ({steps / per_epoch:.3g} epochs), learning rate {config.learning_rate:g}"
+        return f"{counted(self.steps, 'step')} ({self.epochs:.3g} epochs), learning rate {self.config.learning_rate:g}"
 
 
 def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | None, console: Console) -> Plan:
@@ -99,6 +106,10 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
 def _check(config: FinetuneConfig, source: ModelSource) -> None:
     if Path(config.out).resolve() in (Path(name).resolve() for name in (source.base, source.adapter) if name):
         raise FinetuneError(f"--out {config.out} is the folder of the model that is trained. Choose another folder")
+    if config.load_in_4bit and (method := source.quantization.get("quant_method", "bitsandbytes")) != "bitsandbytes":
+        raise FinetuneError(
+            f"{source.base} is already quantized with {method}. For --load-in-4bit, use its 16-bit version"
+        )
     for field in dataclasses.fields(config):
         if source.adapter and field.name in _ADAPTER and getattr(config, field.name) != field.default:
             raise FinetuneError(

@@ -12,6 +12,7 @@ from ...data.rows.layouts import trained_turns
 from ...data.tokens.encoder import Encoder, Tokens
 from ..models.batches import Collator
 from ..models.generation import OnlyLabels, batches_of, generate, generate_batch
+from ..progress import advance
 from .score import Failure, Pair, Score, pairs_of, question_of, text_of
 
 #: The most tokens of a wrong answer that are generated beyond the length of the expected one.
@@ -100,6 +101,7 @@ class Examiner:
     def continuations(self, prompts: Sequence[Sequence[int]], most: int) -> Iterator[tuple[int, list[int]]]:
         for indexes in batches_of(prompts, most):
             yield from zip(indexes, generate_batch(self.model, [prompts[i] for i in indexes], self._stop_ids, most))
+            advance(len(indexes), "replies")
 
     @functools.cached_property
     def _label_tokens(self) -> dict[tuple[int, ...], str]:

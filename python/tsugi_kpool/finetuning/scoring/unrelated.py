@@ -12,16 +12,23 @@ from .answers import Examiner
 
 _QUESTIONS = (Path(__file__).parents[2] / "data" / "unrelated.txt").read_text(encoding="utf-8").splitlines()
 #: Questions for training, and others for measuring.
-REPLAYED, _MEASURED = _QUESTIONS[:48], _QUESTIONS[48:]
+REPLAYED, MEASURED = _QUESTIONS[:48], _QUESTIONS[48:]
 _REPLY_TOKENS = 20
+#: About the tokens of a question and its reply in a chat template.
+ROW_TOKENS = 60
 #: A pretrained model's loss on the questions is far below this share of the loss of a uniform guess.
 _UNTRAINED_LOSS = 0.8
+
+
+def spread(questions: Sequence[str], count: int) -> list[str]:
+    """Return this many of the questions, from all parts of their list."""
+    return [questions[index * len(questions) // count] for index in range(count)]
 
 
 def is_pretrained(examiner: Examiner) -> bool:
     """Return whether the base model predicts ordinary text, which one with random weights does not."""
     tokenizer = examiner.tokenizer
-    ids = np.array(tokenizer.encode(" ".join(_MEASURED), add_special_tokens=False)[: examiner.max_length])
+    ids = np.array(tokenizer.encode(" ".join(MEASURED), add_special_tokens=False)[: min(examiner.max_length, 64)])
     if len(ids) < 2:
         return False
 
@@ -45,9 +52,7 @@ def base_replies(examiner: Examiner, questions: Sequence[str], system: str | Non
     return [Tokens(np.array(ids), np.arange(len(ids)) >= len(prompt)) for prompt, ids in joined]
 
 
-def drift(examiner: Examiner, system: str | None) -> float | None:
+def drift(examiner: Examiner, replies: Sequence[Tokens]) -> float:
     """Return the share of the tokens of the base model's replies at which the trained model prefers another."""
-    if not (replies := base_replies(examiner, _MEASURED, system)):
-        return None
     likeliest = np.concatenate(examiner.collator.predict(replies)[1])
     return float(np.mean(likeliest != np.concatenate([ids[trained] for ids, trained in replies])))

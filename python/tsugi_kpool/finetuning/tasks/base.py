@@ -21,7 +21,7 @@ from ..models.batches import Collator
 from ..models.source import ModelSource
 from ..scoring import unseen
 from ..scoring.metrics import Kind, Metrics
-from ..scoring.score import Pair, Score
+from ..scoring.score import Pair, Score, sample_rows
 from . import defaults
 
 #: A row's location and its content.
@@ -158,12 +158,14 @@ class Task(abc.ABC):
         kind: Kind,
         trained: Sequence[Pair],
         max_tokens: int | None,
+        untrained_rows: int | None = None,
     ) -> dict[str, Metrics]:
         """Return the metrics of a model's ``score`` on these rows, of the untrained model, and of a baseline."""
         if not score.answers:
             return {}
         scores = {"model": unseen.metrics_of("this model", kind, score)}
-        before = self.score_untrained(model, rows, max_tokens, kind) if isinstance(model, PeftModel) else Score()
+        sample = [rows[index] for index in sorted(sample_rows(range(len(rows)), untrained_rows or len(rows)))]
+        before = self.score_untrained(model, sample, max_tokens, kind) if isinstance(model, PeftModel) else Score()
         if before.answers:
             scores["untrained"] = unseen.metrics_of(self.UNTRAINED, kind, before)
 

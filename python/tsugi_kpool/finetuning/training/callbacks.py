@@ -18,7 +18,7 @@ from ...comm.ranks import Collective
 from ...data.rows.report import counted
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
-from ..console import Console
+from ..console import SILENT_S, Console
 from .signals import Signals
 from .sync_method import DDP_RANKS
 
@@ -28,7 +28,7 @@ _SAVE_RATIO, _LONGEST_INTERVAL_S = 50, 3600
 
 
 class Progress(TrainerCallback):
-    """Shows the loss, this process's tokens per second and the time left. Outside a terminal, prints a line every 30 s.
+    """Shows the loss, this process's tokens per second and the time left. Outside a terminal, it prints lines.
 
     Args:
         run_step: Returns the progress of the whole run, which other workers may advance too.
@@ -40,6 +40,7 @@ class Progress(TrainerCallback):
         self._marks: deque[tuple[int, float]] = deque(maxlen=64)  # the run's step and the seconds, with these workers
         self.tokens, self.seconds = 0, 0.0
         self._run_step, self._loss, self._printed_at = run_step, "", -math.inf
+        self._step_s = 0.0
         self._bar: Any = None
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
@@ -56,7 +57,8 @@ class Progress(TrainerCallback):
         self._marks.append((self._run_step(), self.seconds))
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self.seconds += time.perf_counter() - self._start
+        self._step_s = time.perf_counter() - self._start
+        self.seconds += self._step_s
         control.should_log |= self._run_step() >= state.max_steps
         if not control.should_log:
             self._show(state)
@@ -84,7 +86,7 @@ class Progress(TrainerCallback):
         if self._bar is not None:
             self._bar.n = step
             self._bar.set_description_str(text)
-        elif time.monotonic() - self._printed_at > 30 or step >= state.max_steps:
+        elif time.monotonic() + self._step_s - self._printed_at > SILENT_S or step >= state.max_steps:
             self._printed_at = time.monotonic()
             self._console.say("training", text, sys.stderr)
 

@@ -14,7 +14,7 @@ from ..console import Console
 from ..errors import FinetuneError
 from ..folder import record
 from ..models.memory import longest_example
-from ..models.model import accelerate, choose_dtype, find_device, load_adapter
+from ..models.model import accelerate, choose_dtype, dtype_for, find_device, load_adapter
 from ..planning.plan import Plan
 from ..tasks import writes_text
 from .elastic import is_elastic
@@ -23,8 +23,13 @@ from .elastic import is_elastic
 def with_common_dtype(plan: Plan, console: Console) -> Plan:
     """Return the plan with a dtype that suits all ranks, whose processors may have different defaults."""
     config = plan.config
-    own = dtype_name(choose_dtype(config.dtype, find_device(config), plan.source.config.model_type))
-    choices, requests = zip(*from_all_ranks("agree on a dtype", (own, config.dtype)))
+    source, device = plan.source, find_device(config)
+    if writes_text(source):
+        own = dtype_name(dtype_for(source, config, device))
+    else:  # it is loaded in float32, but a GPU computes in this dtype
+        own = dtype_name(choose_dtype(config.dtype, device, source.config.model_type))
+    is_tight = own != dtype_name(choose_dtype(config.dtype, device, source.config.model_type))
+    choices, requests, tight = zip(*from_all_ranks("agree on a dtype", (own, config.dtype, is_tight)))
     if len(set(choices)) == len(set(requests)) == 1:
         return plan
 
@@ -36,6 +41,8 @@ def with_common_dtype(plan: Plan, console: Console) -> Plan:
         return plan.in_dtype(requested.pop())
 
     common = "float16" if "float32" not in choices and writes_text(plan.source) else "float32"
+    if any(tight) and common == "float32":
+        common = "bfloat16"
     console.say("dtype", f"{common} on all ranks, because their defaults differ: {described}")
     return plan.in_dtype(common)
 
@@ -44,7 +51,8 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
     """Return the model with its adapter, and the plan, which its weights and the free memory may have changed."""
     task, source, config = plan.task, plan.source, plan.config
     encoder = task.encoder
-    base = task.load(config, device)
+    with console.phase("loading", source.base):
+        base = task.load(config, device)
     planned = choose_dtype(config.dtype, device, source.config.model_type)
     if planned is torch.float16 and base.get_input_embeddings().weight.dtype is torch.float32:
         plan = plan.in_dtype("float32")
@@ -52,12 +60,13 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
         plan = plan.again(console)
 
     torch.manual_seed(config.seed)
-    if source.adapter is None:
-        model = task.adapt(base, config, plan.data.train, console)
-    else:
-        model = load_adapter(base, source.adapter, is_trainable=True)
-    console.say("model", accelerate(model, config))
-    task.check_scoring(model)
+    with console.phase("preparing", "the adapter"):
+        if source.adapter is None:
+            model = task.adapt(base, config, plan.data.train, console)
+        else:
+            model = load_adapter(base, source.adapter, is_trainable=True)
+        console.say("model", accelerate(model, config))
+        task.check_scoring(model)
 
     # Workers must agree on the length, whatever their memory.
     default = plan.given.max_length

@@ -44,11 +44,9 @@ def build_trainer(
     config, args = plan.config, arguments_for(plan, folders)
     experiment = _experiment(plan, model)
     synchronized = Synchronized(config, sync, experiment, inference_files(plan), folders.is_owner, console)
-    trainer = AdapterTrainer(model, args, plan, folders, callbacks, synchronized, method, console)
-    variation = plan.task.variation(plan.data.train, plan.config.seed)
-    trainer.rehearsal = variation or rehearsal_for(
-        plan.task, model, plan.data, plan.config, console, trainer.throughput
-    )
+    with console.phase("preparing", "the steps"):
+        trainer = AdapterTrainer(model, args, plan, folders, callbacks, synchronized, method, console)
+        trainer.rehearsal = plan.task.variation(plan.data.train, config.seed) or rehearsal_for(plan, trainer)
     return trainer
 
 

@@ -12,18 +12,17 @@ import random
 from collections import defaultdict
 from collections.abc import Sequence
 
-from peft import PeftModel
-
 from ...data import DataError, Example, Report
 from ...data.rows.messages import Message
 from ...data.tokens.encoder import Encoder, Tokens
 from ..config import FinetuneConfig
-from ..console import Console
+from ..planning import budget
+from ..planning.plan import Plan
 from ..planning.splits import Splits
 from ..scoring import unrelated
-from ..tasks import Task
 from ..tasks.language_modeling import LanguageModeling
-from .data_parallel import map_parts
+from .replies import base_replies
+from .trainer import AdapterTrainer
 
 #: The shares of questions that are varied, of their words that are dropped, and of rows that continue a conversation.
 _VARIED, _DROPPED, _CONTINUED = 0.5, 0.35, 0.3
@@ -130,25 +129,21 @@ def _is_one_exchange(example: Example) -> bool:
     return is_plain and roles in (["user", "assistant"], ["system", "user", "assistant"])
 
 
-def rehearsal_for(
-    task: Task, model: PeftModel, data: Splits, config: FinetuneConfig, console: Console, throughput: float = 1.0
-) -> Rehearsal | None:
+def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
+    task, data, config, console = plan.task, plan.data, plan.config, trainer.console
     varies = data.content.goal == "memorize" and data.examples.format.has_goals
     if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
         return None
 
-    examiner = task.examiner(model, config.micro_batch_tokens)
-    if not unrelated.is_pretrained(examiner):
+    examiner = task.examiner(trainer.model, config.micro_batch_tokens)
+    if not trainer.measured.get("is pretrained", lambda: unrelated.is_pretrained(examiner)):
         console.say("rows", "are not varied, and nothing is replayed, because this model has not learned ordinary text")
         return None
 
-    def reply_to(part: range) -> list[Tokens]:
-        return unrelated.base_replies(examiner, unrelated.REPLAYED[part.start : part.stop], data.examples.system)
-
-    # Ranks that divide a batch need the same replies, which other processors might not give.
-    parts = map_parts(reply_to, len(unrelated.REPLAYED), throughput) if config.replay else []
-    replies = [reply for part in parts for reply in part]
+    replies = []
+    if config.replay:
+        replies = base_replies(trainer, examiner, "replay", unrelated.REPLAYED, budget.REPLAY, data.examples.system)
     encoder = copy.copy(task.encoder)
     encoder.report = Report()  # its remarks would be about rows that the user does not have
     return Rehearsal(data, encoder if varies else None, replies, config)

@@ -5,7 +5,7 @@ import functools
 import json
 import math
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,11 +14,13 @@ from ...data import DataError, Example, Report
 from ...data.files.spreadsheets import write_csv
 from ...data.rows.fields import FAILURE_COLUMNS
 from ...data.rows.report import counted, shorten
+from ...data.tokens.encoder import Tokens
 from ...util import shell
 from ..console import Console
 from ..folder import RESULTS
 from ..models.model import accelerate
 from ..models.source import open_model
+from ..planning import budget
 from ..planning.plan import Plan
 from ..result import FinetuneResult
 from ..scoring import unrelated, unseen
@@ -30,16 +32,28 @@ from . import advice
 from .data_parallel import map_parts
 from .nonfinite import nonfinite_steps_of
 from .plot import curve, plot_loss
+from .replies import base_replies
 from .trainer import AdapterTrainer
 
 _FAILED, _ERRORS = "failed_answers.csv", "held_out_errors.csv"
 #: The trained rows that are checked unless the goal is to memorize them, and those for the merged model.
 _SAMPLE, _MERGED_SAMPLE = 32, 16
 _MAX_UNSEEN = 5000
+#: The most tokens of the printed reply. Each takes as long as this many tokens of a batch.
+_REPLY_TOKENS, _TOKEN_COST = 48, 20
 #: The failures whose whole answer is generated, and the share of facts below which the user gets advice.
 _GENERATED, _GOOD_SHARE = 8, 0.9
 #: A rise of the loss by merging, above which the user is warned. Other kernels alone change it by less.
 _MERGED_TOLERANCE = 0.02
+
+
+class _Start(NamedTuple):
+    """What the untrained model has answered, and the number of examples in its held-out loss."""
+
+    answers: int = 0
+    reproduced: int = 0
+    first_reply: str = ""
+    held_out: int = 0
 
 
 class Reporter:
@@ -49,12 +63,14 @@ class Reporter:
         self._plan, self._console, self._task, data = plan, console, plan.task, plan.data
         self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.goal == "memorize"
         rows = data.trained_rows
-        self._rows = list(data.examples.select(rows if self._memorizes else sample_rows(rows, _SAMPLE)))
+        self._budget = budget.Budget.of(plan)
+        count = self._budget.rows(budget.AFTER, len(rows) if self._memorizes else _SAMPLE)
+        self._rows = list(data.examples.select(sample_rows(rows, count)))
         self._is_sample = len(self._rows) < len(rows)
         if data.examples.format.is_identified_by_tokens:  # today's rule may refuse or skip some of its rows
             self._task = LanguageModeling(plan.source, Report(), data.examples.format)
             self._rows = [row for row in self._rows if self._can_encode(*row)]
-        self._before, self._first_reply = Score(), ""
+        self._before, self._base_replies = _Start(), list[Tokens]()
         self._after, self._unseen, self._held_out_loss = Score(), Score(), math.nan
 
     def _can_encode(self, where: str, example: Example) -> bool:
@@ -69,14 +85,26 @@ class Reporter:
 
     def _score(self, trainer: AdapterTrainer, rows: list[Row], generated: float = 0) -> Score:
         def score(part: range) -> Score:
-            return self._task.score(trainer.model, rows[part.start : part.stop], self._max_tokens, generated)
+            with self._console.phase("scoring", "rows", len(part)):
+                return self._task.score(trainer.model, rows[part.start : part.stop], self._max_tokens, generated)
 
         return sum(map_parts(score, len(rows), trainer.throughput), Score())
 
     def measure_start(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, because they divide the rows."""
-        self._before = self._score(trainer, self._conversations())
-        self._first_reply = "".join(self._first_exchange(trainer.model)[2:])
+
+        def measure() -> _Start:
+            score = self._score(trainer, self._affordable(self._conversations(), budget.BEFORE))
+            reply = "".join(self._first_exchange(trainer.model)[2:])
+            # An earlier release has stored nothing, and has used all examples.
+            held_out = self._plan.data.held_out if trainer.state.global_step else trainer.eval_dataset
+            return _Start(score.answers, score.reproduced, reply, len(held_out or ()))
+
+        self._before = _Start(*trainer.measured.get("start", measure))
+
+    def _affordable(self, rows: list[Row], use: budget.Use) -> list[Row]:
+        chosen = sample_rows(range(len(rows)), self._budget.rows(use, len(rows)))
+        return [rows[index] for index in sorted(chosen)]
 
     def measure_end(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, with the same weights."""
@@ -85,9 +113,15 @@ class Reporter:
             logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
             # The weights may have changed since.
             is_stale = trainer.is_elastic or trainer.is_calibrated or self._plan.config.keep_best
-            self._held_out_loss = trainer.mean_loss(data.held_out) if logged is None or is_stale else logged
-        self._after = self._score(trainer, self._conversations(), _GENERATED * self._memorizes)
+            self._held_out_loss = trainer.mean_loss(trainer.eval_dataset) if logged is None or is_stale else logged
+        generated = self._budget.rows(budget.GENERATED, _GENERATED) if self._memorizes else 0
+        self._after = self._score(trainer, self._conversations(), generated)
         self._unseen = self._score(trainer, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
+
+        # A model for labels or JSON is meant to answer nothing else.
+        if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
+            examiner, system = self._task.examiner(trainer.model, self._max_tokens), data.examples.system
+            self._base_replies = base_replies(trainer, examiner, "drift", unrelated.MEASURED, budget.DRIFT, system)
 
     def _first_exchange(self, model: Model) -> tuple[str, ...]:
         """Return the first row's question, its answer and the model's reply, if they are to be printed."""
@@ -95,7 +129,12 @@ class Reporter:
             return ()
         examiner = self._task.examiner(model, self._max_tokens)
         question, expected, prompt = examiner.first_prompt(*self._rows[0])
-        return question, expected, examiner.reply(prompt)
+        if (question, expected) in zip((pair.question for pair in self._after.pairs[:1]), self._after.given):
+            return question, expected, expected  # the score has shown that
+
+        most = max(self._budget.rows(budget.DRIFT, _REPLY_TOKENS, _TOKEN_COST), _REPLY_TOKENS // 3)
+        with self._console.phase("replying", "to the first row"):
+            return question, expected, examiner.reply(prompt, most)
 
     def finish(self, trainer: AdapterTrainer, result: FinetuneResult) -> None:
         """Fill in ``result``, print it, and write the plot and its numbers."""
@@ -113,7 +152,7 @@ class Reporter:
         numbers: dict[str, Any] = {"tokens": trainer.progress.tokens, "seconds": trainer.progress.seconds}
         numbers["goal"] = result.config.goal
         counts = "steps", "planned_steps", "nonfinite_steps", "answers", "reproduced_before", "reproduced"
-        for name in (*counts, "loss", "held_out_loss", "drift"):
+        for name in (*counts, "answers_before", "loss", "held_out_loss", "drift"):
             numbers[name] = getattr(result, name)
         numbers["scores"] = {name: dataclasses.asdict(metrics) for name, metrics in result.scores.items()}
         (result.out / RESULTS).write_text(json.dumps(numbers) + "\n", encoding="utf-8")
@@ -127,24 +166,31 @@ class Reporter:
         if data.held_out:
             before, after = curve(history, "eval_loss").get(0), self._held_out_loss
             history += [] if keeps_best else [{"step": result.planned_steps, "eval_loss": after}]
+            count = len(trainer.eval_dataset)
+            if count != self._before.held_out:  # the run has been extended, and its first loss is that of other rows
+                before = None
+                history = [entry for entry in history if entry.get("step") or "eval_loss" not in entry]
             change = f"loss {after:.3f}" if before is None else f"loss {before:.3f} before, {after:.3f} after"
-            self._console.say("held-out" if data.is_unseen else "eval-data", change)
+            self._console.say(
+                "held-out" if data.is_unseen else "eval-data", f"{change}, on {counted(count, 'example')}"
+            )
         result.loss, result.held_out_loss = curve(history, "loss"), curve(history, "eval_loss")
         return history
 
     def _check_answers(self, model: Model, result: FinetuneResult) -> str | None:
         say, rows, score = self._console.say, self._conversations(), self._after
         result.answers, result.reproduced = score.answers, score.reproduced
-        result.reproduced_before = self._before.reproduced
+        result.answers_before, result.reproduced_before = self._before.answers, self._before.reproduced
 
         if exchange := self._first_exchange(model):
-            texts = *exchange[:2], self._first_reply, exchange[2]
+            texts = *exchange[:2], self._before.first_reply, exchange[2]
             for label, text in zip(("prompt", "expected", "before", "after"), texts):
                 say(label, shorten(text.strip(), 300))
         where = _write_failures(score, result.out / _FAILED)
         if score.answers:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
-            say("answers", f"{counts} ({self._before.reproduced} before){where}")
+            sample = "" if self._before.answers == score.answers else f" of {self._before.answers}"
+            say("answers", f"{counts} ({self._before.reproduced}{sample} before){where}")
 
         content = self._plan.data.content
         may_be_facts = content.is_guess and not self._memorizes and (content.memorizing or content.labels)
@@ -154,12 +200,14 @@ class Reporter:
         return advice.for_facts(self._plan, result, [example for _, example in rows]) if is_short else None
 
     def _measure_drift(self, model: Model, result: FinetuneResult) -> None:
-        """A model for labels or JSON is meant to answer nothing else."""
-        data = self._plan.data
-        if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
-            result.drift = unrelated.drift(self._task.examiner(model, self._max_tokens), data.examples.system)
-        if result.drift is not None:
-            self._console.say("drift", f"on unrelated questions, {result.drift:.0%} of the next tokens have changed")
+        replies = self._base_replies
+        if not (replies and isinstance(self._task, LanguageModeling)):
+            return
+
+        with self._console.phase("drift", "rows", len(replies)):
+            result.drift = unrelated.drift(self._task.examiner(model, self._max_tokens), replies)
+        questions = counted(len(replies), "unrelated question")
+        self._console.say("drift", f"on {questions}, {result.drift:.0%} of the next tokens have changed")
 
     @functools.cached_property
     def _trained(self) -> unseen.TrainedRows:
@@ -175,7 +223,7 @@ class Reporter:
         else:
             rows = given.select(sample_rows(range(given.count), _MAX_UNSEEN))
         new = (row for row in rows if "messages" in row[1] and row[1] not in self._trained)
-        return [row for row in new if self._can_encode_unseen(*row)]
+        return self._affordable([row for row in new if self._can_encode_unseen(*row)], budget.HELD_OUT)
 
     def _score_unseen(self, model: Model, result: FinetuneResult) -> str | None:
         data, task, kind = self._plan.data, self._task, self._plan.data.content.kind
@@ -184,7 +232,9 @@ class Reporter:
         where = _write_failures(score, result.out / _ERRORS)
 
         if score.answers:
-            result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens)
+            untrained = self._budget.rows(budget.UNTRAINED, len(rows))
+            with self._console.phase("scoring", "the untrained model and the baselines"):
+                result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens, untrained)
             unseen.show(result.scores, kind, self._console)
             if where and data.content.is_closed:
                 self._console.say("errors", str(result.out / _ERRORS))
@@ -195,19 +245,28 @@ class Reporter:
     def _can_encode_unseen(self, where: str, example: Example) -> bool:
         return not self._plan.data.examples.format.is_identified_by_tokens or self._can_encode(where, example)
 
+    @property
+    def _merged_rows(self) -> list[Row]:
+        return self._rows[: self._budget.rows(budget.MERGED, _MERGED_SAMPLE)]
+
     def sample_loss(self, model: Model) -> float | None:
-        return self._task.score(model, self._rows[:_MERGED_SAMPLE], self._max_tokens).loss
+        """A model that was quantized for training gets none, because its merged model may not fit in memory."""
+        if self._plan.config.load_in_4bit or self._plan.source.quantization:
+            return None
+        with self._console.phase("scoring", "rows", len(self._merged_rows)):
+            return self._task.score(model, self._merged_rows, self._max_tokens).loss
 
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
-        """Print the merged model's loss. A model that was quantized for training may not fit, and is not loaded."""
+        """Print the merged model's loss beside the adapter's, if there is one."""
         config = dataclasses.replace(self._plan.config, model=str(folder), chat_template=None)
         line = f"{folder}\nrounding changed the adapter's update by {rounding:.0%}"
-        is_quantized = config.load_in_4bit or hasattr(self._plan.source.config, "quantization_config")
-        if adapter_loss is not None and not is_quantized:
-            model = task_for(open_model(config), self._plan.data.examples.report).load(config, device)
-            accelerate(model, config)
+        if adapter_loss is not None:
+            with self._console.phase("loading", str(folder)):
+                model = task_for(open_model(config), self._plan.data.examples.report).load(config, device)
+                accelerate(model, config)
             loss = self.sample_loss(model) or 0.0
-            line = f"{folder}\nloss {loss:.3f} on trained rows, and {adapter_loss:.3f} with the adapter"
+            rows = counted(len(self._merged_rows), "trained row")
+            line = f"{folder}\nloss {loss:.3f} on {rows}, and {adapter_loss:.3f} with the adapter"
             if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
                 export = shell.join(["tsugi-kpool", "export", config.out, folder, "--mode", "merged"])
                 self._console.warn(

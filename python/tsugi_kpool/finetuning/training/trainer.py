@@ -29,6 +29,7 @@ from ..errors import FinetuneError, is_out_of_memory
 from ..folder import last_checkpoint, noted_run
 from ..models.batches import count_trained
 from ..models.memory import MemoryPlan
+from ..planning.budget import HELD_OUT, Budget
 from ..planning.plan import Plan
 from ..planning.steps import steps_per_epoch
 from ..tasks.base import Variation
@@ -37,6 +38,7 @@ from .checkpoints import delete_old_checkpoints, write_checkpoint
 from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
 from .elastic import Complete, Synchronized
 from .folders import OutputFolders
+from .measured import Measured
 from .nonfinite import Diverged, NonFiniteGuard, nonfinite_steps_of
 from .signals import Signals
 from .sync_method import Method, describe, measure_job, required_method, takes_exact_steps
@@ -67,7 +69,12 @@ class AdapterTrainer(Trainer):
         console: Console,
     ):
         task, data, config = plan.task, plan.data, plan.config
-        super().__init__(model, args, list, data.train, data.held_out or None, callbacks=callbacks)
+        self.budget, self.measured = Budget.of(plan), Measured(plan, folders.is_owner)
+        held_out = data.held_out
+        if held_out and not config.keep_best:  # which compares losses, also after the run has been extended
+            held_out = held_out.sample(self.budget.rows(HELD_OUT, len(held_out), float(held_out.lengths.mean())))
+
+        super().__init__(model, args, list, data.train, held_out or None, callbacks=callbacks)
         self.accelerator.prepare_model = functools.partial(self.accelerator.prepare_model, evaluation_mode=True)
         self.accelerator.rng_types = []  # the ranks shuffle by the seed, without a collective
         self.folders = folders
@@ -323,9 +330,9 @@ class AdapterTrainer(Trainer):
 
         def sums(part: range) -> tuple[float, int]:
             total, count = 0.0, 0
-            for start in range(0, len(part), 64):
-                batch = [examples[index] for index in part[start : start + 64]]
-                with self.accelerator.autocast():
+            with self.console.phase("scoring", "rows", len(part)), self.accelerator.autocast():
+                for start in range(0, len(part), 64):
+                    batch = [examples[index] for index in part[start : start + 64]]
                     total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
             return total, count
 

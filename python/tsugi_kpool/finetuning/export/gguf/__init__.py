@@ -10,13 +10,19 @@ from typing import TYPE_CHECKING
 from ...models.checkpoint import Checkpoint
 from ...models.source import ModelSource
 from .errors import UnsupportedError
+from .families import decoder_of
 
 if TYPE_CHECKING:
     from .writer import GgufModel
 
-__all__ = ["GGUF_FILE", "UnsupportedError", "convert"]
+__all__ = ["GGUF_FILE", "UnsupportedError", "check_family", "convert"]
 
 GGUF_FILE = "model.gguf"
+
+
+def check_family(source: ModelSource) -> None:
+    """Make the checks that need only the config."""
+    decoder_of(source.config, source.trust_remote_code)
 
 
 def convert(source: ModelSource, checkpoint: Checkpoint, is_quantized: bool) -> "GgufModel":

@@ -11,6 +11,7 @@ FAMILIES: dict[str, type[Decoder]] = {
     "gemma2": gemma.Gemma2,
     "gemma3_text": gemma.Gemma3,
     "gemma4_text": gemma.Gemma4,
+    "gemma4_unified_text": gemma.Gemma4,
     "granite": dense.Granite,
     "granitemoehybrid": hybrids.Granite4,
     "lfm2": hybrids.Lfm2,
@@ -24,7 +25,7 @@ FAMILIES: dict[str, type[Decoder]] = {
     "smollm3": dense.SmolLM3,
 }
 #: Multimodal models whose language model treats text as it would alone.
-_MULTIMODAL = ("gemma3", "gemma4", "mistral3", "qwen3_5")
+_MULTIMODAL = ("gemma3", "gemma4", "gemma4_unified", "mistral3", "qwen3_5")
 
 
 def decoder_of(config: PretrainedConfig, trusts_code: bool = False) -> Decoder:

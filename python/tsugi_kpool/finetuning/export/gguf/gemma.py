@@ -86,6 +86,10 @@ class Gemma4(_Gemma):
     def head_dim(self) -> int:
         return self._rows_of("self_attn.q_norm", FULL)
 
+    @property
+    def _per_layer_width(self) -> int:
+        return getattr(self.config, "hidden_size_per_layer_input", None) or 0
+
     def has_same_windows(self) -> bool:
         return True
 
@@ -102,7 +106,7 @@ class Gemma4(_Gemma):
             "attention.key_length_swa": local_dim,
             "attention.value_length_swa": local_dim,
             "rope.dimension_count_swa": local_dim,
-            "embedding_length_per_layer_input": config.hidden_size_per_layer_input or 0,
+            "embedding_length_per_layer_input": self._per_layer_width,
             "final_logit_softcapping": float(config.final_logit_softcapping or 0),  # llama.cpp's default is 30
         }
 
@@ -121,5 +125,5 @@ class Gemma4(_Gemma):
         config, shared = self.config, self.config.num_kv_shared_layers
         if shared and config.layer_types[-shared - 2 : -shared] != [SLIDING, FULL]:
             raise UnsupportedError(f"num_kv_shared_layers is {shared}, and llama.cpp would reuse other layers' keys")
-        if config.hidden_size_per_layer_input and config.vocab_size_per_layer_input < config.vocab_size:
+        if self._per_layer_width and config.vocab_size_per_layer_input < config.vocab_size:
             raise UnsupportedError(f"vocab_size_per_layer_input is only {config.vocab_size_per_layer_input}")

@@ -102,5 +102,13 @@ def _actions_of(step: Step) -> tuple[str, ...]:
     pattern = step.get("pattern")
     keeps_matches = (step.get("behavior"), step.get("invert")) in (("Isolated", False), ("Removed", True))
     if step["type"] == "Split" and keeps_matches and isinstance(pattern, dict) and "Regex" in pattern:
-        return (pattern["Regex"].replace("\r", r"\r").replace("\n", r"\n"),)
+        return (_usual_spelling(pattern["Regex"]),)
     raise UnsupportedError(f"the tokenizer's step {json.dumps(step, ensure_ascii=False)} is not supported")
+
+
+def _usual_spelling(pattern: str) -> str:
+    """Rewrite the parts that tiktoken's later patterns spell differently, but that match the same."""
+    pattern = pattern.replace("\r", r"\r").replace("\n", r"\n")
+    pattern = pattern.replace("'(?i:[sdmt]|ll|ve|re)|", f"{_CONTRACTION}|")
+    pattern = pattern.replace(r"|\s*[\r\n]|", r"|\s*[\r\n]+|")
+    return f"{pattern}+" if pattern.endswith(r"|\s+(?!\S)|\s") else pattern

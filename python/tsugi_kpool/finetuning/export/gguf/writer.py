@@ -104,7 +104,7 @@ class GgufModel:
         kind = self._type_of(name)
         for chunk in self._tensors[name].flatten().split(_CHUNK):
             values = chunk.to(_DTYPES.get(kind, torch.float32))
-            if not values.isfinite().all():
+            if not all(bound.isfinite() for bound in values.aminmax()):
                 raise UnsupportedError(f"{name} has values that are not finite in {kind.name}")
             if kind in _DTYPES:
                 yield values.view(torch.uint8).numpy().tobytes()

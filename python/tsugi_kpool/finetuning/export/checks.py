@@ -1,0 +1,50 @@
+"""Find out before training whether its result can be merged."""
+
+import dataclasses
+import tempfile
+from pathlib import Path
+
+from peft import PeftModel
+
+from ..config import FinetuneConfig
+from ..console import Console
+from ..errors import FinetuneError
+from ..models.source import ModelSource
+from ..tasks import writes_text
+from .engines import warn_of_no_file
+from .gguf import UnsupportedError, check_family
+from .merged import check_folder, check_merge
+from .merged_weights import Merger
+
+#: Methods that store the weights of all linear layers in a form that is not read here.
+_PACKED = ("aqlm", "awq", "gptq", "hqq")
+
+
+def check_config(options: FinetuneConfig, source: ModelSource, console: Console) -> None:
+    """Check what is known before the weights are downloaded."""
+    if not options.merge:
+        return
+
+    out = Path(options.out)
+    check_folder(out / "merged", out, source)
+    if (method := source.quantization.get("quant_method")) in _PACKED:
+        raise FinetuneError(f"--merge cannot read the {method} weights of {source.base}. Train its 16-bit version")
+    if writes_text(source) and options.gguf != "none":
+        try:
+            check_family(source)
+        except UnsupportedError as error:
+            warn_of_no_file(error, console)
+
+
+def rehearse_merge(
+    options: FinetuneConfig, source: ModelSource, model: PeftModel, folder: Path, console: Console
+) -> None:
+    """Prepare to merge the untrained adapter, which makes every check without reading a weight."""
+    with console.phase("preparing", "the merge"):
+        check_merge(options, source, folder, console)
+        if writes_text(source):
+            with tempfile.TemporaryDirectory(
+                prefix=".partial-", dir=folder.parent, ignore_cleanup_errors=True
+            ) as adapter:
+                model.save_pretrained(adapter)
+                Merger(dataclasses.replace(source, adapter=adapter), adapter, None)

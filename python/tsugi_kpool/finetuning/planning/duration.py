@@ -1,0 +1,59 @@
+"""Estimate how long a run takes on this CPU, from a second of timing one layer of the model's width."""
+
+import statistics
+import time
+import warnings
+
+import torch
+from peft import LoraConfig, inject_adapter_in_model
+from torch import nn
+
+from ...backend import use_backend
+from ...backend.frozen import quantized
+from ..models.model import dtype_for
+from ..models.shape import Shape
+from .footprint import step_tokens
+from .plan import Plan
+
+_CPU = torch.device("cpu")
+_TIMED_S = 1.0
+#: The widest layer and the most tokens that are timed. Larger ones are no faster per weight and token.
+_MAX_WIDTH, _MAX_TOKENS = 2048, 256
+#: With fewer tokens times weights, a run is too short to be timed, and gets the rate of a slow core.
+_SHORT, _SLOW_RATE = 5e11, 1e10
+#: The rest of a step, and the measurements, relative to the linear layers.
+_OTHER_WORK = 1.3
+#: Python's time for a layer in a step, and the tokens that take as long as loading and probing a model.
+_LAYER_S, _START_TOKENS = 0.005, 2000
+
+
+def seconds_of(plan: Plan, shape: Shape, steps: int) -> float:
+    """Return the time of a run that has this many steps left."""
+    tokens, lengths = step_tokens(plan), plan.data.train.lengths
+    attention = 3 * shape.layers * plan.source.width * float((lengths**2).sum() / lengths.sum())
+    work = (steps * tokens + _START_TOKENS) * (shape.active + shape.head / 2 + attention)
+    if plan.config.gradient_checkpointing:
+        work *= 1.5
+
+    rate = _SLOW_RATE if work < _SHORT else _time_layer(plan, int(min(tokens, _MAX_TOKENS)))
+    return _OTHER_WORK * work / rate + steps * shape.layers * _LAYER_S
+
+
+def _time_layer(plan: Plan, tokens: int) -> float:
+    """Return the tokens times weights that a forward and backward pass computes in a second."""
+    width, dtype = min(plan.source.width, _MAX_WIDTH), dtype_for(plan.source, plan.config, _CPU)
+    has_int8 = quantized.INT8 == "auto" and dtype is not torch.float32
+    with torch.random.fork_rng([]), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # the model's own report has them
+        layer = nn.Sequential(nn.Linear(width, 2 * width, bias=False, dtype=dtype))
+        inject_adapter_in_model(LoraConfig(r=plan.config.lora_r, target_modules=["0"]), layer)
+        use_backend(layer, int8="all" if has_int8 else None)
+        x = torch.randn(tokens, width, dtype=dtype, requires_grad=True)
+
+    times: list[float] = []
+    while sum(times) < _TIMED_S or len(times) < 2:
+        start = time.perf_counter()
+        output = layer(x)
+        output.backward(output.detach())
+        times.append(time.perf_counter() - start)
+    return 2 * width**2 * tokens / statistics.median(times[1:])

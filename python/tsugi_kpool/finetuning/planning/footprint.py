@@ -1,0 +1,111 @@
+"""Estimate the memory and the disk space of a run without its weights. docs/benchmark.md compares the estimates."""
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from huggingface_hub import constants
+
+from ... import ops
+from ..models.memory import max_pass_tokens
+from ..models.model import dtype_for
+from ..models.shape import Shape
+from .plan import Plan
+from .steps import batch_size
+
+#: Python with its libraries and the kernels' buffers, and what it takes without a model.
+_PROCESS, _LEAST_PROCESS = 1.0e9, 0.4e9
+#: Bytes per weight, with its scales.
+_NF4, _Q8_0 = 0.516, 1.0625
+#: Bytes per trained parameter: itself, its gradient, Adam's moments and two earlier values.
+_TRAINED = 24
+#: On the disk: itself, and with Adam's moments in two checkpoints and in the one that is being written.
+_SAVED = 4 + 3 * 12
+#: What the backward pass keeps, relative to the outputs of the linear layers, with and without the kernels.
+_KEPT, _KEPT_BY_PYTHON = 1.5, 2.5
+
+
+class Memory(NamedTuple):
+    #: The peak in bytes if there is room, and the least in which the run can be planned.
+    usual: float
+    least: float
+
+
+class Disk(NamedTuple):
+    download: float
+    adapter: float
+    merged: float
+
+
+def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
+    config, dtype = plan.config, dtype_for(plan.source, plan.config, device)
+    fixed = _weight_bytes(plan, shape, dtype, device) + _TRAINED * _trained_parameters(plan, shape)
+
+    outputs = sum(each.outputs * each.active for each in shape.matrices)
+    plain = (_KEPT if ops.available() else _KEPT_BY_PYTHON) * outputs * dtype.itemsize
+    checkpointed = shape.layers * plan.source.width * dtype.itemsize + 2 * plain / shape.layers
+
+    most = config.micro_batch_tokens or max_pass_tokens(device)
+    tokens = max(min(step_tokens(plan), most), plan.data.longest)
+    usual = _PROCESS + fixed + tokens * (checkpointed if config.gradient_checkpointing else plain)
+
+    # A default length shrinks to fit, and a GPU can offload its checkpoints.
+    longest = min(plan.data.longest, plan.given.max_length)
+    return Memory(usual, fixed + _LEAST_PROCESS + longest * checkpointed if device.type == "cpu" else fixed)
+
+
+def disk_of(plan: Plan, shape: Shape) -> Disk:
+    config, base = plan.config, plan.source.base
+    itemsize = _stored_dtype(plan).itemsize
+    download = 0.0
+    if not Path(base).is_dir():
+        stored = shape.total * itemsize - shape.quantizable * (itemsize - (_stored_weight_size(plan) or itemsize))
+        cache = Path(constants.HF_HUB_CACHE, f"models--{base.replace('/', '--')}")
+        cached = sum(file.stat().st_size for file in cache.glob("snapshots/*/*") if file.is_file())
+        download = max(stored - cached, 0.0)
+
+    gguf = {"none": 0.0, "q8_0": _Q8_0}.get("none" if plan.source.is_encoder else config.gguf or "", 2.0)
+    merged = shape.total * (itemsize + gguf) if config.merge else 0.0
+    return Disk(download, _SAVED * _trained_parameters(plan, shape), merged)
+
+
+def step_tokens(plan: Plan) -> float:
+    """Return the mean tokens of a step, counting once what all rows begin with."""
+    train, config = plan.data.train, plan.config
+    sample = [train[index].ids.tolist() for index in np.linspace(0, len(train) - 1, 16, dtype=int)]
+    shared = min(len(os.path.commonprefix(sample)), int(train.lengths.min()))
+    rows = min(batch_size(config), len(train)) * (1 + (config.replay or 0))
+    return shared + rows * (float(train.lengths.mean()) - shared)
+
+
+def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.device) -> float:
+    """Weights that need no conversion are mapped from their file, and take memory only if they are read."""
+    size = _stored_weight_size(plan) or (_NF4 if plan.config.load_in_4bit else dtype.itemsize)
+    is_mapped = device.type == "cpu" and dtype is _stored_dtype(plan)
+    counted = shape.total - shape.unread if is_mapped else shape.total
+    quantized = min(shape.quantizable, counted)
+    if plan.source.quantization.get("quant_method", "bitsandbytes") != "bitsandbytes":  # which may include the experts
+        quantized = shape.total - shape.unread - shape.head
+    return size * quantized + dtype.itemsize * (counted - quantized)
+
+
+def _stored_dtype(plan: Plan) -> torch.dtype:
+    config = plan.source.config
+    return config.dtype or config.get_text_config().dtype or torch.float32
+
+
+def _stored_weight_size(plan: Plan) -> float | None:
+    """Return the bytes per weight of a quantized checkpoint."""
+    settings = plan.source.quantization
+    if not settings:
+        return None
+    has_bytes = settings.get("load_in_8bit") or settings.get("bits") == 8 or settings.get("quant_method") == "fp8"
+    return 1.0 if has_bytes else _NF4
+
+
+def _trained_parameters(plan: Plan, shape: Shape) -> int:
+    names = tuple(",".join(plan.config.lora_target_modules).split(","))
+    adapted = (each for each in shape.matrices if "all-linear" in names or each.name.endswith(names))
+    return plan.config.lora_r * sum(each.inputs + each.outputs for each in adapted)

@@ -1,0 +1,139 @@
+"""Say what a run needs before its model is downloaded, and refuse a run that cannot fit."""
+
+import dataclasses
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import torch
+from huggingface_hub import constants
+
+from ...data.rows.report import counted
+from ...ops.selftest import dtype_name
+from ..config import FinetuneConfig
+from ..console import Console
+from ..disk import free_bytes
+from ..errors import FinetuneError
+from ..folder import last_checkpoint, stored_settings
+from ..models.limits import free_host_memory, total_host_memory
+from ..models.model import dtype_for, fast_matmuls, find_device
+from ..models.placement import visible_gpus
+from ..models.shape import Shape
+from .command import how_to_run
+from .duration import seconds_of
+from .footprint import Disk, Memory, disk_of, memory_of
+from .plan import Plan
+
+_OVERRIDE = "To try anyway, pass --ignore-estimates"
+#: A smaller download is an error of the estimate, or not worth a remark.
+_LEAST_DOWNLOAD = 0.05e9
+
+
+def check_needs(plan: Plan, console: Console) -> None:
+    shape, device = plan.source.shape, find_device(plan.config)
+    if shape is None:
+        console.say("needs", f"unknown, because {plan.source.base} cannot be built from its config alone")
+        return
+
+    memory, disk = memory_of(plan, shape, device), disk_of(plan, shape)
+    if console.is_printing:
+        lines = _describe_memory(plan, memory, device), _describe_disk(disk), _describe_time(plan, shape, device)
+        console.say("needs", "\n".join(lines))
+
+    if not plan.config.ignore_estimates:
+        _check_memory(plan, shape, memory, device, console)
+        _check_disk(plan, disk)
+
+
+def _describe_memory(plan: Plan, memory: Memory, device: torch.device) -> str:
+    precision = "NF4" if plan.config.load_in_4bit else dtype_name(dtype_for(plan.source, plan.config, device))
+    return f"about {_size(memory.usual)} of memory in {precision}, of {_size(_total_memory(device))}"
+
+
+def _describe_disk(disk: Disk) -> str:
+    download = f", and {_size(disk.download)} for the download" if disk.download > _LEAST_DOWNLOAD else ""
+    return f"{_size(disk.adapter + disk.merged)} of disk space for the results{download}"
+
+
+def _describe_time(plan: Plan, shape: Shape, device: torch.device) -> str:
+    if device.type != "cpu":
+        return f"a time that the first steps on {device} will show"
+
+    done = last_checkpoint(Path(plan.config.out))[1] if stored_settings(plan.config) else 0
+    with fast_matmuls():
+        minutes = seconds_of(plan, shape, max(plan.steps - done, 0)) / 60
+        threads = counted(torch.get_num_threads(), "thread")
+
+    time = counted(max(round(minutes), 1), "minute") if minutes < 100 else f"{minutes / 60:,.1f} hours"
+    is_shared = plan.config.coordinator or int(os.environ.get("WORLD_SIZE", 1)) > 1
+    return f"roughly {time} on {threads}{', without other workers' if is_shared else ''}"
+
+
+def _total_memory(device: torch.device) -> int:
+    if device.type in ("cpu", "mps"):
+        return total_host_memory()
+    backend = torch.get_device_module(device)
+    indexes = range(gpus) if (gpus := visible_gpus(device)) > 1 else [backend.current_device()]
+    return sum(backend.get_device_properties(index).total_memory for index in indexes)
+
+
+def _check_memory(plan: Plan, shape: Shape, memory: Memory, device: torch.device, console: Console) -> None:
+    """Refuse only what neither closing other programs nor swapping would help."""
+    total = free = limit = _total_memory(device)
+    if device.type in ("cpu", "mps"):
+        free = min(free_host_memory() + psutil.Process().memory_info().rss, total)
+    if memory.least <= free:
+        return
+
+    if device.type in ("cpu", "mps") and total == psutil.virtual_memory().total:
+        limit += psutil.swap_memory().total
+    need = f"{plan.source.base} needs at least {_size(memory.least)} of memory"
+    if memory.least > limit:
+        remedy = _remedy(plan, shape, device, total)
+        raise FinetuneError(f"{need}, but there is only {_size(total)}. {_OVERRIDE}. {remedy}")
+    risk = "so training may be very slow or be killed. Close other programs"
+    console.warn(f"{need}, but only {_size(free)} is free, {risk}. {_remedy(plan, shape, device, free)}")
+
+
+def _remedy(plan: Plan, shape: Shape, device: torch.device, room: float) -> str:
+    """Return the smallest change with which the run fits."""
+    for given, config in zip(_smaller(plan.given, plan, device), _smaller(plan.config, plan, device)):
+        least = memory_of(dataclasses.replace(plan, given=given, config=config), shape, device).least
+        if least < 0.9 * room:
+            return f"This needs at least {_size(least)}:\n{how_to_run(given, plan.given)}"
+    return "No option makes it fit, so choose a smaller model"
+
+
+def _smaller(config: FinetuneConfig, plan: Plan, device: torch.device) -> Iterator[FinetuneConfig]:
+    if dtype_for(plan.source, config, device) is torch.float32 and device.type == "cpu":
+        config = dataclasses.replace(config, dtype="bfloat16")
+        yield config
+    if not (plan.source.is_encoder or plan.source.quantization):
+        config = dataclasses.replace(config, load_in_4bit=True)
+        yield config
+    for length in (8192, 4096, 2048, 1024, 512):
+        if length < plan.data.longest:
+            yield dataclasses.replace(config, max_length=length)
+
+
+def _check_disk(plan: Plan, disk: Disk) -> None:
+    """Once the weights are here, ``check_merge`` knows the exact size of the merged model."""
+    if disk.download <= _LEAST_DOWNLOAD:
+        return
+
+    cache, out = Path(constants.HF_HUB_CACHE), Path(plan.config.out)
+    for folder, needed, remedy in (
+        (cache, disk.download, "set HF_HOME to a folder on another disk"),
+        (out, disk.merged, "leave out --merge"),
+    ):
+        free = free_bytes(folder)
+        if free is not None and free < 0.9 * needed:
+            raise FinetuneError(
+                f"{folder} needs about {_size(needed)} of disk space, but only {_size(free)} is free. Free some space, "
+                f"or {remedy}. {_OVERRIDE}"
+            )
+
+
+def _size(count: float) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 0.1e9 else f"{max(count / 1e6, 1):.0f} MB"

@@ -1,0 +1,38 @@
+"""Keep what was measured on the untrained model, so that a resumed run does not measure it again."""
+
+import contextlib
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar, cast
+
+from ...comm.job import from_all_ranks
+from ..disk import write_whole
+from ..folder import MEASURED, read_json
+from ..planning.plan import Plan
+
+T = TypeVar("T")
+
+
+class Measured:
+    """Values in JSON, which belong to the settings of one run. Only a process that ``saves`` writes them."""
+
+    def __init__(self, plan: Plan, saves: bool):
+        self._file, self._saves = Path(plan.config.out, MEASURED), saves
+        settings = {name: value for name, value in plan.settings.items() if name != "model"}  # which may have moved
+        run = json.dumps(settings, sort_keys=True)
+        stored = read_json(self._file) if plan.is_resumed else {}
+        self._values: dict[str, object] = stored if stored.get("run") == run else {"run": run}
+
+    def get(self, name: str, measure: Callable[[], T]) -> T:
+        """Return the value that any rank has kept, or else measure it. All ranks must call it."""
+        kept = from_all_ranks("find earlier measurements", self._values.get(name))
+        value = next((each for each in kept if each is not None), None)
+        if value is None:
+            value = measure()
+
+        if self._saves and name not in self._values:
+            self._values[name] = value
+            with contextlib.suppress(OSError):  # a checkpoint will report a full disk, and this can be measured again
+                write_whole(self._file, json.dumps(self._values).encode())
+        return cast(T, value)

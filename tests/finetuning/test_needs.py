@@ -1,0 +1,125 @@
+"""A run says what it needs before it loads a weight, and stops if it cannot fit."""
+
+import dataclasses
+import re
+import shlex
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+import transformers
+
+from support.causal_models import tiny_model
+from support.chat_models import byte_tokenizer
+from tsugi_kpool import FinetuneConfig, FinetuneError
+from tsugi_kpool.__main__ import main
+from tsugi_kpool.cli.finetuning import config_from
+from tsugi_kpool.cli.options import read_options
+from tsugi_kpool.finetuning.models import model, shape, source
+from tsugi_kpool.finetuning.planning import command, duration, needs, plan
+
+LLAMA_8B = {"vocab_size": 128256, "intermediate_size": 14336, "num_key_value_heads": 8, "dtype": "bfloat16"}
+TRAIN = ["train", "8b", "builtin:faq", "--use-cpu"]
+
+
+@pytest.fixture(autouse=True)
+def only_a_config(workspace, monkeypatch):
+    """Llama-3.1-8B without weights, whose speed is timed only briefly."""
+    transformers.LlamaConfig(**LLAMA_8B).save_pretrained("8b")
+    byte_tokenizer().save_pretrained("8b")
+    monkeypatch.setattr(duration, "_TIMED_S", 0)
+    monkeypatch.setattr(duration, "_MAX_WIDTH", 256)
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    real, swap = psutil.virtual_memory(), psutil.swap_memory()
+
+    def set_memory(total, swapped=0):
+        monkeypatch.setattr(psutil, "virtual_memory", lambda: real._replace(total=total, available=total))
+        monkeypatch.setattr(psutil, "swap_memory", lambda: swap._replace(total=swapped))
+        monkeypatch.setattr("tsugi_kpool.finetuning.models.limits._groups", lambda _: [])
+
+    return set_memory
+
+
+def test_shape_has_the_published_size():
+    found = shape.shape_of(transformers.LlamaConfig(**LLAMA_8B), False, False)
+    assert (found.total, found.active, found.head, found.unread) == (8_030_261_248, 6_979_321_856, *[525_336_576] * 2)
+
+
+def test_token_passes_only_its_experts():
+    found = shape.shape_of(transformers.MixtralConfig(), False, False)
+    assert (round(found.total / 1e9, 1), round((found.active + 2 * found.head) / 1e9, 1)) == (46.7, 12.9)
+
+
+def test_vision_tower_is_not_read():
+    whole = tiny_model("gemma3")
+    found = shape.shape_of(whole.config, False, False)
+    assert found.total - found.unread == whole.model.language_model.num_parameters()
+
+
+def test_run_that_cannot_fit_prints_a_command_that_can(machine, capsys):
+    machine(8e9)
+    assert main([*TRAIN, "--lr", "1e-4", "--out", "my run"]) == 1
+    error = capsys.readouterr().err
+    assert re.search(r"at least 16\.\d GB of memory, but there is only 8.0 GB.*--ignore-estimates", error)
+    assert not Path("my run").exists()
+
+    _, *printed = shlex.split(error.splitlines()[-1])
+    assert {"--load-in-4bit", "my run", "0.0001"} <= set(printed)
+    assert main([*printed, "--dry-run", "--merge"]) == 0
+    out, error = capsys.readouterr()
+    assert re.search(r"GB of memory in NF4, of 8.0 GB\n +33\.\d GB of disk.*\n +roughly [\d.,]+ (hours|min)", out)
+    assert "memory" not in error
+
+
+@pytest.mark.parametrize(("swapped", "options"), [(0, ["--ignore-estimates"]), (16e9, [])])
+def test_override_or_swap_space_lets_it_load(machine, capsys, swapped, options):
+    machine(8e9, swapped)
+    assert main([*TRAIN, *options]) == 1
+    error = capsys.readouterr().err
+    assert "could not be loaded" in error and ("may be very slow" in error) == bool(swapped)
+
+
+@pytest.mark.parametrize(("total", "remedy"), [(20e9, "dtype='bfloat16'$"), (3e9, "choose a smaller model")])
+def test_remedy_for_rows_from_memory(machine, train, total, remedy):
+    machine(total)
+    with pytest.raises(FinetuneError, match=remedy):
+        train("8b")
+
+
+@pytest.mark.parametrize(
+    ("total", "given", "chosen"), [(24e9, None, "bfloat16"), (80e9, None, "float32"), (24e9, "float32", "float32")]
+)
+def test_dtype_without_kernels_follows_the_memory(machine, monkeypatch, total, given, chosen):
+    machine(total)
+    monkeypatch.setattr(model.ops, "available", lambda: False)
+    config = FinetuneConfig("8b", "", dtype=given)
+    assert model.dtype_for(source.open_model(config), config, torch.device("cpu")) is getattr(torch, chosen)
+
+
+def test_download_that_exceeds_the_disk_does_not_start(machine, monkeypatch, train):
+    machine(80e9)
+    opened = dataclasses.replace(source.open_model(FinetuneConfig("8b", "")), base="./not/cached")
+    monkeypatch.setattr(plan, "open_model", lambda _: opened)
+    monkeypatch.setattr(needs, "free_bytes", lambda _: 5e9)
+    with pytest.raises(FinetuneError, match=r"needs about 16\.1 GB of disk space, but only 5\.0 GB is free.*HF_HOME"):
+        train("8b")
+
+
+@pytest.mark.parametrize(("method", "option"), [("gptq", "--merge"), ("fp8", "--load-in-4bit")])
+def test_option_that_cannot_work_stops_before_loading(machine, capsys, method, option):
+    machine(80e9)
+    transformers.LlamaConfig(**LLAMA_8B, quantization_config={"quant_method": method}).save_pretrained("8b")
+    assert main([*TRAIN, option]) == 1
+    assert re.search(f"{method}.*16-bit version", capsys.readouterr().err)
+
+
+def test_printed_command_has_every_option_but_no_key():
+    fields = {"columns": {"question": "Ask {a}", "answer": "b"}, "lora_target_modules": ["q_proj", "v_proj"]}
+    config = FinetuneConfig("8b", "my rows.csv", max_length=1024, gguf="q8_0", replay=0, **fields)
+    printed = command.how_to_run(config, config)
+    assert config_from(read_options(shlex.split(printed)[1:])) == config and "--max-length 1024" in printed
+    assert "secret" not in command.how_to_run(dataclasses.replace(config, coordinator="secret@127.0.0.1:1"), config)
