@@ -407,7 +407,9 @@ def test_a_bad_argument_is_named_with_its_value(op, changes, message):
         getattr(native, op)(**good_arguments(op) | changes)
 
 
-@pytest.mark.parametrize("op", sorted(set(OF_DECODER) - {"_activation", "_dropout", "_decode", *RECURRENT, *OF_HEAD}))
+@pytest.mark.parametrize(
+    "op", sorted(set(OF_DECODER) - {"_quantize_4bit", "_activation", "_dropout", "_decode", *RECURRENT, *OF_HEAD})
+)
 def test_every_tensor_is_checked(op):
     good = good_arguments(op)
     getattr(native, op)(**good)

@@ -36,6 +36,7 @@ EXTERNAL_FILES = {
     "convert_lora_to_gguf.py",
     "train_results.json",
     "train_rows.json",
+    "train_start.json",
     "labels.json",
 }
 
