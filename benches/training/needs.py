@@ -24,7 +24,8 @@ from tsugi_kpool.finetuning.progress import ticking
 
 def watch(command: list[str]) -> tuple[list[tuple[float, str]], list[tuple[int, int]]]:
     """Return the lines of a command with their seconds, and samples of its resident and its private bytes."""
-    lines, samples, start = [(0.0, "")], [], time.monotonic()
+    lines, start = [(0.0, "")], time.monotonic()
+    samples: list[tuple[int, int]] = []
 
     def sample() -> None:
         with contextlib.suppress(psutil.Error):

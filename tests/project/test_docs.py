@@ -37,6 +37,7 @@ EXTERNAL_FILES = {
     "train_results.json",
     "train_rows.json",
     "train_start.json",
+    "generation_config.json",
     "labels.json",
 }
 
