@@ -64,16 +64,16 @@ def test_usual_names_adapt_attention_and_experts(train, name):
 def test_usual_names_on_other_layouts(train, name):
     result, keys = train_and_compare(train, name, lora_target_modules=USUAL)
     assert not any("vision" in key for key in keys)
-    assert name != "phi3" or (
-        any("qkv_proj" in key for key in keys) and "all of its linear layers" in result.warnings[0]
-    )
+    if name == "phi3":
+        assert any("qkv_proj" in key for key in keys)
+        assert any("all of its linear layers" in warning for warning in result.warnings)
 
 
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("fields", [{"lora_dropout": 0.05}, {"use_dora": True}], ids=["dropout", "dora"])
 def test_experts_are_left_out_where_peft_cannot_adapt_them(train, fields):
     result, keys = train_and_compare(train, "qwen3_next", **fields)
-    assert "experts are not adapted" in result.warnings[0]
+    assert any("experts are not adapted" in warning for warning in result.warnings)
     assert any("shared_expert.down_proj" in key for key in keys) and not any(".experts" in key for key in keys)
 
 
