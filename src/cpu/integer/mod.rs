@@ -16,6 +16,8 @@
 #[cfg(target_arch = "aarch64")]
 mod arm;
 mod balance;
+#[cfg(target_arch = "x86_64")]
+mod bfloat16;
 mod columns;
 #[cfg(target_arch = "x86_64")]
 mod int16;
@@ -57,6 +59,9 @@ const KC: usize = 1024;
 const STRIPS: usize = NC / LINES;
 /// Tasks whose columns are packed together if the weight's rows run across them. See [`Columns::pack_band`].
 const BAND: usize = 4;
+/// The most depth for which the next group's weight is prefetched. More would leave the L2 cache before it is used, and on Skylake
+/// costs 4% of a forward pass.
+const PREFETCHED_DEPTH: usize = 1536;
 
 /// The integer type that both operands are quantized to.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -349,9 +354,11 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         }
 
         let steps = tiles.len() * x.len() / self.panels();
-        let mut next = pass
-            .source
-            .prefetcher(pass.depth.clone(), self.columns(group + 1), steps);
+        let (source, depth) = (&pass.source, pass.depth.clone());
+        let mut next = match source.rows_are_lines() && depth.len() > PREFETCHED_DEPTH {
+            true => Prefetcher::default(),
+            false => source.prefetcher(depth, self.columns(group + 1), steps),
+        };
         for tile in tiles {
             self.tile(pass, x, tile, right, &mut next);
         }

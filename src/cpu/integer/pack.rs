@@ -2,6 +2,8 @@
 
 use super::balance::Balanced;
 #[cfg(target_arch = "x86_64")]
+use super::bfloat16::Bfloat16;
+#[cfg(target_arch = "x86_64")]
 use super::nibbles::Nibbles;
 use super::{Kernel, LINES, NC, PIECE, chunks};
 use crate::cpu::num::Stored;
@@ -57,6 +59,8 @@ pub(super) struct Source<'a> {
     rows_are_lines: bool,
     #[cfg(target_arch = "x86_64")]
     nibbles: Option<Nibbles<'a>>,
+    #[cfg(target_arch = "x86_64")]
+    bfloat16: Option<Bfloat16>,
     balanced: Option<&'a Balanced>,
 }
 
@@ -97,6 +101,8 @@ impl<'a> Source<'a> {
             stored,
             #[cfg(target_arch = "x86_64")]
             nibbles: Nibbles::new(stored),
+            #[cfg(target_arch = "x86_64")]
+            bfloat16: Bfloat16::new(stored),
             rows_are_lines,
             balanced,
         }
@@ -197,10 +203,13 @@ impl<'a> Source<'a> {
         piece: &mut [[f32; LINES]; PIECE],
     ) {
         #[cfg(target_arch = "x86_64")]
-        if let Some(nibbles) = &self.nibbles
-            && (lines.len(), depth.len()) == (LINES, PIECE)
-        {
-            return nibbles.load_transposed(lines.start, depth.start, piece);
+        if (lines.len(), depth.len()) == (LINES, PIECE) {
+            if let Some(nibbles) = &self.nibbles {
+                return nibbles.load_transposed(lines.start, depth.start, piece);
+            }
+            if let Some(matrix) = &self.bfloat16 {
+                return matrix.load_transposed(lines.start, depth.start, piece);
+            }
         }
         if let Weight::Dense(mat) = self.stored
             && (mat.cs, lines.len(), depth.len()) == (1, LINES, PIECE)
@@ -260,10 +269,13 @@ impl<'a> Source<'a> {
         block: &mut [[f32; COLUMNS]],
     ) {
         #[cfg(target_arch = "x86_64")]
-        if let Some(nibbles) = &self.nibbles
-            && (depth.len(), lines.len()) == (block.len(), COLUMNS)
-        {
-            return nibbles.load(depth.start, lines.start, block);
+        if (depth.len(), lines.len()) == (block.len(), COLUMNS) {
+            if let Some(nibbles) = &self.nibbles {
+                return nibbles.load(depth.start, lines.start, block);
+            }
+            if let Some(matrix) = &self.bfloat16 {
+                return matrix.load(depth.start, lines.start, block);
+            }
         }
         self.stored.load_tile(lanes, depth, lines, block);
     }

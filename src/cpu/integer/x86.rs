@@ -32,8 +32,11 @@ macro_rules! microkernel {
             // SAFETY: the caller's promise covers every access; all vector registers are declared as clobbered.
             unsafe {
                 asm!(
-                    "mov r8, rdi",
-                    "mov r9, rsi",
+                    // One index counts up to 0 from the ends of the operands.
+                    "lea r8, [rdi + rcx]",
+                    "lea r9, [rsi + rcx]",
+                    "add r10, rcx",
+                    "neg rcx",
                     $start!($v),
                     ".p2align 5",
                     "2:",
@@ -43,10 +46,7 @@ macro_rules! microkernel {
                     concat!(".if ", $unroll, " == 4"),
                     multiply_words!($v, $dot, "2, 3"),
                     ".endif",
-                    ".irp pointer, r8, r9, r10",
-                    "add \\pointer, {advance}",
-                    ".endr",
-                    "dec rcx",
+                    "add rcx, {advance}",
                     "jnz 2b",
                     $($finish!($v),)?
                     load_weight!($v, "rsi + {scales}"),
@@ -63,7 +63,7 @@ macro_rules! microkernel {
                     in("rsi") weight,
                     in("rdx") tile,
                     inout("r10") ahead => _,
-                    inout("rcx") words.div_ceil($unroll) => _, // blocks are padded with zeros
+                    inout("rcx") words.next_multiple_of($unroll) * 64 => _, // blocks are padded with zeros
                     clobber_abi("sysv64"),
                     options(nostack),
                 );
@@ -133,15 +133,15 @@ macro_rules! prefetch {
     };
 }
 
-/// Adds the products of the words `$steps`, which are counted from the loop's pointers.
+/// Adds the products of the words `$steps`, which are counted from the loop's index.
 #[rustfmt::skip]
 macro_rules! multiply_words {
     ($v:tt, ($dot:ident $(, $instruction:tt)+), $steps:literal) => {
         concat!(
             ".irp step, ", $steps, "\n",
-            prefetch!("r10 + 64 * \\step"),
-            load_weight!($v, "r9 + 64 * \\step"),
-            each_row!($v, ("vpbroadcastd", "r8 + 64 * \\step"), $dot($($instruction),+)),
+            prefetch!("r10 + rcx + 64 * \\step"),
+            load_weight!($v, "r9 + rcx + 64 * \\step"),
+            each_row!($v, ("vpbroadcastd", "r8 + rcx + 64 * \\step"), $dot($($instruction),+)),
             ".endr",
         )
     };
@@ -151,7 +151,7 @@ macro_rules! multiply_words {
 #[rustfmt::skip]
 macro_rules! first_word {
     ($v:tt) => {
-        concat!(load_weight!($v, "r9"), each_row!($v, ("vpbroadcastd", "r8"), first_word()), prefetch!("r10"), "jmp 3f")
+        concat!(load_weight!($v, "rsi"), each_row!($v, ("vpbroadcastd", "rdi"), first_word()), prefetch!("r10 + rcx"), "jmp 3f")
     };
     ($v:tt, $i:tt, [$($sum:tt),+], [$($weight:tt),+], $spare:tt, $first:tt) => {
         concat!($("vpmaddwd ", $v, $sum, ", ", $v, "14, ", $v, $weight, "\n",)+)
