@@ -11,6 +11,7 @@ from peft import LoraConfig, get_peft_model
 from decoders import chats, error, joined, step, wide_llama
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import quantized
+from tsugi_kpool.backend.rewrites import int8_forward
 from tsugi_kpool.ops import autograd
 
 pytestmark = pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU does not use int8")
@@ -152,8 +153,30 @@ def test_sensitive_layers_stay_out_of_int8():
     assert "12 of 14 layers" in reason and error(got, decision_of(model, int8="off")[2]) < 0.08
 
 
+def test_a_slightly_sensitive_model_keeps_some_layers_out_of_int8(monkeypatch):
+    """The outputs of its blocks outweigh the embeddings, so their errors add up. How far depends on the CPU."""
+    model = llama(num_hidden_layers=8)
+    for layer in model.get_decoder().layers:
+        layer.mlp.up_proj.weight.mul_(8)
+
+    monkeypatch.setattr(int8_forward, "BOUND", 1000)
+    _, reason, with_all = decision_of(model)
+    monkeypatch.setattr(int8_forward, "BOUND", 0.75 * float(re.search(r"by (\S+) millinats", reason)[1]))
+
+    want = decision_of(model, int8="off")[2]
+    int8, reason, got = decision_of(model)
+    assert int8 == "all" and error(got, want) < error(with_all, want)
+    assert 28 <= int(re.search(r"(\d+) of 56 layers", reason)[1]) < 56
+
+
+def test_probe_fits_the_vocabulary_of_each_layer():
+    fields = {"vocab_size_per_layer_input": 256, "hidden_size_per_layer_input": 16, "head_dim": 64}
+    model = llama(model_type="gemma4_text", vocab_size=1024, num_hidden_layers=4, **fields)
+    assert "millinats" in decision_of(model)[1]
+
+
 def test_a_model_that_becomes_sensitive_is_declined():
-    assert decision_of(model := llama())[0] == "all"
+    assert decision_of(model := llama(num_hidden_layers=4))[0] == "all"
     for layer in model.get_decoder().layers:
         layer.self_attn.q_proj.weight.mul_(256)  # so that small errors change which token is attended to
 

@@ -1,6 +1,7 @@
 """Runs the decoder of a causal LM in int8, if only a cross entropy leaves its pass and the probe finds it accurate."""
 
 import functools
+import math
 import weakref
 from collections.abc import Hashable
 from contextlib import AbstractContextManager
@@ -41,7 +42,7 @@ def if_accurate(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> 
     if not (precision.may_begin_in_int8(model, setting) and (layers := _layers_that_gain(model, inputs))):
         return balancing.inside(None)
 
-    found = _decline(model, inputs) or _calibration_of(model, layers)
+    found = _decline(model, inputs) or _calibration_of(model, layers, math.inf if setting == "all" else BOUND)
     if isinstance(found, Refusal):
         note_forward(precision.Forward(False, str(found)))
         return balancing.inside(None)
@@ -85,15 +86,15 @@ def _decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     return decide_backbone(backbone, backbone.device).first_foreign(*SHARED_CODE)
 
 
-def _calibration_of(model: PreTrainedModel, layers: list[nn.Module]) -> Calibration | Refusal:
+def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: float) -> Calibration | Refusal:
     weights = [layer.get_parameter("weight") for layer in layers]
     if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(layers, weights)):
         return Refusal("the weights are sharded or offloaded")
 
-    identity = tuple((each.data_ptr(), each.is_inference() or each._version) for each in weights)
+    identity = bound, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
         refusal = _refuse_model(model)
-        _calibrations[model] = identity, refusal if refusal else run_probe(functools.partial(calibrate, model))
+        _calibrations[model] = identity, refusal if refusal else run_probe(functools.partial(calibrate, model, bound))
     return _calibrations[model][1]
 
 

@@ -1,7 +1,8 @@
 """The probe of the int8 forward pass, which alone needs a model's real weights.
 
 A twin without adapters reads fixed tokens twice. Its first pass gives each linear layer its column scales, and its
-second pass measures how far int8 then moves the predictions. Neither depends on the user's data or on the training.
+second pass measures how far int8 then moves the predictions. If that is too far, further passes find the layers that
+must stay out of int8. None of this depends on the user's data or on the training.
 """
 
 import math
@@ -13,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
-from transformers import PreTrainedModel
+from transformers import PretrainedConfig, PreTrainedModel
 
 from ....ops.int8 import Balanced, Passes
 from ....ops.quantized import quantized_linear
@@ -37,6 +38,10 @@ _BLOCK = 64
 _MAX_AMPLIFICATION = 2.5
 #: Flatter logits than a trained model's would hide their errors, so they are scaled to this standard deviation.
 _MIN_SPREAD = 2.0
+#: A sensitive model's layers are measured in this many groups, of which up to half may stay out of int8.
+_GROUPS = 8
+#: That halves evenly spread errors. Larger ones come from rare events, which the probe's few tokens may miss elsewhere.
+_MAX_EXCESS = 2
 
 
 @dataclass(frozen=True)
@@ -48,21 +53,52 @@ class Calibration:
 
 
 @torch.no_grad()
-def calibrate(model: PreTrainedModel) -> Calibration:
+def calibrate(model: PreTrainedModel, bound: float) -> Calibration:
+    """Return the scales of as many layers as keep the divergence within ``bound``, or else of all."""
     builder = _RealTwinBuilder(model.get_output_embeddings())
     twin = builder.twin_of(model).eval()
-    tokens = _tokens(min(model.config.get_text_config().vocab_size, _CLASSES))
-
-    def predict() -> Tensor:
-        return twin.forward(input_ids=tokens, use_cache=False, return_dict=True).logits.float()
-
-    want = predict()
+    passes = _Passes(twin, builder.layers, seed=0)
     for each in builder.layers:
-        each.uses_int8 = True
-    divergence = _divergence(predict(), want)
+        each.is_calibrating = False
 
-    scales = {each.layer: each.scales for each in builder.layers if each.scales is not None}
+    layers = [each for each in builder.layers if each.scales is not None]
+    divergence = passes.divergence_with(layers)
+    if bound < divergence <= _MAX_EXCESS * bound:
+        # A choice that suits the first tokens by chance must not pass.
+        others = _Passes(twin, builder.layers, seed=1)
+        for kept in _without_most_sensitive(layers, passes):
+            if (lower := passes.divergence_with(kept)) <= bound and others.divergence_with(kept) <= bound:
+                layers, divergence = kept, lower
+                break
+
+    scales = {each.layer: each.scales for each in layers if each.scales is not None}
     return Calibration(weakref.WeakKeyDictionary(scales), weakref.WeakSet(_sensitive_in_backward(twin)), divergence)
+
+
+class _Passes:
+    """Passes of a twin over one set of tokens. The first one has no layer in int8."""
+
+    def __init__(self, twin: PreTrainedModel, layers: list["_Linear"], seed: int):
+        self._twin, self._layers = twin, layers
+        self._tokens = _tokens(twin.config.get_text_config(), seed)
+        self._exact = self._predict([])
+
+    def divergence_with(self, in_int8: list["_Linear"]) -> float:
+        return _divergence(self._predict(in_int8), self._exact)
+
+    def _predict(self, in_int8: list["_Linear"]) -> Tensor:
+        for each in self._layers:
+            each.uses_int8 = each in in_int8
+        return self._twin.forward(input_ids=self._tokens, use_cache=False, return_dict=True).logits.float()
+
+
+def _without_most_sensitive(layers: list["_Linear"], passes: _Passes) -> Iterator[list["_Linear"]]:
+    """Yield the layers without one group of consecutive ones, then without two, and so on."""
+    count = min(_GROUPS, len(layers))
+    groups = [layers[index * len(layers) // count : (index + 1) * len(layers) // count] for index in range(count)]
+    groups.sort(key=passes.divergence_with)
+    for left_out in range(1, count // 2 + 1):
+        yield [each for group in groups[:-left_out] for each in group]
 
 
 def _sensitive_in_backward(twin: nn.Module) -> Iterator[nn.Module]:
@@ -79,9 +115,10 @@ def _divergence(got: Tensor, want: Tensor) -> float:
     return 1000 * float(F.kl_div(got, want, reduction="none", log_target=True).sum(-1).mean())
 
 
-def _tokens(classes: int) -> Tensor:
-    """Return ids with about the frequencies of words."""
-    spread = torch.rand(_ROWS, _LENGTH, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+def _tokens(config: PretrainedConfig, seed: int) -> Tensor:
+    """Return ids with about the frequencies of words. Gemma also looks them up in a vocabulary of each layer."""
+    classes = min(_CLASSES, config.vocab_size, getattr(config, "vocab_size_per_layer_input", None) or _CLASSES)
+    spread = torch.rand(_ROWS, _LENGTH, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
     return (classes / 64**spread).long()
 
 
@@ -96,13 +133,13 @@ class _Linear(nn.Module):
         vars(self).update(layer=layer, weight=layer.weight, bias=layer._parameters["bias"])
         self.scales: Tensor | None = None
         self.is_sensitive = self.has_uneven_rows = False
-        self.uses_int8 = False
+        self.is_calibrating, self.uses_int8 = True, False
 
     def forward(self, x: Tensor) -> Tensor:
         has_tokens = x.shape[:-1] == (_ROWS, _LENGTH)
-        if has_tokens and not self.uses_int8:
+        if has_tokens and self.is_calibrating:
             y = self._calibrate(x.float())
-        elif has_tokens and self.scales is not None:
+        elif has_tokens and self.uses_int8 and self.scales is not None:
             y = self._multiply(x, Balanced(self.scales, torch.arange(_ROWS) * _LENGTH, "off"))
         else:
             y = self._multiply(x)
