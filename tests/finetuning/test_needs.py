@@ -5,6 +5,7 @@ import re
 import shlex
 from pathlib import Path
 
+import huggingface_hub
 import psutil
 import pytest
 import torch
@@ -16,8 +17,9 @@ from tsugi_kpool import FinetuneConfig, FinetuneError
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.finetuning import config_from
 from tsugi_kpool.cli.options import read_options
-from tsugi_kpool.finetuning.models import model, shape, source
-from tsugi_kpool.finetuning.planning import command, duration, needs, plan
+from tsugi_kpool.finetuning import disk
+from tsugi_kpool.finetuning.models import checkpoint, model, shape, source
+from tsugi_kpool.finetuning.planning import command, duration, footprint, needs
 
 LLAMA_8B = {"vocab_size": 128256, "intermediate_size": 14336, "num_key_value_heads": 8, "dtype": "bfloat16"}
 TRAIN = ["train", "8b", "builtin:faq", "--use-cpu"]
@@ -100,13 +102,35 @@ def test_dtype_without_kernels_follows_the_memory(machine, monkeypatch, total, g
     assert model.dtype_for(source.open_model(config), config, torch.device("cpu")) is getattr(torch, chosen)
 
 
-def test_download_that_exceeds_the_disk_does_not_start(machine, monkeypatch, train):
+def test_remedy_of_a_resumed_run_does_not_change_the_run(machine, monkeypatch, capsys):
+    machine(8e9)
+    monkeypatch.setattr(needs, "stored_settings", lambda _: {"format": 4})
+    assert main(TRAIN) == 1
+    error = capsys.readouterr().err
+    assert "a machine with more memory" in error and "--load-in-4bit" not in error
+
+
+@pytest.mark.parametrize(
+    ("free", "message"),
+    [(5e9, r"needs 16\.0 GB of disk space, but only 5\.0 GB is free.*HF_HOME"), (40e9, r"needs 4[45]\.\d GB.*--merge")],
+)
+def test_download_that_exceeds_the_disk_does_not_start(machine, monkeypatch, train, free, message):
     machine(80e9)
-    opened = dataclasses.replace(source.open_model(FinetuneConfig("8b", "")), base="./not/cached")
-    monkeypatch.setattr(plan, "open_model", lambda _: opened)
-    monkeypatch.setattr(needs, "free_bytes", lambda _: 5e9)
-    with pytest.raises(FinetuneError, match=r"needs about 16\.1 GB of disk space, but only 5\.0 GB is free.*HF_HOME"):
-        train("8b")
+    monkeypatch.setattr(footprint, "bytes_to_download", lambda _: 16e9)
+    monkeypatch.setattr(needs.constants, "HF_HUB_CACHE", "cache")
+    monkeypatch.setattr(disk, "free_bytes", lambda _: free)
+    with pytest.raises(FinetuneError, match=message):
+        train("8b", merge=True)
+
+
+@pytest.mark.long("asks the Hub")
+def test_download_has_the_size_of_the_files_that_are_not_cached(monkeypatch):
+    name = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    size = Path(huggingface_hub.hf_hub_download(name, "model.safetensors")).stat().st_size
+    assert checkpoint.bytes_to_download(name) == checkpoint.bytes_to_download("8b") == 0
+
+    monkeypatch.setattr(needs.constants, "HF_HUB_CACHE", "cache")
+    assert checkpoint.bytes_to_download(name) == size
 
 
 @pytest.mark.parametrize(("method", "option"), [("gptq", "--merge"), ("fp8", "--load-in-4bit")])

@@ -65,6 +65,13 @@ def test_trial_measures_few_rows_and_a_resume_repeats_nothing(train, asked, monk
 
 
 @pytest.mark.long("runs of finetune")
+def test_run_that_began_quietly_prints_no_first_reply(train, capsys):
+    train(max_steps=1)
+    train(max_steps=2, verbose=True)
+    assert re.findall("(?m)^(?:before|after)", capsys.readouterr().out) == ["after"]
+
+
+@pytest.mark.long("runs of finetune")
 def test_measurements_of_another_run_or_a_damaged_file_are_not_used(train, asked):
     train(max_steps=1)
     train(max_steps=1, overwrite=True)

@@ -51,27 +51,12 @@ class Console:
                 self.warnings.append(sentence)
                 self.say("warning", sentence, sys.stderr)
 
-    def counting(self, rows: Iterable[T], label: str) -> Iterator[T]:
-        """Show a row count on a terminal once ``rows`` has taken a second, and elsewhere after a silence."""
-        due, line = time.monotonic() + 1 if self.is_animated else float("inf"), ""
-        try:
-            for count, row in enumerate(rows):
-                if time.monotonic() > due:
-                    due, line = time.monotonic() + 0.2, f"{label} ... {count:,} rows"
-                    print(f"\r{line}", end="", file=sys.stderr, flush=True)
-                elif self._is_line_due():
-                    self.say("data", f"{label} ... {count:,} rows", sys.stderr)
-                yield row
-        finally:
-            if line:
-                print(f"\r{' ' * len(line)}\r", end="", file=sys.stderr, flush=True)
-
     def progress(
-        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1, unit: str = "rows"
+        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1
     ) -> Iterator[T]:
-        """Show the progress of a loop over ``total`` rows."""
-        phase = Phase(label, total, unit)
-        with self._showing(phase) if total else contextlib.nullcontext():
+        """Show the progress of a loop over ``total`` rows, which is 0 if their number is unknown."""
+        phase = Phase(label, total, "rows")
+        with self._showing(phase):
             for item in items:
                 yield item
                 phase.done += rows_in(item)

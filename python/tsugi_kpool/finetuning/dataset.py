@@ -44,7 +44,7 @@ class Examples:
         sources = Sources(columns, self.report, config.encoding, split)
         convert = to_earlier_example if self.format.is_identified_by_tokens else None
         examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert)
-        for where, example in console.counting(examples, "reading"):
+        for where, example in console.progress(examples, 0, "reading"):
             line = json.dumps(unmarked(example), ensure_ascii=False)
             header = json.dumps([where, example.get(PAIR)])
             self._offsets.append(self._offsets[-1] + self._file.write(f"{header}\t{line}".encode()))

@@ -17,18 +17,26 @@ _FULL_BYTES = 2**16
 
 def free_bytes(path: Path) -> int | None:
     """Return the free space where ``path`` is or will be, or None if its file system does not tell."""
-    existing = next(each for each in (path.absolute(), *path.absolute().parents) if each.exists())
     try:
-        usage = shutil.disk_usage(existing)
+        usage = shutil.disk_usage(_nearest_existing(path))
     except OSError:
         return None
     return usage.free if usage.total else None
 
 
-def require_space(folder: Path, needed: int, remedy: str) -> None:
+def are_on_one_disk(first: Path, second: Path) -> bool:
+    return _nearest_existing(first).stat().st_dev == _nearest_existing(second).stat().st_dev
+
+
+def _nearest_existing(path: Path) -> Path:
+    return next(each for each in (path.absolute(), *path.absolute().parents) if each.exists())
+
+
+def require_space(folder: Path, needed: float, remedy: str) -> None:
     free = free_bytes(folder)
     if free is not None and free < needed:
-        raise FinetuneError(f"{folder} needs {_size(needed)} of disk space, but only {_size(free)} is free. {remedy}")
+        lack = f"{folder} needs {format_size(needed)} of disk space, but only {format_size(free)} is free"
+        raise FinetuneError(f"{lack}. {remedy}")
 
 
 @contextlib.contextmanager
@@ -72,5 +80,5 @@ def write_whole(file: Path, data: bytes) -> None:
         (staging / file.name).write_bytes(data)
 
 
-def _size(count: int) -> str:
-    return f"{count / 1e9:,.2f} GB" if count >= 1e9 else f"{count / 1e6:.2f} MB"
+def format_size(count: float) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 0.1e9 else f"{round(count / 1e6, 2):.3g} MB"

@@ -180,7 +180,7 @@ def _read(config: FinetuneConfig, source: "ModelSource", table: _Table, report: 
         trained=trained,
     )
     with contextlib.redirect_stderr(sys.stderr if console.is_printing else io.StringIO()):  # a Hub data set's bars
-        for row in console.counting(rows, "reading"):
+        for row in console.progress(rows, 0, "reading"):
             table.rows.append(row)
             table.names |= dict.fromkeys(row[1])
     if not table.rows:

@@ -10,7 +10,7 @@ _TICK_S = 0.5
 
 
 class Phase:
-    """Work on ``total`` units. If that is 0, ``unit`` describes the work instead."""
+    """Work on ``total`` units, or on an unknown number if that is 0. If none are counted, ``unit`` describes it."""
 
     def __init__(self, label: str, total: int, unit: str):
         self.label, self.total, self.unit = label, total, unit
@@ -22,7 +22,11 @@ class Phase:
 
         seconds = time.monotonic() - self._start
         done = min(self.done, self.total)
-        state = f"{done:,}/{self.total:,} {self.unit}" if self.total else self.unit
+        if self.total:
+            state = f"{done:,}/{self.total:,} {self.unit}"
+        else:
+            state = f"{self.done:,} {self.unit}" if self.done else self.unit
+
         if 0 < done < self.total:
             return f"{state}, {tqdm.format_interval(seconds * (self.total - done) / done)} left"
         return f"{state}, {tqdm.format_interval(seconds)} so far"

@@ -24,13 +24,13 @@ from .planning.needs import check_needs
 from .planning.plan import Plan, make_plan
 from .result import FinetuneResult
 from .tasks import writes_text
-from .training.arguments import trackers
+from .training.arguments import build_arguments, trackers
 from .training.data_parallel import broadcast_adapter
 from .training.elastic import has_earlier_classifier, sync_config
 from .training.failures import explaining_failures, how_to_resume
 from .training.folders import OutputFolders
 from .training.loading import load, with_common_dtype
-from .training.loop import arguments_for, build_trainer, train
+from .training.loop import build_trainer, train
 from .training.nonfinite import Overflow
 from .training.report import Reporter
 from .training.sync_method import requested_method
@@ -68,7 +68,7 @@ def _run(
     callbacks = trackers(given.report_to) + callbacks
     out = Path(given.out)
     folders = OutputFolders(out, given.save_on_each_node)
-    args = arguments_for(plan, folders)
+    args = build_arguments(plan, folders.saves_results)
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
     claim = folders.claim(plan.settings, given.overwrite)
@@ -78,7 +78,7 @@ def _run(
         if given.merge and args.should_save:
             rehearse_merge(given, plan.source, model, out / "merged", console)
         trainer = build_trainer(plan, model, folders, callbacks, sync, method, console)
-        reporter = Reporter(plan, console)
+        reporter = Reporter(plan, trainer.budget, console)
         saved = train(plan, trainer, reporter, resume)
 
         if args.world_size > 1:

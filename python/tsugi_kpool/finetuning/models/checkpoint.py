@@ -1,11 +1,15 @@
 """Read a model's weight files one tensor at a time."""
 
+import contextlib
 import json
 import math
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
+from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
 from safetensors import safe_open
 from torch import Tensor
 
@@ -88,11 +92,29 @@ def _scales_of(key: str) -> str:
     return key.removesuffix("weight") + "SCB"
 
 
-def _weight_files(model: str) -> list[Path]:
+def bytes_to_download(model: str) -> int:
+    """Return the size of a Hub model's weight files that are not cached, or 0 if the Hub does not tell."""
+    if Path(model).is_dir():
+        return 0
+
+    for shards in _possible_shards(model):
+        absent = [name for name in shards if not isinstance(try_to_load_from_cache(model, name), str)]
+        with contextlib.suppress(Exception), ThreadPoolExecutor(8) as pool:  # HTTP clients have no common base class
+            found = pool.map(get_hf_file_metadata, [hf_hub_url(model, name) for name in absent])
+            return sum(file.size or 0 for file in found)
+    return 0
+
+
+def _possible_shards(model: str) -> Iterator[list[str]]:
+    """Yield the names of the weight files in each format, in the order in which transformers prefers them."""
     for name in ("model.safetensors", "pytorch_model.bin"):
         index = find_file(model, f"{name}.index.json")
-        shards = set(json.loads(index.read_bytes())["weight_map"].values()) if index else {name}
-        files = [find_file(model, shard) for shard in sorted(shards)]
+        yield sorted(set(json.loads(index.read_bytes())["weight_map"].values())) if index else [name]
+
+
+def _weight_files(model: str) -> list[Path]:
+    for shards in _possible_shards(model):
+        files = [find_file(model, shard) for shard in shards]
         if all(files):
             return list(filter(None, files))
     raise FinetuneError(f"the weights of {model} were not found. Check its folder, or the network")

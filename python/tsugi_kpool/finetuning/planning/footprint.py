@@ -1,14 +1,13 @@
 """Estimate the memory and the disk space of a run without its weights. docs/benchmark.md compares the estimates."""
 
 import os
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from huggingface_hub import constants
 
 from ... import ops
+from ..models.checkpoint import bytes_to_download
 from ..models.memory import max_pass_tokens
 from ..models.model import dtype_for
 from ..models.shape import Shape
@@ -57,18 +56,11 @@ def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
 
 
 def disk_of(plan: Plan, shape: Shape) -> Disk:
-    config, base = plan.config, plan.source.base
-    itemsize = _stored_dtype(plan).itemsize
-    download = 0.0
-    if not Path(base).is_dir():
-        stored = shape.total * itemsize - shape.quantizable * (itemsize - (_stored_weight_size(plan) or itemsize))
-        cache = Path(constants.HF_HUB_CACHE, f"models--{base.replace('/', '--')}")
-        cached = sum(file.stat().st_size for file in cache.glob("snapshots/*/*") if file.is_file())
-        download = max(stored - cached, 0.0)
-
+    config = plan.config
+    itemsize = (_stored_dtype(plan) or torch.bfloat16).itemsize
     gguf = {"none": 0.0, "q8_0": _Q8_0}.get("none" if plan.source.is_encoder else config.gguf or "", 2.0)
     merged = shape.total * (itemsize + gguf) if config.merge else 0.0
-    return Disk(download, _SAVED * _trained_parameters(plan, shape), merged)
+    return Disk(bytes_to_download(plan.source.base), _SAVED * _trained_parameters(plan, shape), merged)
 
 
 def step_tokens(plan: Plan) -> float:
@@ -83,7 +75,7 @@ def step_tokens(plan: Plan) -> float:
 def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.device) -> float:
     """Weights that need no conversion are mapped from their file, and take memory only if they are read."""
     size = _stored_weight_size(plan) or (_NF4 if plan.config.load_in_4bit else dtype.itemsize)
-    is_mapped = device.type == "cpu" and dtype is _stored_dtype(plan)
+    is_mapped = device.type == "cpu" and _stored_dtype(plan) in (dtype, None)
     counted = shape.total - shape.unread if is_mapped else shape.total
     quantized = min(shape.quantizable, counted)
     if plan.source.quantization.get("quant_method", "bitsandbytes") != "bitsandbytes":  # which may include the experts
@@ -91,9 +83,10 @@ def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.de
     return size * quantized + dtype.itemsize * (counted - quantized)
 
 
-def _stored_dtype(plan: Plan) -> torch.dtype:
+def _stored_dtype(plan: Plan) -> torch.dtype | None:
+    """Older configs do not tell."""
     config = plan.source.config
-    return config.dtype or config.get_text_config().dtype or torch.float32
+    return config.dtype or config.get_text_config().dtype
 
 
 def _stored_weight_size(plan: Plan) -> float | None:

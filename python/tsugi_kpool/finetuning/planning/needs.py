@@ -13,7 +13,7 @@ from ...data.rows.report import counted
 from ...ops.selftest import dtype_name
 from ..config import FinetuneConfig
 from ..console import Console
-from ..disk import free_bytes
+from ..disk import are_on_one_disk, format_size, require_space
 from ..errors import FinetuneError
 from ..folder import last_checkpoint, stored_settings
 from ..models.limits import free_host_memory, total_host_memory
@@ -26,8 +26,8 @@ from .footprint import Disk, Memory, disk_of, memory_of
 from .plan import Plan
 
 _OVERRIDE = "To try anyway, pass --ignore-estimates"
-#: A smaller download is an error of the estimate, or not worth a remark.
-_LEAST_DOWNLOAD = 0.05e9
+#: Estimates may be too high or too low by about a tenth.
+_MARGIN = 0.9
 
 
 def check_needs(plan: Plan, console: Console) -> None:
@@ -48,12 +48,12 @@ def check_needs(plan: Plan, console: Console) -> None:
 
 def _describe_memory(plan: Plan, memory: Memory, device: torch.device) -> str:
     precision = "NF4" if plan.config.load_in_4bit else dtype_name(dtype_for(plan.source, plan.config, device))
-    return f"about {_size(memory.usual)} of memory in {precision}, of {_size(_total_memory(device))}"
+    return f"about {format_size(memory.usual)} of memory in {precision}, of {format_size(_total_memory(device))}"
 
 
 def _describe_disk(disk: Disk) -> str:
-    download = f", and {_size(disk.download)} for the download" if disk.download > _LEAST_DOWNLOAD else ""
-    return f"{_size(disk.adapter + disk.merged)} of disk space for the results{download}"
+    download = f", and {format_size(disk.download)} for the download" if disk.download else ""
+    return f"{format_size(disk.adapter + disk.merged)} of disk space for the results{download}"
 
 
 def _describe_time(plan: Plan, shape: Shape, device: torch.device) -> str:
@@ -88,20 +88,22 @@ def _check_memory(plan: Plan, shape: Shape, memory: Memory, device: torch.device
 
     if device.type in ("cpu", "mps") and total == psutil.virtual_memory().total:
         limit += psutil.swap_memory().total
-    need = f"{plan.source.base} needs at least {_size(memory.least)} of memory"
+    need = f"{plan.source.base} needs at least {format_size(memory.least)} of memory"
     if memory.least > limit:
         remedy = _remedy(plan, shape, device, total)
-        raise FinetuneError(f"{need}, but there is only {_size(total)}. {_OVERRIDE}. {remedy}")
+        raise FinetuneError(f"{need}, but there is only {format_size(total)}. {_OVERRIDE}. {remedy}")
     risk = "so training may be very slow or be killed. Close other programs"
-    console.warn(f"{need}, but only {_size(free)} is free, {risk}. {_remedy(plan, shape, device, free)}")
+    console.warn(f"{need}, but only {format_size(free)} is free, {risk}. {_remedy(plan, shape, device, free)}")
 
 
 def _remedy(plan: Plan, shape: Shape, device: torch.device, room: float) -> str:
     """Return the smallest change with which the run fits."""
     for given, config in zip(_smaller(plan.given, plan, device), _smaller(plan.config, plan, device)):
         least = memory_of(dataclasses.replace(plan, given=given, config=config), shape, device).least
-        if least < 0.9 * room:
-            return f"This needs at least {_size(least)}:\n{how_to_run(given, plan.given)}"
+        if least < _MARGIN * room:
+            return f"This needs at least {format_size(least)}:\n{how_to_run(given, plan.given)}"
+    if stored_settings(plan.config):
+        return f"To continue the run, copy {plan.config.out} to a machine with more memory"
     return "No option makes it fit, so choose a smaller model"
 
 
@@ -109,6 +111,8 @@ def _smaller(config: FinetuneConfig, plan: Plan, device: torch.device) -> Iterat
     if dtype_for(plan.source, config, device) is torch.float32 and device.type == "cpu":
         config = dataclasses.replace(config, dtype="bfloat16")
         yield config
+    if stored_settings(config):  # the other options would make it another run
+        return
     if not (plan.source.is_encoder or plan.source.quantization):
         config = dataclasses.replace(config, load_in_4bit=True)
         yield config
@@ -119,21 +123,11 @@ def _smaller(config: FinetuneConfig, plan: Plan, device: torch.device) -> Iterat
 
 def _check_disk(plan: Plan, disk: Disk) -> None:
     """Once the weights are here, ``check_merge`` knows the exact size of the merged model."""
-    if disk.download <= _LEAST_DOWNLOAD:
+    if not disk.download:
         return
 
     cache, out = Path(constants.HF_HUB_CACHE), Path(plan.config.out)
-    for folder, needed, remedy in (
-        (cache, disk.download, "set HF_HOME to a folder on another disk"),
-        (out, disk.merged, "leave out --merge"),
-    ):
-        free = free_bytes(folder)
-        if free is not None and free < 0.9 * needed:
-            raise FinetuneError(
-                f"{folder} needs about {_size(needed)} of disk space, but only {_size(free)} is free. Free some space, "
-                f"or {remedy}. {_OVERRIDE}"
-            )
-
-
-def _size(count: float) -> str:
-    return f"{count / 1e9:,.1f} GB" if count >= 0.1e9 else f"{max(count / 1e6, 1):.0f} MB"
+    require_space(cache, disk.download, f"Free some space, or set HF_HOME to a folder on another disk. {_OVERRIDE}")
+    if disk.merged:
+        needed = _MARGIN * disk.merged + (disk.download if are_on_one_disk(cache, out) else 0)
+        require_space(out, needed, f"Free some space, or leave out --merge. {_OVERRIDE}")

@@ -131,7 +131,7 @@ def _tokenize(
     examples: Examples, encoder: RowEncoder, encode: Encode, content: Content, console: Console
 ) -> TokenStore:
     store = TokenStore()
-    for row, (where, example) in enumerate(console.counting(examples, "tokenizing")):
+    for row, (where, example) in enumerate(console.progress(examples, examples.count, "encoding")):
         # The tokens of a conversation may contain today's date.
         is_known_by_tokens = "text" in example or examples.format.is_identified_by_tokens
         identity = None if is_known_by_tokens else identity_of(example, content.is_closed)

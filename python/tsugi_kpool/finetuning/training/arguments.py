@@ -1,6 +1,5 @@
 """Turn the config of a run into the arguments and the trackers of transformers' ``Trainer``."""
 
-import math
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,19 +8,18 @@ import torch
 from transformers import TrainerCallback, TrainingArguments
 
 from ...util.texts import first_line
-from ..config import FinetuneConfig
 from ..errors import FinetuneError
 from ..folder import checkpoints_in
 from ..models.model import choose_dtype, find_device
-from ..planning.splits import Splits
+from ..planning.plan import Plan
 from ..planning.steps import batch_size, steps_per_epoch
 from .elastic import is_elastic
 
 
-def build_arguments(config: FinetuneConfig, data: Splits, model_type: str, saves_results: bool) -> TrainingArguments:
+def build_arguments(plan: Plan, saves_results: bool) -> TrainingArguments:
+    config, data, steps = plan.config, plan.data, plan.steps
     device, per_epoch = find_device(config), steps_per_epoch(config, len(data.train))
-    dtype = choose_dtype(config.dtype, device, model_type) if device.type == "cuda" else None
-    steps = config.max_steps or math.ceil((config.num_train_epochs or 1) * per_epoch)
+    dtype = choose_dtype(config.dtype, device, plan.source.config.model_type) if device.type == "cuda" else None
     ranks, has_coordinator = int(os.environ.get("WORLD_SIZE", 1)), is_elastic(config)
     # Logging makes the ranks wait for each other, and the history stays in memory.
     logging_steps = max(1, steps // 2000, min(10, steps // 10) * (ranks > 1))

@@ -4,7 +4,7 @@ import signal
 import zlib
 
 from peft import PeftModel
-from transformers import TrainerCallback, TrainingArguments
+from transformers import TrainerCallback
 
 from ...comm.job import from_all_ranks
 from ...sync.config import SyncConfig
@@ -28,10 +28,6 @@ from .trainer import AdapterTrainer
 _OWN_SETTINGS = ("format", "model", "batch size", "--load-in-4bit")
 
 
-def arguments_for(plan: Plan, folders: OutputFolders) -> TrainingArguments:
-    return build_arguments(plan.config, plan.data, plan.source.config.model_type, folders.saves_results)
-
-
 def build_trainer(
     plan: Plan,
     model: PeftModel,
@@ -41,7 +37,7 @@ def build_trainer(
     method: Method | None,
     console: Console,
 ) -> AdapterTrainer:
-    config, args = plan.config, arguments_for(plan, folders)
+    config, args = plan.config, build_arguments(plan, folders.saves_results)
     experiment = _experiment(plan, model)
     synchronized = Synchronized(config, sync, experiment, inference_files(plan), folders.is_owner, console)
     with console.phase("preparing", "the steps"):

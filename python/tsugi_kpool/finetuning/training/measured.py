@@ -1,12 +1,12 @@
 """Keep what was measured on the untrained model, so that a resumed run does not measure it again."""
 
-import contextlib
 import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar, cast
 
 from ...comm.job import from_all_ranks
+from ...util.warn import warn_user
 from ..disk import write_whole
 from ..folder import MEASURED, read_json
 from ..planning.plan import Plan
@@ -33,6 +33,11 @@ class Measured:
 
         if self._saves and name not in self._values:
             self._values[name] = value
-            with contextlib.suppress(OSError):  # a checkpoint will report a full disk, and this can be measured again
-                write_whole(self._file, json.dumps(self._values).encode())
+            self._save()
         return cast(T, value)
+
+    def _save(self) -> None:
+        try:
+            write_whole(self._file, json.dumps(self._values).encode())
+        except OSError as error:
+            warn_user(f"{self._file} could not be written ({error.strerror}), so a resumed run will measure again")

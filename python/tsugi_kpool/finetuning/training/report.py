@@ -52,18 +52,19 @@ class _Start(NamedTuple):
 
     answers: int = 0
     reproduced: int = 0
-    first_reply: str = ""
+    #: A run that began without printing has none.
+    first_reply: str | None = None
     held_out: int = 0
 
 
 class Reporter:
     """Asks the model about rows before and after training."""
 
-    def __init__(self, plan: Plan, console: Console):
+    def __init__(self, plan: Plan, allowance: budget.Budget, console: Console):
         self._plan, self._console, self._task, data = plan, console, plan.task, plan.data
         self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.goal == "memorize"
         rows = data.trained_rows
-        self._budget = budget.Budget.of(plan)
+        self._budget = allowance
         count = self._budget.rows(budget.AFTER, len(rows) if self._memorizes else _SAMPLE)
         self._rows = list(data.examples.select(sample_rows(rows, count)))
         self._is_sample = len(self._rows) < len(rows)
@@ -95,7 +96,8 @@ class Reporter:
 
         def measure() -> _Start:
             score = self._score(trainer, self._affordable(self._conversations(), budget.BEFORE))
-            reply = "".join(self._first_exchange(trainer.model)[2:])
+            exchange = self._first_exchange(trainer.model)
+            reply = exchange[2] if exchange else None
             # An earlier release has stored nothing, and has used all examples.
             held_out = self._plan.data.held_out if trainer.state.global_step else trainer.eval_dataset
             return _Start(score.answers, score.reproduced, reply, len(held_out or ()))
@@ -185,7 +187,8 @@ class Reporter:
         if exchange := self._first_exchange(model):
             texts = *exchange[:2], self._before.first_reply, exchange[2]
             for label, text in zip(("prompt", "expected", "before", "after"), texts):
-                say(label, shorten(text.strip(), 300))
+                if text is not None:
+                    say(label, shorten(text.strip(), 300))
         where = _write_failures(score, result.out / _FAILED)
         if score.answers:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"

@@ -81,7 +81,7 @@ class AdapterTrainer(Trainer):
         self.out, self.console, self.identity = Path(config.out), console, data.identity
         self.is_elastic, self._is_global = sync.experiment is not None, sync.global_batch
         self.epoch_steps = steps_per_epoch(config, len(data.train))
-        self.total_steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * self.epoch_steps)
+        self.total_steps = plan.steps
         #: If set, it turns the rows of a step into its examples.
         self.rehearsal: Variation | None = None
         self.is_calibrated = False
