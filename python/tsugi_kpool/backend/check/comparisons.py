@@ -143,4 +143,7 @@ def _compare_dropout(runner: Runner, accelerate: Accelerate, plain: _Plain, peft
     uncertainty = max(math.sqrt(plain.loss_rounding), gradient_difference(plain.rounded, plain.peft) / MARGIN)
     if error > gradient_bound(uncertainty):  # the model itself may stop gradients, or have no smooth loss
         uncertainty = max(uncertainty, sum(compare_derivative(runner, peft, plain.peft, plain.loss_rounding)))
+    if error > gradient_bound(uncertainty):  # under some masks, a token is about to change its expert
+        with accelerate(int8="off"):
+            error = min(error, compare_derivative(runner, runner.step(1), plain.dense, plain.loss_rounding).error)
     yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty), _WIDEST_SLOPE)

@@ -103,5 +103,5 @@ def _unexplained_change(runner: Runner, step: Step, direction: Gradients, distan
             predicted += float(((values[parameter] - start) * step.gradients[name]).sum())
 
         with with_values(values):
-            change += sign * (runner.loss() - predicted)
+            change += sign * (runner.loss(step.seed) - predicted)
     return change

@@ -31,6 +31,7 @@ class Step:
     seconds: float
     #: The state of torch's generators after the forward pass, or nothing if that drew no random number.
     draws: bytes
+    seed: int
 
 
 class Runner:
@@ -80,7 +81,7 @@ class Runner:
             for name, each in self.trained.items()
         }
         resolution = max(torch.finfo(loss.dtype).eps * abs(loss.item()), torch.finfo(torch.float32).eps)
-        return Step(loss.item(), resolution, gradients, seconds, b"" if after == before else after)
+        return Step(loss.item(), resolution, gradients, seconds, b"" if after == before else after, seed)
 
     def _forward(self) -> Tensor:
         torch.clear_autocast_cache()  # whose casts know neither of changed weights nor of grad mode
