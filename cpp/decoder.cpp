@@ -79,8 +79,8 @@ std::tuple<Torch, Torch, Torch> _attention_backward(
       BORROW(grad), BORROW(out), BORROW(logsumexp)));
 }
 
-std::tuple<Torch, Torch> _rms_norm(Torch x, Torch weight, double eps, bool add_one) {
-  return pair(*bridge::rms_norm(BORROW(x), BORROW(weight), eps, add_one));
+std::tuple<Torch, Torch> _rms_norm(Torch x, Torch weight, double eps, bool add_one, bool round_once) {
+  return pair(*bridge::rms_norm(BORROW(x), BORROW(weight), eps, add_one, round_once));
 }
 
 Torch _rms_norm_backward(Torch grad, Torch x, Torch weight, Torch rstd, bool add_one) {
@@ -181,7 +181,7 @@ std::tuple<Torch, Torch> _head_loss(Torch hidden, Torch weight, Maybe bias, Torc
 STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor)");
   m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor, Tensor)");
-  m.def("_rms_norm(Tensor x, Tensor weight, float eps, bool add_one) -> (Tensor, Tensor)");
+  m.def("_rms_norm(Tensor x, Tensor weight, float eps, bool add_one, bool round_once=False) -> (Tensor, Tensor)");
   m.def("_rms_norm_backward(Tensor grad, Tensor x, Tensor weight, Tensor rstd, bool add_one) -> Tensor");
   m.def("_rope(Tensor x, Tensor cos, Tensor sin, bool inverse) -> Tensor");
   m.def("_gated(Tensor gate, Tensor up, int kind) -> Tensor");

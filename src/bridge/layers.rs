@@ -61,6 +61,7 @@ mod ffi {
             weight: &Tensor,
             eps: f64,
             add_one: bool,
+            round_once: bool,
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
         fn rms_norm_backward(
             grad: &Tensor,
@@ -138,11 +139,18 @@ fn attention_backward(
     })
 }
 
-fn rms_norm(x: &Tensor, weight: &Tensor, eps: f64, add_one: bool) -> Result<Tensors> {
+fn rms_norm(
+    x: &Tensor,
+    weight: &Tensor,
+    eps: f64,
+    add_one: bool,
+    round_once: bool,
+) -> Result<Tensors> {
     let op = rms_norm::OP;
     guard(op, || {
         let inputs = Inputs::new(op, [x, weight], has_whole_rows)?;
-        let norm = RmsNorm::check(op, &inputs.views(op)?, add_one)?;
+        let mut norm = RmsNorm::check(op, &inputs.views(op)?, add_one)?;
+        norm.round_once |= round_once;
         let y = empty_like(op, x)?;
         let rstd = torch::empty(op, &norm.rstd_sizes(), DType::F32, x)?;
         let (to_y, to_rstd) = (output(op, &y)?, output(op, &rstd)?);

@@ -6,8 +6,8 @@
 //! dx   = rstd (grad w - x rstd mean(grad w x rstd))
 //! ```
 //!
-//! Without `add_one`, `x rstd` is rounded to the dtype before the product, as in transformers' `LlamaRMSNorm`. With it, only
-//! `y` is rounded, as in `GemmaRMSNorm`.
+//! `x rstd` is rounded to the dtype before the product, as in transformers' `LlamaRMSNorm`. With `add_one` or `round_once`, only
+//! `y` is rounded, as in `GemmaRMSNorm` and `Gemma4RMSNorm`.
 
 use crate::cpu::num::Stored;
 use crate::cpu::rows::{Rows, RowsMut, with_element};
@@ -26,6 +26,7 @@ pub struct RmsNorm<'a> {
     x: Rows<'a, 1>,
     weight: Rows<'a, 1>,
     add_one: bool,
+    pub round_once: bool,
 }
 
 impl<'a> RmsNorm<'a> {
@@ -40,6 +41,7 @@ impl<'a> RmsNorm<'a> {
             x: rows(op, "x", x, "[..., features]")?,
             weight: rows_like(op, "weight", weight, x.dtype(), &[x.last() as i64])?,
             add_one,
+            round_once: add_one,
         })
     }
 
@@ -97,7 +99,7 @@ impl<'a> RmsNorm<'a> {
         let rstd = (squares / x.len() as f32 + eps).sqrt().recip();
         for_vectors!(simd, at in x.len() => {
             let mut normalized = simd.load(&x[at]) * rstd;
-            if !self.add_one {
+            if !self.round_once {
                 normalized = normalized.round::<E>();
             }
             (normalized * self.factor(simd.load(&weight[at]))).store(&mut y[at]);

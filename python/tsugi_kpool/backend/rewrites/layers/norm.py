@@ -27,10 +27,11 @@ _NO_FORMULA = Refusal("no kernel has its formula, so it only saves memory")
 
 
 class Formula(NamedTuple):
-    """The arguments of the kernel. Gemma multiplies by one plus its weight."""
+    """The arguments of the kernel. Gemma multiplies by one plus its weight, and Llama rounds before that product."""
 
     eps: float
     add_one: bool
+    round_once: bool = False
 
 
 def verify(layer: Candidate) -> Formula | None | Refusal:
@@ -69,8 +70,18 @@ def _probe(module: nn.Module) -> Formula | None:
     by_formula = compute if has_cpu_kernels(x) else without_kernel
     for formula in itertools.starmap(Formula, itertools.product(numbers if has_kernel else (), (False, True))):
         if functions_agree(functools.partial(by_formula, formula, twin), twin.forward, [x]):
-            return formula
+            return formula._replace(round_once=_rounds_once(twin, formula, x, weight))
     return None
+
+
+def _rounds_once(module: nn.Module, formula: Formula, x: Tensor, weight: Tensor) -> bool:
+    """A second rounding would make the kernel less accurate than the module."""
+    x, weight = x.bfloat16(), weight.bfloat16()
+    normalized = F.rms_norm(x.float(), weight.shape, None, formula.eps)
+    once, twice = (normalized * weight).bfloat16(), normalized.bfloat16() * weight
+
+    own = own_code(module, x, weight)
+    return bool((own == once).sum() > (own == twice).sum())
 
 
 def _keeps_dtype(module: nn.Module, x: Tensor, weight: Tensor) -> bool:
@@ -136,7 +147,7 @@ def kernels_of(formula: Formula) -> Kernels:
     inverse_rms: list[Tensor] = []
 
     def forward(x: Tensor, weight: Tensor) -> Tensor:
-        y, *inverse_rms[:] = below_autograd(overload("_rms_norm"), x, weight, formula.eps, formula.add_one)
+        y, *inverse_rms[:] = below_autograd(overload("_rms_norm"), x, weight, *formula)
         return y
 
     def backward(grad: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, None]:
