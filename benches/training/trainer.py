@@ -1,16 +1,17 @@
 """``use_backend(model)`` under ``Trainer`` on pretrained SmolLM2-1.7B-Instruct, against PEFT and an earlier release.
 
-A step has chat rows with system prompts of their own, r=16 on all linear layers, and fused AdamW. This package gets
-the padded batch, and the model as ``from_pretrained`` loads it. PEFT runs in float32 on one padding-free row, with
-logits for only the trained tokens, and "compiled" has its layers under ``torch.compile``. "release" is the package in
-the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on the same cores, after a
-first step whose gradient is compared with that of the first peer. Peak memory is the weights and the most that this
-step adds, including the probes. Each float32 peer needs 9 to 12 GB.
+A step has chat rows with system prompts of their own, r=16 on all linear layers, and fused AdamW. This package gets the
+padded batch, and the model as ``from_pretrained`` loads it. PEFT runs in float32 on padding-free rows of about 500
+tokens at most, with logits for only the trained tokens, and "compiled" has its layers under ``torch.compile``.
+"release" is the package in the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on
+the same cores, after a first step whose gradient is compared with that of the first peer. Peak memory is the weights
+and the most that this step adds, including the probes. Each float32 peer needs 11 to 14 GB.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 """
 
 import argparse
 import functools
+import math
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -33,6 +34,8 @@ OURS, RELEASE = "tsugi", "release"
 PEERS = ("peft", "compiled", RELEASE)
 #: The largest relative error of a gradient in 16 bits. The rounding of bfloat16 alone makes about a third of that.
 _LIMIT = 0.25
+#: PEFT accumulates its gradient over passes of about this many tokens, each of which needs 12 MB.
+_PEER_TOKENS = 512
 
 
 def batch_of(model: str, tokens: int) -> Batch:
@@ -76,6 +79,15 @@ def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
     return model
 
 
+def backward_of_peer(model: peft.PeftModel, batch: Batch) -> None:
+    passes = math.ceil(int(batch["attention_mask"].sum()) / _PEER_TOKENS)
+    trained = (batch["labels"] >= 0).sum(1)
+    for rows in torch.arange(len(trained)).chunk(passes):
+        part = {name: value[rows] for name, value in batch.items()}
+        loss = next(padding_free(model, part))
+        (loss * trained[rows].sum() / trained.sum()).backward()
+
+
 def load_step(name: str, options: argparse.Namespace, folder: Path) -> Callable[[], None]:
     """The first step saves its gradient and its peak memory in the folder."""
     model, batch = load_model(name, options), batch_of(options.model, options.tokens)
@@ -88,7 +100,7 @@ def load_step(name: str, options: argparse.Namespace, folder: Path) -> Callable[
         if name in (OURS, RELEASE):
             trainer.training_step(model, dict(batch))
         else:
-            next(padding_free(model, batch)).backward()
+            backward_of_peer(model, batch)
         optimizer.step()
 
     def step() -> None:
