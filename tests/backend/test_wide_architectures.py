@@ -60,7 +60,7 @@ def test_wide_models_in_bfloat16_with_dropout(kind):
     batch = rows_of(kind, [28, 28, 28, 27, 16, 9])
 
     def check(model, must_approximate):
-        if peft_gradient(model.bfloat16(), rows_of(kind, [4, 3])) is None:
+        if peft_gradient(model.bfloat16(), batch) is None:
             return False
         use_backend(model, packing=True, logits=False if kind == "decoder" else None)
         result = check_backend(model, batch)
