@@ -21,6 +21,13 @@ DECODERS = {
     "nf4": "2 × 256 tokens in NF4",
     "1b": "2 layers of Llama-3.2-1B",
 }
+TRAINER_STEPS = {
+    "350": "337 tokens",
+    "1000": "1,043 tokens",
+    "nf4": "337 tokens, NF4",
+    "checkpointing": "337 tokens, gradient checkpointing",
+    "avx2": "337 tokens, limited to AVX2",
+}
 BUILDS = {"linux": "Linux, native", "wine": "Windows, native", "python": "Linux, pure Python"}
 ENCODERS = {
     "minilm": "MiniLM, 16 short rows",
@@ -123,6 +130,17 @@ def classifiers_table() -> str:
 
     rows = [[label, *(cell(*column, names) for column in columns)] for label, names in groups.items()]
     return table(["Accuracy in % (textbook, frozen)", *(f"{model}, {sizes[size]}" for model, size in columns)], rows)
+
+
+def trainer_table() -> str:
+    rows = []
+    for case, label in TRAINER_STEPS.items():
+        results = json.loads((RESULTS / "layers" / f"trainer-{case}.json").read_text())["rows"]
+        of = {result["contender"]: result for result in results}
+        speedups = [f"{of[peer]['our_speedup']:.2f}×" if peer in of else "not run" for peer in ("peft", "release")]
+        peaks = [f"{of[name]['peak_mb'] / 1000:.1f}" if name in of else "–" for name in ("tsugi", "peft", "release")]
+        rows.append([label, *speedups, "{} ({}, {})".format(*peaks)])
+    return table(["Step of SmolLM2-1.7B", "Over eager PEFT", "Over 02b2ae0", "Peak GB (PEFT, 02b2ae0)"], rows)
 
 
 def decoders_table() -> str:
@@ -294,7 +312,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table
-    for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
+    for make in trainer_table, *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
 
 

@@ -1,4 +1,4 @@
-"""Estimate the memory and the disk space of a run without its weights. docs/benchmark.md compares the estimates."""
+"""Estimate the memory and the disk space of a run without its weights. ``benches needs`` checks them."""
 
 import os
 from typing import NamedTuple
