@@ -52,10 +52,10 @@ class Console:
                 self.say("warning", sentence, sys.stderr)
 
     def progress(
-        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1
+        self, items: Iterable[T], total: int, label: str, rows_in: Callable[[T], int] = lambda _: 1, unit: str = "rows"
     ) -> Iterator[T]:
         """Show the progress of a loop over ``total`` rows, which is 0 if their number is unknown."""
-        phase = Phase(label, total, "rows")
+        phase = Phase(label, total, unit)
         with self._showing(phase):
             for item in items:
                 yield item
