@@ -3,6 +3,7 @@
 A step has chat rows with system prompts of their own, r=16 on all linear layers, and fused AdamW. This package gets the
 padded batch, and the model as ``from_pretrained`` loads it. PEFT runs in float32 on padding-free rows of about 500
 tokens at most, with logits for only the trained tokens, and "compiled" has its layers under ``torch.compile``.
+Both also run in bfloat16, which is faster on a CPU with instructions for it.
 "release" is the package in the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on
 the same cores, after a first step whose gradient is compared with that of the first peer. Peak memory is the weights
 and the most that this step adds, including the probes. Each float32 peer needs 11 to 14 GB.
@@ -31,10 +32,10 @@ from tsugi_kpool.cli.peak_memory import peak_memory
 
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 OURS, RELEASE = "tsugi", "release"
-PEERS = ("peft", "compiled", RELEASE)
+PEERS = ("peft", "compiled", "peft-bfloat16", "compiled-bfloat16", RELEASE)
 #: The largest relative error of a gradient in 16 bits. The rounding of bfloat16 alone makes about a third of that.
 _LIMIT = 0.25
-#: PEFT accumulates its gradient over passes of about this many tokens, each of which needs 12 MB.
+#: In float32, PEFT accumulates its gradient over passes of about this many tokens, each of which needs 12 MB.
 _PEER_TOKENS = 512
 
 
@@ -54,7 +55,7 @@ def batch_of(model: str, tokens: int) -> Batch:
 
 
 def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
-    dtype = torch.bfloat16 if name in (OURS, RELEASE) else torch.float32
+    dtype = torch.bfloat16 if name in (OURS, RELEASE) or name.endswith("bfloat16") else torch.float32
     nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
     quantization = transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4) if options.nf4 else None
     auto = transformers.AutoModelForCausalLM
@@ -74,13 +75,13 @@ def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
         use_backend(model)
     elif name == RELEASE:
         use_backend(model, packing=True, logits=False)
-    elif name == "compiled":
+    elif name.startswith("compiled"):
         compile_layers(base, dynamic=False)
     return model
 
 
 def backward_of_peer(model: peft.PeftModel, batch: Batch) -> None:
-    passes = math.ceil(int(batch["attention_mask"].sum()) / _PEER_TOKENS)
+    passes = math.ceil(int(batch["attention_mask"].sum()) / _PEER_TOKENS) if model.dtype is torch.float32 else 1
     trained = (batch["labels"] >= 0).sum(1)
     for rows in torch.arange(len(trained)).chunk(passes):
         part = {name: value[rows] for name, value in batch.items()}

@@ -1,9 +1,11 @@
 //! The table of which kernel multiplies by a frozen weight, by CPU, dtype and precision. Python reads it through `build_info`.
 //!
-//! Zen 3, Zen 4 and a Skylake server were measured. The other rows follow from the peak rates of the instructions: an integer
+//! Zen 3, Zen 4, and Xeons without VNNI and with AMX were measured. The other rows follow from the peak rates of the instructions: an integer
 //! kernel is chosen where its peak is at least twice that of the best floating-point instruction. `tsugi-kpool doctor` checks the
 //! row of this machine.
 
+#[cfg(target_arch = "x86_64")]
+use super::amx::Amx;
 use super::features::{Features, features};
 use super::integer::{Format, Kernel};
 use crate::tensor::{DType, Precision};
@@ -20,6 +22,8 @@ pub enum Gemm {
     /// This crate's float32 GEMM, for 16-bit dtypes that torch only emulates.
     Float32,
     Integer(Kernel),
+    #[cfg(target_arch = "x86_64")]
+    Amx(Amx),
 }
 
 impl Gemm {
@@ -32,16 +36,27 @@ impl Gemm {
         }
     }
 
-    pub fn is_int8(self) -> bool {
-        self.integer()
-            .is_some_and(|kernel| kernel.format() == Format::Int8)
-    }
-
-    pub fn integer(self) -> Option<Kernel> {
-        match self {
-            Gemm::Integer(kernel) => Some(kernel),
+    /// This crate's GEMM on the matrix units, if the CPU has them. It rounds float32 to bfloat16.
+    pub fn on_matrix_units(dtype: DType) -> Option<Self> {
+        match dtype {
+            #[cfg(target_arch = "x86_64")]
+            DType::BF16 | DType::F32 => Amx::get().map(Gemm::Amx),
             _ => None,
         }
+    }
+
+    /// Whether it adds the adapters' term to each tile, which saves a pass over the output and a rounding.
+    pub fn fuses_adapters(self) -> bool {
+        !matches!(self, Gemm::Torch | Gemm::Float32)
+    }
+
+    /// Whether it rounds operands of this dtype more than [`Precision::High`] allows.
+    pub fn has_low_precision(self, dtype: DType) -> bool {
+        self.is_int8() || (dtype == DType::F32 && Some(self) == Gemm::on_matrix_units(dtype))
+    }
+
+    pub fn is_int8(self) -> bool {
+        matches!(self, Gemm::Integer(kernel) if kernel.format() == Format::Int8)
     }
 }
 
@@ -51,6 +66,8 @@ impl fmt::Display for Gemm {
             Gemm::Torch => f.write_str("torch"),
             Gemm::Float32 => f.write_str("float32 GEMM"),
             Gemm::Integer(kernel) => kernel.fmt(f),
+            #[cfg(target_arch = "x86_64")]
+            Gemm::Amx(_) => f.write_str("bfloat16 GEMM (AMX)"),
         }
     }
 }
@@ -62,6 +79,7 @@ enum Cell {
     Float32,
     Int16,
     Int8,
+    Amx,
 }
 
 /// The kernels of one class of CPUs, for each of [`DTYPES`].
@@ -87,7 +105,8 @@ mod table {
     pub const AVX512: Row      = row("AVX-512 without VNNI",     [Torch, Int16,   Int16],   [Int8,  Int8,    Int8]);
     pub const AVX512_VNNI: Row = row("AVX-512 VNNI",             [Int16, Int16,   Int16],   [Int8,  Int8,    Int8]);
     pub const AVX512_BF16: Row = row("AVX-512 BF16",             [Int16, Torch,   Int16],   [Int8,  Int8,    Int8]);
-    pub const AMX: Row         = row("AMX",                      [Torch, Torch,   Torch],   [Torch, Torch,   Torch]);
+    pub const AMX: Row         = row("AMX",                      [Int16, Amx,     Int16],   [Amx,   Amx,     Int8]);
+    pub const AMX_FP16: Row    = row("AMX with FP16",            [Int16, Amx,     Torch],   [Amx,   Amx,     Torch]);
     pub const ARM_DOT: Row     = row("Arm with dot product",     [Torch, Float32, Float32], [Int8,  Int8,    Int8]);
     pub const ARM_BF16: Row    = row("Arm with fast BF16",       [Torch, Torch,   Float32], [Int8,  Torch,   Int8]);
     pub const OTHER: Row       = row("other",                    [Torch, Float32, Float32], [Torch, Float32, Float32]);
@@ -97,6 +116,11 @@ mod table {
 
 fn classify(cpu: Features) -> &'static Row {
     match cpu {
+        Features {
+            amx: true,
+            amx_fp16: true,
+            ..
+        } => &table::AMX_FP16,
         Features { amx: true, .. } => &table::AMX,
         Features {
             avx512_bf16: true, ..
@@ -153,6 +177,7 @@ pub fn fastest(dtype: DType, precision: Precision) -> Gemm {
     let floating = Gemm::floating(dtype);
     match cell(dtype, precision) {
         Cell::Torch | Cell::Float32 => floating,
+        Cell::Amx => Gemm::on_matrix_units(dtype).unwrap_or(floating),
         Cell::Int16 => Kernel::best(Format::Int16).map_or(floating, Gemm::Integer),
         Cell::Int8 => Kernel::best(Format::Int8)
             .map_or_else(|| fastest(dtype, Precision::High), Gemm::Integer),
@@ -162,7 +187,7 @@ pub fn fastest(dtype: DType, precision: Precision) -> Gemm {
 /// Whether torch's matmul for this floating dtype runs on instructions for it. Its emulation of a 16-bit dtype is 3 to 400 times
 /// slower than float32.
 pub fn torch_product_is_fast(dtype: DType) -> bool {
-    dtype == DType::F32 || cell(dtype, Precision::High) == Cell::Torch
+    dtype == DType::F32 || matches!(cell(dtype, Precision::High), Cell::Torch | Cell::Amx)
 }
 
 /// Whether torch's matmul for this dtype is so fast that gathering rows for it rarely pays.
@@ -233,6 +258,15 @@ mod tests {
                 "Sapphire Rapids",
                 Features { amx: true, ..zen4 },
                 table::AMX,
+            ),
+            (
+                "Granite Rapids",
+                Features {
+                    amx: true,
+                    amx_fp16: true,
+                    ..zen4
+                },
+                table::AMX_FP16,
             ),
             ("Graviton 2", graviton2, table::ARM_DOT),
             ("Graviton 3", graviton3, table::ARM_BF16),

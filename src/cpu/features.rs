@@ -13,6 +13,7 @@ pub(super) struct Features {
     pub avx512_vnni: bool,
     pub avx512_bf16: bool,
     pub amx: bool,
+    pub amx_fp16: bool,
     pub intel: bool,
     /// int16 multiply-adds are no faster than float32 ones: Zen 1 and 2, Haswell, Broadwell, and CPUs with only E-cores.
     pub slow_int16: bool,
@@ -23,21 +24,34 @@ pub(super) struct Features {
     pub apple: bool,
 }
 
-/// The features of this CPU. `ONEDNN_MAX_CPU_ISA=AVX2` hides the wider ones, as it does from torch's matmuls.
+/// The features of this CPU. `ONEDNN_MAX_CPU_ISA` hides the later ones, as it does from torch's matmuls.
 pub(super) fn features() -> Features {
     static FEATURES: OnceLock<Features> = OnceLock::new();
     *FEATURES.get_or_init(|| {
-        let (all, limit) = (detect(), std::env::var("ONEDNN_MAX_CPU_ISA"));
-        if !(all.avx2 && limit.is_ok_and(|limit| limit.eq_ignore_ascii_case("avx2"))) {
-            return all;
-        }
-        Features {
-            avx2: true,
-            intel: all.intel,
-            slow_int16: all.slow_int16,
-            ..Features::default()
-        }
+        let limit = std::env::var("ONEDNN_MAX_CPU_ISA").unwrap_or_default();
+        detect().limited_to(&limit.to_ascii_uppercase())
     })
+}
+
+impl Features {
+    fn limited_to(self, limit: &str) -> Self {
+        let (avx_vnni, avx512, avx512_vnni, avx512_bf16) = match limit {
+            "AVX2" => (false, false, false, false),
+            "AVX2_VNNI" => (true, false, false, false),
+            "AVX512_CORE" => (false, true, false, false),
+            "AVX512_CORE_VNNI" => (false, true, true, false),
+            "AVX512_CORE_BF16" => (false, true, true, true),
+            _ => return self,
+        };
+        Features {
+            avx_vnni: self.avx_vnni && avx_vnni,
+            avx512: self.avx512 && avx512,
+            avx512_vnni: self.avx512_vnni && avx512_vnni,
+            avx512_bf16: self.avx512_bf16 && avx512_bf16,
+            amx: false,
+            ..self
+        }
+    }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -58,13 +72,19 @@ fn detect() -> Features {
     let model = (signature >> 4 & 0xf) | (signature >> 12 & 0xf0);
     let avx2 = has!("avx2") && has!("fma") && has!("f16c");
     let avx512 = avx2 && has!("avx512bw") && has!("avx512dq") && has!("avx512vl");
+    let later = if avx2 && cpuid(7, 0).eax >= 1 {
+        cpuid(7, 1).eax
+    } else {
+        0
+    };
     Features {
         avx2,
-        avx_vnni: avx2 && cpuid(7, 0).eax >= 1 && cpuid(7, 1).eax >> 4 & 1 == 1,
+        avx_vnni: avx2 && later >> 4 & 1 == 1,
         avx512,
         avx512_vnni: avx512 && has!("avx512vnni"),
         avx512_bf16: avx512 && has!("avx512bf16"),
-        amx: avx512 && cpuid(7, 0).edx >> 22 & 1 == 1,
+        amx: avx512 && cpuid(7, 0).edx >> 22 & 1 == 1 && enable_amx(),
+        amx_fp16: later >> 21 & 1 == 1,
         intel,
         slow_int16: match family {
             6 => intel && (HASWELL_AND_BROADWELL.contains(&model) || ONLY_E_CORES.contains(&model)),
@@ -72,6 +92,26 @@ fn detect() -> Features {
         },
         ..Features::default()
     }
+}
+
+/// Asks for permission to use AMX, and returns whether this process has it. Linux grants it from version 5.16 on.
+#[cfg(all(target_arch = "x86_64", target_os = "linux"))]
+fn enable_amx() -> bool {
+    const ARCH_REQ_XCOMP_PERM: libc::c_long = 0x1023;
+    const XFEATURE_XTILEDATA: libc::c_long = 18;
+    // SAFETY: the request accesses no memory.
+    unsafe {
+        libc::syscall(
+            libc::SYS_arch_prctl,
+            ARCH_REQ_XCOMP_PERM,
+            XFEATURE_XTILEDATA,
+        ) == 0
+    }
+}
+
+#[cfg(all(target_arch = "x86_64", not(target_os = "linux")))]
+fn enable_amx() -> bool {
+    true
 }
 
 #[cfg(target_arch = "aarch64")]

@@ -1,6 +1,8 @@
-//! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the integer GEMMs for frozen weights.
+//! CPU kernels: dtype conversions, the float32 GEMM for low-rank matmuls, and the integer and AMX GEMMs for frozen weights.
 
 mod aligned;
+#[cfg(target_arch = "x86_64")]
+pub mod amx;
 pub mod attention;
 #[cfg(feature = "extension")]
 mod blas;
@@ -14,12 +16,15 @@ pub(crate) mod grouped;
 pub mod integer;
 pub(crate) mod matrix;
 pub mod num;
+mod prefetcher;
 pub mod quantized;
 pub mod rows;
 pub(crate) mod sampled;
 pub mod scan;
 pub mod segments;
 pub mod simd;
+#[cfg(test)]
+mod test_matrix;
 pub mod weight;
 
 pub use choice::torch_product_is_fast;

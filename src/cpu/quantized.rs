@@ -136,7 +136,7 @@ impl Quantized<'_> {
     }
 
     /// [`Quantized::decode`] with the best instructions of this CPU.
-    fn decode_fast(&self, row: usize, column: usize, out: &mut [f32]) {
+    pub(super) fn decode_fast(&self, row: usize, column: usize, out: &mut [f32]) {
         #[inline(always)]
         fn decode<L: Lanes>(lanes: L, matrix: &Quantized<'_>, at: (usize, usize), out: &mut [f32]) {
             matrix.decode(lanes, at.0, at.1, out);

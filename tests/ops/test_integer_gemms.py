@@ -8,16 +8,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from tsugi_kpool.backend.frozen.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS, KERNELS
 from tsugi_kpool.cli.machine import cpu_flags
 
 TESTS = Path(__file__).parents[1]
 FILES = ["ops/test_int16.py", "ops/test_int8.py", "backend/test_cpu_step.py", "backend/frozen/test_int8_policy.py"]
+FILES += ["backend/frozen/test_int8_forward.py"] * (torch.bfloat16 not in INT8_KERNELS)
+IS_DEFAULT = "int16" in KERNELS[torch.float32] and len(INT8_KERNELS) == 3
 
 
-@pytest.mark.long("runs four test files in a new process")
+@pytest.mark.long("runs several test files in a new process")
 @pytest.mark.skipif("avx2" not in cpu_flags(), reason="needs AVX2")
-@pytest.mark.skipif("int16" in KERNELS[torch.float32], reason="the files themselves run the integer GEMMs on this CPU")
+@pytest.mark.skipif(IS_DEFAULT, reason="the files themselves run the integer GEMMs on this CPU")
 def test_integer_gemms_pass_their_tests_when_selected():
     """The native library reads the variable once, so this needs a new process."""
     command = [sys.executable, "-m", "pytest", "-q", "-rs", "-p", "no:cacheprovider", "-m", "not long", *FILES]

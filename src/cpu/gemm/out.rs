@@ -110,6 +110,21 @@ impl Out {
         );
     }
 
+    /// [`Out::store`] for rows that are `stride` elements apart.
+    pub(in crate::cpu) fn store_padded(
+        &self,
+        rows: Range<usize>,
+        cols: Range<usize>,
+        c: &mut [f32],
+        stride: usize,
+    ) {
+        let width = cols.len();
+        if width < stride {
+            (1..rows.len()).for_each(|i| c.copy_within(i * stride..i * stride + width, i * width));
+        }
+        self.store(rows, cols, c);
+    }
+
     /// Applies the scale, the dropout mask and the bias to the part of a row that starts at `column`.
     #[inline(always)]
     fn finish_line<T: Real>(&self, row: usize, column: usize, scale: f64, line: &mut [T]) {

@@ -8,6 +8,7 @@
 
 use super::{LINES, PIECE};
 use crate::cpu::features::features;
+use crate::cpu::simd::transpose_words;
 use crate::cpu::weight::Weight;
 use crate::tensor::{DType, Mat};
 use bytemuck::cast;
@@ -69,15 +70,7 @@ unsafe fn widen_transposed(first: *const bf16, stride: isize, out: &mut [[f32; L
                 unsafe { _mm512_loadu_si512(first.offset(i as isize * stride).add(start).cast()) };
         }
 
-        let even = _mm512_setr_epi32(0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
-        let odd = _mm512_add_epi32(even, _mm512_set1_epi32(1));
-        for _ in 0..4 {
-            let from = words;
-            for i in 0..8 {
-                words[i] = _mm512_permutex2var_epi32(from[2 * i], even, from[2 * i + 1]);
-                words[i + 8] = _mm512_permutex2var_epi32(from[2 * i], odd, from[2 * i + 1]);
-            }
-        }
+        let words = transpose_words(words);
         for i in 0..LINES {
             out[start + 2 * i] = cast(_mm512_slli_epi32::<16>(words[i]));
             out[start + 2 * i + 1] = cast(_mm512_and_si512(words[i], _mm512_set1_epi32(-1 << 16)));

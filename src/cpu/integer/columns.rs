@@ -1,8 +1,9 @@
 //! The right-hand operands of up to `NC` output columns, packed.
 
-use super::pack::{Checksum, Packed, Prefetcher, Source, Stage};
+use super::pack::{Checksum, Packed, Source, Stage};
 use super::{NC, STRIPS, chunks};
 use crate::cpu::aligned::Aligned;
+use crate::cpu::prefetcher::Prefetcher;
 use crate::cpu::weight::LowRank;
 use std::ops::Range;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

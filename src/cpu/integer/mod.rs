@@ -33,13 +33,14 @@ mod x86;
 pub use kernel::Kernel;
 
 use super::gemm::{GRAIN, Out, Plain, Shared, Tiles, load_line, panel_width};
+use super::prefetcher::Prefetcher;
 use super::weight::{Matmul, Weight};
 use super::{arch, room};
 use crate::error::Result;
 use crate::host::{parallel_queue, threads};
 use balance::Balanced;
 use columns::{Columns, Slot};
-use pack::{Packed, Prefetcher, Side, Source, Stage};
+use pack::{Packed, Side, Source, Stage};
 use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -470,11 +471,8 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         if !is_last {
             return;
         }
-        let values = tile.0.as_flattened_mut();
-        if width < NC {
-            (1..rows.len()).for_each(|i| values.copy_within(i * NC..i * NC + width, i * width));
-        }
-        self.out.store(rows, columns, values);
+        self.out
+            .store_padded(rows, columns, tile.0.as_flattened_mut(), NC);
     }
 }
 

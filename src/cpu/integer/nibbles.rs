@@ -8,6 +8,7 @@
 use super::{LINES, PIECE};
 use crate::cpu::features::features;
 use crate::cpu::quantized::{Codes, Quantized};
+use crate::cpu::simd::transpose_words;
 use crate::cpu::weight::Weight;
 use bytemuck::{cast, pod_read_unaligned};
 use std::arch::x86_64::*;
@@ -94,7 +95,7 @@ fn decode_transposed(
         (rows[i], scales[i]) = (pod_read_unaligned(bytes), scale);
     }
 
-    let (words, table) = (transpose(&rows), cast(*nibbles.table));
+    let (words, table) = (transpose_words::<8>(cast(rows)), cast(*nibbles.table));
     for word in 0..8 {
         for i in 0..8 {
             let codes = _mm512_srlv_epi32(words[word], _mm512_set1_epi32(SHIFTS[i]));
@@ -104,21 +105,4 @@ fn decode_transposed(
             ));
         }
     }
-}
-
-/// Turns 16 rows of 8 words into 8 columns, by separating the even words from the odd ones three times.
-#[inline]
-#[target_feature(enable = "avx512f")]
-fn transpose(rows: &[__m256i; LINES]) -> [__m512i; 8] {
-    let even = _mm512_setr_epi32(0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
-    let odd = _mm512_add_epi32(even, _mm512_set1_epi32(1));
-    let mut vectors: [__m512i; 8] = cast(*rows);
-    for _ in 0..3 {
-        let from = vectors;
-        for i in 0..4 {
-            vectors[i] = _mm512_permutex2var_epi32(from[2 * i], even, from[2 * i + 1]);
-            vectors[i + 4] = _mm512_permutex2var_epi32(from[2 * i], odd, from[2 * i + 1]);
-        }
-    }
-    vectors
 }

@@ -7,9 +7,10 @@ use super::bfloat16::Bfloat16;
 use super::nibbles::Nibbles;
 use super::{Kernel, LINES, NC, PIECE, chunks};
 use crate::cpu::num::Stored;
+use crate::cpu::prefetcher::Prefetcher;
 use crate::cpu::simd::{LANES, Lanes, on_lanes};
+use crate::cpu::vectorized;
 use crate::cpu::weight::Weight;
-use crate::cpu::{prefetch, vectorized};
 use crate::tensor::DType;
 use half::bf16;
 use pulp::Simd;
@@ -361,54 +362,6 @@ impl Checksum {
         let words: [u32; 32] = bytemuck::pod_read_unaligned(chunk);
         for (hash, word) in self.0.iter_mut().zip(words) {
             *hash = (*hash ^ word).wrapping_mul(0x9E37_79B1).rotate_left(15);
-        }
-    }
-}
-
-/// Spreads the cache misses of a rectangle of a row-major matrix over the multiplications that precede its use.
-#[derive(Default)]
-pub(super) struct Prefetcher {
-    /// The start of the current row, and the offset of the next cache line from it.
-    row: *const u8,
-    offset: isize,
-    stride: isize,
-    bytes: isize,
-    rows_left: usize,
-    lines_per_step: usize,
-}
-
-impl Prefetcher {
-    pub fn new(
-        matrix: &Weight<'_>,
-        rows: Range<usize>,
-        columns: Range<usize>,
-        steps: usize,
-    ) -> Self {
-        let (row, stride, bytes) = matrix.memory(rows.start, columns);
-        let unaligned = usize::from(!(row.addr() | stride as usize).is_multiple_of(64));
-        Prefetcher {
-            row,
-            offset: -((row.addr() % 64) as isize),
-            stride,
-            bytes: bytes as isize,
-            rows_left: if bytes == 0 { 0 } else { rows.len() },
-            lines_per_step: (rows.len() * (bytes.div_ceil(64) + unaligned)).div_ceil(steps.max(1)),
-        }
-    }
-
-    #[inline(always)]
-    pub fn advance(&mut self) {
-        for _ in 0..self.lines_per_step {
-            if self.rows_left == 0 {
-                return;
-            }
-            prefetch(self.row.wrapping_offset(self.offset));
-            self.offset += 64;
-            if self.offset >= self.bytes {
-                self.row = self.row.wrapping_offset(self.stride);
-                (self.offset, self.rows_left) =
-                    (-((self.row.addr() % 64) as isize), self.rows_left - 1);
-            }
         }
     }
 }

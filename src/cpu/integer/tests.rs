@@ -8,43 +8,7 @@ use crate::tensor::{Mat, MatMut};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// A float32 matrix in one of three layouts: row-major, column-major, or strided in both directions.
-struct Matrix {
-    data: Vec<f32>,
-    shape: (usize, usize),
-    strides: (usize, usize),
-}
-
-impl Matrix {
-    fn new(shape: (usize, usize), layout: u32, mut value: impl FnMut(usize, usize) -> f32) -> Self {
-        let strides = [(shape.1, 1), (1, shape.0), (2 * shape.1 + 1, 2)][layout as usize];
-        let mut data = vec![f32::NAN; shape.0 * strides.0 + shape.1 * strides.1];
-        for i in 0..shape.0 {
-            (0..shape.1).for_each(|j| data[i * strides.0 + j * strides.1] = value(i, j));
-        }
-        Matrix {
-            data,
-            shape,
-            strides,
-        }
-    }
-
-    fn get(&self, i: usize, j: usize) -> f64 {
-        self.data[i * self.strides.0 + j * self.strides.1].widen()
-    }
-
-    fn view(&self) -> Mat {
-        let ((rows, cols), (rs, cs)) = (self.shape, self.strides);
-        // SAFETY: `new` allocated every element, and the tests use a view only while its matrix lives.
-        unsafe { Mat::from_raw(self.data.as_ptr(), rows, cols, rs as isize, cs as isize) }
-    }
-
-    fn view_mut(&mut self) -> MatMut {
-        let ((rows, cols), (rs, cs)) = (self.shape, self.strides);
-        // SAFETY: as above, and the borrow is exclusive.
-        unsafe { MatMut::from_raw(self.data.as_mut_ptr(), rows, cols, rs as isize, cs as isize) }
-    }
-}
+type Matrix = crate::cpu::test_matrix::Matrix<f32>;
 
 /// Values of one of several kinds: ordinary, constant, one outlier, sparse, tiny, subnormal, huge.
 fn values(kind: u32, rng: &mut StdRng) -> f32 {

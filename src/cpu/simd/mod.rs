@@ -18,7 +18,7 @@ pub(crate) use lanes::{LANES, Lanes, NIBBLES, on_lanes};
 pub(crate) use portable::Portable;
 pub(crate) use vector::{Vector, copy_start};
 #[cfg(target_arch = "x86_64")]
-pub(crate) use x86::Avx2;
+pub(crate) use x86::{Avx2, transpose_words};
 
 use crate::cpu::num::Stored;
 use std::ops::{Index, IndexMut};

@@ -397,3 +397,19 @@ impl Simd for Avx512 {
         );
     }
 }
+
+/// Turns 16 consecutive rows of `N` words into `N` columns, by repeatedly separating the even words from the odd ones.
+#[inline]
+#[target_feature(enable = "avx512f")]
+pub(crate) fn transpose_words<const N: usize>(mut vectors: [__m512i; N]) -> [__m512i; N] {
+    let even = _mm512_setr_epi32(0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
+    let odd = _mm512_add_epi32(even, _mm512_set1_epi32(1));
+    for _ in 0..N.ilog2() {
+        let from = vectors;
+        for i in 0..N / 2 {
+            vectors[i] = _mm512_permutex2var_epi32(from[2 * i], even, from[2 * i + 1]);
+            vectors[i + N / 2] = _mm512_permutex2var_epi32(from[2 * i], odd, from[2 * i + 1]);
+        }
+    }
+    vectors
+}

@@ -1,10 +1,10 @@
 //! The matmul with a frozen weight, in the forward pass and for the input gradient: chooses a kernel and runs it.
 
 use super::few_rows;
-use crate::cpu::choice::fastest;
+use crate::cpu::choice::{Gemm, fastest, has_matrix_units};
 use crate::cpu::dense::dense_product;
 use crate::cpu::gemm::{Out, Parts, Plain, gemm};
-use crate::cpu::integer::{self, Kernel};
+use crate::cpu::integer;
 use crate::cpu::quantized::Quantized;
 use crate::cpu::weight::{Matmul, Weight};
 use crate::cpu::{torch_product_is_fast, torch_thin_product_is_faster};
@@ -20,7 +20,7 @@ use std::ops::Range;
 const MIN_OWN_ROWS: usize = 8;
 /// Most rows for which torch's float32 matmul loses to this crate's, because it packs the whole weight.
 const MAX_SHORT_ROWS: usize = 64;
-/// Rows, and input and output features, from which the int16 GEMM beats floating point.
+/// Rows, and input and output features, from which the int16 and the AMX GEMM beat the other kernels.
 const MIN_INT16_ROWS: usize = 17;
 pub(crate) const MIN_INT16_WIDTH: usize = 64;
 /// The same for the int8 GEMM against the int16 GEMM and bfloat16 instructions.
@@ -34,23 +34,28 @@ const PANEL_ELEMENTS: usize = 1 << 19;
 impl Matmul<'_> {
     /// Runs on the fastest kernel that the caller, the dtype and torch's precision setting allow.
     pub fn run(&self) -> Result<()> {
-        self.run_on(self.integer_kernel())
+        self.run_on(self.kernel())
     }
 
-    /// [`Matmul::run`] for a caller that has called [`Matmul::integer_kernel`], which may have to take the GIL.
-    pub(crate) fn run_on(&self, kernel: Option<Kernel>) -> Result<()> {
+    /// [`Matmul::run`] for a caller that has called [`Matmul::kernel`], which may have to take the GIL.
+    pub(crate) fn run_on(&self, kernel: Gemm) -> Result<()> {
         if self.x.rows == 0 {
             return Ok(());
         }
-        let Some(kernel) = kernel else {
-            return self.in_floating_point(0..self.out.mat().cols);
-        };
-        let mut skipped = integer::gemm(kernel, self)?.into_iter();
-        skipped.try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
+        match kernel {
+            Gemm::Torch | Gemm::Float32 => self.in_floating_point(0..self.out.mat().cols),
+            Gemm::Integer(kernel) => {
+                let mut skipped = integer::gemm(kernel, self)?.into_iter();
+                skipped
+                    .try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
+            }
+            #[cfg(target_arch = "x86_64")]
+            Gemm::Amx(amx) => amx.gemm(self),
+        }
     }
 
-    /// The integer kernel to use, if one is allowed and the matrices are large enough to pay for quantizing them.
-    pub(crate) fn integer_kernel(&self) -> Option<Kernel> {
+    /// The fastest kernel that is allowed, and for which the matrices are large enough to pay for packing them.
+    pub(crate) fn kernel(&self) -> Gemm {
         let (dtype, is_dense) = (self.x.dtype, matches!(self.weight, Weight::Dense(_)));
         let (rows, width) = (self.x.rows, self.x.cols.min(self.out.mat().cols));
         let min_rows = if is_dense {
@@ -59,22 +64,32 @@ impl Matmul<'_> {
             MAX_DECODE_ROWS + 1
         };
         if rows < min_rows || width < MIN_INT16_WIDTH {
-            return None;
+            return Gemm::floating(dtype);
         }
         let setting = LazyCell::new(|| match dtype {
             DType::F32 => float32_precision(),
             _ => Some(Precision::Low),
         });
         let int8_pays = rows >= MIN_INT8_ROWS && width >= MIN_INT8_WIDTH;
+        let low = fastest(dtype, Precision::Low);
         if self.allow_int8
             && int8_pays
-            && let Some(kernel) = fastest(dtype, Precision::Low).integer()
+            && low.is_int8()
             && (!is_dense || *setting == Some(Precision::Low))
         {
-            return Some(kernel);
+            return low;
         }
-        let kernel = fastest(dtype, Precision::High).integer();
-        kernel.filter(|_| self.allow_int16 || setting.is_some())
+
+        // Under "medium", torch multiplies float32 on the matrix units too, and in every pass.
+        if has_matrix_units(DType::BF16) && !low.is_int8() && *setting == Some(Precision::Low) {
+            return low;
+        }
+
+        let high = fastest(dtype, Precision::High);
+        match high.fuses_adapters() && (self.allow_int16 || setting.is_some()) {
+            true => high,
+            false => Gemm::floating(dtype),
+        }
     }
 
     /// Computes these output columns in floating point.

@@ -17,7 +17,7 @@ const MARGIN: f64 = 1.25;
 
 /// Describes the speed of each candidate for this dtype, and whether the table has chosen the fastest ones.
 pub fn report(dtype: DType) -> Result<String> {
-    Ok(describe(&measure(dtype)?, |precision| {
+    Ok(describe(dtype, &measure(dtype)?, |precision| {
         fastest(dtype, precision)
     }))
 }
@@ -41,10 +41,11 @@ fn measure(dtype: DType) -> Result<Vec<(Gemm, f64)>> {
     // torch's emulation of a 16-bit dtype is left out, because it would take seconds.
     let mut speeds = vec![(Gemm::floating(dtype), 0.0)];
     speeds.extend(integers.map(|kernel| (Gemm::Integer(kernel), 0.0)));
+    speeds.extend(Gemm::on_matrix_units(dtype).map(|gemm| (gemm, 0.0)));
     for _ in 0..ROUNDS {
         for (gemm, speed) in &mut speeds {
             let start = Instant::now();
-            matmul.run_on(gemm.integer())?;
+            matmul.run_on(*gemm)?;
             let operations = (2 * TOKENS * FEATURES * FEATURES) as f64;
             *speed = (operations / start.elapsed().as_secs_f64() / 1e9).max(*speed);
         }
@@ -52,7 +53,7 @@ fn measure(dtype: DType) -> Result<Vec<(Gemm, f64)>> {
     Ok(speeds)
 }
 
-fn describe(speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> Gemm) -> String {
+fn describe(dtype: DType, speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> Gemm) -> String {
     let list: Vec<_> = speeds
         .iter()
         .map(|(gemm, speed)| format!("{gemm} {speed:.0}"))
@@ -63,7 +64,7 @@ fn describe(speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> Gemm) -> Strin
         text += &format!("; {pass}: {used}");
         let allowed = speeds
             .iter()
-            .filter(|(gemm, _)| precision == Precision::Low || !gemm.is_int8());
+            .filter(|(gemm, _)| precision == Precision::Low || !gemm.has_low_precision(dtype));
         if let Some((best, highest)) = allowed.max_by(|a, b| a.1.total_cmp(&b.1))
             && let Some((_, speed)) = speeds.iter().find(|(gemm, _)| *gemm == used)
             && *highest > MARGIN * speed
@@ -84,9 +85,11 @@ mod tests {
     #[test]
     fn a_clearly_slower_choice_is_reported() {
         let verdict = |speed| {
-            describe(&[(Gemm::Torch, 100.0), (Gemm::Float32, speed)], |_| {
-                Gemm::Torch
-            })
+            describe(
+                DType::F32,
+                &[(Gemm::Torch, 100.0), (Gemm::Float32, speed)],
+                |_| Gemm::Torch,
+            )
         };
         assert_eq!(
             verdict(110.0),
@@ -100,7 +103,9 @@ mod tests {
     #[test]
     fn int8_is_no_candidate_for_the_forward_pass() {
         if let Some(int8) = Kernel::best(Format::Int8).map(Gemm::Integer) {
-            let text = describe(&[(Gemm::Torch, 100.0), (int8, 300.0)], |_| Gemm::Torch);
+            let text = describe(DType::F32, &[(Gemm::Torch, 100.0), (int8, 300.0)], |_| {
+                Gemm::Torch
+            });
             assert!(text.contains("forward: torch; backward: torch, which is the WRONG"));
         }
     }

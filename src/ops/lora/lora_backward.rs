@@ -11,7 +11,7 @@ use super::lora_shrink::shrink_backward;
 use super::row_weights::{self, RowWeights, Weighing, fill_zero};
 use super::torch_products;
 use super::zero_rows::Tokens;
-use crate::cpu::integer::Kernel;
+use crate::cpu::choice::Gemm;
 use crate::cpu::num::Real;
 use crate::cpu::weight::{LowRank, Matmul, Weight};
 use crate::cpu::zeros;
@@ -241,8 +241,11 @@ impl Call {
                     ..out.clone()
                 };
                 if let Some(matmul) = self.base_matmul(tokens) {
-                    let kernel = matmul.integer_kernel();
-                    if kernel.is_some() && T::DTYPE == DType::F32 && self.adapters.total_r() > 0 {
+                    let kernel = matmul.kernel();
+                    if kernel.fuses_adapters()
+                        && T::DTYPE == DType::F32
+                        && self.adapters.total_r() > 0
+                    {
                         return call.fused(matmul, kernel, &out);
                     }
                     matmul.run_on(kernel)?;
@@ -277,7 +280,7 @@ impl Call {
     }
 
     /// All gradients, with the adapters' part of dX added inside the base matmul. That saves a pass over dX and a rounding.
-    fn fused(&self, base: Matmul<'_>, kernel: Option<Kernel>, out: &Gradients) -> Result<()> {
+    fn fused(&self, base: Matmul<'_>, kernel: Gemm, out: &Gradients) -> Result<()> {
         let adapters = &self.adapters;
         let mut memory = Scratch::new(OP, DType::F32, self.grad.rows, adapters.total_r())?;
         let dh = memory.mat();

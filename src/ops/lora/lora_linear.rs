@@ -183,13 +183,12 @@ impl Call {
                     balance: self.balance.as_ref(),
                     ..Matmul::new(op, x, Weight::Dense(weight.t()), y)
                 };
-                let kernel = matmul.integer_kernel();
-                if kernel.is_some()
+                let kernel = matmul.kernel();
+                if kernel.fuses_adapters()
                     && self.row_weights.is_none()
                     && h.mat().cols > 0
                     && T::DTYPE == DType::F32
                 {
-                    // An integer GEMM adds the adapters to each tile, which saves a pass over Y and a rounding.
                     shrink::<T>(op, x, adapters, &self.dropout, h)?;
                     let b = adapters.b.iter().map(|b| b.t());
                     let factors: Vec<_> = b.zip(adapters.scaling.iter().copied()).collect();

@@ -3,7 +3,7 @@
 ``use_backend`` runs these layers as a ``lora_linear`` of rank 0: layers without LoRA such as ``lm_head``, and the base layers of
 LoRA layers for when no adapter is active. That covers
 
-- bfloat16 and float16, if torch only emulates them or an integer GEMM is faster;
+- bfloat16 and float16, if torch only emulates them or a native GEMM is faster;
 - large float32 layers, which skip zero gradient rows and use an integer GEMM if torch's precision setting allows;
 - bitsandbytes layers (``quantized.py``).
 
@@ -42,10 +42,12 @@ from ..core.plan import (
 )
 from . import sparse_head, widened
 from .quantized import (
+    AMX,
     BUILD_INFO,
     HALF,
     INT8_KERNELS,
     KERNELS,
+    has_instructions,
     int8_passes,
     int8_setting,
     is_quantized,
@@ -53,7 +55,7 @@ from .quantized import (
     setting_of_layer,
 )
 
-SLOW_DTYPES = frozenset(each for each in HALF if KERNELS[each] != "torch") if KERNELS else widened.emulated_dtypes()
+SLOW_DTYPES = frozenset(each for each in HALF if not has_instructions(each)) if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
 
@@ -72,6 +74,12 @@ def uses_int16(dtype: torch.dtype) -> bool:
     return KERNELS.get(dtype, "").startswith("int16") and (dtype in HALF or _float32_precision() in ("tf32", "bf16"))
 
 
+def uses_amx(dtype: torch.dtype) -> bool:
+    """Return whether they run on the AMX GEMM, which takes precedence."""
+    is_rounded = dtype is torch.float32 and _float32_precision() == "bf16"
+    return KERNELS.get(torch.bfloat16 if is_rounded else dtype) == AMX
+
+
 def _float32_precision() -> str:
     return torch._C._get_fp32_precision_getter("mkldnn", "matmul")
 
@@ -82,12 +90,13 @@ _float32_precision._dynamo_marked_constant = True  # type: ignore[attr-defined]
 def can_gain(weight: Tensor) -> bool:
     """Return whether the operators can be faster than torch for a frozen matmul with this weight."""
     is_large = ops.available() and weight.is_cpu and weight.numel() >= _MIN_ELEMENTS
-    return is_slow_in_torch(weight) or (is_large and (weight.dtype is torch.float32 or weight.dtype in INT8_KERNELS))
+    has_kernel = weight.dtype is torch.float32 or weight.dtype in INT8_KERNELS or uses_amx(weight.dtype)
+    return is_slow_in_torch(weight) or (is_large and has_kernel)
 
 
 def gains_now(weight: Tensor) -> bool:
     """Return whether the matmul kernel itself is faster than torch's with the current settings."""
-    return is_slow_in_torch(weight) or (can_gain(weight) and uses_int16(weight.dtype))
+    return is_slow_in_torch(weight) or (can_gain(weight) and (uses_int16(weight.dtype) or uses_amx(weight.dtype)))
 
 
 def refuse_product(x: Tensor) -> str | None:
@@ -122,6 +131,8 @@ def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
     if KERNELS.get(dtype, "").startswith("int16") and width >= BUILD_INFO["int16_min_width"]:
         hint = 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
         name = KERNELS[dtype] if uses_int16(dtype) else hint
+    if uses_amx(dtype) and width >= BUILD_INFO["int16_min_width"]:
+        name = AMX
     if int8 == "off" or dtype not in INT8_KERNELS or width < BUILD_INFO["int8_min_width"]:
         return name
     return INT8_KERNELS[dtype] if int8 == "all" else f"{name}; backward: {INT8_KERNELS[dtype]}"
@@ -168,7 +179,8 @@ class FrozenPlan(Plan):
             and has_sparse_backward(weight, x.dtype, layer)
         ):
             return None
-        if torch.is_autocast_enabled("cpu") and (INT8_KERNELS or torch.get_autocast_dtype("cpu") in SLOW_DTYPES):
+        cast = torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
+        if cast is not None and (INT8_KERNELS or cast in SLOW_DTYPES or uses_amx(cast)):
             return None  # as in a LoRA layer, so that a pass without gradients or adapters is rounded alike
         gains = weight.dtype in HALF or gains_now(weight) or x.requires_grad or in_forward(int8_passes(layer, x))
         if _is_too_small(x.shape[:-1].numel(), weight) or not gains:

@@ -26,7 +26,14 @@ BUILD_INFO: dict[str, Any] = ops.native.build_info() if ops.available() else {}
 #: This CPU's row of the table in ``src/cpu/choice.rs``: the kernel for a frozen matmul, without and with int8.
 KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("kernels", {}).items()}
 INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("int8_kernels", {}).items()}
+#: The entry of a CPU with AMX for bfloat16.
+AMX = "bfloat16 GEMM (AMX)"
 INT8: str = BUILD_INFO.get("int8", "off")
+
+
+def has_instructions(dtype: torch.dtype) -> bool:
+    """Return whether this CPU multiplies in a 16-bit dtype, which torch otherwise emulates."""
+    return KERNELS[dtype] in ("torch", AMX)
 
 
 def int8_setting(calls: Calls | None) -> str:
@@ -75,14 +82,14 @@ class QuantizedPlan(Plan):
         allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
         if is_autocast(x) and self.format == "int8" and layer.training:  # only then does bitsandbytes change the dtype
             x = x.to(torch.get_autocast_dtype("cpu"))
-        bias, dtype = layer._parameters["bias"], _matmul_dtype(layer, x)
+        bias, dtype = layer._parameters["bias"], matmul_dtype(layer, x.dtype)
         bias = None if bias is None else bias.to(dtype)
         return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allows).to(x.dtype)
 
 
-def _matmul_dtype(layer: nn.Module, x: Tensor) -> torch.dtype:
+def matmul_dtype(layer: nn.Module, of_input: torch.dtype) -> torch.dtype:
     """Follow ``bnb_4bit_compute_dtype`` where the CPU has instructions for it. Elsewhere the int16 GEMM is faster."""
-    return dtype if (dtype := layer.__dict__.get("compute_dtype")) in HALF and KERNELS[dtype] == "torch" else x.dtype
+    return dtype if (dtype := layer.__dict__.get("compute_dtype")) in HALF and has_instructions(dtype) else of_input
 
 
 def _computes_in_half(layer: nn.Module) -> bool:
@@ -98,7 +105,7 @@ def lora_without_grad(
     if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
         return None
     plan, bias = read_layout(layer), layer._parameters["bias"]
-    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or _matmul_dtype(layer, x) is not x.dtype:
+    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or matmul_dtype(layer, x.dtype) is not x.dtype:
         return None
     args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
     return native(overload("_quantized_linear"), x, *args, A, B, scaling, *forward_arguments(int8_passes(layer, x)))

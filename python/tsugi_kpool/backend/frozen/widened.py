@@ -23,9 +23,10 @@ def emulated_dtypes() -> frozenset[torch.dtype]:
     forced, has = os.environ.get("TSUGI_CPU_PRODUCT"), cpu_capabilities().get
     if forced == "torch":
         return frozenset()
-    if forced == "own" or (has("avx2") and os.environ.get("ONEDNN_MAX_CPU_ISA", "").upper() == "AVX2"):
+    limit = os.environ.get("ONEDNN_MAX_CPU_ISA", "").upper() if has("avx2") else ""
+    if forced == "own" or limit in ("AVX2", "AVX2_VNNI", "AVX512_CORE", "AVX512_CORE_VNNI"):
         return both
-    if has("amx_bf16"):
+    if has("amx_fp16") and limit != "AVX512_CORE_BF16":
         return frozenset()
     # Apple's bfloat16 instructions have about half the float32 rate.
     has_bfloat16 = has("avx512_bf16") or (has("bf16") and not system.is_apple())

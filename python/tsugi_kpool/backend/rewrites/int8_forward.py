@@ -15,7 +15,7 @@ from ..core.plan import is_linear, is_plain
 from ..core.refusal import Refusal
 from ..frozen import balancing, precision
 from ..frozen.dense import is_experts
-from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_quantized
+from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_quantized, matmul_dtype
 from .base.arguments import Inputs
 from .base.outer_call import note_forward
 from .decisions import decide_backbone
@@ -66,11 +66,15 @@ def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]
     if tokens is None or tokens.numel() < BUILD_INFO["int8_min_rows"] or width < BUILD_INFO["int8_min_width"]:
         return []
 
+    dtype = model.dtype
+
     def gains(layer: nn.Module) -> bool:
         weight = layer._parameters.get("weight")
         if weight is None or weight.requires_grad:
             return False
-        return is_quantized(layer) or (is_linear(layer) and weight.dtype in HALF and weight.dtype in INT8_KERNELS)
+        if is_quantized(layer):
+            return matmul_dtype(layer, dtype) in INT8_KERNELS
+        return is_linear(layer) and weight.dtype in HALF and weight.dtype in INT8_KERNELS
 
     return [*filter(gains, modules_of(model.base_model))]
 

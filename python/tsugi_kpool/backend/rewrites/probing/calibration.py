@@ -20,7 +20,7 @@ from ....ops.int8 import Balanced, Passes
 from ....ops.quantized import quantized_linear
 from ...core.plan import is_linear, weight_of
 from ...frozen import dense
-from ...frozen.quantized import is_quantized, read_layout
+from ...frozen.quantized import INT8_KERNELS, is_quantized, read_layout
 from ...frozen.widened import product_of
 from .probe import Mismatch, noise
 from .twin import MAX_ELEMENTS, TwinBuilder
@@ -164,7 +164,8 @@ class _Linear(nn.Module):
         plan = read_layout(self.layer)
         if isinstance(plan, str):
             raise Mismatch(plan)
-        return quantized_linear(x.float(), plan.weight, None, plan.sizes, (True, int8), is_backward)
+        dtype = torch.float32 if torch.float32 in INT8_KERNELS else torch.float16  # with AMX, only the latter has int8
+        return quantized_linear(x.to(dtype), plan.weight, None, plan.sizes, (True, int8), is_backward).float()
 
     def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the scales for which the error is least, or None if even that is too large."""
