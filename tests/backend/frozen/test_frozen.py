@@ -350,3 +350,17 @@ def test_matmul_call_forms():
         with frozen.FastMatmulMode():
             got = call()
         assert got.dtype is wanted.dtype and (got - wanted).norm() <= 0.01 * wanted.norm(), name
+
+
+@pytest.mark.parametrize("rows", [1, 6, 24])
+def test_last_logits_of_a_batch_do_not_copy_the_weight(rows, monkeypatch):
+    """On a CPU with bfloat16 instructions, torch would expand it to a batch of matrices."""
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset())
+    monkeypatch.setitem(frozen.INT8_KERNELS, torch.bfloat16, "int8 GEMM")
+    head = torch.nn.Linear(256, 1024, dtype=torch.bfloat16).requires_grad_(False)
+    last = torch.randn(rows, 5, 256, dtype=torch.bfloat16)[:, -1:]
+    plan = frozen.FrozenPlan.read(head, (), {})
+
+    assert plan.refuse(head, last) is None
+    expected = last.float() @ head.weight.float().T + head.bias
+    torch.testing.assert_close(plan.compute(head, last).float(), expected, atol=0.02, rtol=0)

@@ -5,7 +5,7 @@ LoRA layers for when no adapter is active. That covers
 
 - bfloat16 and float16, if torch only emulates them or a native GEMM is faster;
 - large float32 layers, which skip zero gradient rows and use an integer GEMM if torch's precision setting allows;
-- bitsandbytes layers (``quantized.py``).
+- bitsandbytes and GGUF layers (``quantized.py``).
 
 MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
 
@@ -41,15 +41,18 @@ from ..core.plan import (
     weight_of,
 )
 from . import sparse_head, widened
+from .gguf_weight import GgufWeight
 from .quantized import (
     AMX,
     BUILD_INFO,
     HALF,
     INT8_KERNELS,
     KERNELS,
+    QuantizedPlan,
     has_instructions,
     int8_passes,
     int8_setting,
+    is_gguf,
     is_quantized,
     read_layout,
     setting_of_layer,
@@ -108,6 +111,8 @@ def refuse_product(x: Tensor) -> str | None:
 
 def frozen_weights(layer: nn.Module) -> list[Tensor]:
     """Return the weights of a plain linear layer or of MoE experts for which :func:`can_gain` holds."""
+    if is_gguf(layer):
+        return []
     ndim = 2 if is_linear(layer) else 3 if is_experts(type(layer)) else None
     return [p for p in layer._parameters.values() if p is not None and p.ndim == ndim and can_gain(p)]
 
@@ -143,7 +148,7 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     if is_quantized(layer):
         plan = read_layout(layer)
         if isinstance(plan, str):
-            return f"bitsandbytes, because {plan}" if layer.weight.is_cpu else ""
+            return f"{'torch' if is_gguf(layer) else 'bitsandbytes'}, because {plan}" if layer.weight.is_cpu else ""
         compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
         kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
         return f"{plan.format} decoded into {kernel}"
@@ -165,6 +170,8 @@ class FrozenPlan(Plan):
 
     @classmethod
     def read(cls, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
+        if is_gguf(layer):
+            return QuantizedPlan.read(layer, args, kwargs)
         frozen = not (args or kwargs) and is_dense(layer, is_called=True) and can_gain(layer._parameters["weight"])
         return cls() if frozen else BY_TORCH
 
@@ -232,8 +239,13 @@ def _trained_in_float32(layer: nn.Linear, x: Tensor) -> Tensor | None:
 
 
 def _is_too_small(rows: int, weight: Tensor) -> bool:
-    """Return whether calling an operator takes longer than torch's matmul with this [O, I] weight."""
-    return rows <= 1 and weight.numel() < 2**18 if is_slow_in_torch(weight) else rows < _MIN_ROWS
+    """Return whether calling an operator takes longer than torch's matmul with this [O, I] weight.
+
+    If the rows are a slice, as for the last logits of a batch, torch copies a frozen 16-bit weight for each of them.
+    """
+    if weight.dtype in HALF and weight.numel() >= 2**18:
+        return False
+    return rows <= 1 if is_slow_in_torch(weight) else rows < _MIN_ROWS
 
 
 def linear(x: Tensor, weight: Tensor) -> Tensor:
@@ -277,6 +289,9 @@ def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | N
 
 def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Module | None = None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
+    if type(weight) is GgufWeight:
+        return F.linear(x, weight, bias)
+
     dtype = compute_dtype(x)
     if not (has_sparse_backward(weight, dtype, layer) and wants_grad(x)) or wants_grad(bias):
         return product(x, weight, bias)
@@ -326,7 +341,12 @@ def fast(function: Callable) -> Callable:
         return function
 
     def matmul(x: Any, weight: Any, *args: Any, **kwargs: Any) -> Any:
-        frozen = isinstance(weight, Tensor) and not weight.requires_grad and gains_now(weight)
+        frozen = (
+            isinstance(weight, Tensor)
+            and type(weight) is not GgufWeight
+            and not weight.requires_grad
+            and gains_now(weight)
+        )
         if frozen and refuse_product(x) is None and x.dtype is weight.dtype and not torch.is_autocast_enabled("cpu"):
             result = handler(x, weight, *args, **kwargs)
             if result is not None:
