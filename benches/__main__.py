@@ -28,6 +28,7 @@ PYTHON = {
     "rounding": "training.rounding",
     "memory": "training.memory",
     "needs": "training.needs",
+    "large": "training.large",
     "export": "training.export",
     "layer": "kernels.layer",
     "attention": "kernels.attention",

@@ -1,6 +1,6 @@
 """What ``tsugi-kpool train`` says that it needs, beside what it takes. Needs Linux.
 
-Other arguments go to the command, which trains on ``builtin:faq``. Its lines are printed with their times. Resident
+Other arguments go to the command. Its lines are printed with their times. Resident
 memory counts mapped files, also the weights that ``--load-in-4bit`` reads only once. Private memory does not.
 """
 
@@ -41,8 +41,8 @@ def watch(command: list[str]) -> tuple[list[tuple[float, str]], list[tuple[int, 
     return lines, samples
 
 
-def run(model: str, options: list[str], out: str) -> dict[str, float]:
-    lines, samples = watch([sys.executable, "-m", "tsugi_kpool", "train", model, "builtin:faq", "--out", out, *options])
+def run(model: str, data: str, options: list[str], out: str) -> dict[str, float]:
+    lines, samples = watch([sys.executable, "-m", "tsugi_kpool", "train", model, data, "--out", out, *options])
     results = json.loads(Path(out, "train_results.json").read_text())
     times, text = [seconds for seconds, _ in lines], "".join(line for _, line in lines)
     ((gigabytes, duration, unit),) = re.findall(r"about ([\d.]+) GB of memory.*\n.*\n +roughly ([\d.]+) (\w)", text)
@@ -50,6 +50,7 @@ def run(model: str, options: list[str], out: str) -> dict[str, float]:
 
     return {
         "first_estimate_s": next(seconds for seconds, line in lines if line.startswith("needs")),
+        "first_step_s": next(seconds for seconds, line in lines if line.startswith("plan")),
         "longest_silence_s": max(end - start for start, end in itertools.pairwise(times)),
         "estimated_minutes": float(duration) * (60 if unit == "h" else 1),
         "minutes": times[-1] / 60,
@@ -64,12 +65,13 @@ def run(model: str, options: list[str], out: str) -> dict[str, float]:
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches needs", description=__doc__, allow_abbrev=False)
     parser.add_argument("--model", default=MODEL, help="a chat model (default: %(default)s)")
+    parser.add_argument("--data", default="builtin:faq", help="default: %(default)s")
     parser.add_argument("--out", help="keep the results in this folder")
     parser.add_argument("--jsonl", type=Path, help="append the figures to this file")
     options, others = parser.parse_known_args(arguments)
 
     measure.print_machine()
     with tempfile.TemporaryDirectory() as folder:
-        figures = run(options.model, others, options.out or folder)
+        figures = run(options.model, options.data, others, options.out or folder)
     print(measure.format_row(figures))
-    measure.append_run(options.jsonl, [options.model, " ".join(others), figures])
+    measure.append_run(options.jsonl, [Path(options.model).name, " ".join(others), figures])

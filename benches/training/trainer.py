@@ -7,6 +7,7 @@ Both also run in bfloat16, which is faster on a CPU with instructions for it.
 "release" is the package in the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on
 the same cores, after a first step whose gradient is compared with that of the first peer. Peak memory is the weights
 and the most that this step adds, including the probes. Each float32 peer needs 11 to 14 GB.
+With ``--gguf``, PEFT gets transformers' ``gguf_file=``, and "decoded" is this package on the same values in bfloat16.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 """
 
@@ -23,6 +24,7 @@ import peft
 import torch
 import transformers
 
+import tsugi_kpool
 from benches.training.chats import chat_rows
 from benches.training.compiled import compile_layers
 from benches.turns import Turns
@@ -31,8 +33,8 @@ from tsugi_kpool.cli.demo.passes import Batch, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
 
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-OURS, RELEASE = "tsugi", "release"
-PEERS = ("peft", "compiled", "peft-bfloat16", "compiled-bfloat16", RELEASE)
+OURS, RELEASE, DECODED = "tsugi", "release", "decoded"
+PEERS = ("peft", "compiled", "peft-bfloat16", "compiled-bfloat16", RELEASE, DECODED)
 #: The largest relative error of a gradient in 16 bits. The rounding of bfloat16 alone makes about a third of that.
 _LIMIT = 0.25
 #: In float32, PEFT accumulates its gradient over passes of about this many tokens, each of which needs 12 MB.
@@ -54,12 +56,25 @@ def batch_of(model: str, tokens: int) -> Batch:
     return dict(transformers.DataCollatorForSeq2Seq(tokenizer)(examples))
 
 
-def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
-    dtype = torch.bfloat16 if name in (OURS, RELEASE) or name.endswith("bfloat16") else torch.float32
+def load_base(name: str, options: argparse.Namespace) -> transformers.PreTrainedModel:
+    dtype = torch.float32 if name in ("peft", "compiled") else torch.bfloat16
+    auto = transformers.AutoModelForCausalLM
+    if options.gguf and name in (OURS, DECODED):
+        base, _ = tsugi_kpool.load_gguf(options.gguf, dtype=dtype)
+        if name == DECODED:
+            base.load_state_dict({key: weight + 0 for key, weight in base.state_dict().items()}, assign=True)
+            base.tie_weights()
+        return base
+    if options.gguf:
+        return auto.from_pretrained(options.gguf.parent, gguf_file=options.gguf.name, dtype=dtype)
+
     nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
     quantization = transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4) if options.nf4 else None
-    auto = transformers.AutoModelForCausalLM
-    base = auto.from_pretrained(options.model, dtype=dtype, quantization_config=quantization)
+    return auto.from_pretrained(options.model, dtype=dtype, quantization_config=quantization)
+
+
+def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
+    base = load_base(name, options)
     if options.checkpointing:
         base.gradient_checkpointing_enable()
     model = peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=16, target_modules="all-linear")).train()
@@ -69,9 +84,9 @@ def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
         if parameter.requires_grad:
             parameter.data.normal_(0, 0.003 if "lora_B" in key else 0.02, generator=generator)
         else:
-            parameter.data.max()  # which reads a memory-mapped weight before memory is measured
+            getattr(parameter, "blocks", parameter.data).max()  # which reads a mapped weight before memory is measured
 
-    if name == OURS:
+    if name in (OURS, DECODED):
         use_backend(model)
     elif name == RELEASE:
         use_backend(model, packing=True, logits=False)
@@ -98,7 +113,7 @@ def load_step(name: str, options: argparse.Namespace, folder: Path) -> Callable[
 
     def train() -> None:
         optimizer.zero_grad()
-        if name in (OURS, RELEASE):
+        if name in (OURS, RELEASE, DECODED):
             trainer.training_step(model, dict(batch))
         else:
             backward_of_peer(model, batch)
@@ -148,6 +163,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--tokens", type=int, default=350, help="tokens in a step (default: %(default)s)")
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=["peft"], help="default: peft")
     parser.add_argument("--release", type=Path, help="a folder that holds tsugi_kpool, with its native library")
+    parser.add_argument("--gguf", type=Path, help="take the weights from this GGUF file of the model")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model")
     parser.add_argument("--checkpointing", action="store_true", help="recompute each layer")
     options = parser.parse_args(arguments)
@@ -156,7 +172,7 @@ def main(arguments: list[str]) -> None:
 
     mask = batch_of(options.model, options.tokens)["attention_mask"]
     described = {name: getattr(options, name) for name in ("model", "nf4", "checkpointing")}
-    described |= {"tokens": int(mask.sum()), "positions": mask.numel()}
+    described |= {"gguf": options.gguf and options.gguf.name, "tokens": int(mask.sum()), "positions": mask.numel()}
     print(measure.format_row(described))
     with tempfile.TemporaryDirectory() as folder, Turns() as turns:
         measure.write(options.json, described | {"rows": measure.print_rows(compare(options, Path(folder), turns))})

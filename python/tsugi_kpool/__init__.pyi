@@ -24,6 +24,7 @@ from .data.rows.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
 from .finetuning.errors import FinetuneError as FinetuneError
+from .finetuning.models.from_gguf import load_gguf as load_gguf
 from .finetuning.prediction import predict as predict
 from .finetuning.result import FinetuneResult as FinetuneResult
 from .finetuning.scoring.metrics import Metrics as Metrics

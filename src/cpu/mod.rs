@@ -12,6 +12,7 @@ pub mod dense;
 mod features;
 pub(crate) mod few_rows;
 pub mod gemm;
+pub mod gguf;
 pub(crate) mod grouped;
 pub mod integer;
 pub(crate) mod matrix;

@@ -1,10 +1,11 @@
-//! Decoding of bitsandbytes weights: NF4 and FP4, with or without double quantization, and row-wise int8.
+//! Quantized weights: bitsandbytes' NF4 and FP4, with or without double quantization, its row-wise int8, and GGUF's blocks.
 
 // Indexed loops over registers: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::few_rows::{Lines, dots_at};
 use super::gemm::{GRAIN, Out};
+use super::gguf::Format;
 pub use super::simd::NibbleTable;
 use super::simd::{LANES, Lanes, NIBBLES, on_lanes};
 use crate::error::Result;
@@ -25,6 +26,8 @@ pub enum Codes<'a> {
     Nibbles(&'a [u8], NibbleTable),
     /// One signed byte per element, in steps of 1/127.
     Int8(&'a [u8]),
+    /// The blocks of a GGUF file, which include their scales.
+    Blocks(&'a [u8], Format),
 }
 
 /// One factor per block of elements.
@@ -50,7 +53,18 @@ pub struct Quantized<'a> {
     pub block_size: usize,
 }
 
-impl Quantized<'_> {
+impl<'a> Quantized<'a> {
+    /// `cols` is a multiple of the values in a block.
+    pub fn of_blocks(rows: usize, cols: usize, blocks: &'a [u8], format: Format) -> Self {
+        Quantized {
+            rows,
+            cols,
+            codes: Codes::Blocks(blocks, format),
+            scales: Scales::Plain(&[]),
+            block_size: format.values(),
+        }
+    }
+
     #[inline(always)]
     pub(super) fn scale(&self, block: usize) -> f32 {
         match &self.scales {
@@ -75,20 +89,26 @@ impl Quantized<'_> {
         };
         while !out.is_empty() {
             let count = out.len().min((block + 1) * self.block_size - at);
-            let (piece, rest) = out.split_at_mut(count);
-            let scale = self.scale(block);
             match &self.codes {
-                Codes::Nibbles(bytes, table) => {
-                    decode_nibbles(lanes, bytes, at, table, scale, piece)
+                Codes::Blocks(blocks, format) => {
+                    return format.decode(blocks, std::iter::once((at, out)));
                 }
+                Codes::Nibbles(bytes, table) => decode_nibbles(
+                    lanes,
+                    bytes,
+                    at,
+                    table,
+                    self.scale(block),
+                    &mut out[..count],
+                ),
                 Codes::Int8(bytes) => {
-                    let step = scale * (1.0 / 127.0);
-                    for (value, byte) in piece.iter_mut().zip(&bytes[at..at + count]) {
+                    let step = self.scale(block) * (1.0 / 127.0);
+                    for (value, byte) in out.iter_mut().zip(&bytes[at..at + count]) {
                         *value = f32::from(*byte as i8) * step;
                     }
                 }
             }
-            (at, block, out) = (at + count, block + 1, rest);
+            (at, block, out) = (at + count, block + 1, &mut out[count..]);
         }
     }
 
@@ -111,6 +131,13 @@ impl Quantized<'_> {
     ) {
         let is_whole = columns.len() == WIDTH && (WIDTH | columns.start).is_multiple_of(NIBBLES);
         match self.codes {
+            Codes::Blocks(blocks, format) => {
+                let starts = (first..).map(|row| row * self.cols + columns.start);
+                format.decode(
+                    blocks,
+                    starts.zip(out.iter_mut().map(|row| &mut row[..columns.len()])),
+                );
+            }
             // The rows of a tile are so short that `decode` would spend most of its time finding their blocks.
             Codes::Nibbles(bytes, table) if is_whole && self.is_aligned_to(NIBBLES) => {
                 let (groups, shift) = (bytes.as_chunks().0, self.block_size.trailing_zeros());
@@ -145,7 +172,7 @@ impl Quantized<'_> {
     }
 
     /// Decodes the rectangle whose first element is (`row`, `column`) into `out`.
-    pub(crate) fn decode_into(
+    pub fn decode_into(
         &self,
         op: &'static str,
         row: usize,
@@ -267,18 +294,17 @@ impl Quantized<'_> {
 
     /// See [`Weight::memory`](super::weight::Weight::memory).
     pub(super) fn memory(&self, row: usize, columns: Range<usize>) -> (*const u8, isize, usize) {
-        let (bytes, per_byte) = match self.codes {
-            Codes::Nibbles(bytes, _) => (bytes, 2),
-            Codes::Int8(bytes) => (bytes, 1),
+        // The smallest unit of storage has this many values in this many bytes.
+        let (bytes, values, size) = match self.codes {
+            Codes::Nibbles(bytes, _) => (bytes, 2, 1),
+            Codes::Int8(bytes) => (bytes, 1, 1),
+            Codes::Blocks(blocks, format) => (blocks, format.values(), format.bytes()),
         };
         let start = bytes
             .as_ptr()
-            .wrapping_add((row * self.cols + columns.start) / per_byte);
-        (
-            start,
-            (self.cols / per_byte) as isize,
-            columns.len() / per_byte,
-        )
+            .wrapping_add((row * self.cols + columns.start) / values * size);
+        let units = columns.end.div_ceil(values) - columns.start / values;
+        (start, (self.cols / values * size) as isize, units * size)
     }
 }
 

@@ -11,6 +11,7 @@ from safetensors import safe_open
 
 from ..adapters.exported import Exported
 from ..finetuning.console import Console
+from ..finetuning.models.gguf.location import is_gguf_name
 from ..pool.export import export
 from ..pool.tuner import KPoolLoraConfig
 from .common import CommandError, first_line
@@ -58,7 +59,24 @@ def write_model(options: argparse.Namespace) -> int:
         gguf = str(file) if (file := options.folder / GGUF_FILE).exists() else None
         print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding, "gguf": gguf}))
     hint = "\ncompare the loss of both with `tsugi-kpool evaluate`, or pass --dtype float32" * (rounding > 0.25)
-    console.say("merged", f"{options.folder}\nrounding changed the adapter's update by {rounding:.0%}{hint}")
+    change = f"\nrounding changed the adapter's update by {rounding:.0%}{hint}"
+    console.say("merged", f"{options.folder}{'' if is_gguf_name(str(options.folder)) else change}")
+    if commands:
+        console.say("next", "\n".join(commands), wrap=False)
+    return 0
+
+
+@explained
+def write_adapter(options: argparse.Namespace) -> int:
+    from ..finetuning.export.gguf_adapter import ADAPTER_FILE, write_gguf_adapter
+    from ..finetuning.models.source import open_model
+
+    console, file = Console(file=sys.stderr if options.json else None), options.folder / ADAPTER_FILE
+    with console.capturing():
+        commands = write_gguf_adapter(open_model(config_from(options, model=str(options.pool)), options.base), file)
+    if options.json:
+        print(json.dumps({"folder": str(options.folder), "mode": "gguf", "gguf": str(file)}))
+    console.say("saved", str(file))
     if commands:
         console.say("next", "\n".join(commands), wrap=False)
     return 0
@@ -68,14 +86,15 @@ def main(options: argparse.Namespace) -> int:
     if not (options.pool / "adapter_config.json").is_file():
         raise CommandError(f"{options.pool} has no adapter_config.json: pass a folder written by save_pretrained")
     config = read_adapter(str(options.pool))
-    if options.mode == "merged":
+    if getattr(options, "gguf", "none") != "none" and options.mode != "merged":
+        raise CommandError(f"--gguf {options.gguf} needs --mode merged, but the mode is {options.mode}")
+    if options.mode in ("merged", "gguf"):
         if isinstance(config, KPoolLoraConfig) or not isinstance(config, LoraConfig):
             raise CommandError(
-                f"--mode merged needs ordinary LoRA, but {options.pool} is {kind_of(config)}. Export a pool first"
+                f"--mode {options.mode} needs ordinary LoRA, but {options.pool} is {kind_of(config)}. "
+                "Export a pool first"
             )
-        return write_model(options)
-    if getattr(options, "gguf", "none") != "none":
-        raise CommandError(f"--gguf {options.gguf} needs --mode merged, but the mode is {options.mode}")
+        return write_model(options) if options.mode == "merged" else write_adapter(options)
     if not isinstance(config, KPoolLoraConfig):
         raise CommandError(
             f"{options.pool} is a {kind_of(config)} adapter, not a pool; it needs no export. For the full model, pass "

@@ -469,7 +469,8 @@ def add_bench(parser: argparse.ArgumentParser) -> None:
     "export",
     summary="write an adapter's full model for Ollama, or convert a saved K-of-N pool",
     description="With --mode merged, merge a LoRA adapter into its base model, and add a GGUF file and a Modelfile "
-    "for llama.cpp and Ollama. The other modes convert a pool saved by save_pretrained or Trainer to "
+    "for llama.cpp and Ollama. --mode gguf converts only the adapter. "
+    "The other modes convert a pool saved by save_pretrained or Trainer to "
     "ordinary LoRA for PEFT, vLLM, SGLang, llama.cpp and other engines, without the base model's weights.",
     examples=["my-adapter my-model --mode merged", "my-pool my-lora --mode svd --r 16"],
 )
@@ -478,10 +479,10 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="output folder")
     parser.add_argument(
         "--mode",
-        choices=(*EXPORT_MODES, "merged"),
+        choices=(*EXPORT_MODES, "merged", "gguf"),
         default="concat",
         help="concat: one exact adapter. svd: one adapter of lower rank. per_adapter: N adapters, one folder each. "
-        "merged: the full model of an ordinary adapter",
+        "merged: the full model of an ordinary adapter. gguf: that adapter alone, for llama-server --lora",
     )
     parser.add_argument("--dtype", choices=DTYPES, help="for --mode merged (default: the base model's)")
     add_config_options(parser, ["trust_remote_code", "gguf"])

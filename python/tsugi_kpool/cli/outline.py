@@ -85,9 +85,15 @@ def empty_model(path: str, model_class: Any = None, **settings: Any) -> torch.nn
     from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
     from transformers.quantizers import AutoHfQuantizer
 
+    from ..finetuning.errors import FinetuneError
+    from ..finetuning.models.gguf.location import is_gguf_name
+    from ..finetuning.models.source import open_gguf
+
     silence_transformers()
     try:
-        config = AutoConfig.from_pretrained(path, **settings)
+        config = open_gguf(path).config if is_gguf_name(path) else AutoConfig.from_pretrained(path, **settings)
+    except FinetuneError as error:
+        raise CommandError(str(error)) from error
     except (OSError, ValueError, KeyError, ImportError) as error:
         if not Path(path).exists() and (path.count("/") > 1 or path.startswith((".", "/"))):
             raise CommandError(f"{path} does not exist") from None

@@ -17,6 +17,8 @@ import torch
 from peft import LoraConfig
 from torch import Tensor, nn
 
+from ..finetuning.models.gguf.errors import UnsupportedError
+from ..finetuning.models.gguf.location import is_gguf_name, locate
 from ..util.texts import read_text
 from .common import CommandError, first_line
 from .options import MODEL
@@ -73,6 +75,12 @@ def _locate(model_name: str) -> tuple[Path, str | Path, dict[str, str]]:
     """Return the model's path, and the arguments that load it. Earlier releases called the defaults "built-in"."""
     name = MODEL if model_name == "built-in" else model_name
     path = Path(name)
+    if is_gguf_name(name) and not path.is_file():  # transformers decodes it, as it would for plain PEFT
+        try:
+            file = locate(name).path
+        except (UnsupportedError, OSError) as error:
+            raise CommandError(f"--model {model_name} could not be loaded: {first_line(error)}") from error
+        return path, file.parent, {"gguf_file": file.name}
     return (path, path.parent, {"gguf_file": path.name}) if path.suffix == ".gguf" else (path, name, {})
 
 

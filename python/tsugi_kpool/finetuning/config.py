@@ -52,7 +52,7 @@ def flag_of(name: str) -> str:
 class FinetuneConfig:
     """The settings of :func:`finetune`. Each field is also a flag of ``tsugi-kpool train`` and a key of its ``--config``."""
 
-    model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model, or of an adapter to continue")
+    model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model or of an adapter to continue, a GGUF file, or ollama:NAME")
     data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set")
     out: str | os.PathLike[str] = _option("adapter", "", "output folder", Path, "DIR", ("output_dir",))
     merge: bool = _option(False, "", "also write the full model, a GGUF file and an Ollama Modelfile to DIR/merged")
@@ -103,7 +103,7 @@ class FinetuneConfig:
     goal: str | None = _option(None, "", "memorize the rows as facts, or generalize to new ones (default: guessed from the rows)", choices=("memorize", "generalize"))
     replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
-    gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit)", choices=("16bit", "q8_0", "none"))
+    gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit, or that of a base in GGUF)", choices=("16bit", "q8_0", "none"))
     sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")

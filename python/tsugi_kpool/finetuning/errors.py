@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -69,21 +70,11 @@ def loading(name: str) -> Iterator[None]:
 
 def _explain(name: str, error: Exception) -> str:
     kinds = _kinds(error)
-    statuses = {getattr(getattr(each, "response", None), "status_code", None) for each in _chain(error)}
-    text, page, cause = str(error), f"https://huggingface.co/{name}", first_line(error).rstrip(".")
+    text, cause = str(error), first_line(error).rstrip(".")
     if any(map(is_out_of_memory, _chain(error))):
         return "it does not fit in memory. Pass --load-in-4bit or --dtype bfloat16, or choose a smaller model"
-    if "GatedRepoError" in kinds or "gated repo" in text:
-        return f"it is gated. Request access at {page}, and log in with `hf auth login`"
-    if "HFValidationError" in kinds or (not Path(name).exists() and name.startswith((".", "/", "~"))):
-        return "there is no such folder. Pass a model's folder, or a Hub name such as owner/name"
-    if "RepositoryNotFoundError" in kinds or statuses & {401, 403}:
-        return (
-            f"it is not a folder, and the Hub does not have it or denies access. Check the name at {page}; for a private "
-            "or gated model, log in with `hf auth login`"
-        )
-    if is_unreachable(error) or "LocalEntryNotFoundError" in kinds:
-        return "it is not cached, and the Hub is unreachable. Check the network and HF_HUB_OFFLINE, or pass a folder"
+    if absence := _explain_absence(name, error):
+        return absence
     if "trust_remote_code" in text:
         return "it comes with its own Python code. Read that code, and if you trust it, pass --trust-remote-code"
     if "does not recognize this architecture" in text:
@@ -93,3 +84,24 @@ def _explain(name: str, error: Exception) -> str:
     if "No space left" in text:
         return "the disk is full. Free some space, or set HF_HOME to a folder on another disk"
     return f"{cause}. Check that it is a complete causal language model in the format of transformers"
+
+
+def _explain_absence(name: str, error: Exception) -> str | None:
+    kinds, text, page = _kinds(error), str(error), f"https://huggingface.co/{name}"
+    statuses = {getattr(getattr(each, "response", None), "status_code", None) for each in _chain(error)}
+    if "GatedRepoError" in kinds or "gated repo" in text:
+        return f"it is gated. Request access at {page}, and log in with `hf auth login`"
+    if "HFValidationError" in kinds and re.fullmatch(r"[\w./-]{2,}:[\w.-]+", name):
+        return f"there is no such folder. For a model of Ollama, pass ollama:{name}"
+    if "RemoteEntryNotFoundError" in kinds and name.endswith(".gguf"):
+        return "its repository on the Hub has no such file. Check the name"
+    if "HFValidationError" in kinds or (not Path(name).exists() and name.startswith((".", "/", "~"))):
+        return "there is no such folder. Pass a model's folder, or a Hub name such as owner/name"
+    if "RepositoryNotFoundError" in kinds or statuses & {401, 403}:
+        return (
+            f"it is not a folder, and the Hub does not have it or denies access. Check the name at {page}; for a private "
+            "or gated model, log in with `hf auth login`"
+        )
+    if is_unreachable(error) or "LocalEntryNotFoundError" in kinds:
+        return "it is not cached, and the Hub is unreachable. Check the network and HF_HUB_OFFLINE, or pass a folder"
+    return None

@@ -97,12 +97,19 @@ def _run(
         console.say("saved", f"adapter in {out}, plot in {out / 'loss.png'}")
 
         commands = _next_commands(plan, out)
+        if plan.source.gguf:
+            from .export.gguf_adapter import ADAPTER_FILE, write_gguf_adapter  # which need the gguf package
+
+            commands += write_gguf_adapter(dataclasses.replace(plan.source, adapter=str(out)), out / ADAPTER_FILE)
+            saved.append(ADAPTER_FILE)
         if given.merge:
             adapter_loss = reporter.sample_loss(model)
             del trainer, model
             gc.collect()
             result.merged = out / "merged"
-            merged = write_merged(plan.config, out, result.merged, console, plan.source.base)
+            merged = write_merged(
+                plan.config, out, result.merged, console, plan.source.base, rows=reporter.trained_rows
+            )
             reporter.compare_merged(result.merged, device, adapter_loss, merged.rounding)
             commands += merged.commands
         elif (out / "merged").exists() and trainer.progress.tokens:

@@ -1,4 +1,4 @@
-"""Autograd for ``_quantized_linear``, the CPU matmul with a frozen bitsandbytes weight."""
+"""Autograd for ``_quantized_linear``, the CPU matmul with a frozen weight of bitsandbytes or GGUF."""
 
 from typing import Any
 

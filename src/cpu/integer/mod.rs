@@ -61,8 +61,9 @@ const STRIPS: usize = NC / LINES;
 /// Tasks whose columns are packed together if the weight's rows run across them. See [`Columns::pack_band`].
 const BAND: usize = 4;
 /// The most depth for which the next group's weight is prefetched. More would leave the L2 cache before it is used, and on Skylake
-/// costs 4% of a forward pass.
+/// costs 4% of a forward pass. Most CPUs with VNNI have a larger cache, and gain 3% at the second depth.
 const PREFETCHED_DEPTH: usize = 1536;
+const PREFETCHED_DEPTH_WITH_VNNI: usize = 2048;
 
 /// The integer type that both operands are quantized to.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -356,7 +357,11 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
 
         let steps = tiles.len() * x.len() / self.panels();
         let (source, depth) = (&pass.source, pass.depth.clone());
-        let mut next = match source.rows_are_lines() && depth.len() > PREFETCHED_DEPTH {
+        let most = match self.kernel.instructions() {
+            Instructions::AvxVnni | Instructions::Avx512Vnni => PREFETCHED_DEPTH_WITH_VNNI,
+            _ => PREFETCHED_DEPTH,
+        };
+        let mut next = match source.rows_are_lines() && depth.len() > most {
             true => Prefetcher::default(),
             false => source.prefetcher(depth, self.columns(group + 1), steps),
         };

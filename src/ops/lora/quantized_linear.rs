@@ -1,7 +1,8 @@
-//! `_quantized_linear`: `x W^T + bias`, or the input gradient `x W`, for a weight that bitsandbytes has quantized. CPU only.
+//! `_quantized_linear`: `x W^T + bias`, or the input gradient `x W`, for a weight in a format of bitsandbytes or GGUF. CPU only.
 
 use super::balance;
 use super::zero_rows::Tokens;
+use crate::cpu::gguf::Format;
 use crate::cpu::quantized::{Codes, NESTED_BLOCK, NibbleTable, Quantized, Scales};
 use crate::cpu::weight::{Balance, Matmul, Weight};
 use crate::error::Result;
@@ -15,6 +16,7 @@ pub const OP: &str = "quantized_linear";
 pub struct Args<'a> {
     pub x: TensorRef<'a>,
     /// The codes as uint8, then by format:
+    /// - GGUF: nothing. `block_size` is then the bytes of a block, which tell its format;
     /// - int8: one scale per row;
     /// - 4-bit: one scale per block, the table of 16 values;
     /// - 4-bit with double quantization: one uint8 per block, the table of 16 values, the table of 256 scales, one
@@ -112,6 +114,7 @@ pub(crate) fn check_weight<'a>(
     let count = rows * cols;
     let blocks = count.div_ceil(block_size);
     let scales = match parts.len() {
+        1 => return check_blocks(op, parts, [rows, cols, block_size]),
         2 | 3 => Scales::Plain(part(op, parts, 1, blocks)?),
         6 => Scales::Nested {
             codes: part(op, parts, 1, blocks)?,
@@ -121,7 +124,7 @@ pub(crate) fn check_weight<'a>(
         },
         other => refuse!(
             op,
-            "weight has {other} tensors; it must have 2 (int8), 3 (4-bit) or 6 (double quantization)"
+            "weight has {other} tensors; it must have 1 (GGUF), 2 (int8), 3 (4-bit) or 6 (double quantization)"
         ),
     };
     let codes = if parts.len() == 2 {
@@ -137,6 +140,32 @@ pub(crate) fn check_weight<'a>(
         scales,
         block_size,
     })
+}
+
+fn check_blocks<'a>(
+    op: &'static str,
+    parts: &[TensorRef<'a>],
+    [rows, cols, bytes]: [usize; 3],
+) -> Result<Quantized<'a>> {
+    let Some(format) = Format::ALL
+        .into_iter()
+        .find(|format| format.bytes() == bytes)
+    else {
+        refuse!(
+            op,
+            "weight has 1 tensor, as in GGUF, but block_size is {bytes}; it must be one of {:?}",
+            Format::ALL.map(Format::bytes)
+        );
+    };
+    if !cols.is_multiple_of(format.values()) {
+        refuse!(
+            op,
+            "in_features is {cols}; it must be a multiple of the {} values in a block",
+            format.values()
+        );
+    }
+    let blocks = part(op, parts, 0, rows * cols / format.values() * bytes)?;
+    Ok(Quantized::of_blocks(rows, cols, blocks, format))
 }
 
 /// The elements of `weight[index]`, which must be `length` contiguous values on the CPU.

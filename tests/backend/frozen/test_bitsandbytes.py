@@ -171,7 +171,9 @@ def test_operator_checks_its_arguments():
                 op(x, [*weight[:i], wrong, *weight[i + 1 :]], *rest)
     with pytest.raises(RuntimeError, match=r"x is \[2, 63\]; its last size must be 64"):
         op(x[:, 1:], weight, *rest)
-    with pytest.raises(RuntimeError, match="weight has 1 tensors"):
+    with pytest.raises(RuntimeError, match="weight has 4 tensors"):
+        op(x, [*weight, weight[0]], *rest)
+    with pytest.raises(RuntimeError, match="weight has 1 tensor, as in GGUF, but block_size is 64"):
         op(x, weight[:1], *rest)
     with pytest.raises(RuntimeError, match=r"are \[3, 64, 0\]"):
         op(x, weight, None, 3, 64, 0, *rest[4:])

@@ -1,4 +1,4 @@
-"""bitsandbytes layers on the CPU: NF4, FP4 and int8 weights are decoded inside the matmul and never materialized.
+"""Quantized layers on the CPU: bitsandbytes' and GGUF's weights are decoded inside the matmul and never materialized.
 
 The layer is read on every call, so its weight may be replaced or requantized at any time. A layout that is not known here falls
 back to bitsandbytes. Unlike ``Linear8bitLt`` in evaluation mode, the forward pass does not quantize activations by default.
@@ -15,8 +15,10 @@ from ...ops.autograd import native, overload
 from ...ops.int8 import Passes, forward_arguments
 from ...ops.quantized import Sizes, quantized_linear
 from ..core.calls import CALLS, Calls
-from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, refuse_context, refuse_hooks
+from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, is_linear, refuse_context, refuse_hooks
 from .balancing import passes_of
+from .gguf_blocks import FORMATS
+from .gguf_weight import GgufWeight
 
 _MODULE = "bitsandbytes.nn.modules."
 #: The layer classes, by name.
@@ -55,8 +57,12 @@ def setting_of_layer(base: nn.Module, x: Tensor) -> str:
     return "off" if setting == "auto" and torch.compiler.is_compiling() else setting  # a graph serves any loss
 
 
+def is_gguf(layer: nn.Module) -> bool:
+    return isinstance(layer._parameters.get("weight"), GgufWeight) and is_linear(layer)
+
+
 def is_quantized(layer: nn.Module) -> bool:
-    return class_name(type(layer)) in QUANTIZED
+    return class_name(type(layer)) in QUANTIZED or is_gguf(layer)
 
 
 @dataclass(slots=True)
@@ -80,7 +86,8 @@ class QuantizedPlan(Plan):
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:
         allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
-        if is_autocast(x) and self.format == "int8" and layer.training:  # only then does bitsandbytes change the dtype
+        # bitsandbytes changes the dtype only when it trains in int8.
+        if is_autocast(x) and (self.format in FORMATS or (self.format == "int8" and layer.training)):
             x = x.to(torch.get_autocast_dtype("cpu"))
         bias, dtype = layer._parameters["bias"], matmul_dtype(layer, x.dtype)
         bias = None if bias is None else bias.to(dtype)
@@ -112,12 +119,24 @@ def lora_without_grad(
 
 
 def read_layout(layer: Any) -> QuantizedPlan | str:
-    """Return the plan for a quantized layer, or the reason why bitsandbytes must compute it."""
+    """Return the plan for a quantized layer, or the reason why its own code must compute it."""
     weight = layer._parameters.get("weight")
+    if type(weight) is GgufWeight:
+        return _read_gguf(weight)
     # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
     if weight is None or not (data := weight.data).is_cpu:
         return "the weight is not on the CPU"
     return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
+
+
+def _read_gguf(weight: GgufWeight) -> QuantizedPlan | str:
+    if not weight.blocks.is_cpu:
+        return "the weight is not on the CPU"
+    if weight.format not in FORMATS:
+        return f"there is no kernel for {weight.format}"
+    return (
+        "the weight is trained" if weight.requires_grad else QuantizedPlan([weight.blocks], weight.sizes, weight.format)
+    )
 
 
 def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | str:

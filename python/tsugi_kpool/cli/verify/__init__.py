@@ -114,8 +114,17 @@ def _local_folder(adapter: str) -> Path:
 def _load(folder: Path, base: str, config: LoraConfig, options: argparse.Namespace) -> tuple[Any, PeftModel]:
     from transformers import AutoTokenizer
 
-    tokenizer = AutoTokenizer.from_pretrained(folder if (folder / "tokenizer_config.json").exists() else base)
-    model = base_of(base, config, folder, True).to(options.device, DTYPES[options.dtype]).requires_grad_(False)
+    from ...finetuning.models.from_gguf import load_gguf
+    from ...finetuning.models.gguf.location import is_gguf_name
+
+    if is_gguf_name(base):
+        model, tokenizer = load_gguf(base, dtype=DTYPES[options.dtype], device=options.device)
+    else:
+        model, tokenizer = base_of(base, config, folder, True), None
+        model.to(options.device, DTYPES[options.dtype]).requires_grad_(False)
+    has_tokenizer = (folder / "tokenizer_config.json").exists()
+    if has_tokenizer or tokenizer is None:
+        tokenizer = AutoTokenizer.from_pretrained(folder if has_tokenizer else base)
     return tokenizer, PeftModel.from_pretrained(model, folder, config=config)
 
 

@@ -1,4 +1,4 @@
-"""Run llama.cpp's server on a GGUF model, with adapters converted by llama.cpp's own script."""
+"""Run llama.cpp's server on a GGUF model, with adapters that are converted for it."""
 
 import contextlib
 import os
@@ -13,6 +13,8 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+from ...finetuning.config import FinetuneConfig
+from ...finetuning.errors import FinetuneError
 from ..client import open_url
 from ..common import CommandError, handling
 
@@ -28,21 +30,12 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
     if not model.is_file():
         raise CommandError(f"--against {model} is neither an http(s):// URL nor an existing GGUF file")
     program = shutil.which("llama-server")
-    script = Path(os.environ.get("LLAMA_CPP", "."), "convert_lora_to_gguf.py")
-    if program is None or not script.is_file():
-        raise CommandError(
-            "serving a GGUF file needs llama.cpp: put llama-server on PATH, and set LLAMA_CPP to the folder that contains "
-            "convert_lora_to_gguf.py"
-        )
-    base_option = ["--base" if Path(base).is_dir() else "--base-model-id", base]
+    if program is None:
+        raise CommandError("serving a GGUF file needs llama.cpp: put llama-server on PATH")
     with handling(lambda number, _: sys.exit(128 + number), *_TERMINATING), tempfile.TemporaryDirectory() as folder:
         files = [f"{folder}/{name}.gguf" for name in adapters]
         for file, adapter in zip(files, adapters.values()):
-            command = [sys.executable, str(script), *base_option, "--outtype", "f32", "--outfile", file, str(adapter)]
-            run = subprocess.run(command, capture_output=True, text=True)
-            if run.returncode:
-                message = (run.stderr.strip().splitlines() or ["no error message"])[-1]
-                raise CommandError(f"llama.cpp's converter failed on {adapter}: {message}")
+            _convert(adapter, base, file)
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             port = free.getsockname()[1]
@@ -60,6 +53,31 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
                         server.wait(STOP_TIMEOUT_S)
                 finally:
                     server.kill()
+
+
+def _convert(adapter: Path, base: str, file: str) -> None:
+    """llama.cpp's own script knows more architectures, but needs the original checkpoint."""
+    from ...finetuning.models.gguf.location import is_gguf_name
+    from ...finetuning.models.source import open_model
+
+    script = Path(os.environ.get("LLAMA_CPP", "."), "convert_lora_to_gguf.py")
+    if is_gguf_name(base) or not script.is_file():
+        from ...finetuning.export.gguf_adapter import write_gguf_adapter  # which needs the gguf package
+
+        try:
+            write_gguf_adapter(open_model(FinetuneConfig(str(adapter), ""), base), Path(file))
+        except FinetuneError as error:
+            raise CommandError(
+                f"{error}. To try llama.cpp's converter, set LLAMA_CPP to the folder of {script.name}"
+            ) from None
+        return
+
+    base_option = ["--base" if Path(base).is_dir() else "--base-model-id", base]
+    command = [sys.executable, str(script), *base_option, "--outtype", "f32", "--outfile", file, str(adapter)]
+    run = subprocess.run(command, capture_output=True, text=True)
+    if run.returncode:
+        message = (run.stderr.strip().splitlines() or ["no error message"])[-1]
+        raise CommandError(f"llama.cpp's converter failed on {adapter}: {message}")
 
 
 def _wait_until_ready(server: subprocess.Popen[bytes], url: str, log: Path) -> None:

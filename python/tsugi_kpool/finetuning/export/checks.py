@@ -41,10 +41,17 @@ def rehearse_merge(
 ) -> None:
     """Prepare to merge the untrained adapter, which makes every check without reading a weight."""
     with console.phase("preparing", "the merge"):
-        check_merge(options, source, folder, console)
-        if writes_text(source):
-            with tempfile.TemporaryDirectory(
-                prefix=".partial-", dir=folder.parent, ignore_cleanup_errors=True
-            ) as adapter:
-                model.save_pretrained(adapter)
-                Merger(dataclasses.replace(source, adapter=adapter), adapter, None)
+        if not source.gguf:
+            check_merge(options, source, folder, console)
+        if not writes_text(source):
+            return
+
+        with tempfile.TemporaryDirectory(prefix=".partial-", dir=folder.parent, ignore_cleanup_errors=True) as adapter:
+            model.save_pretrained(adapter)
+            source = dataclasses.replace(source, adapter=adapter)
+            if source.gguf:
+                from .merged_gguf import GgufMerge  # which needs the gguf package
+
+                GgufMerge(options, source, folder, console)
+            else:
+                Merger(source, adapter, None)

@@ -11,12 +11,12 @@ from ...data.tokens.templates import THINKING
 from ...util import shell
 from ..console import Console
 from ..models.checkpoint import Checkpoint
+from ..models.gguf.prompts import SAMPLES, render
 from ..models.source import ModelSource
 from ..scoring.score import sample_rows
 from ..scoring.unseen import TRAINED_ROWS, TrainedRows
 from .gguf import GGUF_FILE, UnsupportedError, convert
 from .modelfile import write_modelfile
-from .prompts import SAMPLES, render
 
 if TYPE_CHECKING:
     from .gguf.vocabulary import Vocabulary
@@ -36,15 +36,21 @@ def warn_of_no_file(error: UnsupportedError, console: Console) -> None:
     )
 
 
+def was_trained_without_reasoning(source: ModelSource) -> bool:
+    """Servers turn reasoning on, also where the template's default is off."""
+    is_off_by_default = render(source.tokenizer, SAMPLES[0]) != render(source.tokenizer, SAMPLES[0], None, **THINKING)
+    return is_off_by_default and not source.chat_settings().get("enable_thinking")
+
+
 class EngineFiles:
     """The GGUF file and the Modelfile of the merged model in ``folder``. ``gguf`` is the value of ``--gguf``."""
 
-    def __init__(self, source: ModelSource, base: Checkpoint, folder: Path, gguf: str | None, console: Console):
-        """Warn of what the base model's checkpoint already shows."""
+    def __init__(self, source: ModelSource, base: Checkpoint | None, folder: Path, gguf: str | None, console: Console):
+        """Warn of what the base model's checkpoint already shows. A base in GGUF has none, and needs no conversion."""
         self._source, self._folder, self._console = source, folder, console
         self._is_quantized = gguf == "q8_0"
         self._wants_file = gguf != "none"
-        self._model = self._convert(base) if self._wants_file else None
+        self._model = self._convert(base) if base and self._wants_file else None
 
     @property
     def _name(self) -> str:
@@ -69,7 +75,9 @@ class EngineFiles:
                 self._model = None
             else:
                 self._compare_tokens(self._model.vocabulary)
+        self.write_modelfile(staging)
 
+    def write_modelfile(self, staging: Path) -> None:
         weights = f"./{GGUF_FILE}" if self._wants_file else "."
         prefix = self._model.vocabulary.prompt_prefix if self._model else ""
         self._console.warn(*write_modelfile(staging, self._source, weights, prefix, self._context()))
@@ -83,19 +91,15 @@ class EngineFiles:
         chat = ["ollama", "run", name]
         if context := self._context():
             server += ["-c", context]
-        if self._was_trained_without_reasoning():
+        if was_trained_without_reasoning(self._source):
             server += ["--reasoning", "off"]
             chat += ["--think=false"]
 
-        conversion = [] if self._model else self._converter_commands()
+        stored = self._source.gguf
+        serving = [] if stored and stored.is_only_for_ollama else [shell.join(server)]
+        conversion = [] if self._model or stored else self._converter_commands()
         creation = shell.join(["ollama", "create", name, "-f", folder / "Modelfile"])
-        return [*conversion, shell.join(server), creation, shell.join(chat)]
-
-    def _was_trained_without_reasoning(self) -> bool:
-        """Servers turn reasoning on, also where the template's default is off."""
-        tokenizer = self._source.tokenizer
-        is_off_by_default = render(tokenizer, SAMPLES[0]) != render(tokenizer, SAMPLES[0], None, **THINKING)
-        return is_off_by_default and not self._source.chat_settings().get("enable_thinking")
+        return [*conversion, *serving, creation, shell.join(chat)]
 
     def _convert(self, checkpoint: Checkpoint) -> "GgufModel | None":
         try:

@@ -33,7 +33,9 @@ def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> No
     is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
     base = Path(source.base).resolve().name if is_local else source.base
     template, tag, cls = plan.task.card()
-    metadata = ModelCardData(base_model=None if is_local else base, library_name="peft", pipeline_tag=tag)
+    metadata = ModelCardData(
+        base_model=None if is_local or source.gguf else base, library_name="peft", pipeline_tag=tag
+    )
     metadata.tags = ["lora", "tsugi-kpool"]
     facts = {
         "Training examples": f"{len(data.train):,}",

@@ -6,7 +6,7 @@ import json
 import math
 import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +24,7 @@ from ..models.checkpoint import Checkpoint
 from ..models.model import load_adapter
 from ..models.source import ModelSource, find_file, open_model
 from ..tasks import task_for, writes_text
+from ..tasks.base import Row
 from .engines import EngineFiles
 from .gguf import GGUF_FILE
 from .merged_weights import Merger, base_checkpoint
@@ -33,7 +34,7 @@ _COPIED = re.compile(
     r"(?!adapter_|train|\w+_results|.*\.index\.json)([^/]+\.(json|jinja|model(\.v\d+)?|tiktoken|txt|py)|LICENSE|NOTICE)"
 )
 #: The files of an earlier model that must not stay beside a new one.
-_REPLACED = ("model*.safetensors*", "chat_template.*", "Modelfile", GGUF_FILE, LABELS)
+_REPLACED = ("model*.safetensors*", "chat_template.*", "config.json", "Modelfile", GGUF_FILE, LABELS)
 
 
 class Merged(NamedTuple):
@@ -64,24 +65,34 @@ def check_merge(
 
 def check_folder(folder: Path, adapter: Path, source: ModelSource) -> None:
     is_ours = folder == adapter / "merged" or has_our_modelfile(folder) or _is_our_classifier(folder)
-    if folder.resolve() in (adapter.resolve(), Path(source.base).resolve()) or (
+    base = Path(source.base).resolve()
+    if folder.resolve() in (adapter.resolve(), base.parent if base.is_file() else base) or (
         folder.exists() and not (folder.is_dir() and (is_ours or not any(folder.iterdir())))
     ):
         raise FinetuneError(f"{folder} already holds other files. Choose a new folder for the merged model")
 
 
 def write_merged(
-    options: FinetuneConfig, adapter: Path, folder: Path, console: Console, base: str | None, dtype: str | None = None
+    options: FinetuneConfig,
+    adapter: Path,
+    folder: Path,
+    console: Console,
+    base: str | None,
+    dtype: str | None = None,
+    rows: Sequence[Row] = (),
 ) -> Merged:
-    """Merge a saved adapter into its base."""
+    """Merge a saved adapter into its base. A base in GGUF is then checked on these trained ``rows``."""
     source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
     check_folder(folder, adapter, source)
 
     with _replacing(folder) as staging, console.phase("merging", f"into {folder}"):
-        engines = check_merge(options, source, folder, console, dtype)
         for settings in filter(None, (find_file(str(adapter), name) for name in (CHAT_SETTINGS, LABELS))):
             shutil.copyfile(settings, staging / settings.name)
 
+        if source.gguf:
+            return _write_gguf(options, source, staging, folder, rows, console)
+
+        engines = check_merge(options, source, folder, console, dtype)
         if source.labels() and not writes_text(source):
             rounding = _write_classifier(options, source, staging, dtype)
         else:
@@ -112,6 +123,17 @@ def _replacing(folder: Path) -> Iterator[Path]:
             system.replace(file, folder / file.name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+
+
+def _write_gguf(
+    options: FinetuneConfig, source: ModelSource, staging: Path, folder: Path, rows: Sequence[Row], console: Console
+) -> Merged:
+    from .merged_gguf import GgufMerge  # which needs the gguf package
+
+    rounding = GgufMerge(options, source, folder, console).write(staging, rows)
+    engines = EngineFiles(source, None, folder, options.gguf, console)
+    engines.write_modelfile(staging)
+    return Merged(rounding, engines.commands())
 
 
 def _is_our_classifier(folder: Path) -> bool:

@@ -86,6 +86,9 @@ class Merger:
 
     def _find(self, name: str, shape: torch.Size) -> list[str]:
         """Return the checkpoint's keys of a parameter, in the order of :meth:`_stored`."""
+        if name in self.checkpoint.keys:
+            return [name]
+
         prefix = f"{self._base.base_model_prefix}."
         for keys in ([name], [*self._stored(name, torch.empty(shape, device="meta"))]):
             for new in (prefix, "", f"{prefix}language_model."):  # as saved by a backbone or by a multimodal class

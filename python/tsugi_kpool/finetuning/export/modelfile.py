@@ -12,8 +12,8 @@ from typing import NamedTuple
 from transformers import PreTrainedTokenizerBase
 
 from ...data.tokens.templates import THINKING
+from ..models.gguf import prompts
 from ..models.source import ModelSource
-from . import prompts
 
 _PROBE = "zq0qz"
 #: Sets ``$first`` to the role of the first message that is not a system prompt.

@@ -68,7 +68,7 @@ def dtype_for(source: ModelSource, options: FinetuneConfig, device: torch.device
     if options.dtype or dtype is not torch.float32 or device.type != "cpu" or source.shape is None:
         return dtype
     in_4_bits = source.shape.quantizable if options.load_in_4bit else 0
-    nbytes = 4 * (source.shape.total - in_4_bits) + in_4_bits / 2
+    nbytes = source.gguf.weights.nbytes(dtype) if source.gguf else 4 * (source.shape.total - in_4_bits) + in_4_bits / 2
     return dtype if nbytes <= _FLOAT32_SHARE * total_host_memory() else torch.bfloat16
 
 
@@ -117,6 +117,10 @@ def load_finite(
 def _load_weights(
     cls: type[PreTrainedModel], source: ModelSource, options: FinetuneConfig, device: torch.device, dtype: torch.dtype
 ) -> PreTrainedModel:
+    if source.gguf:
+        with loading(source.base):
+            return source.gguf.load(device, dtype)
+
     # Kernels from the Hub need the network, and would replace layers that the backend computes.
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
@@ -202,7 +206,11 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     for backbone in find_backbones(model):
         if calls := vars(backbone).get(CALLS):
             calls.is_quiet = True
-    kernels = sorted({layer.kernel for layer in report.accelerated} - {"", "torch"})
+    formats: dict[str, list[str]] = {}  # of each kernel
+    for name in sorted({layer.kernel for layer in report.accelerated} - {"", "torch"}):
+        format, into, kernel = name.rpartition(" decoded into ")
+        formats.setdefault(into + kernel, []).append(format)
+    kernels = [", ".join(own) + kernel for kernel, own in formats.items()]
     reasons = Counter(layer.reason for layer in report.layers if not layer.accelerated and layer.reason)
     layers = f"{len(report.accelerated)} of {counted(len(report.layers), 'LoRA layer')} accelerated"
     layers = ", ".join([layers, *kernels]) + "".join(f"; {reason}" for reason, _ in reasons.most_common(1))
@@ -221,7 +229,7 @@ def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
     if weight is None or not weight.is_floating_point() or not tokens:
         return set()
     wanted = torch.stack([weight[min(i, len(weight) - 1)].cpu() for i in tokenizer.convert_tokens_to_ids(tokens)])
-    chunks = (rows.cpu().float() for rows in weight.split(8192))  # a copy of all rows would take gigabytes
+    chunks = (rows.cpu().float().dequantize() for rows in weight.split(8192))  # a copy of all rows would take gigabytes
     measured = [(torch.cdist(wanted.float(), rows), rows.norm(dim=1)) for rows in chunks]
     distances, norms = (torch.cat(parts, -1) for parts in zip(*measured))
     nearest = distances.topk(2, largest=False).values[:, 1]  # the first is the token itself

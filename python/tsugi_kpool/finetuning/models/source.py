@@ -1,12 +1,13 @@
 """Everything about a model that is known without its weights: its base, config, tokenizer and stop tokens."""
 
 import contextlib
+import copy
 import functools
 import json
 import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import huggingface_hub
 from transformers import (
@@ -15,6 +16,7 @@ from transformers import (
     AutoConfig,
     AutoTokenizer,
     GenerationConfig,
+    PreTrainedTokenizerBase,
 )
 from transformers.utils import cached_file
 
@@ -24,7 +26,13 @@ from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, base_model_folder, trained_in
+from .gguf.chat import begin_with_bos
+from .gguf.errors import UnsupportedError
+from .gguf.location import is_gguf_name
 from .shape import Shape, shape_of
+
+if TYPE_CHECKING:
+    from .gguf.model import StoredModel
 
 #: The length to which conversations may grow if the user has not chosen one.
 _LONGEST_DEFAULT = 8192
@@ -43,6 +51,8 @@ class ModelSource:
     #: ``--max-length``, limited to the model's context.
     max_length: int
     trust_remote_code: bool
+    #: The base, if it is a GGUF file.
+    gguf: "StoredModel | None" = None
 
     @property
     def context(self) -> int:
@@ -113,6 +123,8 @@ class ModelSource:
 
 def find_file(model: str, name: str) -> Path | None:
     """Return a file of a local or a Hub model, if it has one."""
+    if is_gguf_name(model) and not os.path.isdir(model):
+        return None
     with contextlib.suppress(OSError, ValueError):
         return Path(cached_file(model, name))
     return None
@@ -121,7 +133,7 @@ def find_file(model: str, name: str) -> Path | None:
 def _go_offline_if_unreachable(model: str) -> None:
     """Use only the cache if the Hub does not answer. Otherwise every absent file would be retried for 20 s."""
     try:
-        if not Path(model).exists():
+        if not (is_gguf_name(model) or Path(model).exists()):
             huggingface_hub.get_hf_file_metadata(huggingface_hub.hf_hub_url(model, "config.json"))
     except Exception as error:  # Console.capturing restores the setting
         huggingface_hub.constants.HF_HUB_OFFLINE |= is_unreachable(error)
@@ -132,35 +144,77 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
     name, trust, adapter = os.path.expanduser(options.model), options.trust_remote_code, None
     with loading(name):
         _go_offline_if_unreachable(name)
-        if Path(name).is_file():
-            raise FinetuneError(f"the model {name} is a file. Pass MODEL, a folder or a Hub name, before DATA")
+        if Path(name).is_file() and not is_gguf_name(name):
+            raise FinetuneError(
+                f"the model {name} is a file, but not in GGUF. Pass MODEL, a folder or a Hub name, before DATA"
+            )
         if file := find_file(name, "adapter_config.json"):
             adapter, base = name, base or _base_of(name, file)
     base = base or name
+    stored = open_gguf(base) if is_gguf_name(base) else None
+
     with loading(base):
         if adapter:
             _go_offline_if_unreachable(base)
-        config = AutoConfig.from_pretrained(base, trust_remote_code=trust)
+        config = stored.config if stored else AutoConfig.from_pretrained(base, trust_remote_code=trust)
         if getattr(config, "is_encoder_decoder", False):
             raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model or an encoder")
-        home = adapter if adapter and find_file(adapter, "tokenizer_config.json") else base
-        tokenizer = AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
-        if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
-            raise FinetuneError(f"{home} has no tokenizer files. Copy them from the model that it was made from")
-        if adapter and home != adapter:
-            _restore_tokenizer(tokenizer, adapter)
-        home = next((each for each in (adapter, base) if each and find_file(each, "generation_config.json")), "")
-        generation = GenerationConfig.from_pretrained(home) if home else GenerationConfig.from_model_config(config)
-        if tokenizer.chat_template is None and (file := find_file(base, "chat_template.json")):  # a processor's
-            tokenizer.chat_template = json.loads(file.read_bytes())["chat_template"]
+        tokenizer = _open_tokenizer(adapter, base, stored, trust)
+        if home := next((each for each in (adapter, base) if each and find_file(each, "generation_config.json")), ""):
+            generation = GenerationConfig.from_pretrained(home)
+        else:
+            generation = copy.deepcopy(stored.generation) if stored else GenerationConfig.from_model_config(config)
+
     if options.chat_template is not None:
         tokenizer.chat_template = _read_template(options.chat_template, trust)
+    if stored:
+        _check_gguf(options, base, stored, adapter is not None or tokenizer.chat_template is not None)
+        begin_with_bos(tokenizer)
     source = ModelSource(
-        base, adapter, config, tokenizer, tokenizer.chat_template, generation, options.max_length, trust
+        base, adapter, config, tokenizer, tokenizer.chat_template, generation, options.max_length, trust, stored
     )
     if source.context > 1:
         source.max_length = min(options.max_length, source.context)
     return source
+
+
+def open_gguf(name: str) -> "StoredModel":
+    with loading(name):
+        from .gguf.model import StoredModel  # which needs the gguf package
+
+        try:
+            return StoredModel(name)
+        except UnsupportedError as error:
+            raise FinetuneError(f"the model {name} could not be loaded: {error}") from error
+
+
+def _check_gguf(options: FinetuneConfig, base: str, stored: "StoredModel", has_prompt: bool) -> None:
+    if options.load_in_4bit:
+        raise FinetuneError(
+            f"--load-in-4bit: {base} is a GGUF file, which stays in its own {stored.format}. Leave the option out"
+        )
+    if not has_prompt:
+        raise FinetuneError(
+            f"the prompt of {base} is not known, because {stored.template_error}. Pass --chat-template with a Jinja "
+            "file or the name of the original model, or 'plain' for a model that has not learned to chat"
+        )
+
+
+def _open_tokenizer(
+    adapter: str | None, base: str, stored: "StoredModel | None", trust: bool
+) -> PreTrainedTokenizerBase:
+    home = adapter if adapter and find_file(adapter, "tokenizer_config.json") else base
+    tokenizer = (
+        stored.tokenizer if stored and home == base else AutoTokenizer.from_pretrained(home, trust_remote_code=trust)
+    )
+    if len(tokenizer) <= len(tokenizer.all_special_tokens) + 1:  # transformers builds an empty one without a word
+        raise FinetuneError(f"{home} has no tokenizer files. Copy them from the model that it was made from")
+
+    if adapter and home != adapter:
+        _restore_tokenizer(tokenizer, adapter)
+    if tokenizer.chat_template is None and (file := find_file(base, "chat_template.json")):  # a processor's
+        tokenizer.chat_template = json.loads(file.read_bytes())["chat_template"]
+    return tokenizer
 
 
 def _restore_tokenizer(tokenizer: Any, adapter: str) -> None:

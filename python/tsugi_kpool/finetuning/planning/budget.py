@@ -26,7 +26,7 @@ REPLAY = Use(0.05, 4)
 GENERATED = Use(0.01, 0)
 #: These two run twice: with and without the adapter, and before and after the merge.
 DRIFT = Use(0.01, 2)
-MERGED = Use(0.007, 1)
+MERGED = Use(0.007, 4)
 #: Held-out rows get a loss before and after training, and a score.
 HELD_OUT = Use(0.06, 4)
 UNTRAINED = Use(0.02, 2)

@@ -25,9 +25,11 @@ _SHORT, _SLOW_RATE = 5e11, 1e10
 _OTHER_WORK = 1.3
 #: Python's time for a layer in a step, and the tokens that take as long as loading and probing a model.
 _LAYER_S, _START_TOKENS = 0.005, 2000
+#: The seconds of the imports, and the bytes that a merge writes in a second.
+_IMPORTS_S, _MERGED_RATE = 10, 2e8
 
 
-def seconds_of(plan: Plan, shape: Shape, steps: int) -> float:
+def seconds_of(plan: Plan, shape: Shape, steps: int, merged_bytes: float) -> float:
     """Return the time of a run that has this many steps left."""
     tokens, lengths = step_tokens(plan), plan.data.train.lengths
     attention = 3 * shape.layers * plan.source.width * float((lengths**2).sum() / lengths.sum())
@@ -36,7 +38,8 @@ def seconds_of(plan: Plan, shape: Shape, steps: int) -> float:
         work *= 1.5
 
     rate = _SLOW_RATE if work < _SHORT else _time_layer(plan, int(min(tokens, _MAX_TOKENS)))
-    return _OTHER_WORK * work / rate + steps * shape.layers * _LAYER_S
+    others = _IMPORTS_S + merged_bytes / _MERGED_RATE + steps * shape.layers * _LAYER_S
+    return _OTHER_WORK * work / rate + others
 
 
 def _time_layer(plan: Plan, tokens: int) -> float:

@@ -58,9 +58,14 @@ def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
 def disk_of(plan: Plan, shape: Shape) -> Disk:
     config = plan.config
     itemsize = (_stored_dtype(plan) or torch.bfloat16).itemsize
+    adapter = _SAVED * _trained_parameters(plan, shape)
+    if stored := plan.source.gguf:
+        sizes = {"q8_0": _Q8_0 * shape.total, "16bit": 2.0 * shape.total}
+        return Disk(0, adapter, config.merge * sizes.get(config.gguf or "", stored.file.path.stat().st_size))
+
     gguf = {"none": 0.0, "q8_0": _Q8_0}.get("none" if plan.source.is_encoder else config.gguf or "", 2.0)
     merged = shape.total * (itemsize + gguf) if config.merge else 0.0
-    return Disk(bytes_to_download(plan.source.base), _SAVED * _trained_parameters(plan, shape), merged)
+    return Disk(bytes_to_download(plan.source.base), adapter, merged)
 
 
 def step_tokens(plan: Plan) -> float:
@@ -74,6 +79,9 @@ def step_tokens(plan: Plan) -> float:
 
 def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.device) -> float:
     """Weights that need no conversion are mapped from their file, and take memory only if they are read."""
+    if plan.source.gguf:
+        return plan.source.gguf.weights.nbytes(dtype)
+
     size = _stored_weight_size(plan) or (_NF4 if plan.config.load_in_4bit else dtype.itemsize)
     is_mapped = device.type == "cpu" and _stored_dtype(plan) in (dtype, None)
     counted = shape.total - shape.unread if is_mapped else shape.total

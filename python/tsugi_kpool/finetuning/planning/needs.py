@@ -38,7 +38,7 @@ def check_needs(plan: Plan, console: Console) -> None:
 
     memory, disk = memory_of(plan, shape, device), disk_of(plan, shape)
     if console.is_printing:
-        lines = _describe_memory(plan, memory, device), _describe_disk(disk), _describe_time(plan, shape, device)
+        lines = _describe_memory(plan, memory, device), _describe_disk(disk), _describe_time(plan, shape, disk, device)
         console.say("needs", "\n".join(lines))
 
     if not plan.config.ignore_estimates:
@@ -48,6 +48,7 @@ def check_needs(plan: Plan, console: Console) -> None:
 
 def _describe_memory(plan: Plan, memory: Memory, device: torch.device) -> str:
     precision = "NF4" if plan.config.load_in_4bit else dtype_name(dtype_for(plan.source, plan.config, device))
+    precision = plan.source.gguf.format if plan.source.gguf else precision
     return f"about {format_size(memory.usual)} of memory in {precision}, of {format_size(_total_memory(device))}"
 
 
@@ -56,13 +57,13 @@ def _describe_disk(disk: Disk) -> str:
     return f"{format_size(disk.adapter + disk.merged)} of disk space for the results{download}"
 
 
-def _describe_time(plan: Plan, shape: Shape, device: torch.device) -> str:
+def _describe_time(plan: Plan, shape: Shape, disk: Disk, device: torch.device) -> str:
     if device.type != "cpu":
         return f"a time that the first steps on {device} will show"
 
     done = last_checkpoint(Path(plan.config.out))[1] if stored_settings(plan.config) else 0
     with fast_matmuls():
-        minutes = seconds_of(plan, shape, max(plan.steps - done, 0)) / 60
+        minutes = seconds_of(plan, shape, max(plan.steps - done, 0), disk.merged) / 60
         threads = counted(torch.get_num_threads(), "thread")
 
     time = counted(max(round(minutes), 1), "minute") if minutes < 100 else f"{minutes / 60:,.1f} hours"
@@ -113,7 +114,7 @@ def _smaller(config: FinetuneConfig, plan: Plan, device: torch.device) -> Iterat
         yield config
     if stored_settings(config):  # the other options would make it another run
         return
-    if not (plan.source.is_encoder or plan.source.quantization):
+    if not (plan.source.is_encoder or plan.source.quantization or plan.source.gguf):
         config = dataclasses.replace(config, load_in_4bit=True)
         yield config
     for length in (8192, 4096, 2048, 1024, 512):

@@ -110,11 +110,23 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
         raise FinetuneError(
             f"{source.base} is already quantized with {method}. For --load-in-4bit, use its 16-bit version"
         )
+    if source.gguf:
+        _check_for_gguf(config, source)
     for field in dataclasses.fields(config):
         if source.adapter and field.name in _ADAPTER and getattr(config, field.name) != field.default:
             raise FinetuneError(
                 f"{source.adapter} is an adapter, which keeps its own settings. Remove {flag_of(field.name)}"
             )
+
+
+def _check_for_gguf(config: FinetuneConfig, source: ModelSource) -> None:
+    names = ",".join(config.lora_target_modules).split(",")
+    options = [f"--lora-target-modules {name}" for name in names if name.endswith(("lm_head", "embed_tokens"))]
+    options += ["--use-dora"] * config.use_dora
+    if options:
+        raise FinetuneError(
+            f"{options[0]}: {source.base} is a GGUF file, which takes only plain LoRA inside its layers"
+        )
 
 
 def _choose_length(config: FinetuneConfig, source: ModelSource, examples: Examples) -> None:

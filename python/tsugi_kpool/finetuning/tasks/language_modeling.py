@@ -158,7 +158,9 @@ class LanguageModeling(Task):
 
     def card(self) -> Card:
         name = model_class(self.source, self.format.adapts_text_class).__name__
-        return Card(Path(__file__).with_name("card.md"), "text-generation", name)
+        return Card(
+            Path(__file__).with_name("card_gguf.md" if self.source.gguf else "card.md"), "text-generation", name
+        )
 
     def files(self) -> dict[str, str]:
         self._add_stops()

@@ -24,11 +24,10 @@ def with_common_dtype(plan: Plan, console: Console) -> Plan:
     """Return the plan with a dtype that suits all ranks, whose processors may have different defaults."""
     config = plan.config
     source, device = plan.source, find_device(config)
-    if writes_text(source):
-        own = dtype_name(dtype_for(source, config, device))
-    else:  # it is loaded in float32, but a GPU computes in this dtype
-        own = dtype_name(choose_dtype(config.dtype, device, source.config.model_type))
-    is_tight = own != dtype_name(choose_dtype(config.dtype, device, source.config.model_type))
+    fastest = dtype_name(choose_dtype(config.dtype, device, source.config.model_type))
+    # An encoder is loaded in float32, but a GPU computes in the fastest dtype.
+    own = dtype_name(dtype_for(source, config, device)) if writes_text(source) else fastest
+    is_tight = own != fastest
     choices, requests, tight = zip(*from_all_ranks("agree on a dtype", (own, config.dtype, is_tight)))
     if len(set(choices)) == len(set(requests)) == 1:
         return plan

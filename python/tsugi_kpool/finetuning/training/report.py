@@ -249,12 +249,17 @@ class Reporter:
         return not self._plan.data.examples.format.is_identified_by_tokens or self._can_encode(where, example)
 
     @property
+    def trained_rows(self) -> list[Row]:
+        """The sample that was scored after training."""
+        return self._rows
+
+    @property
     def _merged_rows(self) -> list[Row]:
         return self._rows[: self._budget.rows(budget.MERGED, _MERGED_SAMPLE)]
 
     def sample_loss(self, model: Model) -> float | None:
         """A model that was quantized for training gets none, because its merged model may not fit in memory."""
-        if self._plan.config.load_in_4bit or self._plan.source.quantization:
+        if self._plan.config.load_in_4bit or self._plan.source.quantization or self._plan.source.gguf:
             return None
         with self._console.phase("scoring", "rows", len(self._merged_rows)):
             return self._task.score(model, self._merged_rows, self._max_tokens).loss
@@ -262,7 +267,9 @@ class Reporter:
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
         """Print the merged model's loss beside the adapter's, if there is one."""
         config = dataclasses.replace(self._plan.config, model=str(folder), chat_template=None)
-        line = f"{folder}\nrounding changed the adapter's update by {rounding:.0%}"
+        line = str(folder)
+        if not self._plan.source.gguf:  # whose merge has made its own check
+            line += f"\nrounding changed the adapter's update by {rounding:.0%}"
         if adapter_loss is not None:
             with self._console.phase("loading", str(folder)):
                 model = task_for(open_model(config), self._plan.data.examples.report).load(config, device)

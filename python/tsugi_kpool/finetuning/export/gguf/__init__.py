@@ -8,16 +8,15 @@ import importlib.util
 from typing import TYPE_CHECKING
 
 from ...models.checkpoint import Checkpoint
+from ...models.gguf.errors import UnsupportedError
+from ...models.gguf.families import decoder_of
+from ...models.gguf.location import GGUF_FILE
 from ...models.source import ModelSource
-from .errors import UnsupportedError
-from .families import decoder_of
 
 if TYPE_CHECKING:
     from .writer import GgufModel
 
 __all__ = ["GGUF_FILE", "UnsupportedError", "check_family", "convert"]
-
-GGUF_FILE = "model.gguf"
 
 
 def check_family(source: ModelSource) -> None:

@@ -2,16 +2,14 @@
 
 import re
 
-import gguf
 import torch
 from torch import Tensor
 
 from ...models.checkpoint import Checkpoint
-from .decoder import Decoder
-from .errors import UnsupportedError
+from ...models.gguf.decoder import Decoder
+from ...models.gguf.errors import UnsupportedError
+from ...models.gguf.names import EMBEDDING, module_of, name_of
 
-EMBEDDING, OUTPUT = "token_embd.weight", "output.weight"
-_ARCHITECTURES = {name: architecture for architecture, name in gguf.MODEL_ARCH_NAMES.items()}
 _PREFIX = re.compile(r"^(model\.|language_model\.)+")
 #: What a checkpoint may have although the language model does not load it.
 _IGNORED = (
@@ -22,9 +20,13 @@ _IGNORED = (
 )
 
 
-def module_of(name: str) -> str:
-    """Return ``attn_q`` for ``blk.0.attn_q.weight``."""
-    return re.sub(r"^blk\.\d+\.|\.(weight|bias)$", "", name)
+def plain_key(key: str) -> str:
+    """Return a weight's name without what depends on the class around the language model."""
+    return _PREFIX.sub("", key)
+
+
+def is_ignored(plain: str) -> bool:
+    return any(re.fullmatch(pattern, plain) for pattern in _IGNORED)
 
 
 class Tensors:
@@ -32,7 +34,6 @@ class Tensors:
 
     def __init__(self, checkpoint: Checkpoint, decoder: Decoder, is_tied: bool):
         self._checkpoint, self._decoder = checkpoint, decoder
-        self._name_map = gguf.get_tensor_name_map(_ARCHITECTURES[decoder.architecture], len(decoder.layers))
         self._keys = _find_keys(checkpoint, decoder, is_tied)
 
         self.shapes = {name: tensor.shape for name, tensor in decoder.rope.tensors.items()}
@@ -60,24 +61,22 @@ class Tensors:
     def _convert(self, weight: str, tensor: Tensor) -> dict[str, Tensor]:
         converted = {}
         for part, values in self._decoder.parts(weight, tensor).items():
-            name = OUTPUT if part == "lm_head.weight" else self._name_map.get_name(part, (".weight", ".bias"))
-            if name is None or (name.endswith(".bias") and module_of(name) not in self._decoder.biases):
-                raise UnsupportedError(f"the tensor {weight} is unknown")
+            name = name_of(self._decoder, part)
             converted[name] = self._decoder.rearrange(module_of(name), values)
         return converted
 
 
 def _find_keys(checkpoint: Checkpoint, decoder: Decoder, is_tied: bool) -> dict[str, str]:
     """Return the checkpoint's key for each of the decoder's weights."""
-    unused = {_PREFIX.sub("", key): key for key in checkpoint.keys}
+    unused = {plain_key(key): key for key in checkpoint.keys}
     keys = {}
     for weight in decoder.weights:
-        if key := unused.pop(_PREFIX.sub("", weight), None):
+        if key := unused.pop(plain_key(weight), None):
             keys[weight] = key
         elif not (weight == "lm_head.weight" and is_tied):
             raise UnsupportedError(f"the checkpoint has no tensor {weight}")
 
     for plain, key in unused.items():
-        if not any(re.fullmatch(pattern, plain) for pattern in _IGNORED):
+        if not is_ignored(plain):
             raise UnsupportedError(f"the tensor {key} is unknown")
     return keys

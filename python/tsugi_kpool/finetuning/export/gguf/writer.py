@@ -1,6 +1,5 @@
 """Write a GGUF file, one tensor at a time."""
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
@@ -9,11 +8,14 @@ import numpy as np
 import torch
 
 from ...models.checkpoint import Checkpoint
+from ...models.gguf.errors import UnsupportedError
+from ...models.gguf.families import decoder_of
+from ...models.gguf.file import typed
+from ...models.gguf.names import EMBEDDING, OUTPUT, module_of
+from ...models.gguf.template import chat_templates
 from ...models.source import ModelSource
-from .errors import UnsupportedError
-from .families import decoder_of
-from .template import chat_templates
-from .tensors import EMBEDDING, OUTPUT, Tensors, module_of
+from .container import bytes_of, write_tensors, writing
+from .tensors import Tensors
 from .vocabulary import Vocabulary
 
 _Type = gguf.GGMLQuantizationType
@@ -48,37 +50,13 @@ class GgufModel:
         return sum(map(self._bytes_of, self._tensors.shapes)) + _TOKEN_BYTES * len(self.vocabulary.tokens)
 
     def write(self, path: Path, name: str, progress: Callable[[Iterable[str], int], Iterable[str]]) -> None:
-        """Write the file under a temporary name, and rename it once it is complete."""
-        partial = path.with_name(f"{path.name}.partial")
-        try:
-            with contextlib.closing(gguf.GGUFWriter(partial, self.decoder.architecture)) as writer:
-                writer.add_name(self.vocabulary.model_name(name))
-                self._add_decoder(writer)
-                self._add_vocabulary(writer)
-                self._add_chat(writer)
-                self._write_with_tensors(writer, progress)
-            partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
-
-    def _write_with_tensors(
-        self, writer: gguf.GGUFWriter, progress: Callable[[Iterable[str], int], Iterable[str]]
-    ) -> None:
-        shapes = self._without_tied_output()
-        for name, shape in shapes.items():
-            writer.add_tensor_info(name, shape, np.dtype("f"), self._bytes_of(name), self._type_of(name))
-
-        writer.write_header_to_file()
-        writer.write_kv_data_to_file()
-        writer.write_ti_data_to_file()
-
-        # The writer's own method needs a whole converted tensor, and loses the cause of a failed write.
-        assert writer.fout is not None
-        (file,) = writer.fout
-        writer.write_padding(file, file.tell())
-        for name in progress(shapes, len(shapes)):
-            file.writelines(self._encode(name))
-            writer.write_padding(file, file.tell())
+        layout = {key: (shape, self._type_of(key)) for key, shape in self._without_tied_output().items()}
+        with writing(path, self.decoder.architecture) as writer:
+            writer.add_name(self.vocabulary.model_name(name))
+            self._add_decoder(writer)
+            self._add_vocabulary(writer)
+            self._add_chat(writer)
+            write_tensors(writer, layout, map(self._encode, progress(layout, len(layout))))
 
     def _without_tied_output(self) -> dict[str, torch.Size]:
         """Some checkpoints hold a copy of the embedding as their output layer."""
@@ -97,27 +75,25 @@ class GgufModel:
         return self._half if shape[-1] % block else self._matrix_type
 
     def _bytes_of(self, name: str) -> int:
-        block, size = gguf.GGML_QUANT_SIZES[self._type_of(name)]
-        return self._tensors.shapes[name].numel() // block * size
+        return bytes_of(self._tensors.shapes[name], self._type_of(name))
 
-    def _encode(self, name: str) -> Iterator[bytes]:
+    def _encode(self, name: str) -> Iterator[np.ndarray]:
         kind = self._type_of(name)
         for chunk in self._tensors[name].flatten().split(_CHUNK):
             values = chunk.to(_DTYPES.get(kind, torch.float32))
             if not all(bound.isfinite() for bound in values.aminmax()):
                 raise UnsupportedError(f"{name} has values that are not finite in {kind.name}")
             if kind in _DTYPES:
-                yield values.view(torch.uint8).numpy().tobytes()
+                yield values.view(torch.uint8).numpy()
             else:
-                yield gguf.quantize(values.numpy(), kind).tobytes()
+                yield gguf.quantize(values.numpy(), kind)
 
     def _add_decoder(self, writer: gguf.GGUFWriter) -> None:
         writer.add_type(gguf.GGUFType.MODEL)
         writer.add_file_type(gguf.LlamaFileType[f"MOSTLY_{self._matrix_type.name}"])
         writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
         for name, value in self.decoder.metadata.items():
-            kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
-            writer.add_key_value(f"{self.decoder.architecture}.{name}", value, kind)
+            writer.add_key_value(f"{self.decoder.architecture}.{name}", value, typed(value).type)
 
     def _add_vocabulary(self, writer: gguf.GGUFWriter) -> None:
         vocabulary = self.vocabulary

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 
 from tokenizers import Regex
-from tokenizers.pre_tokenizers import ByteLevel, PreTokenizer, Sequence, Split
+from tokenizers.pre_tokenizers import ByteLevel, Digits, PreTokenizer, Sequence, Split
 
 from .errors import UnsupportedError
 
@@ -39,6 +39,20 @@ _NAMES = {
     ("spaces", "byte_fallback"): SENTENCEPIECE,
     ("prefix", "spaces", "byte_fallback"): SENTENCEPIECE,
 }
+#: What llama.cpp runs in turn if the file names no pre-tokenizer, as when Ollama has converted SmolLM2.
+_UNNAMED = (
+    r"[\p{P}$+<=>^~|]+",
+    r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)",
+    r"\p{N}+",
+    "[0-9]{3}",
+    "bytes",
+)
+#: Other names that llama.cpp treats alike.
+_ALIASES = {
+    **dict.fromkeys(("llama3", "llama-v3", "falcon3", "pixtral"), "llama-bpe"),
+    "smaug-bpe": "dbrx",
+    "deepseek-r1-qwen": "qwen2",
+}
 #: For each step that is known, the fields that it must have, and what it does.
 _STEPS: list[tuple[dict[str, object], tuple[str, ...]]] = [
     ({"type": "NFC"}, ("NFC",)),
@@ -68,6 +82,19 @@ def pre_tokenizer_name(normalizer: Step | None, pre_tokenizer: Step | None, mode
     if tuple(actions) not in _NAMES:
         raise UnsupportedError(f"llama.cpp has no pre-tokenizer with the steps {', '.join(actions) or 'none'}")
     return _NAMES[tuple(actions)]
+
+
+def byte_level_steps(name: str) -> tuple[PreTokenizer, bool]:
+    """Return the pre-tokenizer that llama.cpp runs for this name, and whether it has ``ignore_merges``."""
+    known = (actions for actions, own in _NAMES.items() if own == _ALIASES.get(name, name) and "bytes" in actions)
+    actions = _UNNAMED if name == "default" else next(known, None)
+    if actions is None:
+        raise UnsupportedError(f"its pre-tokenizer {name!r} is not supported. Pass its original checkpoint")
+
+    splits = [action for action in actions[: actions.index("bytes")] if action != "words"]
+    steps = [Digits(individual_digits=True) if each == "digits" else Split(Regex(each), "isolated") for each in splits]
+    original = Sequence([*steps, ByteLevel(add_prefix_space=False, use_regex="words" in actions)])
+    return as_in_llama_cpp(name, original), "ignore_merges" in actions
 
 
 def as_in_llama_cpp(name: str, original: PreTokenizer) -> PreTokenizer:

@@ -29,6 +29,8 @@ class Decoder:
     rope_parameters: tuple[str, ...] = ()
     #: Whether llama.cpp rotates neighboring channels of a head, where transformers rotates its two halves.
     interleaves_rope = False
+    #: The modules whose columns ``rearrange`` moves, instead of their rows.
+    rearranged_inputs: tuple[str, ...] = ()
     #: Whether the heads together may be wider or narrower than the hidden state.
     has_head_dim = True
     has_output_layer = True
@@ -100,6 +102,19 @@ class Decoder:
             halves = tensor.unflatten(0, (-1, 2, self.head_dim // 2))
             return halves.transpose(1, 2).flatten(0, 2)
         return tensor
+
+    def rearrange_factors(self, module: str, up: Tensor, down: Tensor) -> tuple[Tensor, Tensor]:
+        """Return factors whose product is the rearranged ``up @ down``."""
+        if module in self.rearranged_inputs:
+            return up, self.rearrange(module, down)
+        return self.rearrange(module, up), down
+
+    def restore(self, module: str, tensor: Tensor) -> Tensor:
+        """Undo ``rearrange`` for a small tensor, which has the shape that it has in transformers."""
+        if module.endswith("norm"):
+            return tensor - self.rearrange(module, torch.zeros_like(tensor))
+        order = self.rearrange(module, torch.arange(tensor.numel()).view_as(tensor))
+        return tensor.flatten()[order.flatten().argsort()].view_as(tensor)
 
     def shape_of(self, layer: int, module: str) -> torch.Size:
         return self.weights[f"model.layers.{layer}.{module}.weight"].shape

@@ -11,9 +11,14 @@ _DEFAULT_SYSTEM = (
 )
 
 
+def printed(text: str) -> str:
+    """Return Jinja code that prints this text."""
+    return "{{ '" + text.translate(_ESCAPES) + "' }}" if text else ""
+
+
 def chat_templates(tokenizer: PreTrainedTokenizerBase, system: str | None, prompt_prefix: str) -> dict[str, str]:
     """Return the tokenizer's templates by name, with a default system prompt and the text before every prompt."""
-    start = "{{ '" + prompt_prefix + "' }}" if prompt_prefix else ""
+    start = printed(prompt_prefix)
     if system:
         start += _DEFAULT_SYSTEM.replace("SYSTEM", system.translate(_ESCAPES))
 

@@ -48,6 +48,7 @@ class Lfm2(_Hybrid):
 class Qwen35(_Hybrid):
     architecture = "qwen35"
     biases = ("ssm_dt",)
+    rearranged_inputs = ("ssm_out",)
     rope_types = ("default",)
     rope_parameters = (PARTIAL, "mrope_section", "mrope_interleaved")
     norm_offset = 1.0
@@ -85,6 +86,11 @@ class Qwen35(_Hybrid):
         if module == "ssm_out":
             return self._tiled(tensor.T).T
         return tensor
+
+    def restore(self, module: str, tensor: Tensor) -> Tensor:
+        if module == "ssm_a":  # whose heads are in the order of ssm_dt
+            return super().restore("ssm_dt", tensor.neg().log())
+        return super().restore(module, tensor)
 
     def _tiled(self, rows: Tensor) -> Tensor:
         """Reorder the value heads. transformers gives them the key heads 0, 0, 1, 1, and llama.cpp 0, 1, 0, 1."""

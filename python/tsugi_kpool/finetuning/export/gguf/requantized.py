@@ -1,0 +1,116 @@
+"""Write a copy of a GGUF file with an adapter's update in its weights.
+
+An update is far smaller than half a step of 4 bits, so rounding to the nearest code would return the base model.
+Each block therefore keeps its scales, and each code moves with the probability that keeps the update on average.
+"""
+
+import math
+import zlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import gguf
+import numpy as np
+import torch
+from torch import Tensor
+
+from ....backend.frozen.gguf_blocks import FORMATS, BlockFormat
+from ...models.gguf.file import GgufFile, typed
+from ...models.gguf.weights import FLOATS, values_of
+from ...progress import advance
+from .adapter import Factors
+from .container import bytes_of, write_tensors, writing
+
+#: The values that are merged at once, so that they stay in the cache.
+_CHUNK = 2**19
+
+
+class Requantized:
+    """The adapted tensors get the type ``wanted``, or else keep their own. Those that cannot keep it get Q8_0."""
+
+    def __init__(self, base: GgufFile, factors: Mapping[str, Factors], wanted: str | None):
+        self._base, self._factors, self._wanted = base, factors, wanted
+        self._layout = {
+            name: (tensor.shape, gguf.GGMLQuantizationType[self._format_of(name)])
+            for name, tensor in base.tensors.items()
+        }
+        self._errors = self._updates = 0.0
+
+    @property
+    def nbytes(self) -> int:
+        header = min(tensor.offset for tensor in self._base.tensors.values())
+        return header + sum(bytes_of(*each) for each in self._layout.values())
+
+    @property
+    def formats(self) -> set[str]:
+        return set(map(self._format_of, self._factors))
+
+    @property
+    def rounding(self) -> float:
+        """The norm of the written rounding error, relative to that of the update."""
+        return math.sqrt(self._errors / self._updates) if self._updates else 0.0
+
+    def write(self, path: Path, changes: Mapping[str, object]) -> None:
+        """``changes`` replace values of the metadata. The same inputs give the same bytes."""
+        metadata = self._base.metadata | {key: typed(value) for key, value in changes.items()}
+        if self._wanted:
+            metadata["general.file_type"] = typed(int(gguf.LlamaFileType[f"MOSTLY_{self._wanted}"]))
+
+        with writing(path, metadata.pop("general.architecture").value) as writer:
+            writer.data_alignment = self._base.alignment
+            for key, each in metadata.items():
+                if each.value != []:  # which the writer refuses
+                    writer.add_key_value(key, each.value, each.type, each.sub_type)
+            write_tensors(writer, self._layout, map(self._pieces, self._layout))
+
+    def _format_of(self, name: str) -> str:
+        stored = self._base.tensors[name]
+        if name not in self._factors or stored.shape[-1] % 32:
+            return stored.format
+        return self._wanted or (stored.format if stored.format in (*FORMATS, *FLOATS) else "Q8_0")
+
+    def _pieces(self, name: str) -> Iterator[np.ndarray]:
+        stored, format = self._base.tensors[name], self._format_of(name)
+        advance(1, "tensors")
+        if name not in self._factors:
+            yield stored.read().numpy()
+            return
+
+        up, down = self._factors[name]
+        generator = np.random.default_rng(zlib.crc32(name.encode()))
+        count = max(_CHUNK // down.shape[1], 1)
+        for rows, own in zip(stored.read().split(count), up.split(count)):
+            update = own @ down
+            if format == stored.format and format in FORMATS:
+                merged, error = round_stochastically(FORMATS[format], rows, update, generator)
+            else:
+                merged, error = _round_to_nearest(format, values_of(stored, rows) + update)
+            self._updates += float(update.norm()) ** 2
+            self._errors += float(error.norm()) ** 2
+            yield merged.numpy()
+
+
+def round_stochastically(
+    format: BlockFormat, rows: Tensor, update: Tensor, generator: np.random.Generator
+) -> tuple[Tensor, Tensor]:
+    """Return the bytes of the updated rows, and their errors. A code at the end of its range cannot move beyond it."""
+    blocks = rows.view(-1, format.nbytes)
+    steps = format.factors(blocks)[0][..., None]
+    update = update.view(*steps.shape[:2], -1)
+    before = format.codes(blocks).view(update.shape).float()
+
+    noise = torch.from_numpy(generator.random(update.shape, np.float32))
+    moves = noise.addcmul_(update, torch.where(steps == 0, 0, 1 / steps)).floor_()
+    after = moves.add_(before).clamp_(0, format.largest_code)
+    merged = format.with_codes(blocks, after.to(torch.int32).to(torch.uint8).flatten(1))
+    return merged, after.sub_(before).mul_(steps).sub_(update)
+
+
+def _round_to_nearest(format: str, values: Tensor) -> tuple[Tensor, Tensor]:
+    """The old codes lie anywhere between those of another type, so this keeps the update on average too."""
+    if format in FLOATS:
+        rounded = values.to(FLOATS[format])
+        return rounded.view(torch.uint8), rounded - values
+
+    blocks = torch.from_numpy(gguf.quantize(values.numpy(), gguf.GGMLQuantizationType[format]))
+    return blocks, FORMATS[format].decode(blocks.view(-1, FORMATS[format].nbytes)).view_as(values) - values

@@ -1,0 +1,41 @@
+"""Write an adapter as a GGUF file, and give the command that serves it."""
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from ...util import shell
+from ..errors import FinetuneError
+from ..models.gguf.errors import UnsupportedError
+from ..models.gguf.families import decoder_of
+from ..models.gguf.template import chat_templates
+from ..models.source import ModelSource
+from .engines import was_trained_without_reasoning
+from .gguf.adapter import read_factors, write_adapter
+
+ADAPTER_FILE = "adapter.gguf"
+
+
+@contextlib.contextmanager
+def converting(source: ModelSource) -> Iterator[None]:
+    try:
+        yield
+    except UnsupportedError as error:
+        raise FinetuneError(f"the adapter {source.adapter} cannot be converted to GGUF: {error}") from error
+
+
+def write_gguf_adapter(source: ModelSource, path: Path) -> list[str]:
+    """Convert ``source.adapter``, and put its chat template beside it. Return the commands that serve them."""
+    with converting(source):
+        decoder = source.gguf.decoder if source.gguf else decoder_of(source.config, source.trust_remote_code)
+        factors = read_factors(str(source.adapter), decoder)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_adapter(path, source.gguf.file.architecture if source.gguf else decoder.architecture, factors)
+
+    command = ["llama-server", "-m", str(source.gguf.file.path) if source.gguf else "BASE.gguf", "--lora", str(path)]
+    if template := chat_templates(source.tokenizer, source.chat_settings().get("system"), "").get("default"):
+        path.with_suffix(".jinja").write_text(template, encoding="utf-8", newline="")
+        command += ["--chat-template-file", str(path.with_suffix(".jinja"))]
+    if was_trained_without_reasoning(source):
+        command += ["--reasoning", "off"]
+    return [] if source.gguf and source.gguf.is_only_for_ollama else [shell.join([*command, "--temp", "0"])]

@@ -1,0 +1,134 @@
+"""Open a GGUF file with the ``gguf`` package, and refuse one that is truncated or damaged."""
+
+import struct
+from pathlib import Path
+from typing import TypeVar
+
+import gguf
+import numpy as np
+import torch
+from gguf import GGUFValueType
+from torch import Tensor
+
+from .errors import UnsupportedError
+
+T = TypeVar("T")
+#: Metadata takes up to about 20 MB, most of it for the vocabulary.
+_MAX_HEADER_BYTES = 2**27
+_MAX_TENSORS, _MAX_ITEMS = 2**16, 2**22
+_Parts = tuple[int, list[np.ndarray], list[int], list[GGUFValueType]]
+
+
+class _Reader(gguf.GGUFReader):
+    """Checks lengths, and keeps each array in one piece. Its base class takes 20 s and 1 GB for a large vocabulary."""
+
+    def __init__(self, path: Path):
+        #: By the offset of their field's value.
+        self.arrays: dict[int, list[object]] = {}
+        super().__init__(path, "c")  # torch needs writable memory, and this mode never writes to the file
+
+    def _get_str(self, offset: int) -> tuple[np.ndarray, np.ndarray]:
+        length, text = super()._get_str(offset)
+        if len(text) < length[0] or offset + len(text) > _MAX_HEADER_BYTES:
+            raise ValueError(f"a string at byte {offset:,} has the length {length[0]:,}")
+        return length, text
+
+    def _build_tensor_info(self, offs: int, count: int) -> tuple[int, list[gguf.ReaderField]]:
+        if count > _MAX_TENSORS:
+            raise ValueError(f"it claims {count:,} tensors")
+        return super()._build_tensor_info(offs, count)
+
+    def _get_field_parts(self, orig_offs: int, raw_type: int) -> _Parts:
+        if raw_type != GGUFValueType.ARRAY:
+            return super()._get_field_parts(orig_offs, raw_type)
+
+        data = self.data[orig_offs:_MAX_HEADER_BYTES].data
+        kind, count = struct.unpack_from("<IQ", data)
+        if count > _MAX_ITEMS:
+            raise ValueError(f"an array at byte {orig_offs:,} has the length {count:,}")
+
+        size, items = 12, self.arrays.setdefault(orig_offs, [])
+        if kind == GGUFValueType.STRING:
+            for _ in range(count):
+                start, size = size + 8, size + 8 + struct.unpack_from("<Q", data, size)[0]
+                items.append(str(data[start:size], "utf-8"))
+        else:
+            numbers = np.frombuffer(data, self.gguf_scalar_to_np[kind], count, size)
+            items += numbers.tolist()
+            size += numbers.nbytes
+        return size, [], [], [GGUFValueType.ARRAY, GGUFValueType(kind)]
+
+    def value_of(self, field: gguf.ReaderField) -> gguf.GGUFValue:
+        if len(field.types) == 1:
+            return gguf.GGUFValue(field.contents(), field.types[0])
+        return gguf.GGUFValue(self.arrays[field.offset + sum(part.nbytes for part in field.parts)], *field.types)
+
+
+class GgufFile:
+    """The metadata of a file, and its tensors, which are mapped or read on demand."""
+
+    def __init__(self, path: Path):
+        self.path = path
+        try:
+            reader = _Reader(path)
+            fields = (field for key, field in reader.fields.items() if not key.startswith("GGUF."))
+            self.metadata = {field.name: reader.value_of(field) for field in fields}
+        except (ValueError, LookupError, OverflowError, struct.error) as error:
+            raise self._damaged(str(error)) from error
+
+        self.alignment = int(reader.alignment)
+        # Their arrays would keep the file mapped, and its pages in memory, after the model is gone.
+        self.tensors = {each.name: StoredTensor(path, each) for each in reader.tensors}
+        end = 0
+        for name, tensor in sorted(self.tensors.items(), key=lambda item: item[1].offset):
+            if tensor.offset < end or tensor.offset % self.alignment or not tensor.nbytes:
+                raise self._damaged(f"the tensor {name} has {tensor.nbytes:,} bytes at byte {tensor.offset:,}")
+            end = tensor.offset + tensor.nbytes
+
+    def _damaged(self, cause: str) -> UnsupportedError:
+        size = self.path.stat().st_size
+        return UnsupportedError(
+            f"its file of {size:,} bytes is truncated, damaged or not in GGUF ({cause:.200}). Download it again"
+        )
+
+    @property
+    def architecture(self) -> str:
+        return self.get("general.architecture", str)
+
+    def get(self, key: str, kind: type[T], default: T | None = None) -> T:
+        """Return a value of the metadata, which must exist unless it has a default."""
+        value = self.metadata[key].value if key in self.metadata else default
+        if value is None:
+            raise UnsupportedError(f"its metadata has no {key}")
+        if not isinstance(value, kind):
+            raise UnsupportedError(f"its {key} is {value!r:.60}, expected a value of the type {kind.__name__}")
+        return value
+
+    def set(self, key: str, value: object) -> None:
+        """Change the metadata in memory. A merged file gets it too."""
+        self.metadata[key] = typed(value)
+
+    def mapped(self) -> Tensor:
+        return torch.from_numpy(np.memmap(self.path, mode="c"))
+
+
+def typed(value: object) -> gguf.GGUFValue:
+    """Return a value with the type that llama.cpp expects of it."""
+    return gguf.GGUFValue(value, GGUFValueType.UINT32 if type(value) is int else GGUFValueType.get_type(value))
+
+
+class StoredTensor:
+    """Its methods return bytes in the shape [rows, bytes of a row]."""
+
+    def __init__(self, path: Path, tensor: gguf.ReaderTensor):
+        self._path = path
+        self.format = tensor.tensor_type.name
+        self.shape = torch.Size(tensor.shape.tolist()[::-1])
+        self.offset, self.nbytes = int(tensor.data_offset), int(tensor.n_bytes)
+
+    def within(self, mapped: Tensor) -> Tensor:
+        return mapped[self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)
+
+    def read(self) -> Tensor:
+        data = np.fromfile(self._path, np.uint8, self.nbytes, offset=self.offset)
+        return torch.from_numpy(data).view(self.shape[:-1].numel(), -1)

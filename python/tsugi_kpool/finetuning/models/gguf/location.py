@@ -1,0 +1,102 @@
+"""Find the GGUF file that a model's name means: a path, a file on the Hub, or a model in Ollama's store."""
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from huggingface_hub import hf_hub_download
+
+from .errors import UnsupportedError
+
+OLLAMA = "ollama:"
+#: The file in a merged model's folder.
+GGUF_FILE = "model.gguf"
+_ON_HUB = re.compile(r"(?:(?:https://)?(?:hf|huggingface)\.co/)?(\w[\w.-]*/[\w.-]+)/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
+#: The host and the namespace of a name that has none.
+_LIBRARY = ("registry.ollama.ai", "library")
+#: Ollama's service on Linux runs as a user of its own.
+_STORES = ("~/.ollama/models", "/usr/share/ollama/.ollama/models", "/var/lib/ollama/models", "/var/lib/ollama")
+
+
+class Location(NamedTuple):
+    path: Path
+    #: The Go template and the system prompt that Ollama keeps beside the file.
+    template: str = ""
+    system: str = ""
+
+
+def is_gguf_name(name: str) -> bool:
+    if os.path.isdir(name):
+        configs = (Path(name, each) for each in ("config.json", "adapter_config.json"))
+        return Path(name, GGUF_FILE).is_file() and not any(map(Path.exists, configs))
+    if name.startswith(OLLAMA) or name.lower().endswith(".gguf"):
+        return True
+    if not os.path.isfile(name):
+        return False
+    with open(name, "rb") as file:
+        return file.read(4) == b"GGUF"
+
+
+def locate(name: str) -> Location:
+    """A file on the Hub is downloaded. Ollama's store is only read, and its server need not run."""
+    if name.startswith(OLLAMA):
+        return _in_store(name.removeprefix(OLLAMA))
+
+    path = Path(name)
+    if path.exists():
+        return Location(path / GGUF_FILE if path.is_dir() else path)
+    if path.parent.exists() or not (match := _ON_HUB.fullmatch(name)):
+        raise UnsupportedError(
+            "there is no such file. Pass a path, ollama:NAME, or OWNER/REPOSITORY/FILE.gguf on the Hub"
+        )
+    repository, revision, file = match.groups()
+    return Location(Path(hf_hub_download(repository, file, revision=revision)))
+
+
+def _in_store(name: str) -> Location:
+    chosen = os.environ.get("OLLAMA_MODELS", "").strip("\"' ")
+    stores = [Path(each).expanduser() for each in ([chosen] if chosen else _STORES)]
+    *folders, last = name.lower().split("/")
+    model, _, tag = last.partition(":")
+    wanted = [*_LIBRARY[: max(2 - len(folders), 0)], *folders, model, tag or "latest"]
+
+    manifests = [each for store in stores if os.access(store, os.R_OK) for each in store.glob("manifests/*/*/*/*")]
+    for manifest in manifests:
+        if [part.lower() for part in manifest.parts[-4:]] == wanted:
+            return _read_manifest(manifest)
+
+    names = ", ".join(sorted(map(_short_name, manifests))) or "no models"
+    raise UnsupportedError(
+        f"Ollama's store has {names}. Run `ollama pull {name}`, or set OLLAMA_MODELS if the store is not {stores[0]}"
+    )
+
+
+def _short_name(manifest: Path) -> str:
+    *folders, tag = manifest.parts[-4:]
+    return "/".join(each for each in folders if each not in _LIBRARY) + f":{tag}"
+
+
+def _read_manifest(manifest: Path) -> Location:
+    blobs: dict[str, Path] = {}
+    try:
+        for layer in json.loads(manifest.read_bytes())["layers"] or ():
+            kind, digest = layer["mediaType"].rpartition(".")[2], layer["digest"]
+            if not re.fullmatch(r"sha256[:-][0-9a-fA-F]{64}", digest):
+                raise ValueError(f"{digest!r} is no digest")
+            blobs[kind] = manifest.parents[4] / "blobs" / digest.replace(":", "-")
+        template, system = (
+            blobs[kind].read_bytes().decode() if kind in blobs else "" for kind in ("template", "system")
+        )
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UnsupportedError(f"its manifest {manifest} is damaged ({error}). Pull the model again") from error
+
+    if "model" not in blobs:
+        raise UnsupportedError("Ollama has no GGUF file of it, as for cloud and MLX models. Choose another tag")
+    if not blobs["model"].is_file():
+        raise UnsupportedError(f"its weights {blobs['model']} are missing. Pull the model again")
+    for kind, line in ("adapter", "an ADAPTER"), ("messages", "MESSAGE lines"):
+        if kind in blobs:
+            raise UnsupportedError(f"it has {line}, which training would ignore. Choose the model that it is made from")
+    return Location(blobs["model"], template, system)

@@ -1,0 +1,71 @@
+"""A model in a GGUF file, as transformers' classes."""
+
+import copy
+import os
+from collections import Counter
+
+import torch
+from accelerate import init_empty_weights
+from torch import nn
+from transformers import AutoModelForCausalLM, GenerationConfig, PreTrainedModel
+
+from .chat import set_template
+from .config import read_decoder
+from .corrections import correct, is_only_for_ollama
+from .errors import UnsupportedError
+from .file import GgufFile
+from .location import locate
+from .tokenizer import read_tokenizer, stop_ids
+from .weights import Weights
+
+
+class StoredModel:
+    """Opening makes every check, and reads no weight."""
+
+    def __init__(self, name: str):
+        location = locate(name)
+        self.file = file = GgufFile(location.path)
+        if (kind := file.get("general.type", str, "model")) != "model":
+            raise UnsupportedError(f"its general.type is {kind}, expected a model")
+        if (parts := file.get("split.count", int, 1)) > 1:
+            raise UnsupportedError(f"it is split into {parts} files. Join them with `llama-gguf-split --merge`")
+
+        correct(file)
+        self.is_only_for_ollama = is_only_for_ollama(file)
+        self.decoder = read_decoder(file)
+        self.weights = Weights(file, self.decoder)
+        self.config = config = self.decoder.config
+        config.name_or_path = os.path.abspath(name) if os.path.exists(name) else name
+
+        self.tokenizer = tokenizer = read_tokenizer(file, config.vocab_size)
+        config.bos_token_id, config.eos_token_id = tokenizer.bos_token_id, tokenizer.eos_token_id
+        stops = stop_ids(file, tokenizer)
+        self.generation = GenerationConfig(bos_token_id=tokenizer.bos_token_id, eos_token_id=stops)
+
+        #: Why the tokenizer has no chat template, which a caller may supply.
+        self.template_error = ""
+        embedded = file.get("tokenizer.chat_template", str, "")
+        try:
+            set_template(tokenizer, embedded, location, tokenizer.convert_ids_to_tokens(stops))
+        except UnsupportedError as error:
+            self.template_error = str(error)
+
+    @property
+    def format(self) -> str:
+        """The type of most weights, such as "Q4_K"."""
+        counts = Counter[str]()
+        for tensor in self.file.tensors.values():
+            counts[tensor.format] += tensor.shape.numel()
+        return counts.most_common(1)[0][0]
+
+    def load(self, device: torch.device, dtype: torch.dtype) -> PreTrainedModel:
+        with init_empty_weights(include_buffers=False):
+            model = AutoModelForCausalLM.from_config(copy.deepcopy(self.config), dtype=dtype)
+        for name, weight in self.weights.load(dtype):
+            owner, _, attribute = name.rpartition(".")
+            setattr(model.get_submodule(owner), attribute, nn.Parameter(weight.to(device), requires_grad=False))
+        if self.config.tie_word_embeddings:
+            model.get_output_embeddings().weight = model.get_input_embeddings().weight
+
+        model.generation_config = copy.deepcopy(self.generation)
+        return model.to(device).eval()

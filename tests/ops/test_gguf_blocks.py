@@ -1,0 +1,98 @@
+"""GGUF's block formats in the native matmuls and in torch, against the gguf package."""
+
+import copy
+import io
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+from support.gguf_models import random_blocks, reference_values
+from tsugi_kpool import ops
+from tsugi_kpool.backend.frozen import gguf_weight
+from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS, decode
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.ops.quantized import quantized_linear
+
+
+def weights(format, rows=203, dtype=torch.float32):
+    columns = 768 if format.endswith("K") else 608
+    blocks = random_blocks(format, rows, columns)
+    return GgufWeight(blocks, format, columns, dtype), reference_values(blocks, format)
+
+
+def error(found, expected):
+    return float((found.double() - expected).detach().norm() / expected.detach().norm())
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_values_have_the_bits_of_the_gguf_package(format):
+    weight, expected = weights(format)
+    assert decode(weight.blocks, format).equal(expected)
+    assert F.linear(torch.eye(weight.shape[1]), weight).equal(expected.T)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_codes_are_replaced_and_factors_stay(format):
+    known = FORMATS[format]
+    first, second = (random_blocks(format, 5, 256, seed=seed).view(-1, known.nbytes) for seed in (1, 2))
+    mixed = known.with_codes(first, known.codes(second))
+    assert known.codes(mixed).equal(known.codes(second)) and known.with_codes(mixed, known.codes(first)).equal(first)
+
+
+@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize(("dtype", "rounding"), [(torch.float32, 3e-4), (torch.bfloat16, 4e-3), (torch.float16, 1e-3)])
+def test_every_kernel_multiplies_in_both_passes(format, dtype, rounding):
+    weight, values = weights(format)
+    for tokens, int8, bound in [(1, "off", rounding), (5, "off", rounding), (45, "off", rounding), (131, "all", 0.03)]:
+        x = torch.randn(tokens, weight.shape[1], dtype=dtype, requires_grad=True)
+        y = quantized_linear(x, [weight.blocks], None, weight.sizes, (True, int8))
+        y.backward(grad := torch.randn_like(y))
+        assert error(y, x.float() @ values.T) < bound and error(x.grad, grad.float() @ values) < bound
+
+
+@pytest.mark.parametrize(("format", "is_native"), [("Q4_K", True), ("Q5_0", False), ("Q3_K", True), ("IQ4_NL", True)])
+def test_linear_keeps_no_decoded_weight(format, is_native, monkeypatch):
+    monkeypatch.setattr(ops, "available", lambda: is_native)
+    monkeypatch.setattr(gguf_weight, "_CPU_CHUNK", 2**15)
+    weight, values = weights(format)
+    x, bias, saved = torch.randn(2, 9, weight.shape[1], requires_grad=True), torch.randn(len(weight)), []
+    with torch.autograd.graph.saved_tensors_hooks(saved.append, lambda _: None):
+        y = F.linear(x, weight, bias)
+
+    y.backward(grad := torch.randn_like(y))
+    assert not saved and error(y, F.linear(x, values, bias)) < 1e-5 and error(x.grad, grad @ values) < 1e-5
+
+
+@pytest.mark.parametrize("mode", [torch.enable_grad, torch.inference_mode])
+def test_other_code_reads_the_decoded_values(mode):
+    weight, values = weights("Q6_K")
+    weight, ids = torch.nn.Parameter(weight, requires_grad=False), torch.tensor([[3, 202], [0, 3]])
+    readers = [torch.t, torch.sum, copy.deepcopy, torch.Tensor.bfloat16, torch.Tensor.double, lambda w: w[5:50:2]]
+    readers += [lambda w: w[-1], lambda w: w[:, 7:], lambda w: w[ids], lambda w: F.embedding(ids, w)]
+    with mode():
+        assert all((read(weight) + 0).equal(read(values)) for read in readers)
+        assert all(isinstance(each, GgufWeight) for each in (weight.half(), weight[:9], *weight.split(100)))
+
+
+def test_a_module_is_cast_and_pickled_but_not_changed():
+    weight, values = weights("Q4_0")
+    layer = torch.nn.Linear(*weight.shape[::-1], bias=False)
+    layer.weight = torch.nn.Parameter(weight, requires_grad=False)
+    torch.save(layer.bfloat16(), file := io.BytesIO())
+    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=False).weight
+    assert loaded.nbytes == weight.blocks.numel() and loaded.dequantize().equal(values.bfloat16())
+
+    with pytest.raises(RuntimeError, match="cannot be trained or changed"):
+        layer.weight.data += 1
+    with pytest.raises(RuntimeError, match="cannot be trained or changed"):
+        layer.requires_grad_()(torch.ones(1, weight.shape[1]))
+
+
+@pytest.mark.parametrize(
+    ("sizes", "message"),
+    [((2, 256, 19), "block_size is 19"), ((4, 128, 144), "in_features is 128"), ((3, 256, 144), "must be 432")],
+)
+def test_wrong_sizes_are_refused(sizes, message):
+    with pytest.raises((RuntimeError, ValueError), match=message):
+        quantized_linear(torch.ones(1, sizes[1]), [random_blocks("Q4_K", 2, 256)], None, sizes, (False, "off"))
