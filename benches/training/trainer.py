@@ -66,7 +66,9 @@ def load_base(name: str, options: argparse.Namespace) -> transformers.PreTrained
             base.tie_weights()
         return base
     if options.gguf:
-        return auto.from_pretrained(options.gguf.parent, gguf_file=options.gguf.name, dtype=dtype)
+        base = auto.from_pretrained(options.gguf.parent, gguf_file=options.gguf.name, dtype=dtype)
+        base.is_quantized = False  # Trainer would refuse it, although its weights are decoded
+        return base
 
     nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
     quantization = transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4) if options.nf4 else None

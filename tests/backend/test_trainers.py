@@ -16,6 +16,7 @@ from support.tiny_configs import shrunk_model
 from test_encoder_rewrites import MASK, batch, encoder
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.check.setups import without_dropout
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 from tsugi_kpool.backend.rewrites.reading import MASKED_CROSS_ATTENTION
 
 pytestmark = pytest.mark.filterwarnings("error:use_backend.*(no effect|not apply)")
@@ -161,7 +162,8 @@ def test_the_encoder_of_an_encoder_decoder(family):
 def test_check_backend_takes_the_same_path():
     model = wide_llama(torch.bfloat16, vocab_size=2**15, num_hidden_layers=1)
     check = check_backend(trainer_of(model, chats(length=110)))
-    assert check.agrees and "worst screened logits" in {each.subject for each in check.comparisons}
+    is_screened = "worst screened logits" in {each.subject for each in check.comparisons}
+    assert check.agrees and is_screened == (torch.bfloat16 in INT8_KERNELS)
 
 
 def sentence_trainer(family, pooling, loss, dropout=0.0, **arguments):

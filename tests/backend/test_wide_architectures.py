@@ -54,7 +54,6 @@ def peft_gradient(model, batch):
 
 
 @pytest.mark.timeout(10800)
-@pytest.mark.skipif(torch.bfloat16 not in INT8_KERNELS, reason="this CPU does not use the int8 GEMM")
 @pytest.mark.parametrize("kind", WIDE)
 def test_wide_models_in_bfloat16_with_dropout(kind):
     batch = rows_of(kind, [28, 28, 28, 27, 16, 9])
@@ -65,6 +64,8 @@ def test_wide_models_in_bfloat16_with_dropout(kind):
         use_backend(model, packing=True, logits=False if kind == "decoder" else None)
         result = check_backend(model, batch)
         assert result.agrees, result
+        if torch.bfloat16 not in INT8_KERNELS:  # as with AMX
+            return True
 
         of_head = {"decoder": ["worst screened logits"], "encoder-decoder": ["worst sparse output layer"]}.get(kind, [])
         return not must_approximate or {"worst int8 GEMM", *of_head} <= {each.subject for each in result.comparisons}

@@ -1,5 +1,6 @@
 """Training on GGUF blocks against PEFT on their values, and the three results."""
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
+from support import forked
 from support.engines import needs_llama_cpp
 from support.gguf_models import READABLE, add_to_store, dequantized, random_blocks, reference_values, save_gguf
 from tsugi_kpool import FinetuneConfig, FinetuneError, check_backend, finetune, load_gguf, predict, use_backend
@@ -18,6 +20,7 @@ from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
 from tsugi_kpool.comm.base_model import describe_base, differing_weights
 from tsugi_kpool.finetuning.export.gguf import requantized
 from tsugi_kpool.finetuning.models.gguf.file import GgufFile
+from tsugi_kpool.runlog.server import Server
 
 WIDE = {"hidden_size": 256, "intermediate_size": 512, "head_dim": 64, "initializer_range": 0.04}
 FACTS = [{"question": f"Where is {thing}?", "answer": place} for thing, place in [("it", "Lima"), ("tea", "Oslo")]]
@@ -119,6 +122,34 @@ def test_workers_recognize_another_file():
     same = [describe_base(load_gguf("first.gguf", dtype=dtype)[0], ()) for dtype in (torch.float32, torch.bfloat16)]
     other = describe_base(load_gguf(save_gguf("smollm2", "Q8_0", initializer_range=0.2))[0], ())
     assert differing_weights(*same) == [] and "model.layers.0.mlp.up_proj.weight" in differing_weights(same[0], other)
+
+
+@pytest.mark.long("starts two ranks")
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("method", ["ddp", "local-sgd"])
+def test_ranks_train_on_a_file(method):
+    Path("facts.json").write_text(json.dumps(FACTS))
+    command = "-m", "tsugi_kpool", "train", save_gguf("smollm2", "Q8_0", **WIDE), "facts.json", "--out", "faq"
+    for rank in forked.run_ranks(2, *command, "--max-steps", "60", "--sync-method", method, "--merge"):
+        assert rank.returncode == 0, rank.stderr
+    assert [row["prediction"] for row in predict("faq/merged", ["Where is tea?"])] == ["Oslo"]
+
+
+@pytest.mark.long("trains a model")
+def test_worker_joins_with_the_same_file_under_another_name(monkeypatch):
+    monkeypatch.setenv("OLLAMA_MODELS", "store")
+    add_to_store("store", model=Path(save_gguf("smollm2", "Q8_0")).read_bytes())
+    with contextlib.closing(Server("127.0.0.1", 0, key := b"0123456789abcdef")) as server:
+        for model, out in ("base.gguf", "first"), ("ollama:tiny", "late"):
+            train(model, out=out, max_steps=4, merge=False, coordinator=f"127.0.0.1:{server.port}#{key.hex()}")
+    torch.testing.assert_close(peft.load_peft_weights("late"), peft.load_peft_weights("first"))
+
+
+def test_preparation_for_qlora_keeps_the_blocks():
+    name = save_gguf("smollm2", "Q8_0")
+    base = peft.prepare_model_for_kbit_training(load_gguf(name, dtype=torch.bfloat16)[0])
+    assert base.lm_head.weight.format == "Q8_0"
+    assert error(gradient_of(adapted(base)), gradient_of(adapted(load_gguf(name, dtype=torch.float32)[0]))) < 0.03
 
 
 @pytest.mark.parametrize("format", FORMATS)

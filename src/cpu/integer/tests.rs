@@ -4,7 +4,7 @@ use super::*;
 use crate::cpu::num::Stored;
 use crate::cpu::quantized::{Codes, NibbleTable, Quantized, Scales};
 use crate::cpu::weight::{Balance, LowRank};
-use crate::tensor::{Mat, MatMut};
+use crate::tensor::Mat;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
