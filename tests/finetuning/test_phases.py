@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
+from transformers import TrainerState
 
 from support.causal_models import facts, tiny_model
 from tsugi_kpool import use_backend
@@ -16,6 +17,7 @@ from tsugi_kpool.finetuning import console, progress
 from tsugi_kpool.finetuning.models import generation
 from tsugi_kpool.finetuning.planning import budget
 from tsugi_kpool.finetuning.scoring import unrelated
+from tsugi_kpool.finetuning.training.callbacks import Progress
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
@@ -37,6 +39,13 @@ def test_phase_is_shown_while_its_thread_is_busy(monkeypatch, capsys, is_termina
     assert not any("progress" in thread.name for thread in threading.enumerate())
 
 
+@pytest.mark.parametrize(("silent_s", "shown"), [(1, ""), (12, "training  0/2\n")])
+def test_first_step_is_announced_after_a_silence(silent_s, shown, monkeypatch, capsys):
+    monkeypatch.setattr(console.Console, "silent_s", silent_s)
+    Progress(lambda: 0, lambda: 1, console.Console()).on_step_begin(None, TrainerState(max_steps=2))
+    assert capsys.readouterr().err == shown
+
+
 @pytest.fixture
 def asked(monkeypatch):
     """Treats the tiny model as a large pretrained one, and collects the sizes of the batches of replies."""
@@ -53,7 +62,7 @@ def test_trial_measures_few_rows_and_a_resume_repeats_nothing(train, asked, monk
     out = capsys.readouterr().out
     assert asked == [4, 2] and (result.answers_before, result.answers) == (2, 4)
     assert "of 4 sampled trained answers reproduced (0 of 2 before)" in out
-    assert "on 2 unrelated questions" in out and "on 1 trained row," in out
+    assert "on 2 unrelated questions" in out and "on 4 trained rows," in out
 
     monkeypatch.setattr(budget, "BEFORE", None)
     train(max_steps=2, verbose=True)

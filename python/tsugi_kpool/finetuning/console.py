@@ -71,7 +71,7 @@ class Console:
     @contextlib.contextmanager
     def _showing(self, phase: Phase) -> Iterator[None]:
         def log() -> None:
-            if self._phases[-1] is phase and self._is_line_due():
+            if self._phases[-1] is phase and self.silent_s > SILENT_S:
                 self.say(phase.label, str(phase), sys.stderr)
 
         with contextlib.ExitStack() as stack:
@@ -81,8 +81,10 @@ class Console:
                 stack.enter_context(as_bar(phase) if self.is_animated else ticking(log))
             yield
 
-    def _is_line_due(self) -> bool:
-        return not self.is_animated and time.monotonic() - self._said_at > SILENT_S
+    @property
+    def silent_s(self) -> float:
+        """The seconds since the last line of a log. A terminal is never silent."""
+        return 0.0 if self.is_animated else time.monotonic() - self._said_at
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:

@@ -49,7 +49,12 @@ class Progress(TrainerCallback):
             self._bar = tqdm(total=state.max_steps, initial=self._run_step(), dynamic_ncols=True, bar_format=layout)
             self._bar.set_description_str(f"{self._run_step()}/{state.max_steps}")
 
-    def on_step_begin(self, *_: Any, **kwargs: Any) -> None:
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
+        # After an evaluation, a long step would extend the silence. The first step may be such a one.
+        silent_s = self._console.silent_s
+        if silent_s > SILENT_S / 4 and silent_s + (self._step_s or math.inf) > 1.25 * SILENT_S:
+            self._console.say("training", f"{self._run_step()}/{state.max_steps}", sys.stderr)
+
         self._start = time.perf_counter()
         if self._counted != (workers := self._workers()):
             self._counted, self._had_help = workers, self._had_help or workers > 1
