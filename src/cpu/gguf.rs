@@ -218,22 +218,19 @@ impl<S: Simd> Block<'_, S> {
     }
 }
 
+/// See [`Block::factors`].
 #[inline(always)]
-fn factors_of(format: Format, bytes: &[u8]) -> [f32; HALF] {
+pub(super) fn factors_of(format: Format, bytes: &[u8]) -> [f32; HALF] {
     let mut factors = [0.0; HALF];
     match format {
         Q4_0 | Q5_0 | Q8_0 => factors[0] = float16(bytes),
         Q4_1 | Q5_1 => (factors[0], factors[8]) = (float16(bytes), float16(&bytes[2..])),
         Q4K | Q5K => {
-            let (units, counts) = (
-                [float16(bytes), -float16(&bytes[2..])],
-                six_bit_factors(&bytes[4..]),
-            );
-            // In registers, the compiler would extract and convert each byte on its own.
-            let counts = std::hint::black_box(&counts);
-            for i in 0..HALF {
-                factors[i] = units[i / 8] * f32::from(counts[i]);
-            }
+            let [scales, offsets, shared]: [u32; 3] = pod_read_unaligned(&bytes[4..16]);
+            factors = cast([
+                six_bit_factors(float16(bytes), scales, shared),
+                six_bit_factors(-float16(&bytes[2..]), offsets, shared >> 4),
+            ]);
         }
         Q6K => {
             for i in 0..HALF {
@@ -244,16 +241,24 @@ fn factors_of(format: Format, bytes: &[u8]) -> [f32; HALF] {
     factors
 }
 
-/// The eight scales and the eight offsets of Q4_K and Q5_K. The last four of each have their two high bits in the others' bytes.
+/// The eight scales or offsets of Q4_K and Q5_K. The last four have their low bits in `shared`, and two more in the others' bytes.
 #[inline(always)]
-fn six_bit_factors(bytes: &[u8]) -> [u8; HALF] {
-    let [scales, offsets, shared]: [u32; 3] = pod_read_unaligned(&bytes[..12]);
-    cast([
-        scales & 0x3f3f_3f3f,
-        shared & 0x0f0f_0f0f | scales >> 2 & 0x3030_3030,
-        offsets & 0x3f3f_3f3f,
-        shared >> 4 & 0x0f0f_0f0f | offsets >> 2 & 0x3030_3030,
-    ])
+fn six_bit_factors(unit: f32, own: u32, shared: u32) -> [f32; 8] {
+    // If the compiler knew these numbers, it would simplify each lane on its own instead of using vectors.
+    let [own_shifts, own_masks, shared_shifts, shared_masks] = std::hint::black_box(&[
+        [0, 8, 16, 24, 2, 10, 18, 26],
+        [63, 63, 63, 63, 48, 48, 48, 48],
+        [0, 0, 0, 0, 0, 8, 16, 24],
+        [0, 0, 0, 0, 15, 15, 15, 15],
+    ]);
+
+    let mut factors = [0.0; 8];
+    for i in 0..8 {
+        let count =
+            own >> own_shifts[i] & own_masks[i] | shared >> shared_shifts[i] & shared_masks[i];
+        factors[i] = unit * count as i32 as f32;
+    }
+    factors
 }
 
 /// A conversion would take as long as the rest of a small block. The scales of a matrix are similar, so their entries stay cached.

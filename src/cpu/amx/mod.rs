@@ -5,7 +5,7 @@
 //! before the result is rounded. An element's sum has one order, whatever the other rows and the number of threads.
 //!
 //! There is no int8 version: for a few hundred tokens, quantizing a weight takes longer than multiplying by it here.
-//! Nor is the weight prefetched, which delays the loads of the tiles by as much as it saves.
+//! Nor is a dense weight prefetched, which delays the loads of the tiles by as much as it saves.
 
 mod pack;
 mod tiles;
@@ -114,7 +114,7 @@ thread_local! {
     /// The memory for x, of the thread that calls.
     static INPUT: Cell<Vec<Strip>> = const { Cell::new(Vec::new()) };
     static WORKSPACE: RefCell<Workspace> = RefCell::new(Workspace {
-stage: Box::new(bytemuck::Zeroable::zeroed()),
+        stage: Box::new(bytemuck::Zeroable::zeroed()),
         weight: vec![Strip::zeroed(); STEPS],
         sums: vec![Sums([[0.0; _]; _]); STEPS * MC / SIDE],
     });

@@ -6,6 +6,7 @@
 use super::tiles::{ROWS, SIDE, Square};
 use super::{BLOCK, STEPS};
 use crate::cpu::gemm::load_line;
+use crate::cpu::gguf::{Format, factors_of};
 use crate::cpu::prefetcher::Prefetcher;
 use crate::cpu::quantized::{Codes, Quantized};
 use crate::cpu::simd::transpose_words;
@@ -140,7 +141,8 @@ impl<'a> Block<'a> {
     fn convert(&self, first: usize, stage: &mut Stage) {
         let rows = self.rows.start + first..self.rows.end;
         if let Weight::Quantized(_) = self.matrix {
-            let later = rows.start + ROWS..rows.end.min(rows.start + 2 * ROWS);
+            // The rows after this block are usually read next.
+            let later = rows.start + SIDE..rows.start + SIDE + ROWS;
             Prefetcher::new(&self.matrix, later, self.columns.clone(), 1).advance();
         }
         for (row, line) in (rows.start..).zip(stage) {
@@ -160,6 +162,13 @@ fn convert(matrix: &Weight<'_>, row: usize, columns: &Range<usize>, line: &mut L
         && matrix.is_aligned_to(SIDE)
     {
         return decode_nibbles(matrix, (bytes, table.values()), row, columns, line);
+    }
+    if let Weight::Quantized(matrix) = matrix
+        && let Codes::Blocks(blocks, Format::Q4K) = matrix.codes
+        && (columns.start | columns.end).is_multiple_of(2 * SIDE)
+    {
+        let first = row * matrix.cols + columns.start;
+        return decode_q4_k(blocks, first, &mut line[..columns.len() / SIDE]);
     }
 
     let mut values = [[_mm512_setzero_ps(); 2]; STEPS];
@@ -205,6 +214,37 @@ fn decode_nibbles(
             _mm512_slli_epi32::<16>(pairs),
         );
         line[step] = _mm512_permutexvar_epi16(codes, values);
+    }
+}
+
+/// The same for GGUF's most common format, in which two groups of `SIDE` values share their bytes, and here one table.
+#[inline]
+#[target_feature(enable = "avx512bw,avx512bf16")]
+fn decode_q4_k(blocks: &[u8], first: usize, out: &mut [__m512i]) {
+    const FORMAT: Format = Format::Q4K;
+    let levels: __m512 = cast(std::array::from_fn::<_, 16, _>(|code| code as f32));
+
+    let mut factors = [0.0; _];
+    for pair in 0..out.len() / 2 {
+        let at = first + pair * 2 * SIDE;
+        let block = &blocks[at / FORMAT.values() * FORMAT.bytes()..][..FORMAT.bytes()];
+        let group = at % FORMAT.values() / (2 * SIDE) * 2;
+        if pair == 0 || group == 0 {
+            factors = factors_of(FORMAT, block);
+        }
+
+        let values_of = |group: usize| {
+            let (scale, offset) = (factors[group], factors[8 + group]);
+            _mm512_fmadd_ps(levels, _mm512_set1_ps(scale), _mm512_set1_ps(offset))
+        };
+        let table = narrow([values_of(group), values_of(group + 1)]);
+
+        let bytes =
+            _mm512_cvtepu8_epi16(pod_read_unaligned(&block[16 + group / 2 * SIDE..][..SIDE]));
+        let low = _mm512_and_si512(bytes, _mm512_set1_epi16(15));
+        let high = _mm512_or_si512(_mm512_srli_epi16::<4>(bytes), _mm512_set1_epi16(16));
+        out[2 * pair] = _mm512_permutexvar_epi16(low, table);
+        out[2 * pair + 1] = _mm512_permutexvar_epi16(high, table);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Seeded property tests against float64. They need a CPU with AMX.
 
 use super::*;
+use crate::cpu::gguf::Format;
 use crate::cpu::quantized::{Codes, NibbleTable, Quantized, Scales};
 use crate::cpu::test_matrix::Matrix;
 use crate::cpu::weight::LowRank;
@@ -94,18 +95,38 @@ fn a_quantized_weight_gives_the_bits_of_its_rounded_values() {
                 scales: Scales::Plain(&scales),
                 block_size,
             };
-            let mut dense = Matrix::new((rows, cols), 0, |_, _| bf16::NAN);
-            matrix.decode_into("test", 0, 0, dense.view_mut()).unwrap();
-
-            for (weight, values) in [
-                (Weight::Quantized(&matrix), dense.view()),
-                (Weight::Transposed(&matrix), dense.view().t()),
-            ] {
-                let x = random((37, values.rows), rng);
-                let expected = product(amx, x.view(), Weight::Dense(values), values.cols);
-                assert_eq!(product(amx, x.view(), weight, values.cols), expected);
-            }
+            assert_equals_decoded(amx, &matrix, rng);
         }
+    }
+}
+
+#[test]
+fn gguf_blocks_give_the_bits_of_their_rounded_values() {
+    let Some(amx) = Amx::get() else { return };
+    let rng = &mut StdRng::seed_from_u64(0);
+    // The backward pass divides these widths at multiples of 256, 128, 64 and 32.
+    for cols in [512, 768, 1280, 2304] {
+        // Without this bit, every float16 is finite.
+        let bytes: Vec<u8> = (0..100 * cols)
+            .map(|_| rng.random::<u8>() & !0x04)
+            .collect();
+        for format in Format::ALL {
+            assert_equals_decoded(amx, &Quantized::of_blocks(50, cols, &bytes, format), rng);
+        }
+    }
+}
+
+fn assert_equals_decoded(amx: Amx, matrix: &Quantized<'_>, rng: &mut StdRng) {
+    let mut dense = Matrix::new((matrix.rows, matrix.cols), 0, |_, _| bf16::NAN);
+    matrix.decode_into("test", 0, 0, dense.view_mut()).unwrap();
+
+    for (weight, values) in [
+        (Weight::Quantized(matrix), dense.view()),
+        (Weight::Transposed(matrix), dense.view().t()),
+    ] {
+        let x = random((37, values.rows), rng);
+        let expected = product(amx, x.view(), Weight::Dense(values), values.cols);
+        assert_eq!(product(amx, x.view(), weight, values.cols), expected);
     }
 }
 
