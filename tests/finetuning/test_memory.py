@@ -31,14 +31,14 @@ def passes_of(monkeypatch, fits=lambda rows, is_checkpointed: True):
     return passes
 
 
-def test_plan_follows_the_free_memory(train, monkeypatch):
+def test_plan_follows_the_free_memory(train, monkeypatch, capsys):
     passes = passes_of(monkeypatch)
     train(out="roomy")
     assert min(passes) > (1, True) and not any(is_checkpointed for _, is_checkpointed in passes)
     passes.clear()
     monkeypatch.setattr(memory, "free_memory", lambda model: 1)
-    train(out="tight")
-    assert set(passes) == {(1, True)}
+    train(out="tight", verbose=True)
+    assert "256 tokens per pass" in capsys.readouterr().out and all(is_checkpointed for _, is_checkpointed in passes)
     assert_same_adapter("tight", "roomy")
 
 

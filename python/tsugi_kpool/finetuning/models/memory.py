@@ -11,6 +11,7 @@ import psutil
 import torch
 from torch import Tensor
 
+from ...backend.frozen.gguf_weight import GgufWeight
 from ...backend.rewrites.head.chunks import chunk_rows
 from ..config import FinetuneConfig
 from .batches import Collator
@@ -19,6 +20,8 @@ from .placement import devices_of, free_bytes_on
 
 #: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
 _MAX_TOKENS = {"cpu": 1024, "other": 8192}
+#: A shorter pass on a CPU mostly waits for the weights. With checkpointing, this one takes a few percent of their memory.
+_MIN_CPU_TOKENS = 256
 #: Bytes per trained parameter for its gradient, Adam's moments, two earlier weights and the buffers of a sync.
 _PER_PARAMETER = 28
 #: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
@@ -42,7 +45,7 @@ class MemoryPlan:
 
         needed = max(longest, config.micro_batch_tokens or 0)
         if (config.gradient_checkpointing or fitting < needed) and self._checkpoint():
-            fitting = capacity.checkpointed
+            fitting = max(capacity.checkpointed, _MIN_CPU_TOKENS if device.type == "cpu" else 0)
         if fitting < needed and self._offload():
             fitting = capacity.offloaded
         # A power of two does not follow every change of the free memory, which would change the rounding.
@@ -86,7 +89,8 @@ class MemoryPlan:
     def remedy(self) -> str:
         """Say what would fit."""
         length = min(self._most, self._longest * 3 // 4) // 64 * 64
-        fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not self._config.load_in_4bit)
+        is_quantized = self._config.load_in_4bit or GgufWeight in map(type, self._collator.model.parameters())
+        fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not is_quantized)
         even = ", even with --gradient-checkpointing" * self.is_checkpointed
         return (
             f"An example of {self._longest:,} tokens does not fit{even}. Try {' or '.join([*fixes, 'a smaller model'])}"

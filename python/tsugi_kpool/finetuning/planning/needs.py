@@ -49,7 +49,9 @@ def check_needs(plan: Plan, console: Console) -> None:
 def _describe_memory(plan: Plan, memory: Memory, device: torch.device) -> str:
     precision = "NF4" if plan.config.load_in_4bit else dtype_name(dtype_for(plan.source, plan.config, device))
     precision = plan.source.gguf.format if plan.source.gguf else precision
-    return f"about {format_size(memory.usual)} of memory in {precision}, of {format_size(_total_memory(device))}"
+    total = _total_memory(device)
+    least = f"from {format_size(memory.least)} to " if memory.usual > total else ""
+    return f"{least}about {format_size(memory.usual)} of memory in {precision}, of {format_size(total)}"
 
 
 def _describe_disk(disk: Disk) -> str:
