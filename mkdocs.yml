@@ -36,6 +36,7 @@ nav:
       - getting-started.md
       - how-to.md
       - train.md
+      - gguf.md
       - labels.md
       - data.md
       - layers.md

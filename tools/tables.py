@@ -132,15 +132,15 @@ def classifiers_table() -> str:
     return table(["Accuracy in % (textbook, frozen)", *(f"{model}, {sizes[size]}" for model, size in columns)], rows)
 
 
-def trainer_table() -> str:
+def trainer_table(cpu: str, prefix: str) -> str:
     rows = []
     for case, label in TRAINER_STEPS.items():
-        results = json.loads((RESULTS / "layers" / f"trainer-{case}.json").read_text())["rows"]
+        results = json.loads((RESULTS / "layers" / f"{prefix}-{case}.json").read_text())["rows"]
         of = {result["contender"]: result for result in results}
         speedups = [f"{of[peer]['our_speedup']:.2f}×" if peer in of else "not run" for peer in ("peft", "release")]
         peaks = [f"{of[name]['peak_mb'] / 1000:.1f}" if name in of else "–" for name in ("tsugi", "peft", "release")]
         rows.append([label, *speedups, "{} ({}, {})".format(*peaks)])
-    return table(["Step of SmolLM2-1.7B", "Over eager PEFT", "Over 02b2ae0", "Peak GB (PEFT, 02b2ae0)"], rows)
+    return table([f"Step on {cpu}", "Over eager PEFT", "Over 02b2ae0", "Peak GB (PEFT, 02b2ae0)"], rows)
 
 
 def decoders_table() -> str:
@@ -310,9 +310,11 @@ def step_cost_table() -> str:
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "kernels.md", step_cost_table()
+    yield ROOT / "docs" / "benchmark.md", trainer_table("Skylake", "trainer")
+    yield ROOT / "docs" / "benchmark.md", trainer_table("the AMX Xeon", "trainer-amx")
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table
-    for make in trainer_table, *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
+    for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
 
 

@@ -21,6 +21,7 @@ from torch.utils.data import Dataset
 
 import tsugi_kpool
 from support.causal_models import save_model
+from support.gguf_models import add_to_store, save_gguf
 from support.manual import blocks_of
 from support.peft_models import tiny_llama
 from tsugi_kpool.backend.core.plan import IDLE
@@ -134,6 +135,11 @@ def offline(tmp_path, monkeypatch, request, precision):
     monkeypatch.chdir(tmp_path)
     if "train.md" in request.node.name:  # a folder takes precedence over the Hub
         yield save_model("HuggingFaceTB/SmolLM2-135M-Instruct")
+        return
+    if "gguf.md" in request.node.name:
+        monkeypatch.setenv("OLLAMA_MODELS", "store")
+        blob = Path(save_gguf("smollm2", "Q8_0")).read_bytes()
+        yield add_to_store("store", "registry.ollama.ai/library/llama3.2/latest", model=blob)
         return
     monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", lambda name: tiny_llama())
     monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", lambda name: letter_tokenizer())

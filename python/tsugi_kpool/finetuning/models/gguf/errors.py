@@ -1,5 +1,5 @@
-"""The refusal to convert a model."""
+"""The refusal to read or to write a model in GGUF."""
 
 
 class UnsupportedError(Exception):
-    """The model has a feature that the conversion does not know. The message names it."""
+    """The model has an unknown feature, or its file is missing or damaged. The message names the cause."""
