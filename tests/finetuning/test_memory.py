@@ -36,8 +36,8 @@ def test_plan_follows_the_free_memory(train, monkeypatch, capsys):
     train(out="roomy")
     assert min(passes) > (1, True) and not any(is_checkpointed for _, is_checkpointed in passes)
     passes.clear()
-    monkeypatch.setattr(memory, "free_memory", lambda model: 1)
-    train(out="tight", verbose=True)
+    monkeypatch.setattr(memory, "free_memory", lambda model: 0)
+    assert "no memory is left" in " ".join(train(out="tight", verbose=True).warnings)
     assert "256 tokens per pass" in capsys.readouterr().out and all(is_checkpointed for _, is_checkpointed in passes)
     assert_same_adapter("tight", "roomy")
 

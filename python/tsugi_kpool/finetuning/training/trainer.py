@@ -397,6 +397,8 @@ class AdapterTrainer(Trainer):
         plan += f" ({epochs:.3g} epoch{'s' * (epochs != 1)}), learning rate {args.learning_rate:g}"
         say("plan", plan + f", resuming after step {step}" * (step > 0))
         say("memory", f"{self.memory.free / 2**30:.1f} GiB free; {self.memory}")
+        if not self.memory.free:
+            self.console.warn("no memory is left beside the weights, so training may be very slow or be killed")
         args.eval_on_start = checkpoint is None and self.eval_dataset is not None
         if args.eval_on_start:
             self._start_loss = self.mean_loss(self.eval_dataset)
