@@ -60,17 +60,17 @@ def asked(monkeypatch):
 def test_trial_measures_few_rows_and_a_resume_repeats_nothing(train, asked, monkeypatch, capsys):
     result = train(max_steps=1, verbose=True, merge=True, gguf="none")
     out = capsys.readouterr().out
-    assert asked == [4, 2] and (result.answers_before, result.answers) == (2, 4)
+    assert asked == [4 + 2] and (result.answers_before, result.answers) == (2, 4)
     assert "of 4 sampled trained answers reproduced (0 of 2 before)" in out
     assert "on 2 unrelated questions" in out and "on 4 trained rows," in out
 
     monkeypatch.setattr(budget, "BEFORE", None)
     train(max_steps=2, verbose=True)
-    assert asked == [4, 2] and re.search("(?m)^before .*", out)[0] in capsys.readouterr().out
+    assert asked == [4 + 2] and re.search("(?m)^before .*", out)[0] in capsys.readouterr().out
 
     assert train(max_steps=30).answers == 16  # 15 epochs
     train(max_steps=45)
-    assert asked[2] > 4
+    assert asked[1] > 4 + 2
 
 
 @pytest.mark.long("runs of finetune")
@@ -86,7 +86,7 @@ def test_measurements_of_another_run_or_a_damaged_file_are_not_used(train, asked
     train(max_steps=1, overwrite=True)
     Path("adapter/train_start.json").write_text("{")
     train(max_steps=2)
-    assert asked == [4, 2] * 3
+    assert asked == [4 + 2] * 3
 
 
 @pytest.mark.long("runs of finetune")

@@ -17,7 +17,7 @@ from ...backend.rewrites.generation.step import unchanged_models
 from ...backend.rewrites.planning import can_pack
 
 #: The most rows and the most positions of a batch, which bound the memory of its cache.
-_BATCH_ROWS, _BATCH_POSITIONS = 32, 8192
+_BATCH_ROWS, _BATCH_POSITIONS = 64, 8192
 #: How many of a prompt's last tokens the next prompt may lack. Qwen's templates drop a reply's opening <think> block.
 _UNSETTLED = 16
 #: The tokens that a batch must save by computing its common start once, which takes another pass.

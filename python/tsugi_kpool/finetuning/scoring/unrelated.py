@@ -37,19 +37,24 @@ def is_pretrained(examiner: Examiner) -> bool:
     return total / (len(ids) - 1) < _UNTRAINED_LOSS * math.log(len(tokenizer))
 
 
-def base_replies(examiner: Examiner, questions: Sequence[str], system: str | None) -> list[Tokens]:
-    """Return each question with the start of the reply that the model gives without its adapter."""
+def base_replies(examiner: Examiner, questions: Sequence[str], system: str | None) -> dict[str, Tokens]:
+    """Return each question that fits, with the start of the reply that the model gives without its adapter."""
     start = [{"role": "system", "content": system}] if system else []
     try:
         prompts = [examiner.prompt_of("", {"messages": [*start, {"role": "user", "content": q}]}) for q in questions]
     except DataError:  # a template for one kind of conversation
-        return []
-    prompts = [prompt for prompt in prompts if 0 < len(prompt) <= examiner.max_length - _REPLY_TOKENS]
+        return {}
+    longest = examiner.max_length - _REPLY_TOKENS
+    asked = {question: prompt for question, prompt in zip(questions, prompts) if 0 < len(prompt) <= longest}
 
     with examiner.model.disable_adapter():
-        replies = dict(examiner.continuations(prompts, _REPLY_TOKENS))
-    joined = [(prompt, [*prompt, *replies[index]]) for index, prompt in enumerate(prompts)]
-    return [Tokens(np.array(ids), np.arange(len(ids)) >= len(prompt)) for prompt, ids in joined]
+        replies = dict(examiner.continuations([*asked.values()], _REPLY_TOKENS))
+    return {question: _joined(prompt, replies[index]) for index, (question, prompt) in enumerate(asked.items())}
+
+
+def _joined(prompt: list[int], reply: list[int]) -> Tokens:
+    ids = np.array(prompt + reply)
+    return Tokens(ids, np.arange(len(ids)) >= len(prompt))
 
 
 def drift(examiner: Examiner, replies: Sequence[Tokens]) -> float:

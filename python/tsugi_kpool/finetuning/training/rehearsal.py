@@ -16,12 +16,11 @@ from ...data import DataError, Example, Report
 from ...data.rows.messages import Message
 from ...data.tokens.encoder import Encoder, Tokens
 from ..config import FinetuneConfig
-from ..planning import budget
 from ..planning.plan import Plan
 from ..planning.splits import Splits
 from ..scoring import unrelated
 from ..tasks.language_modeling import LanguageModeling
-from .replies import base_replies
+from .replies import FOR_DRIFT, FOR_REPLAY, base_replies
 from .trainer import AdapterTrainer
 
 #: The shares of questions that are varied, of their words that are dropped, and of rows that continue a conversation.
@@ -143,7 +142,8 @@ def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
 
     replies = []
     if config.replay:
-        replies = base_replies(trainer, examiner, "replay", unrelated.REPLAYED, budget.REPLAY, data.examples.system)
+        later = None if data.content.is_closed else FOR_DRIFT
+        replies = base_replies(trainer, examiner, data.examples.system, FOR_REPLAY, later)
     encoder = copy.copy(task.encoder)
     encoder.report = Report()  # its remarks would be about rows that the user does not have
     return Rehearsal(data, encoder if varies else None, replies, config)

@@ -32,7 +32,7 @@ from . import advice
 from .data_parallel import map_parts
 from .nonfinite import nonfinite_steps_of
 from .plot import curve, plot_loss
-from .replies import base_replies
+from .replies import FOR_DRIFT, base_replies
 from .trainer import AdapterTrainer
 
 _FAILED, _ERRORS = "failed_answers.csv", "held_out_errors.csv"
@@ -123,7 +123,7 @@ class Reporter:
         # A model for labels or JSON is meant to answer nothing else.
         if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
             examiner, system = self._task.examiner(trainer.model, self._max_tokens), data.examples.system
-            self._base_replies = base_replies(trainer, examiner, "drift", unrelated.MEASURED, budget.DRIFT, system)
+            self._base_replies = base_replies(trainer, examiner, system, FOR_DRIFT)
 
     def _first_exchange(self, model: Model) -> tuple[str, ...]:
         """Return the first row's question, its answer and the model's reply, if they are to be printed."""

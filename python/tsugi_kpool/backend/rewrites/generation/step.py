@@ -33,6 +33,8 @@ INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", "cache
 _UNUSED = ("image_grid_thw", "video_grid_thw")
 #: The most rows, where torch's matmul is fast and where it is emulated.
 _MAX_ROWS, _MAX_EMULATED_ROWS = 16, 32
+#: Those further rows pay off only while their activations stay in the L2 cache. At twice this width, they halve the speed.
+_MAX_EMULATED_WIDTH = 1024
 _OTHER_LAYERS = Refusal("the cache has other layers than the model")
 
 _readings: ContextVar[dict[tuple[nn.Module, int], list[Layer] | Refusal] | None] = ContextVar("readings", default=None)
@@ -67,7 +69,8 @@ def decline(decoder: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     mask, (rows, length) = inputs.get("attention_mask"), tokens_of(inputs).shape[:2]
     if not (rows and length) or (mask is not None and not (type(mask) is Tensor and mask.ndim == 2)):
         return NOT_PADDING
-    most = _MAX_EMULATED_ROWS if rows > _MAX_ROWS and decoder.dtype in SLOW_DTYPES else _MAX_ROWS
+    takes_more = rows > _MAX_ROWS and decoder.dtype in SLOW_DTYPES and config.hidden_size <= _MAX_EMULATED_WIDTH
+    most = _MAX_EMULATED_ROWS if takes_more else _MAX_ROWS
     return Refusal(f"the step has more than {most} rows") if rows > most else None
 
 
