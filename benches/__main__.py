@@ -22,6 +22,7 @@ PYTHON = {
     "sft": "training.sft",
     "tasks": "training.tasks",
     "classifiers": "training.classifiers",
+    "targets": "training.targets",
     "scores": "training.scores",
     "probe": "training.probe",
     "regroup": "training.regroup",

@@ -65,7 +65,7 @@ def test_adapter_and_merged_model_give_the_reported_score(train, family):
 def test_evaluate_repeats_the_scores_of_training(train, bert, capsys):
     result = train(bert, ROWS, eval_data=NEW, merge=True)
     assert [each.name for each in result.scores.values()] == ["this model", "frozen encoder", "TF-IDF"]
-    assert result.scores["model"].loss == pytest.approx(result.held_out_loss[3], abs=1e-4)
+    assert result.scores["model"].loss < result.held_out_loss[3]  # which is from before the calibration
 
     assert main(["evaluate", "adapter", write("new.jsonl", NEW)]) == 0
     assert " per row\n" in capsys.readouterr().out
@@ -106,7 +106,8 @@ def test_two_ranks_and_a_coordinator_train_the_head_too(train, bert):
     with contextlib.closing(Server("127.0.0.1", 0, key := b"0123456789abcdef")) as server:
         address = f"127.0.0.1:{server.port}#{key.hex()}"
         for out in ("first", "late"):
-            train(bert, ROWS, out=out, max_steps=8, coordinator=address)
+            result = train(bert, ROWS, out=out, max_steps=8, coordinator=address)
+            assert result.scores["model"].loss < result.held_out_loss[8]  # it is calibrated
         with open_run(address) as run:
             run.pull("pulled")
     for out in ("late", "pulled"):
@@ -125,23 +126,27 @@ def test_adapter_continues_on_its_own_labels(train, bert):
 def test_classifier_gets_new_labels_and_long_rows_are_cut(train):
     base = save_encoder("base", "roberta", transformers.AutoModelForSequenceClassification, num_labels=5)
     result = train(base, [*ROWS, {"text": "cat " * 99, "label": "=pet"}])
-    assert result.warnings == ["truncated 1 row: longer than 32 tokens (row 91)"]
+    assert result.warnings[0] == "truncated 1 row: longer than 32 tokens (row 91)"
     assert predict("adapter", ["dog " * 99])[0]["prediction"] in WORDS
     assert predict(base, ["dog"])[0]["prediction"].startswith("LABEL_")
 
 
-def test_dry_run_shows_the_goal_the_plan_and_the_label(bert, capsys):
+def test_dry_run_shows_the_target_the_plan_and_the_label(bert, capsys):
     assert main(["train", bert, write("rows.jsonl", ROWS), "--dry-run"]) == 0
     out = capsys.readouterr().out
-    assert "generalize, because the answers are 3 labels" in out and "--columns text=text" in out
+    assert "the answers are 3 labels\nlabels    fruit (30), tool (30), =pet (30)\n" in out
+    assert "--goal" not in out and "--columns" not in out
     assert "80 steps (26.7 epochs), learning rate 0.001" in out and re.search(r"\[SEP\] \[\[(fruit|tool|=pet)\]\]", out)
 
 
 def test_what_an_encoder_cannot_do_is_explained(train, bert, capsys):
-    with pytest.raises(FinetuneError, match="has 0 distinct answers, but an encoder needs from 2"):
+    with pytest.raises(FinetuneError, match="has only 'text', but an encoder needs texts and their labels"):
         train(bert, [{"text": "cat"}])
+    with pytest.raises(FinetuneError, match="has 1 distinct answer, but an encoder needs from 2"):
+        train(bert, ROWS[::3])
     with pytest.raises(DataError, match="row 91: an encoder needs one label for each row"):
-        train(bert, [*ROWS, {"text": "cat"}])
+        train(bert, [*ROWS, {"text": "cat"}], run_format=4)
+    assert "skipped 1 row: no answer (row 91)" in train(bert, [*ROWS, {"text": "cat"}], out="other").warnings
     with pytest.raises(FinetuneError, match="is an encoder without labels"):
         predict(bert, ["cat"])
     assert main(["chat", bert, "cat"]) == 1 and "tsugi-kpool predict" in capsys.readouterr().err

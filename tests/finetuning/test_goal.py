@@ -12,8 +12,8 @@ from tsugi_kpool import FinetuneConfig
 from tsugi_kpool.data.tokens.encoder import Tokens
 from tsugi_kpool.data.tokens.store import TokenStore
 from tsugi_kpool.finetuning.console import Console
-from tsugi_kpool.finetuning.dataset import read_data
 from tsugi_kpool.finetuning.goal import Content, read_content
+from tsugi_kpool.finetuning.reading import read_data
 from tsugi_kpool.finetuning.scoring.metrics import measure, wilson_interval
 from tsugi_kpool.finetuning.tasks import defaults
 

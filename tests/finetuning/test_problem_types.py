@@ -87,8 +87,9 @@ def test_several_labels(train, bert, evaluate):
     assert evaluate(rows[300:])["scores"]["model"]["loss"] == pytest.approx(result.scores["model"].loss, abs=1e-4)
 
     texts = [row["text"] for row in rows[300:310]]
+    threshold = json.loads(Path("adapter/merged/chat_settings.json").read_text())["decision"]["threshold"]
     for ours, theirs in zip(predict("adapter", texts), pipeline()(texts, top_k=None), strict=True):
-        assert ours["prediction"] == sorted(each["label"] for each in theirs if each["score"] > 0.5)
+        assert ours["prediction"] == sorted(each["label"] for each in theirs if each["score"] > threshold)
 
 
 @pytest.mark.parametrize("unit", [1e-3, 1e4 / 3])

@@ -20,7 +20,7 @@ from ..finetuning.console import Console
 from ..finetuning.dataset import Examples
 from ..finetuning.folder import trained_in
 from ..finetuning.goal import read_content
-from ..finetuning.scoring import unseen
+from ..finetuning.scoring import doubts, unseen
 from ..finetuning.scoring.metrics import Kind, Metrics
 from ..finetuning.scoring.score import Failure, Score, pairs_of, sample_rows, text_of
 from .client import Client
@@ -39,8 +39,9 @@ class _Rows(NamedTuple):
 
 
 class _Result(NamedTuple):
-    #: The score of all rows, and the metrics of the unseen ones.
+    #: The scores of all rows and of the unseen ones, and the metrics of the latter.
     score: Score
+    unseen: Score
     kind: Kind
     scores: dict[str, Metrics]
     #: A server reports no loss.
@@ -63,6 +64,7 @@ def main(options: argparse.Namespace) -> int:
         result = _score_server(options, examples, rows, known, console)
     else:
         result = _score_model(config, examples, rows, known, console)
+    console.warn(*doubts.about(result.unseen, result.kind, known.pairs if known else ()))
     if options.json:
         print(json.dumps(_as_json(result, rows), ensure_ascii=False))
     else:
@@ -110,7 +112,8 @@ def _show(result: _Result, rows: _Rows, console: Console) -> None:
     if result.scores:
         unseen.show(result.scores, result.kind, console, "unseen" if rows.trained else "scores")
     if winner := unseen.winner(result.scores, result.kind):
-        console.say("note", f"the model scores below this one: {winner.name}")
+        remedy = f". {unseen.EMBEDDING_ADVICE}" * (winner is result.scores.get("cosine"))
+        console.say("note", f"the model scores below this one: {winner.name}{remedy}")
 
 
 def _score_model(
@@ -144,7 +147,7 @@ def _score_model(
 
             conversations = [row for row in examples.select(rows.unseen) if "messages" in row[1]]
             scores = task.compare(model, conversations, new, kind, known.pairs if known else (), max_tokens)
-    return _Result(new + old, kind, scores, task.LOSS_UNIT)
+    return _Result(new + old, new, kind, scores, task.LOSS_UNIT)
 
 
 def _score_server(
@@ -161,7 +164,7 @@ def _score_server(
     if new.answers:
         scores["model"] = unseen.metrics_of("this model", kind, new)
         scores["baseline"] = unseen.best_baseline(kind, known.pairs if known else (), new.pairs)
-    return _Result(new + old, kind, scores)
+    return _Result(new + old, new, kind, scores)
 
 
 def _connect(url: str, name: str | None, console: Console) -> tuple[Client, str]:

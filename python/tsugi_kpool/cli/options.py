@@ -229,6 +229,7 @@ def add_predict(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--max-new-tokens", type=positive, default=256, metavar="N", help="tokens per answer, unless it is a label"
     )
+    parser.add_argument("--probabilities", action="store_true", help="add a column for each label of an encoder")
     add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
 
 

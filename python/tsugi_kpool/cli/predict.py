@@ -16,5 +16,6 @@ def main(options: argparse.Namespace) -> int:
     if options.file is None and _DEFAULT_FILE.exists():
         raise CommandError(f"{_DEFAULT_FILE} exists. To replace it, pass --out {_DEFAULT_FILE}, or choose another file")
 
-    predict_to_file(config_from(options), options.file or _DEFAULT_FILE, options.max_new_tokens, Console())
+    file = options.file or _DEFAULT_FILE
+    predict_to_file(config_from(options), file, options.max_new_tokens, Console(), options.probabilities)
     return 0

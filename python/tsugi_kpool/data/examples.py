@@ -11,14 +11,16 @@ from typing import Any
 
 from .files.arrow import Row
 from .files.sources import Sources, is_hub_name, read_hub, read_rows
-from .rows.columns import Columns, InputColumns, Layout, normalize
+from .rows.columns import AnyColumns, Columns, InputColumns, Layout, normalize
 from .rows.dialects import translate
-from .rows.fields import UnknownLayout, listed
+from .rows.fields import UnknownLayout, as_option, listed
 from .rows.formats import CURRENT, FORMATS
-from .rows.layouts import Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
+from .rows.layouts import STORED, Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
 from .rows.messages import MEDIA
 from .rows.report import DataError, Report, SkipRow, shorten
-from .rows.suggestions import SAMPLE_ROWS, Sample, classifier_option, suggesting
+from .rows.suggestions import input_choices, suggesting
+from .rows.targets.column import stored_number
+from .rows.targets.survey import Survey
 from .rows.trained import Trained, TrainedColumns
 from .rows.values import as_flag, is_blank
 
@@ -27,6 +29,8 @@ Source = str | os.PathLike[str] | Iterable[Any]
 
 #: Some files have a different key in every row.
 _MAX_IGNORED = 100
+#: The rows from whose values other columns are suggested.
+_SAMPLE_ROWS = 200
 _MEDIA_COLUMN = re.compile(r"(image|img|audio|video)s?(_(url|path|file)s?)?")
 #: The tables that ship in the package, so that the manual's examples need no file. A language model wrote them.
 BUILTIN = "builtin:faq"
@@ -74,7 +78,7 @@ def examples_of(
     convert: Callable[[dict[str, Any]], Example] | None,
 ) -> Iterator[tuple[str, Example]]:
     """Like :func:`read_examples`, but with ``layouts.PAIR`` in the examples that have two texts."""
-    matcher, report, sample = sources.columns, sources.report, Sample()
+    matcher, report, sample = sources.columns, sources.report, Survey(_SAMPLE_ROWS)
     ignored, last = set[tuple[str, str]](), None
 
     def ignore(noun: str, cause: str, names: Iterable[str]) -> None:
@@ -88,9 +92,10 @@ def examples_of(
         try:
             layout, unknown_keys = matcher.match(names), set[str]()
             fields, others = _fields(layout, names, values)
-            fields = translate(fields, layout.has_labels) if matcher.format.reads_tasks else fields
-            remark = None if convert else _check_other_columns(others, layout.name)
-            example = convert(fields) if convert else marking_pair(to_example(fields, unknown_keys), fields)
+            has_labels = layout.has_labels or matcher.for_encoder
+            fields = translate(fields, has_labels) if matcher.format.reads_tasks else fields
+            remark = None if convert or matcher.for_encoder else _check_other_columns(others, layout.name)
+            example = convert(fields) if convert else _example(fields, unknown_keys, matcher.for_encoder)
         except SkipRow as skip:
             report.add("skipped", "row", str(skip), where)
             continue
@@ -99,7 +104,7 @@ def examples_of(
         except DataError as error:
             is_open = isinstance(error, UnknownLayout) and last is None and not matcher.is_chosen
             raise DataError(suggesting(f"{where}: {error}", _option_for(sample, rows) if is_open else "")) from None
-        ignore("column", "not part of the layout", others)
+        ignore("column", "not part of the layout", () if matcher.for_encoder else others)
         ignore("message key", "not understood", sorted(unknown_keys))
         for cause in () if convert else filter(None, [remark, *_untrained(example)]):
             report.add("kept", "row", cause, where)
@@ -112,6 +117,25 @@ def examples_of(
     report.label_option = report.label_option or sample.option()
     if report.has_labels and not (matcher.has_chosen_input or isinstance(matcher, TrainedColumns)):
         _warn_of_unused_texts(*last, sample, report)
+
+
+def _example(fields: Mapping[str, Any], unknown_keys: set[str], for_encoder: bool) -> Example:
+    """An encoder keeps a row with an empty answer, because that may be a set without labels."""
+    if not (for_encoder and "answer" in fields):
+        return marking_pair(to_example(fields, unknown_keys), fields)
+
+    if is_blank(fields["question"]):
+        raise SkipRow("empty text")
+
+    answer = fields["answer"]
+    stored = "" if is_blank(answer) else stored_number(answer)
+    example = to_example({**fields, "answer": "?" if stored == "" else answer}, unknown_keys)
+    return marking_pair(example, fields) | {STORED: stored}
+
+
+def all_rows(source: Source, encoding: str | None, config: str | None, split: str, exclude: Path) -> Iterator[Row]:
+    """Yield the cells of a table, whatever the names of its columns."""
+    return _rows(source, Sources(AnyColumns({}), Report(), encoding, split), config, exclude)
 
 
 def _count(layout: Layout, report: Report) -> None:
@@ -129,18 +153,18 @@ def _count(layout: Layout, report: Report) -> None:
     report.notes[layout.note] = None
 
 
-def _option_for(sample: Sample, rows: Iterator[Row]) -> str:
+def _option_for(sample: Survey, rows: Iterator[Row]) -> str:
     with contextlib.suppress(DataError):
-        for _, names, values in itertools.islice(rows, SAMPLE_ROWS):
+        for _, names, values in itertools.islice(rows, _SAMPLE_ROWS):
             sample.add(names, values)
     return sample.option()
 
 
-def _warn_of_unused_texts(layout: Layout, names: Sequence[str], sample: Sample, report: Report) -> None:
+def _warn_of_unused_texts(layout: Layout, names: Sequence[str], sample: Survey, report: Report) -> None:
     label, used = dict(layout.choices).get("label"), {names[column] for column in layout.columns}
     texts = [name for name in sample.texts() if name in layout.inputs or name not in used]
     if label and (unused := [name for name in texts if name not in used]):
-        option = classifier_option([*dict.fromkeys([*texts, *layout.inputs])], label)
+        option = as_option(input_choices([*dict.fromkeys([*texts, *layout.inputs])]) | {"label": label})
         report.warn(f"the model does not see the text in {listed(unused)}. If new rows have it too, pass {option}")
 
 

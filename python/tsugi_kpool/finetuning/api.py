@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from ..util.launchers import size_variable
 from .config import FinetuneConfig
 from .console import Console
-from .dataset import read_data
 from .errors import FinetuneError
 from .folder import with_run_format
+from .reading import read_data
 from .result import FinetuneResult
 
 if TYPE_CHECKING:

@@ -16,6 +16,8 @@ from ..data.rows.columns import Columns
 from ..data.rows.formats import FORMATS
 from ..data.rows.layouts import PAIR, texts_of, unmarked
 from ..data.rows.report import counted
+from ..data.rows.targets.answers import TargetColumn
+from ..data.rows.targets.column import Target, TargetKind
 from ..data.rows.trained import Trained, TrainedColumns
 from ..data.tokens.earlier import to_earlier_example
 from .config import RUN_FORMAT, FinetuneConfig
@@ -28,11 +30,17 @@ _TEXTS = ("text", "question", "text_pair", "context")
 class Examples:
     """The rows of a source, as the release read them that wrote folders of the format ``config.run_format``.
 
-    With ``trained``, they are read as that model's own rows were.
+    With ``trained``, they are read as that model's own rows were. ``column`` reads the answers for an encoder.
     """
 
     def __init__(
-        self, source: Source, split: str, config: FinetuneConfig, console: Console, trained: Trained | None = None
+        self,
+        source: Source,
+        split: str,
+        config: FinetuneConfig,
+        console: Console,
+        trained: Trained | None = None,
+        column: TargetColumn | None = None,
     ):
         self.name, self.report = name_of(source), Report()
         self.format = trained.run_format if trained else FORMATS[config.run_format or RUN_FORMAT]
@@ -40,11 +48,16 @@ class Examples:
         self.count, self.texts, digest, systems = 0, 0, hashlib.blake2b(digest_size=8), Counter[str]()
         toolsets = Counter[str]()
         chosen = config.columns or {}
-        columns = TrainedColumns(Columns, chosen, trained) if trained else Columns(chosen, self.format)
+        column = TargetColumn(like=trained.target) if trained and trained.target else column
+        if trained:
+            columns: Columns = TrainedColumns(Columns, chosen, trained)
+        else:
+            columns = Columns(chosen, self.format, for_encoder=column is not None)
         sources = Sources(columns, self.report, config.encoding, split)
         convert = to_earlier_example if self.format.is_identified_by_tokens else None
         examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert)
-        for where, example in console.progress(examples, 0, "reading"):
+        examples = console.progress(examples, 0, "reading")
+        for where, example in column.read(examples, self.name, self.report) if column else examples:
             line = json.dumps(unmarked(example), ensure_ascii=False)
             header = json.dumps([where, example.get(PAIR)])
             self._offsets.append(self._offsets[-1] + self._file.write(f"{header}\t{line}".encode()))
@@ -60,6 +73,9 @@ class Examples:
         #: The system prompt and the tools of most conversations, if they have any.
         self.system = _of_most(systems, self.count - self.texts)
         self.tools = json.loads(_of_most(toolsets, self.count - self.texts) or "null")
+        #: How an encoder's answers were read, and another kind that they may be.
+        self.target: Target | None = column.target if column else None
+        self.other_kind: TargetKind | None = column.other if column else None
         console.say("data", f"{self.name}: {self.report.summary()}")
         console.warn(*self.report.pop_remarks())
         if self.report.has_labels and self.texts:
@@ -119,14 +135,3 @@ def _count(counts: Counter[str], text: str) -> None:
 
 def _of_most(counts: Counter[str], total: int) -> str | None:
     return next((text for text, count in counts.most_common(1) if 2 * count > total), None)
-
-
-def read_data(config: FinetuneConfig, console: Console) -> tuple[Examples, Examples | None]:
-    """Return the examples of ``data`` and of ``eval_data``."""
-    examples = Examples(config.data, config.dataset_train_split, config, console)
-    if config.eval_data is None or (isinstance(config.eval_data, str) and not config.eval_data):
-        return examples, None
-
-    is_classifier = examples.report.has_labels and examples.format.reads_text_pairs and not examples.texts
-    trained = Trained(examples.format, layouts=examples.layouts, is_classifier=True) if is_classifier else None
-    return examples, Examples(config.eval_data, config.dataset_test_split, config, console, trained)

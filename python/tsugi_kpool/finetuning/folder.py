@@ -12,6 +12,7 @@ from typing import Any
 
 from ..data.examples import is_named
 from ..data.rows.formats import FORMATS
+from ..data.rows.targets.column import PROBLEM_TYPES, Target
 from ..data.rows.trained import Trained
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
@@ -97,7 +98,8 @@ def trained_in(folder: Path) -> Trained | None:
             chosen = FinetuneConfig.from_yaml(run / CONFIG).columns
 
     run_format = dataclasses.replace(FORMATS[number], reads_splits=True, is_identified_by_tokens=False)
-    return Trained(run_format, chosen or {}, settings.get("layouts", ()), (folder / LABELS).is_file())
+    target = Target.from_dict(settings["target"]) if "target" in settings else None
+    return Trained(run_format, chosen or {}, settings.get("layouts", ()), (folder / LABELS).is_file(), target)
 
 
 def stored_settings(config: FinetuneConfig) -> dict[str, Any]:
@@ -137,6 +139,8 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
     if not is_named(config.data) or (held_out and not is_named(values["eval_data"])):
         as_table = as_table and not (held_out and held_out.table_columns() is None)
         values["columns"] = examples.table_columns() if as_table else None
+        if examples.target:  # the saved answers have lost their units and separators
+            values["problem_type"] = PROBLEM_TYPES[examples.target.kind]
         for name, rows in {"data": examples, **({"eval_data": held_out} if held_out else {})}.items():
             values[name] = Path(config.out, f"train_{name}.jsonl")
             with values[name].open("w", encoding="utf-8", newline="\n") as file:

@@ -16,6 +16,7 @@ from ..data.files.output import SUFFIXES, plain, write_rows
 from ..data.files.spreadsheets import PREDICTION
 from ..data.rows.formats import FORMATS
 from ..data.rows.report import counted
+from ..data.rows.targets.column import Target
 from ..data.rows.trained import Trained
 from ..util import system
 from ..util.spool import Spool
@@ -46,6 +47,7 @@ def predict(
     *,
     max_new_tokens: int = 256,
     verbose: bool = False,
+    probabilities: bool = False,
     **options: object,
 ) -> Table:
     """Answer each row of ``data``, as ``tsugi-kpool predict`` does.
@@ -56,6 +58,7 @@ def predict(
         out: A .csv, .tsv, .xlsx or .jsonl file for the result.
         max_new_tokens: The most tokens of an answer that is not a label. A longer one ends in " ...".
         verbose: Print the progress.
+        probabilities: Add the column ``probability_LABEL`` for each label of an encoder.
         **options: Fields of :class:`FinetuneConfig` for reading the data and loading the model, such as ``columns``.
             By default, a row becomes a prompt as it did in training.
 
@@ -77,15 +80,17 @@ def predict(
     if isinstance(max_new_tokens, bool) or not isinstance(max_new_tokens, int) or max_new_tokens < 1:
         raise ValueError(f"max_new_tokens is {max_new_tokens!r}, expected a whole number of at least 1")
     config = FinetuneConfig.from_dict({"model": model, "data": data, **options})
-    table = _Table([], [])
+    table = _Table([], [], probabilities)
     _predict(config, table, out, max_new_tokens, Console(verbose))
     return [{name: plain(value) for name, value in row.items()} for row in table]
 
 
-def predict_to_file(config: FinetuneConfig, out: Path, max_new_tokens: int, console: Console) -> None:
+def predict_to_file(
+    config: FinetuneConfig, out: Path, max_new_tokens: int, console: Console, probabilities: bool = False
+) -> None:
     """Like :func:`predict`, in memory that does not grow with the rows."""
     with contextlib.closing(Spool[_Row]()) as rows, contextlib.closing(Spool["Prediction | None"]()) as answers:
-        _predict(config, _Table(rows, answers), out, max_new_tokens, console)
+        _predict(config, _Table(rows, answers, probabilities), out, max_new_tokens, console)
 
 
 @dataclasses.dataclass
@@ -93,17 +98,37 @@ class _Table:
     rows: "list[_Row] | Spool[_Row]"
     #: The answers of the first rows.
     answers: "list[Prediction | None] | Spool[Prediction | None]"
+    has_probabilities: bool
     #: The names of the data's columns, and of the new ones.
     names: dict[str, None] = dataclasses.field(default_factory=dict)
     added: tuple[str, ...] = ()
     delimiter: str = ","
+    #: How the training data has written its answers.
+    target: Target | None = None
 
     def __iter__(self) -> Iterator[dict[str, object]]:
         for (_, columns, _), answer in zip(self.rows, itertools.chain(self.answers, itertools.repeat(None))):
-            yield columns | dict(zip(self.added, answer or (None, None)))
+            values = (answer.answer, answer.confidence, *answer.probabilities) if answer else itertools.repeat(None)
+            yield columns | dict(zip(self.added, values))
 
     def write(self, file: Path) -> None:
-        write_rows(file, [*self.names, *self.added], self, self.delimiter)
+        suffix = file.suffix.lower()
+        rows = (row | {name: self._cell(row[name], suffix) for name in self.added} for row in self)
+        write_rows(file, [*self.names, *self.added], rows, self.delimiter)
+
+    def _cell(self, value: object, suffix: str) -> object:
+        """Write labels and numbers as the training data has, where the file has no type for them."""
+        if self.target is None or suffix == ".jsonl":
+            return value
+        if isinstance(value, list):
+            return self.target.sets.write(value)
+
+        has_decimal_comma = self.target.numbers.decimal_mark == ","
+        return (
+            str(value).replace(".", ",")
+            if isinstance(value, float) and has_decimal_comma and suffix != ".xlsx"
+            else value
+        )
 
 
 def _predict(
@@ -119,8 +144,7 @@ def _predict(
         source.fit_conversations(config)
         _read(config, source, table, report, console)
         task = task_for(source, report)
-        added = (PREDICTION,) if task.kind in (None, "numbers") else (PREDICTION, "confidence")
-        table.added = tuple(unused_name(name, [*table.names]) for name in added)
+        table.added = tuple(unused_name(name, [*table.names]) for name in _new_columns(task, table.has_probabilities))
 
         model, description = load_for_inference(task.load(config, find_device(config)), source, config)
         console.say("model", description)
@@ -138,6 +162,17 @@ def _predict(
     if file is not None:
         _save(table, file)
         console.say("saved", f"{counted(len(table.rows), 'row')} in {file}")
+
+
+def _new_columns(task: "Task", has_probabilities: bool) -> list[str]:
+    has_labels = task.kind not in (None, "numbers")
+    if not has_probabilities:
+        return [PREDICTION, "confidence"] if has_labels else [PREDICTION]
+
+    if not (has_labels and task.source.is_encoder):
+        model = task.source.adapter or task.source.base
+        raise FinetuneError(f"--probabilities needs an encoder that predicts labels, which {model} is not")
+    return [PREDICTION, "confidence", *(f"probability_{label}" for label in task.labels)]
 
 
 def _save(table: _Table, file: Path) -> None:
@@ -186,7 +221,7 @@ def _read(config: FinetuneConfig, source: "ModelSource", table: _Table, report: 
     if not table.rows:
         raise DataError(f"{name_of(config.data)} has no rows")
 
-    table.delimiter = report.delimiter
+    table.delimiter, table.target = report.delimiter, trained.target
     summary = f"{name_of(config.data)}: {counted(len(table.rows), 'row')} ({', '.join(report.layouts)})"
     console.say("data", "\n".join([summary, *filter(None, report.notes)]))
     console.warn(*report.pop_remarks())

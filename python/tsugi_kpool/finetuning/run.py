@@ -22,11 +22,12 @@ from .export.merged import write_merged
 from .models.model import fast_matmuls
 from .planning.needs import check_needs
 from .planning.plan import Plan, make_plan
+from .reading import can_read_again, read_data
 from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import build_arguments, trackers
 from .training.data_parallel import broadcast_adapter
-from .training.elastic import has_earlier_classifier, sync_config
+from .training.elastic import earlier_classifier_format, sync_config
 from .training.failures import explaining_failures, how_to_resume
 from .training.folders import OutputFolders
 from .training.loading import load, with_common_dtype
@@ -125,9 +126,13 @@ def _run(
 
 def _checked_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | None, console: Console) -> Plan:
     plan = make_plan(given, examples, held_out, console)
-    if has_earlier_classifier(plan, examples.digest):
+    if number := earlier_classifier_format(plan):
         console.say("note", "an earlier release began this run, so it keeps that release's recipe")
-        given, examples.format = dataclasses.replace(given, run_format=3), FORMATS[3]
+        given = dataclasses.replace(given, run_format=number)
+        if can_read_again(given):
+            examples, held_out = read_data(given, console)
+        else:
+            examples.format, examples.target = FORMATS[number], None
         plan = make_plan(given, examples, held_out, console)
 
     plan = with_common_dtype(plan, console)

@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ..comm.errors import SyncError
 from ..util import system
+from .calibration import calibration_of
 from .experiment import Experiment
 from .ledger import Ledger
 from .log import RunLog
@@ -33,8 +34,9 @@ def pull(log: RunLog, folder: Path, overwrite: bool) -> None:
     ledger, origin = log.state.ledger, None if overwrite else _origin_of(folder)
     if origin is not None and not ledger.is_related(origin):
         raise ValueError(f"--into {folder} holds run {origin.id}, not {ledger.id}. Pass another folder or --overwrite")
-    missing = write_adapter(log.description, log.state.weights, folder)
-    digests = _digests(folder, _write_settings(log, folder))
+    calibration = calibration_of(log)
+    missing = write_adapter(log.description, log.state.weights, folder, calibration.divisors)
+    digests = _digests(folder, _write_settings(log, calibration.files or log.description.get("files", {}), folder))
     facts = {"run": ledger.id, "ancestors": ledger.ancestors, "version": ledger.version, "steps": ledger.steps}
     (folder / ORIGIN).write_text(json.dumps(facts | {"sha256": digests}, indent=2), encoding="utf-8")
     if log.state.is_damaged:
@@ -64,9 +66,8 @@ def _origin_of(folder: Path) -> Ledger | None:
     raise ValueError(f"--into {folder} has files that pull did not write. Pass another folder or --overwrite")
 
 
-def _write_settings(log: RunLog, folder: Path) -> list[str]:
+def _write_settings(log: RunLog, stored: Mapping[str, str], folder: Path) -> list[str]:
     """Write the system prompt, chat template, stop tokens and labels of ``train``, and return the files' names."""
-    stored = log.description.get("files")
     if not stored:
         experiment = Experiment.stored_in(log.description, if_binding=True)
         if experiment is not None and "--lora-r" in experiment.settings:
@@ -89,7 +90,9 @@ def _digests(folder: Path, settings: Sequence[str]) -> dict[str, str]:
     return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files if file.exists()}
 
 
-def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) -> list[str]:
+def write_adapter(
+    description: Head, weights: Sequence[Tensor], folder: Path, divisors: Mapping[str, float] | None = None
+) -> list[str]:
     """Write ``weights``, and return the keys of a full checkpoint that the run does not have, such as frozen buffers.
 
     If the run does not train one adapter of a PEFT model, the tensors are written to ``parameters.safetensors`` instead.
@@ -101,7 +104,10 @@ def write_adapter(description: Head, weights: Sequence[Tensor], folder: Path) ->
     keys = {} if description["peft"] is None else description["peft"]["keys"]
     adapter, config, parameters = (folder / name for name in FILES)
     if keys:
-        _save({key: tensors[name].clone() for key, name in keys.items() if name in tensors}, adapter)
+        saved = {key: tensors[name].clone() for key, name in keys.items() if name in tensors}
+        for key in saved:
+            saved[key] /= (divisors or {}).get(key, 1)
+        _save(saved, adapter)
         config.write_text(json.dumps(description["peft"]["config"], indent=2, sort_keys=True), encoding="utf-8")
     else:
         adapter.unlink(missing_ok=True)

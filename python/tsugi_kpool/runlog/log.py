@@ -4,6 +4,7 @@
     index/<id>.<version>          a snapshot: the ledger, the adapter's description, and all weights in float32
     <id>/log/<version>            an entry: the sum of some deltas, and the changes of the ledger
     <id>/inbox/<worker>.<number>  a worker's message, until an entry contains it; with new steps, it ends in ``.steps``
+    <id>/calibration              what a worker has fitted to a classifier's held-out rows, which ``pull`` applies
 
 Creating the next entry with a conditional write is the only commit, so any number of processes may try. Everyone applies the
 same entries in order, and has bitwise equal weights at each version.

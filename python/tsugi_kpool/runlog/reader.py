@@ -12,6 +12,7 @@ from ..util.texts import is_run_address, without_key
 from ..util.warn import warn_user
 from . import COORDINATOR_VARIABLES
 from .address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, load_key, parse_address
+from .calibration import StoredCalibration
 from .catalog import Catalog
 from .clock import Clock
 from .experiment import Experiment
@@ -150,6 +151,11 @@ def experiments_at(address: str | None) -> list[Experiment]:
             return [*filter(None, Catalog(run._objects).experiments.values())]
     except (SyncError, OSError, ValueError):
         return []
+
+
+def store_calibration(address: str | None, run_id: str, calibration: StoredCalibration) -> None:
+    with open_run(address, run=run_id, warn=lambda _: None) as run:
+        calibration.write(run._objects, run_id)
 
 
 def _open_store(location: str, key: str, name: str, warn: Callable[[str], None]) -> Store:

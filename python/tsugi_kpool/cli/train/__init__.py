@@ -6,9 +6,9 @@ import sys
 from ...finetuning.api import finetune
 from ...finetuning.config import FinetuneConfig
 from ...finetuning.console import Console
-from ...finetuning.dataset import read_data
 from ...finetuning.errors import FinetuneError, Interrupted
 from ...finetuning.folder import with_run_format
+from ...finetuning.reading import read_data
 from ..common import CommandError, colored
 from ..finetuning import config_from, explained
 

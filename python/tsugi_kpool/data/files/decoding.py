@@ -85,7 +85,7 @@ def find_encoding(path: Path, given: str | None, report: Report) -> str:
         return guess
     raise DataError(
         f"{path}, line {line}: not valid {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8, or pass its "
-        "encoding, such as --encoding cp1250, cp1251, mac-roman, shift-jis or gbk"
+        "encoding, such as --encoding cp1252, cp1250, cp1251, mac-roman, shift-jis or gbk"
     )
 
 

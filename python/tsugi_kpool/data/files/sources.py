@@ -206,6 +206,8 @@ def read_rows(rows: Iterable[Any], sources: Sources) -> Iterator[Row]:
 
 def _is_certain(header: Header, columns: Columns) -> bool:
     """Return whether a header makes a file a table, even though its name does not. Prose can contain one column name."""
+    if columns.takes_any:
+        return header.known > 1
     if not header.line:
         return columns.is_numbered
     return header.line <= 5 and (header.known > 1 or header.delimiter == "\t")

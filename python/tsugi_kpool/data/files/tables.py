@@ -10,7 +10,8 @@ from typing import IO
 
 from ..rows.columns import Columns, UnknownLayout, normalize
 from ..rows.report import MAX_ROW, DataError, Report, counted, shorten
-from ..rows.suggestions import option_for_table, suggesting
+from ..rows.suggestions import is_header, suggesting
+from ..rows.targets.survey import Survey
 from .decoding import lines_of
 
 _DELIMITERS = ",;\t|"
@@ -62,6 +63,9 @@ def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place:
     """Return the first candidate (line, delimiter and cells) that names the most known columns."""
     headers, errors = [], []
     rows = [candidate for candidate in candidates if "".join(candidate[2]).strip()]
+    if columns.takes_any:
+        return _likeliest_header(rows, place)
+
     for number, delimiter, names in candidates:
         if columns.is_numbered and rows and number > rows[0][0]:  # numbers further down are data
             break
@@ -82,12 +86,47 @@ def choose_header(candidates: Sequence[tuple[int, str, tuple[str, ...]]], place:
     return best
 
 
+def _likeliest_header(rows: Sequence[tuple[int, str, tuple[str, ...]]], place: str) -> Header:
+    """Find the first row of a table by its shape alone. A title is narrower, as are the lines of a quoted text."""
+    shapes = Counter((delimiter, len(cells)) for _, delimiter, cells in rows if len(cells) > 1)
+    usual_delimiter, usual_width = max(shapes, key=shapes.__getitem__, default=("", 0))
+    plausible = {shape for shape, count in shapes.items() if 5 * count >= shapes[usual_delimiter, usual_width]}
+    plausible |= {shape for shape in shapes if shape[0] == usual_delimiter and shape[1] > usual_width}
+
+    wide = [row for row in rows if sum(bool(cell.strip()) for cell in row[2]) > 1]
+    # The rows of a workbook have no delimiter, and end with their last cell.
+    starts = [row for row in wide if not row[1] or (row[1], len(row[2])) in plausible] or wide
+    if not starts:
+        raise NoHeader(f"{place} 1: found one column, expected one of texts and one of labels or numbers")
+
+    number, delimiter, names = min(starts, key=lambda row: (row[0], -shapes[row[1], len(row[2])], row[1] == ","))
+    others = [cells for line, own, cells in rows if line > number and (own, len(cells)) == (delimiter, len(names))]
+    is_regular = len(others) + 1 >= 0.8 * len({line for line, *_ in rows})
+    known = len(names) if is_regular else 1
+    if is_header(names, others):
+        return Header(number, delimiter, names, known)
+    return Header(0, delimiter, _numbers(len(names)), known)
+
+
 def _option_for(rows: Sequence[tuple[int, str, tuple[str, ...]]]) -> str:
     shapes = Counter((delimiter, len(cells)) for _, delimiter, cells in rows if len(cells) > 1)
     for shape, count in shapes.most_common(1):
         if count >= 0.8 * len({number for number, *_ in rows}):
-            return option_for_table([cells for _, delimiter, cells in rows if (delimiter, len(cells)) == shape])
+            return _option_for_table([cells for _, delimiter, cells in rows if (delimiter, len(cells)) == shape])
     return ""
+
+
+def _option_for_table(rows: Sequence[tuple[str, ...]]) -> str:
+    first, *others = rows
+    names, rows = (first, others) if is_header(first, others) else (_numbers(len(first)), rows)
+    survey = Survey(len(rows))
+    for row in rows:
+        survey.add(names, row)
+    return survey.option()
+
+
+def _numbers(width: int) -> tuple[str, ...]:
+    return tuple(str(number) for number in range(1, width + 1))
 
 
 def _is_among_rows(header: Header, rows: Sequence[tuple[int, str, tuple[str, ...]]]) -> bool:
@@ -105,7 +144,7 @@ def _without_header(rows: Sequence[tuple[int, str, tuple[str, ...]]], columns: C
     firsts = [(delimiter, cells) for number, delimiter, cells in rows if number == rows[0][0]]
     delimiter, cells = max(firsts, key=lambda first: (shapes[first[0], len(first[1])], first[0] != ","))
     if columns.is_numbered:
-        names = tuple(str(number) for number in range(1, len(cells) + 1))
+        names = _numbers(len(cells))
     elif len(cells) == 2 and not columns.is_chosen and re.search(r"\S\s.*[?.!]$|[？。]$", cells[0].strip()):
         names = ("question", "answer")
     else:

@@ -45,6 +45,7 @@ _LABELS = (
     "label labels",
     "category categories class intent intents sentiment emotion polarity topic tag tags target",
 )
+LABEL_NAMES = " ".join(_LABELS).split()
 _REWRITES = ("summary highlights translation",)
 _EXPECTED = "messages, conversations, instruction/output, prompt/completion, question/answer, text/label or text"
 _CONVERSATION = ("messages", "system", "tools")
@@ -84,6 +85,7 @@ class Columns:
         chosen: The user's choices, which take precedence.
         run_format: Recognize only what the release did that wrote this format.
         is_classifier: The rows are known to be for labels, so a chosen ``text`` is their input.
+        for_encoder: Only the texts and the target count, so a column such as ``system`` must be chosen to be read.
     """
 
     #: The fields that define a layout.
@@ -91,9 +93,17 @@ class Columns:
 
     #: Whether rows are to be answered. Each of them then counts, even if it is empty.
     is_for_prompts = False
+    #: Whether any table is read, whatever the names of its columns.
+    takes_any = False
 
-    def __init__(self, chosen: Mapping[str, str], run_format: RunFormat = CURRENT, is_classifier: bool = False):
-        self.format, self._given = run_format, dict(chosen)
+    def __init__(
+        self,
+        chosen: Mapping[str, str],
+        run_format: RunFormat = CURRENT,
+        is_classifier: bool = False,
+        for_encoder: bool = False,
+    ):
+        self.format, self._given, self.for_encoder = run_format, dict(chosen), for_encoder
         self._is_classifier = is_classifier or "label" in chosen
         is_answered = "answer" in chosen or self.is_for_prompts
         has_answer = self._is_classifier or (is_answered and run_format.reads_text_pairs)
@@ -106,7 +116,9 @@ class Columns:
             raise DataError(f"--columns has both {alias} and {aliases[alias]}, which are the same field. Remove one")
 
         #: Whether columns are chosen by number, as in a table without a header.
-        self.is_numbered = bool(chosen) and all(normalize(name).isdecimal() for name in chosen.values())
+        self.is_numbered = bool(chosen) and all(
+            normalize(part).isdecimal() for part in "+".join(chosen.values()).split("+")
+        )
         self.is_chosen = bool(chosen)
         self.has_chosen_input = bool(chosen.keys() & {"question", "text", "messages"})
         self.match = functools.lru_cache(256)(self._match)
@@ -128,6 +140,8 @@ class Columns:
     def _without_tasks(self, names: tuple[str, ...]) -> Layout | None:
         """Return the layout that runs of format 2 give these columns. What they have accepted stays accepted."""
         if self.is_for_prompts or self._is_exact or self._is_classifier or not self.format.reads_tasks:
+            return None
+        if self.for_encoder:  # which those runs did not have
             return None
         try:
             return Columns(self._given, FORMATS[2])._recognize(names)
@@ -167,6 +181,8 @@ class Columns:
 
         found = {field: chosen_fields(choice, names) for field, choice in chosen.items()}
         for field, usual in NAMES.items():
+            if self.for_encoder and field in ("system", "history", "tools"):
+                continue
             later = _LATER.get(field, "") if self.format.reads_tasks else ""
             if field == "context" and self.format.reads_text_pairs:
                 later += " text_pair"
@@ -236,14 +252,15 @@ class Columns:
         defining = (field for name, field in fields.items() if name in self.REQUIRED)
         name = "/".join("+".join(normalize(names[column]) for column in field.columns) for field in defining)
         answer = names[fields["answer"].columns[0]] if "answer" in fields else ""
-        has_labels = normalize(answer) in " ".join(_LABELS).split() and normalize(answer) != "target"
+        has_labels = normalize(answer) in LABEL_NAMES and normalize(answer) != "target"
         has_labels |= bool(answer) and self._is_classifier
 
         note = ""
-        if answer and "text" in found and found["text"] == found["question"] and not self.is_chosen:
+        has_note = not (self.is_chosen or self.for_encoder)
+        if answer and "text" in found and found["text"] == found["question"] and has_note:
             note = f"{answer!r} is predicted from the text. To train on the texts alone, pass "
             note += _plain_text(found, names)
-        elif "text" in fields and sum(map(bool, names)) > 1 and not self.is_chosen:
+        elif "text" in fields and sum(map(bool, names)) > 1 and has_note:
             text = names[fields["text"].columns[0]]
             note = f"to predict another column from the text, pass --columns question={text},answer=NAME"
 
@@ -285,6 +302,17 @@ class InputColumns(Columns):
                 "name, pass --columns question=NAME, and without a header, --columns question=1"
             )
         return _PROMPT
+
+
+class AnyColumns(Columns):
+    """Accepts every table with two columns or more, so that its values can be examined."""
+
+    takes_any = True
+
+    def _match(self, names: tuple[str, ...]) -> Layout:
+        if len(names) < 2:
+            raise UnknownLayout(f"found {listed(names)}, expected a column of texts and one of labels or numbers")
+        return Layout({}, "table")
 
 
 def _other_reading(layout: Layout, names: Sequence[str]) -> str:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ...util import shell
 from .report import DataError, shorten
-from .values import as_json, as_text, is_blank, parsed
+from .values import as_flag, as_json, as_text, is_blank, parsed
 
 _PIECES = re.compile(r"(\{\{|\}\}|\\n|\{[^{}]+\})")
 _ESCAPES = {"{{": "{", "}}": "}", "\\n": "\n"}
@@ -84,6 +84,37 @@ class Field:
         return "".join(piece if isinstance(piece, str) else _text(value) for piece, value in zip(self.pieces, found))
 
 
+@dataclass(frozen=True)
+class Marks(Field):
+    """One column for each label, which says whether that label applies. Its value is a list of labels."""
+
+    labels: tuple[str, ...] = ()
+
+    @staticmethod
+    def choice_of(names: Sequence[str]) -> str:
+        return "+".join(name.replace("+", " ") for name in names)
+
+    def choice(self, names: Sequence[str]) -> str:
+        return self.choice_of(self.labels)
+
+    def read(self, values: Sequence[object]) -> list[str]:
+        marked = []
+        for label, column in zip(self.labels, self.columns):
+            mark = as_mark(values[column])
+            if mark is None:
+                raise DataError(f"the column {label!r} has {shorten(repr(values[column]))}, expected 0 or 1")
+            marked += [label] if mark else []
+        return marked
+
+
+def as_mark(value: object) -> bool | None:
+    """Return whether a cell is ticked, or None if it holds something else."""
+    word = "" if is_blank(value) else str(value).strip().lower()
+    if word in ("yes", "y", "x", "✓", "✔"):
+        return True
+    return False if word in ("no", "n", "") else as_flag(word)
+
+
 def _text(value: object) -> str:
     if isinstance(value, dict | list):
         return json.dumps(as_json(value), ensure_ascii=False)
@@ -97,6 +128,9 @@ def as_option(choices: Mapping[str, str]) -> str:
 
 def chosen_fields(choice: str, names: Sequence[str]) -> list[Field]:
     """Return the fields that a value of ``--columns`` may mean. There are several if columns have the same name."""
+    if marks := _marks(choice, names):
+        return [marks]
+
     pieces = [piece for piece in _PIECES.split(choice) if piece]
     if choice in names or not any(map(_is_reference, pieces)):
         return [Field((reference,)) for reference in _references(choice, names)]
@@ -105,6 +139,16 @@ def chosen_fields(choice: str, names: Sequence[str]) -> list[Field]:
         _references(piece[1:-1], names)[0] if _is_reference(piece) else _ESCAPES.get(piece, piece) for piece in pieces
     ]
     return [Field(tuple(resolved), is_format=True)]
+
+
+def _marks(choice: str, names: Sequence[str]) -> Marks | None:
+    """Read ``a+b+c``, unless that is the name of a column or a format string."""
+    parts = choice.split("+")
+    if len(parts) < 2 or "{" in choice or normalize(choice) in map(normalize, names):
+        return None
+
+    columns = [names.index(part) if part in names else _references(part, names)[0].column for part in parts]
+    return Marks(tuple(map(Reference, columns)), labels=tuple(names[column].strip() for column in columns))
 
 
 def _is_reference(piece: str) -> bool:

@@ -22,10 +22,13 @@ class RunFormat:
     reads_text_pairs: bool = True
     #: An encoder gets the texts of a pair apart, learns sets of labels and numbers too, and is calibrated.
     has_problem_types: bool = True
+    #: For an encoder, ``data/rows/targets`` finds and reads the target column, and other columns have no effect.
+    reads_targets: bool = True
 
 
-CURRENT = RunFormat(4)
-_THIRD = replace(CURRENT, number=3, reads_text_pairs=False, has_problem_types=False)
+CURRENT = RunFormat(5)
+_FOURTH = replace(CURRENT, number=4, reads_targets=False)
+_THIRD = replace(_FOURTH, number=3, reads_text_pairs=False, has_problem_types=False)
 _SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
 _FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)
-FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, CURRENT)}
+FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, _FOURTH, CURRENT)}

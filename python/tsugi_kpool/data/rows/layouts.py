@@ -11,6 +11,8 @@ from .values import as_list, as_text, parsed
 Example = dict[str, Any]
 #: The key of an example whose last question joins two texts. Its value is the length of the second.
 PAIR = "pair"
+#: The key under which an encoder's example has the number behind a workbook's answer, or "" for an empty answer.
+STORED = "stored"
 
 
 def to_example(fields: Mapping[str, Any], unknown_keys: set[str]) -> Example:

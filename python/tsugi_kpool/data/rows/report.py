@@ -63,6 +63,11 @@ class Report:
         if len(self._locations[key]) < _LISTED:
             self._locations[key].append(where)
 
+    def skip_counted(self, cause: str, where: str) -> None:
+        """Skip a row that already counts as an example."""
+        self.layouts[self.layouts.most_common(1)[0][0]] -= 1
+        self.add("skipped", "row", cause, where)
+
     def summary(self) -> str:
         counts = f"{counted(sum(self.layouts.values()), 'example')} ({', '.join(self.layouts)})"
         return "\n".join([counts, *filter(None, self.notes)])

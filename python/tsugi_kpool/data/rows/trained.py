@@ -7,6 +7,7 @@ from .columns import Columns, Layout
 from .fields import FAILURE_COLUMNS, UnknownLayout, as_option, listed
 from .formats import CURRENT, RunFormat
 from .report import DataError
+from .targets.column import Target
 
 #: A value of ``--columns``.
 Choices = Mapping[str, str]
@@ -24,6 +25,8 @@ class Trained:
     #: The columns that were read, for each layout in the data. They are recorded from format 4 on.
     layouts: Sequence[Choices] = ()
     is_classifier: bool = False
+    #: How an encoder has read its answers. It is recorded from format 5 on.
+    target: Target | None = None
 
 
 class TrainedColumns(Columns):
@@ -31,12 +34,13 @@ class TrainedColumns(Columns):
 
     def __init__(self, kind: type[Columns], chosen: Choices, trained: Trained):
         chosen = _inputs(chosen) if kind.is_for_prompts else chosen
-        super().__init__(chosen, trained.run_format, trained.is_classifier)
+        purpose = trained.is_classifier, trained.target is not None
+        super().__init__(chosen, trained.run_format, *purpose)
         self.is_for_prompts, self._trained = kind.is_for_prompts, trained
         self._layouts = sorted(trained.layouts or filter(None, [trained.chosen]), key=len, reverse=True)
 
-        self._as_trained = [kind(each, self.format, trained.is_classifier) for each in self._completed(chosen)]
-        self._by_name = [kind(chosen, each, trained.is_classifier) for each in dict.fromkeys([self.format, CURRENT])]
+        self._as_trained = [kind(each, self.format, *purpose) for each in self._completed(chosen)]
+        self._by_name = [kind(chosen, each, *purpose) for each in dict.fromkeys([self.format, CURRENT])]
         self.is_numbered |= any(each.is_numbered for each in self._as_trained)
 
     def _completed(self, chosen: Choices) -> Iterator[Choices]:

@@ -3,7 +3,6 @@
 import dataclasses
 import json
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,11 +10,12 @@ from ...data.rows.fields import as_option
 from ...data.rows.report import counted
 from ..config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from ..console import Console
-from ..dataset import Examples, read_data
+from ..dataset import Examples
 from ..errors import FinetuneError
 from ..folder import stored_settings
 from ..goal import Content
 from ..models.source import ModelSource, open_model
+from ..reading import can_read_again, read_data
 from ..tasks import Task, task_for
 from .splits import Splits, prepare
 from .steps import batch_size, steps_per_epoch
@@ -78,8 +78,7 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
     _choose_length(given, source, examples)
 
     task = task_for(source, examples.report, examples.format)
-    can_read_again = not any(isinstance(rows, Iterator) for rows in (given.data, given.eval_data))
-    if can_read_again and (columns := task.better_columns(examples, given)):
+    if can_read_again(given) and (columns := task.better_columns(examples, given)):
         console.say("note", f"{source.base} learns labels, so the data is read again with {as_option(columns)}")
         given = dataclasses.replace(given, columns=columns)
         return make_plan(given, *read_data(given, console), console)
@@ -94,7 +93,7 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
             f"--goal {given.goal}: an earlier release planned this run to {plan.config.goal}. Leave the option out, or "
             f"start a new run with --overwrite --run-format {RUN_FORMAT}"
         )
-    console.say("goal", str(plan.data.content))
+    task.show(plan.data.content, examples, console)
     for group in content.similar_labels()[:3]:
         console.warn(f"{' and '.join(map(repr, group))} count as different labels. If they are one, spell them alike")
     console.say("split", plan.data.summary())

@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import statistics
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -11,6 +12,20 @@ from typing import Literal
 #: A set of labels is spelled as a sorted JSON list.
 Kind = Literal["labels", "label sets", "numbers", "json", "text"]
 _CONFUSIONS = 5
+#: The most labels in a printed table.
+_LISTED_LABELS = 12
+
+
+@dataclass
+class LabelMetrics:
+    #: The rows that have the label. The precision is None if no answer has it, and the recall if no row does.
+    rows: int
+    precision: float | None
+    recall: float | None
+
+    @property
+    def f1(self) -> float:
+        return statistics.harmonic_mean([self.precision or 0, self.recall or 0])
 
 
 @dataclass
@@ -37,6 +52,8 @@ class Metrics:
     mae: float | None = None
     pearson: float | None = None
     spearman: float | None = None
+    #: For one or several labels per row: the precision and the recall of each.
+    labels: dict[str, LabelMetrics] = field(default_factory=dict)
 
 
 def merit(metrics: Metrics) -> float:
@@ -70,14 +87,14 @@ def measure(
     metrics = Metrics(name, len(pairs), right / len(pairs), wilson_interval(right, len(pairs)), loss)
 
     if kind == "labels":
-        from sklearn.metrics import f1_score
-
-        labels = sorted(set(expected))
-        metrics.macro_f1 = float(f1_score(expected, answers, labels=labels, average="macro", zero_division=0))
+        _measure_labels(metrics, [({wanted}, {given}) for wanted, given in pairs])
         confused = Counter(pair for pair in pairs if pair[0] != pair[1])
         metrics.confusions = [(*pair, count) for pair, count in confused.most_common(_CONFUSIONS)]
     elif kind == "label sets":
-        _measure_sets(metrics, pairs)
+        sets = [(set(json.loads(wanted)), set(json.loads(given))) for wanted, given in pairs]
+        _measure_labels(metrics, sets)
+        shared, total = sum(len(a & b) for a, b in sets), sum(len(a) + len(b) for a, b in sets)
+        metrics.micro_f1 = 2 * shared / max(total, 1)
     elif kind == "numbers":
         _measure_numbers(metrics, [*map(float, expected)], [*map(float, answers)])
     elif kind == "json":
@@ -86,17 +103,17 @@ def measure(
     return metrics
 
 
-def _measure_sets(metrics: Metrics, pairs: Sequence[tuple[str, str]]) -> None:
+def _measure_labels(metrics: Metrics, sets: Sequence[tuple[set[str], set[str]]]) -> None:
     wanted, given, right = Counter[str](), Counter[str](), Counter[str]()
-    for pair in pairs:
-        expected, answer = (set(json.loads(text)) for text in pair)
+    for expected, answer in sets:
         wanted.update(expected)
         given.update(answer)
         right.update(expected & answer)
 
-    scores = [2 * right[label] / (wanted[label] + given[label]) for label in wanted]
-    metrics.micro_f1 = 2 * right.total() / max(wanted.total() + given.total(), 1)
-    metrics.macro_f1 = sum(scores) / max(len(scores), 1)
+    for label in sorted(wanted | given):
+        precision, recall = (right[label] / each[label] if each[label] else None for each in (given, wanted))
+        metrics.labels[label] = LabelMetrics(wanted[label], precision, recall)
+    metrics.macro_f1 = sum(metrics.labels[label].f1 for label in sorted(wanted)) / max(len(wanted), 1)
 
 
 def _measure_numbers(metrics: Metrics, expected: Sequence[float], answers: Sequence[float]) -> None:
@@ -169,7 +186,23 @@ def as_table(rows: Sequence[Metrics], kind: Kind) -> str:
         cells.append([row.name, f"{row.answers:,}", f"{row.accuracy:.1%}", interval, *shown])
     if kind == "numbers":  # which are hardly ever exact
         cells = [line[:2] + line[4:] for line in cells]
+    return _aligned(cells)
 
+
+def labels_table(metrics: Metrics) -> str:
+    """Return the precision and the recall of each label. Of many labels, those that cost the most rows are listed."""
+    by_loss = sorted(metrics.labels, key=lambda label: -metrics.labels[label].rows * (1 - metrics.labels[label].f1))
+    cells = [["", "rows", "precision", "recall"]]
+    for label in sorted(by_loss[:_LISTED_LABELS]):
+        own = metrics.labels[label]
+        shares = ("-" if share is None else f"{share:.0%}" for share in (own.precision, own.recall))
+        cells.append([" ".join(label.split())[:40], f"{own.rows:,}", *shares])
+
+    others = len(by_loss) - _LISTED_LABELS
+    return _aligned(cells) + f"\nand {others:,} with fewer mistakes, which the scores in JSON have" * (others > 0)
+
+
+def _aligned(cells: Sequence[Sequence[str]]) -> str:
     first, *widths = (max(map(len, column)) for column in zip(*cells))
     lines = ("  ".join([name.ljust(first), *map(str.rjust, values, widths)]) for name, *values in cells)
     return "\n".join(line.rstrip() for line in lines)

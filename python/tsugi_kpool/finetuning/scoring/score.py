@@ -35,6 +35,11 @@ class Score:
     #: What was asked, and what the model has answered to each.
     pairs: list[Pair] = field(default_factory=list)
     given: list[str] = field(default_factory=list)
+    #: For sets of labels, the location and the logits of each row.
+    logits: list[tuple[str, list[float]]] = field(default_factory=list)
+
+    def add_answer(self, where: str, pair: Pair, answer: str) -> None:
+        self.add(pair, None if answer == pair.answer else Failure(where, pair.question, pair.answer, answer))
 
     def add(self, pair: Pair, failure: Failure | None) -> None:
         self.pairs.append(pair)

@@ -10,13 +10,17 @@ from ...data import Example
 from ...data.tokens.store import hash_of
 from ..console import Console
 from . import baselines
-from .metrics import Kind, Metrics, as_table, measure, merit
+from .metrics import Kind, Metrics, as_table, labels_table, measure, merit
 from .score import Pair, Score, identity_of, pairs_of, sample_rows
 
 #: Beside an adapter: what ``evaluate`` needs to know about its training rows. It is never uploaded.
 TRAINED_ROWS = "train_rows.json"
 #: The most rows and characters from which a baseline learns.
 _MAX_ROWS, _MAX_CHARACTERS = 20_000, 4_000_000
+EMBEDDING_ADVICE = (
+    "For the similarity of two texts, tune the embeddings with sentence-transformers instead: "
+    "https://github.com/tsugiai/tsugi-kpool/blob/main/docs/how-to.md#tune-an-embedding-model"
+)
 
 
 @dataclass(frozen=True)
@@ -80,6 +84,8 @@ def best_baseline(kind: Kind, trained: Sequence[Pair], asked: Sequence[Pair]) ->
 
 def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str = "unseen") -> None:
     console.say(label, as_table(list(scores.values()), kind), wrap=False)
+    if scores["model"].labels:
+        console.say("by label", labels_table(scores["model"]), wrap=False)
     if confusions := scores["model"].confusions[:3]:
         console.say("confused", "\n".join(f"{wanted} as {given} ({count})" for wanted, given, count in confusions))
 

@@ -1,4 +1,4 @@
-"""Decide from the answers of a table whether an encoder predicts one label, a set of labels, or a number."""
+"""How the runs of format 4 read an encoder's answers. Those that ``data/rows/targets`` has read stay as they are."""
 
 import math
 import re

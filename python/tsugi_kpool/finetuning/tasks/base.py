@@ -35,6 +35,16 @@ class Prediction(NamedTuple):
     answer: str | list[str] | float
     #: The probability that a label or a whole set of labels is right. Other answers have none.
     confidence: float | None = None
+    #: An encoder's probability of each of its labels.
+    probabilities: Sequence[float] = ()
+
+
+class Calibration(NamedTuple):
+    #: The mean loss on the held-out rows, before anything was fitted to them.
+    loss: float
+    summary: str
+    #: What the tensors of the head were divided by, under their keys in a PEFT checkpoint.
+    divisors: dict[str, float]
 
 
 class RowEncoder(Protocol):
@@ -91,6 +101,10 @@ class Task(abc.ABC):
     def prepare(self, examples: Examples, config: FinetuneConfig) -> Content:
         """Decide what to learn from these rows, and refuse what this model cannot learn."""
 
+    def show(self, content: Content, examples: Examples, console: Console) -> None:
+        """Say what the run makes of its rows."""
+        console.say("goal", str(content))
+
     @abc.abstractmethod
     def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
         """Fill in the options that do not depend on the split."""
@@ -127,9 +141,13 @@ class Task(abc.ABC):
     def variation(self, train: TokenStore, seed: int) -> Variation | None:
         return None
 
-    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> bool:
-        """Fit the trained model's confidence to these rows. Return whether that has changed its weights."""
-        return False
+    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> Calibration | None:
+        """Fit the trained model's confidence to these rows. Return None if that leaves its weights as they are."""
+        return None
+
+    def cross_fitted(self, score: Score) -> Score:
+        """Return a score of the held-out rows in which no answer depends on what was fitted to its own row."""
+        return score
 
     @abc.abstractmethod
     def collator(self, model: Model, max_tokens: int) -> Collator: ...

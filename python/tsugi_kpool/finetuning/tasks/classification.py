@@ -19,6 +19,7 @@ from ...data import Report
 from ...data.rows.formats import RunFormat
 from ...data.rows.report import counted
 from ...data.rows.suggestions import suggesting
+from ...data.rows.targets.column import KINDS, Target
 from ...data.tokens.encoder import Tokens
 from ...data.tokens.store import TokenStore
 from ...util.texts import first_line
@@ -32,14 +33,17 @@ from ..models.fastest_rank import on_fastest_rank
 from ..models.model import check_weights, load_finite
 from ..models.source import ModelSource, find_file
 from ..models.targets import encoder_targets
-from ..scoring.metrics import Kind
-from ..scoring.score import Failure, Score, pairs_of, prompt_of, sample_rows
+from ..scoring.metrics import Kind, Metrics
+from ..scoring.score import Pair, Score, pairs_of, prompt_of, sample_rows
+from ..scoring.thresholds import Decision
 from . import defaults, head
 from .answer_kinds import are_free_text, read_answers, refusal_of_free_text
-from .base import Card, Model, Prediction, Row, Task
+from .base import Calibration, Card, Model, Prediction, Row, Task
+from .cosine import cosine_baseline
 from .encoder_batches import LabelCollator
 from .encoder_inputs import LabelEncoder, Scrambled, unreadable
-from .problems import KINDS, PROBLEMS, spelling_of
+from .problems import PROBLEMS, LabelSets, spelling_of
+from .target_summary import content_of, show_target
 
 #: The head and the regression that fit the frozen encoder, to score that encoder and to continue training.
 _START = "train_start.safetensors"
@@ -53,7 +57,6 @@ _FEW_ROWS_PER_LABEL = 50
 _MAX_SCRAMBLED_ROWS = 400
 #: The scrambled copies to which the head is fitted.
 _FITTED_COPIES = 512
-_CALIBRATION_ROWS = 1000
 #: The rows on which the ranks compare their speeds before one of them fits the head.
 _TIMED_ROWS = 8
 
@@ -73,6 +76,11 @@ class Classification(Task):
         self._start: dict[str, Tensor] = {}
         self._head: tuple[str, ...] = ()
         self._learn(_stored_content(source) if keeps_head else as_labels(()), report)
+
+        trained = source.trained() if keeps_head else None
+        self._target: Target | None = trained.target if trained else None
+        if isinstance(self._problem, LabelSets):
+            self._problem.decision = Decision(**source.chat_settings().get("decision", {}))
 
     def _learn(self, content: Content, report: Report) -> None:
         self.labels, self._problem = content.labels, PROBLEMS[content.kind](content)
@@ -98,8 +106,11 @@ class Classification(Task):
         if self._keeps_head:
             self._check_known(answers, config)
         else:
+            self._target = examples.target
             self._learn(self._read(answers, examples.report, config) if answers else as_labels(()), examples.report)
             _check_count(len(self.labels), examples.report, least=2 if self.kind == "labels" else 1)
+        if isinstance(self._problem, LabelSets) and examples.target:
+            self._problem.decision = self._problem.decision._replace(needs_label="[]" not in answers)
 
         rows = examples.select(sample_rows(range(examples.count), 200))
         if warning := unreadable(self.source, [pair.prompt for _, example in rows for pair in pairs_of(example)]):
@@ -107,7 +118,8 @@ class Classification(Task):
         return self._problem.content.with_goal(config.goal)
 
     def _read(self, answers: Counter[str], report: Report, config: FinetuneConfig) -> Content:
-        content = read_answers(answers, KINDS.get(config.problem_type or ""))
+        kind = KINDS.get(config.problem_type or "")
+        content = content_of(answers, self._target) if self._target else read_answers(answers, kind)
         is_meant = report.has_labels or config.problem_type or config.goal == "memorize"
         if content.kind == "labels" and not is_meant and are_free_text(answers):
             raise FinetuneError(suggesting(refusal_of_free_text(answers), report.label_option))
@@ -121,6 +133,11 @@ class Classification(Task):
             raise FinetuneError(
                 f"the adapter {source.adapter} has no label {new[0]!r}. To add labels, train {source.base} anew"
             )
+
+    def show(self, content: Content, examples: Examples, console: Console) -> None:
+        console.say("target", self._problem.content.reason)
+        if examples.target:
+            show_target(examples, examples.other_kind, console)
 
     def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
         """The dtype is the one in which transformers loads the result, also on a GPU."""
@@ -148,7 +165,8 @@ class Classification(Task):
         return defaults.clamp(max(80 / rows, 1 / 3) * len(self.labels), 1, 24)
 
     def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
-        return {"--run-format": self.format.number, "--problem-type": self._problem.NAME}
+        """Format 5 has the recipe of format 4. If it reads other answers, the hash of the data differs."""
+        return {"--run-format": min(self.format.number, 4), "--problem-type": self._problem.NAME}
 
     def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
         return [(f"{self.encoder.text_of(example)} ", False), (self.encoder.answer_of(example), True)]
@@ -245,18 +263,28 @@ class Classification(Task):
         return self.COLLATOR(model, max_tokens, self.encoder, self._regression)
 
     @torch.no_grad()
-    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> bool:
-        """Divide the last layer by a temperature, which changes no label."""
+    def calibrate(self, model: Model, held_out: TokenStore, max_tokens: int) -> Calibration | None:
+        """Divide the last layer by a temperature, which changes no label. Sets of labels also get their threshold."""
         if self.kind == "numbers" or not self._start:
-            return False
-        collator, examples = self.collator(model, max_tokens), head.sample_of(held_out, _CALIBRATION_ROWS)
-        logits, targets = collator.logits(examples).double(), self.encoder.targets(examples)[1]
-        temperature = head.best_temperature(lambda value: self._problem.losses(logits / value, targets).sum().item())
+            return None
+        problem, examples = self._problem, head.sample_of(held_out, len(held_out))
+        logits, targets = self.collator(model, max_tokens).logits(examples).double(), self.encoder.targets(examples)[1]
+        temperature = head.best_temperature(lambda value: problem.losses(logits / value, targets).sum().item())
 
         for name, parameter in model.get_base_model().named_parameters():
             if name.replace(".modules_to_save.default", "").rpartition(".")[0] == self._head[-1]:
                 parameter /= temperature
-        return True
+
+        fitted = f"a temperature of {temperature:.3g}"
+        if isinstance(problem, LabelSets):
+            problem.decision = problem.decision.fitted((logits / temperature).numpy(), targets.bool().numpy())
+            fitted += f" and a threshold of {problem.decision.threshold:g}"
+        summary = f"with {fitted}, from the {counted(len(examples), 'held-out row')}"
+        divisors = {f"base_model.model.{self._head[-1]}.{name}": temperature for name in ("weight", "bias")}
+        return Calibration(problem.losses(logits, targets).mean().item(), summary, divisors)
+
+    def cross_fitted(self, score: Score) -> Score:
+        return self._problem.cross_fitted(score) if isinstance(self._problem, LabelSets) and score.answers else score
 
     def spelled(self, answer: str) -> str:
         return self._problem.spelled(answer)
@@ -268,7 +296,24 @@ class Classification(Task):
         if self._regression is None:
             return Score()
         with model.disable_adapter():
-            return self._score(self.collator(model, max_tokens or 1024), rows, self._regression)
+            return self.cross_fitted(self._score(self.collator(model, max_tokens or 1024), rows, self._regression))
+
+    def compare(
+        self,
+        model: Model,
+        rows: Sequence[Row],
+        score: Score,
+        kind: Kind,
+        trained: Sequence[Pair],
+        max_tokens: int | None,
+        untrained_rows: int | None = None,
+    ) -> dict[str, Metrics]:
+        scores = super().compare(model, rows, score, kind, trained, max_tokens, untrained_rows)
+        if scores and isinstance(model, PeftModel) and self.takes_pairs:
+            with model.disable_adapter():
+                cosine = cosine_baseline(self.collator(model, max_tokens or 1024), self.encoder, rows)
+            scores |= {"cosine": cosine} if cosine else {}
+        return scores
 
     def _score(self, collator: LabelCollator, rows: Iterable[Row], regression: head.Regression | None) -> Score:
         score, encoder, remaining = Score(), self.encoder, iter(rows)
@@ -279,8 +324,8 @@ class Classification(Task):
             score.tokens += sum(bool(encoder.answer_of(example)) for example in examples)
 
             for (where, _, pair), logits in zip(batch, found):
-                answer = spelling_of(self._problem.prediction(logits).answer)
-                score.add(pair, None if answer == pair.answer else Failure(where, pair.question, pair.answer, answer))
+                score.add_answer(where, pair, spelling_of(self._problem.prediction(logits).answer))
+                score.logits += [(where, logits.tolist())] if self.kind == "label sets" else []
         return score
 
     def answer(self, model: Model, prompts: Sequence[Row], max_new_tokens: int) -> Iterator[tuple[int, Prediction]]:
@@ -292,7 +337,12 @@ class Classification(Task):
 
     def answer_settings(self) -> dict[str, object]:
         form = {name: getattr(self._problem.content, name) for name in ("separator", "is_multi_hot", "spread")}
-        return {"problem_type": self._problem.NAME, "answers": form}
+        settings: dict[str, object] = {"problem_type": self._problem.NAME, "answers": form}
+        if self._target:
+            settings["target"] = dataclasses.asdict(self._target)
+        if isinstance(self._problem, LabelSets):
+            settings["decision"] = self._problem.decision._asdict()
+        return settings
 
     def card(self) -> Card:
         template, name = Path(__file__).with_name("card_encoder.md"), "AutoModelForSequenceClassification"

@@ -8,7 +8,7 @@ from torch import Tensor
 from ...data import Report
 from ...data.tokens.encoder import Tokens
 from ...data.tokens.store import TokenStore
-from ..config import FinetuneConfig
+from ..config import RUN_FORMAT, FinetuneConfig
 from ..errors import FinetuneError
 from ..goal import Content, as_labels
 from .base import Task
@@ -37,7 +37,7 @@ class EarlierClassification(Classification):
         if config.problem_type not in (None, self._problem.NAME):
             raise FinetuneError(
                 f"--problem-type {config.problem_type}: an earlier release planned this run for one label per row. "
-                "Start a new run with --overwrite --run-format 4"
+                f"Start a new run with --overwrite --run-format {RUN_FORMAT}"
             )
         return as_labels(answers)
 

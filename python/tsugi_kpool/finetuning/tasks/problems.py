@@ -1,6 +1,7 @@
 """transformers' three values of ``problem_type``: the targets, the loss and the answer of each."""
 
 import abc
+import itertools
 import json
 import warnings
 
@@ -11,6 +12,8 @@ from torch import Tensor
 
 from ..goal import Content
 from ..scoring.metrics import Kind, whole_number
+from ..scoring.score import Score
+from ..scoring.thresholds import Decision
 from .answer_kinds import labels_in, number_in
 from .base import Prediction
 
@@ -68,7 +71,8 @@ class OneLabel(Problem):
         return F.cross_entropy(logits, targets, reduction="none")
 
     def prediction(self, logits: Tensor) -> Prediction:
-        return Prediction(self.labels[int(logits.argmax())], float(logits.softmax(0).max()))
+        probabilities = logits.softmax(0).tolist()
+        return Prediction(self.labels[int(logits.argmax())], max(probabilities), probabilities)
 
     def fit(self, features: np.ndarray, targets: np.ndarray, inverse_penalty: float) -> tuple[np.ndarray, np.ndarray]:
         return _logistic(features, targets, len(self.labels), inverse_penalty)
@@ -76,6 +80,7 @@ class OneLabel(Problem):
 
 class LabelSets(Problem):
     NAME = "multi_label_classification"
+    decision = Decision()
 
     def spelled(self, answer: str) -> str:
         return spelling_of(labels_in(answer, self.content))
@@ -93,8 +98,24 @@ class LabelSets(Problem):
         return F.binary_cross_entropy_with_logits(logits, targets, reduction="none").sum(1)
 
     def prediction(self, logits: Tensor) -> Prediction:
-        chosen = [label for label, logit in zip(self.labels, logits.tolist()) if logit > 0]
-        return Prediction(chosen, float(logits.abs().sigmoid().prod()))
+        marks = self.decision.marks(logits.numpy())
+        confidence = torch.where(torch.from_numpy(marks), logits, -logits).sigmoid().prod()
+        return Prediction(self.marked(marks), float(confidence), logits.sigmoid().tolist())
+
+    def marked(self, marks: np.ndarray) -> list[str]:
+        return [*itertools.compress(self.labels, marks)]
+
+    def cross_fitted(self, score: Score) -> Score:
+        """Answer each row again, with a threshold that was fitted to the other rows."""
+        wanted = np.array(
+            [[label in own for label in self.labels] for own in (json.loads(p.answer) for p in score.pairs)]
+        )
+        marks = self.decision.cross_fitted(np.array([logits for _, logits in score.logits]), wanted)
+
+        again = Score(score.total_loss, score.tokens)
+        for (where, _), pair, own in zip(score.logits, score.pairs, marks):
+            again.add_answer(where, pair, spelling_of(self.marked(own)))
+        return again
 
     def fit(self, features: np.ndarray, targets: np.ndarray, inverse_penalty: float) -> tuple[np.ndarray, np.ndarray]:
         fitted = (_logistic(features, marks, 2, inverse_penalty) for marks in targets.T.astype(int))
@@ -126,7 +147,6 @@ class Numbers(Problem):
 
 
 PROBLEMS: dict[Kind, type[Problem]] = {"labels": OneLabel, "label sets": LabelSets, "numbers": Numbers}
-KINDS = {problem.NAME: kind for kind, problem in PROBLEMS.items()}
 
 
 def spelling_of(answer: str | list[str] | float) -> str:

@@ -13,7 +13,8 @@ from ..folder import CONFIG
 from ..models.source import find_file
 from ..planning.plan import Plan
 from ..result import FinetuneResult
-from ..scoring.metrics import Metrics
+from ..scoring.metrics import Metrics, merit
+from ..scoring.unseen import EMBEDDING_ADVICE
 from ..tasks import defaults
 
 #: A held-out loss that fell by this share in the second half of a run would have fallen further.
@@ -58,6 +59,9 @@ def for_unseen(plan: Plan, result: FinetuneResult, winner: Metrics | None) -> st
         return f"the held-out loss was still falling. To train longer:\n{longer}" if is_improving else None
 
     model = result.scores["model"]
+    if (cosine := result.scores.get("cosine")) and merit(cosine) > merit(model):
+        return f"the model scores below the {cosine.name}. {EMBEDDING_ADVICE}"
+
     is_clear = winner.interval[0] > model.accuracy or winner.accuracy > model.interval[1]
     lost = f"the model scores below {'the ' * (winner.name != 'TF-IDF')}{winner.name}"
     has_interval = plan.data.content.kind not in ("label sets", "numbers")

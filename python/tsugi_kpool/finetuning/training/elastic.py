@@ -10,10 +10,14 @@ from typing import Any
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
 from ...attachment import Coordinator, find_coordinator
+from ...comm.errors import SyncError
+from ...data import DataError
 from ...hf_trainer.callback import SyncCallback
 from ...runlog.address import parse_address
+from ...runlog.calibration import StoredCalibration
 from ...runlog.joining import Intent
-from ...runlog.reader import experiments_at
+from ...runlog.ledger import Ledger
+from ...runlog.reader import experiments_at, store_calibration
 from ...sync.config import SyncConfig
 from ...sync.coordinator.leases import LeaseDivision
 from ...sync.coordinator.worker import CoordinatorSync
@@ -22,6 +26,7 @@ from ...sync.growth import Limits
 from ...sync.handle import Sync
 from ..config import FinetuneConfig
 from ..console import Console
+from ..dataset import Examples
 from ..errors import FinetuneError
 from ..folder import note_run, noted_run
 from ..planning.plan import Plan
@@ -45,16 +50,33 @@ def is_elastic(config: FinetuneConfig) -> bool:
     return found is not None
 
 
-def has_earlier_classifier(plan: Plan, digest: str) -> bool:
-    """Return whether a new worker's coordinator has this classifier's run on these rows in format 3."""
-    config, own = plan.config, plan.settings | {"data": digest}
-    is_format_decided = config.overwrite or config.problem_type or plan.is_resumed
-    if is_format_decided or "--problem-type" not in own or not is_elastic(config):
-        return False
+def earlier_classifier_format(plan: Plan) -> int | None:
+    """Return the format of an earlier release, if a new worker's coordinator has its run of this classifier."""
+    config, own = plan.config, plan.settings
+    if config.overwrite or plan.is_resumed or "--problem-type" not in own or not is_elastic(config):
+        return None
 
-    shared = {name: own[name] for name in ("data", "chat template", "--learning-rate", "--lora-r", "--seed")}
+    shared = {name: own[name] for name in ("chat template", "--learning-rate", "--lora-r", "--seed")}
     runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
-    return bool(runs) and "--problem-type" not in runs[-1]
+    if not runs or all(runs[-1].get(name) == own[name] for name in ("data", "--problem-type")):
+        return None
+
+    digests = own["data"], _digest_in_format_4(plan.given)
+    stored = next((each for each in reversed(runs) if each.get("data") in digests), None)
+    if stored is None or all(stored.get(name) == own[name] for name in ("data", "--problem-type")):
+        return None
+    if "--problem-type" in stored:
+        return 4
+    return None if config.problem_type else 3
+
+
+def _digest_in_format_4(given: FinetuneConfig) -> str | None:
+    """That format and the one before it hash the answers as they are written."""
+    config = dataclasses.replace(given, run_format=4)
+    try:
+        return Examples(given.data, given.dataset_train_split, config, Console(False)).digest
+    except DataError:
+        return None
 
 
 def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
@@ -86,7 +108,7 @@ class Synchronized(SyncCallback):
         self.global_batch = not config.per_device_train_batch_size
         self.experiment, self.overwrite = experiment if is_elastic(config) else None, config.overwrite
         self._console, self._out, self._files = console, Path(config.out), files
-        self._limits = limits_of(config)
+        self._address, self._limits = config.coordinator, limits_of(config)
         self._names: list[str] = []  # of the other workers
         self._has_announced_standby = False
         #: Returns whether the user has asked this process to stop.
@@ -100,6 +122,8 @@ class Synchronized(SyncCallback):
         #: The state after the last step that all workers have received, and those after it.
         self._states: deque[TrainerState] = deque()
         self._synchronized_step = 0
+        #: The ledger of an elastic run, once its store holds the result.
+        self._result: Ledger | None = None
 
     def use_workers(self, throughputs: dict[int, float]) -> None:
         """Give rows only to these ranks."""
@@ -215,10 +239,20 @@ class Synchronized(SyncCallback):
         self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
         super().on_train_end(args, state, **kwargs)
         if worker is not None and worker.client.has_result:
+            self._result = worker.ledger
             if self._owns_folder:
                 note_run(self._out, worker.ledger.id, state.max_steps)
         elif worker is not None and not self.is_interrupted and args.should_save:
             self._console.warn("the run does not have this result yet. Repeat the command to send it")
+
+    def share_calibration(self, divisors: dict[str, float], files: dict[str, str]) -> None:
+        """Store it beside the result of an elastic run. All workers fit the same one."""
+        if self._result is None:
+            return
+        try:
+            store_calibration(self._address, self._result.id, StoredCalibration(self._result.steps, divisors, files))
+        except (SyncError, OSError) as error:
+            self._console.warn(f"`pull` will give the model without its calibration: {error}. Repeat the command")
 
     def show_summary(self, summary: str) -> None:
         if self.pool is not None and self.pool.current_step and (self.pool.world_size > 1 or self.experiment):

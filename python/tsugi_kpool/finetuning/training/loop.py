@@ -88,19 +88,20 @@ def _save_result(plan: Plan, trainer: AdapterTrainer) -> list[str]:
 
     if plan.config.keep_best and not has_stopped:
         load_best(trainer, trainer.console)
-    # The workers of an elastic run keep its weights, which `pull` also gives.
-    if plan.data.held_out and plan.data.is_unseen and not (has_stopped or trainer.is_elastic):
-        max_tokens = trainer.collator.max_tokens
-        trainer.is_calibrated = saves and plan.task.calibrate(trainer.model, plan.data.held_out, max_tokens)
+    has_left_early = has_stopped or (trainer.is_elastic and trainer.run_step() < trainer.total_steps)
+    if saves and plan.data.held_out and plan.data.is_unseen and not has_left_early:
+        trainer.calibration = plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
 
     saved = []
     if saves:
         with trainer.signals.deferred():
             saved = save_adapter(trainer, plan)
             note_success(trainer.out)
+    if trainer.calibration and trainer.sync is not None:
+        trainer.sync.share_calibration(trainer.calibration.divisors, inference_files(plan))
 
     # All ranks score rank 0's weights. They also wait for the save here, as torchrun ends all once one of them fails.
-    trainer.is_calibrated = any(from_all_ranks("save the adapter", trainer.is_calibrated))
+    trainer.calibration = next(filter(None, from_all_ranks("save the adapter", trainer.calibration)), None)
     return saved
 
 

@@ -23,7 +23,7 @@ from ..models.source import open_model
 from ..planning import budget
 from ..planning.plan import Plan
 from ..result import FinetuneResult
-from ..scoring import unrelated, unseen
+from ..scoring import doubts, unrelated, unseen
 from ..scoring.score import Score, sample_rows
 from ..tasks import task_for
 from ..tasks.base import Model, Row
@@ -111,14 +111,18 @@ class Reporter:
     def measure_end(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, with the same weights."""
         data = self._plan.data
-        if data.held_out:
+        if trainer.calibration:
+            self._held_out_loss = trainer.calibration.loss
+        elif data.held_out:
             logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
             # The weights may have changed since.
-            is_stale = trainer.is_elastic or trainer.is_calibrated or self._plan.config.keep_best
+            is_stale = trainer.is_elastic or self._plan.config.keep_best
             self._held_out_loss = trainer.mean_loss(trainer.eval_dataset) if logged is None or is_stale else logged
         generated = self._budget.rows(budget.GENERATED, _GENERATED) if self._memorizes else 0
         self._after = self._score(trainer, self._conversations(), generated)
         self._unseen = self._score(trainer, self._unseen_rows, unseen.generated_for(data.content.kind, 0))
+        if trainer.calibration and trainer.args.should_save:
+            self._unseen = self._task.cross_fitted(self._unseen)
 
         # A model for labels or JSON is meant to answer nothing else.
         if isinstance(self._task, LanguageModeling) and not data.content.is_closed and self._conversations():
@@ -145,6 +149,8 @@ class Reporter:
             self._console.say("skipped", f"{counted(result.nonfinite_steps, 'step')} whose gradient was not finite")
 
         history = self._losses(trainer, result)
+        if trainer.calibration:
+            self._console.say("adjusted", f"the model is calibrated {trainer.calibration.summary}")
         suggestion = self._check_answers(trainer.model, result)
         self._measure_drift(trainer.model, result)
         suggestion = self._score_unseen(trainer.model, result) or suggestion
@@ -183,6 +189,10 @@ class Reporter:
         say, rows, score = self._console.say, self._conversations(), self._after
         result.answers, result.reproduced = score.answers, score.reproduced
         result.answers_before, result.reproduced_before = self._before.answers, self._before.reproduced
+
+        if not (self._memorizes or isinstance(self._task, LanguageModeling)):  # only unseen rows say much about it
+            (result.out / _FAILED).unlink(missing_ok=True)
+            return None
 
         if exchange := self._first_exchange(model):
             texts = *exchange[:2], self._before.first_reply, exchange[2]
@@ -239,6 +249,7 @@ class Reporter:
             with self._console.phase("scoring", "the untrained model and the baselines"):
                 result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens, untrained)
             unseen.show(result.scores, kind, self._console)
+            self._console.warn(*doubts.about(score, kind, trained.pairs))
             if where and data.content.is_closed:
                 self._console.say("errors", str(result.out / _ERRORS))
         if self._memorizes or not data.is_unseen:

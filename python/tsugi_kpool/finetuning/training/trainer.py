@@ -32,7 +32,7 @@ from ..models.memory import MemoryPlan
 from ..planning.budget import HELD_OUT, Budget
 from ..planning.plan import Plan
 from ..planning.steps import steps_per_epoch
-from ..tasks.base import Variation
+from ..tasks.base import Calibration, Variation
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows
 from .checkpoints import delete_old_checkpoints, write_checkpoint
 from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
@@ -84,7 +84,7 @@ class AdapterTrainer(Trainer):
         self.total_steps = plan.steps
         #: If set, it turns the rows of a step into its examples.
         self.rehearsal: Variation | None = None
-        self.is_calibrated = False
+        self.calibration: Calibration | None = None
         #: The held-out loss before training. At a coordinator, the first weights are already those of the run.
         self._start_loss: float | None = None
 

@@ -33,7 +33,7 @@ INPUTS = ("input_ids", "inputs_embeds", "attention_mask", "position_ids", "cache
 _UNUSED = ("image_grid_thw", "video_grid_thw")
 #: The most rows, where torch's matmul is fast and where it is emulated.
 _MAX_ROWS, _MAX_EMULATED_ROWS = 16, 32
-#: Those further rows pay off only while their activations stay in the L2 cache. At twice this width, they halve the speed.
+#: Those further rows pay off only while they stay in the L2 cache. At twice this width, they halve the speed.
 _MAX_EMULATED_WIDTH = 1024
 _OTHER_LAYERS = Refusal("the cache has other layers than the model")
 
