@@ -7,7 +7,6 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::{LINES, PIECE};
-use crate::cpu::features::features;
 use crate::cpu::simd::transpose_words;
 use crate::cpu::weight::Weight;
 use crate::tensor::{DType, Mat};
@@ -15,7 +14,7 @@ use bytemuck::cast;
 use half::bf16;
 use std::arch::x86_64::*;
 
-/// A bfloat16 matrix with contiguous rows. It exists only on a CPU with AVX-512.
+/// A bfloat16 matrix with contiguous rows.
 pub(super) struct Bfloat16(Mat);
 
 impl Bfloat16 {
@@ -23,20 +22,22 @@ impl Bfloat16 {
         let Weight::Dense(mat) = stored else {
             return None;
         };
-        (features().avx512 && mat.dtype == DType::BF16 && mat.cs == 1).then_some(Bfloat16(mat))
+        (mat.dtype == DType::BF16 && mat.cs == 1).then_some(Bfloat16(mat))
     }
 
     /// Fills `out` from (`row`, `column`) on. `LINES` divides `WIDTH`.
+    #[target_feature(enable = "avx512f")]
     pub fn load<const WIDTH: usize>(&self, row: usize, column: usize, out: &mut [[f32; WIDTH]]) {
         assert!(row + out.len() <= self.0.rows && column + WIDTH <= self.0.cols);
-        // SAFETY: the CPU has AVX-512, and the rectangle is inside the matrix.
+        // SAFETY: the rectangle is inside the matrix.
         unsafe { widen(self.0.at(row, column), self.0.rs, out) }
     }
 
     /// Fills the columns of `out` with the rows from (`row`, `column`) on.
+    #[target_feature(enable = "avx512f")]
     pub fn load_transposed(&self, row: usize, column: usize, out: &mut [[f32; LINES]; PIECE]) {
         assert!(row + LINES <= self.0.rows && column + PIECE <= self.0.cols);
-        // SAFETY: the CPU has AVX-512, and the rectangle is inside the matrix.
+        // SAFETY: the rectangle is inside the matrix.
         unsafe { widen_transposed(self.0.at(row, column), self.0.rs, out) }
     }
 }

@@ -22,11 +22,15 @@ mod columns;
 #[cfg(target_arch = "x86_64")]
 mod int16;
 mod int8;
+#[cfg(target_arch = "x86_64")]
+mod k_quants;
 pub mod kept;
 mod kernel;
 #[cfg(target_arch = "x86_64")]
 mod nibbles;
 mod pack;
+#[cfg(target_arch = "x86_64")]
+mod pieces;
 #[cfg(target_arch = "x86_64")]
 mod x86;
 

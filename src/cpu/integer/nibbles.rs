@@ -6,7 +6,6 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::{LINES, PIECE};
-use crate::cpu::features::features;
 use crate::cpu::quantized::{Codes, Quantized};
 use crate::cpu::simd::transpose_words;
 use crate::cpu::weight::Weight;
@@ -16,7 +15,7 @@ use std::arch::x86_64::*;
 /// The position of each of a word's eight codes. The high half of a byte comes first.
 const SHIFTS: [i32; 8] = [4, 0, 12, 8, 20, 16, 28, 24];
 
-/// A matrix in which every `PIECE` codes from the start of a row on share a scale. It exists only on a CPU with AVX-512.
+/// A matrix in which every `PIECE` codes from the start of a row on share a scale.
 pub(super) struct Nibbles<'a> {
     matrix: &'a Quantized<'a>,
     bytes: &'a [u8],
@@ -31,8 +30,7 @@ impl<'a> Nibbles<'a> {
         let Codes::Nibbles(bytes, table) = &matrix.codes else {
             return None;
         };
-        let is_usable = features().avx512 && matrix.is_aligned_to(PIECE);
-        is_usable.then_some(Nibbles {
+        matrix.is_aligned_to(PIECE).then_some(Nibbles {
             matrix,
             bytes,
             table: table.values(),
@@ -40,15 +38,41 @@ impl<'a> Nibbles<'a> {
     }
 
     /// Fills `out` from (`row`, `column`) on. `WIDTH` is 32 or 64, and divides `column`.
+    #[target_feature(enable = "avx512f")]
     pub fn load<const WIDTH: usize>(&self, row: usize, column: usize, out: &mut [[f32; WIDTH]]) {
-        // SAFETY: the CPU has AVX-512.
-        unsafe { decode(self, row, column, out) }
+        for i in 0..out.len() {
+            let (bytes, scale) = self.at(row + i, column, WIDTH);
+            let table = _mm512_mul_ps(cast(*self.table), _mm512_set1_ps(scale));
+            for j in 0..WIDTH / LINES {
+                let pair = _mm512_set1_epi64(pod_read_unaligned(&bytes[8 * j..][..8]));
+                let words = _mm512_permutexvar_epi32(cast([[0i32; 8], [1; 8]]), pair);
+                let codes = _mm512_srlv_epi32(words, cast([SHIFTS; 2]));
+                out[i].as_chunks_mut::<LINES>().0[j] = cast(_mm512_permutexvar_ps(codes, table));
+            }
+        }
     }
 
     /// Fills the columns of `out` with the rows from (`row`, `column`) on. `PIECE` divides `column`.
+    ///
+    /// It transposes the codes, which take an eighth of the room of their values.
+    #[target_feature(enable = "avx512f")]
     pub fn load_transposed(&self, row: usize, column: usize, out: &mut [[f32; LINES]; PIECE]) {
-        // SAFETY: the CPU has AVX-512.
-        unsafe { decode_transposed(self, row, column, out) }
+        let (mut rows, mut scales) = ([_mm256_setzero_si256(); LINES], [0.0f32; LINES]);
+        for i in 0..LINES {
+            let (bytes, scale) = self.at(row + i, column, PIECE);
+            (rows[i], scales[i]) = (pod_read_unaligned(bytes), scale);
+        }
+
+        let (words, table) = (transpose_words::<8>(cast(rows)), cast(*self.table));
+        for word in 0..8 {
+            for i in 0..8 {
+                let codes = _mm512_srlv_epi32(words[word], _mm512_set1_epi32(SHIFTS[i]));
+                out[8 * word + i] = cast(_mm512_mul_ps(
+                    _mm512_permutexvar_ps(codes, table),
+                    cast(scales),
+                ));
+            }
+        }
     }
 
     /// The bytes of `count` codes, and their scale.
@@ -59,50 +83,5 @@ impl<'a> Nibbles<'a> {
             .matrix
             .scale(index >> self.matrix.block_size.trailing_zeros());
         (&self.bytes[index / 2..][..count / 2], scale)
-    }
-}
-
-#[target_feature(enable = "avx512f")]
-fn decode<const WIDTH: usize>(
-    nibbles: &Nibbles<'_>,
-    row: usize,
-    column: usize,
-    out: &mut [[f32; WIDTH]],
-) {
-    for i in 0..out.len() {
-        let (bytes, scale) = nibbles.at(row + i, column, WIDTH);
-        let table = _mm512_mul_ps(cast(*nibbles.table), _mm512_set1_ps(scale));
-        for j in 0..WIDTH / LINES {
-            let pair = _mm512_set1_epi64(pod_read_unaligned(&bytes[8 * j..][..8]));
-            let words = _mm512_permutexvar_epi32(cast([[0i32; 8], [1; 8]]), pair);
-            let codes = _mm512_srlv_epi32(words, cast([SHIFTS; 2]));
-            out[i].as_chunks_mut::<LINES>().0[j] = cast(_mm512_permutexvar_ps(codes, table));
-        }
-    }
-}
-
-/// Transposes the codes, which take an eighth of the room of their values.
-#[target_feature(enable = "avx512f")]
-fn decode_transposed(
-    nibbles: &Nibbles<'_>,
-    row: usize,
-    column: usize,
-    out: &mut [[f32; LINES]; PIECE],
-) {
-    let (mut rows, mut scales) = ([_mm256_setzero_si256(); LINES], [0.0f32; LINES]);
-    for i in 0..LINES {
-        let (bytes, scale) = nibbles.at(row + i, column, PIECE);
-        (rows[i], scales[i]) = (pod_read_unaligned(bytes), scale);
-    }
-
-    let (words, table) = (transpose_words::<8>(cast(rows)), cast(*nibbles.table));
-    for word in 0..8 {
-        for i in 0..8 {
-            let codes = _mm512_srlv_epi32(words[word], _mm512_set1_epi32(SHIFTS[i]));
-            out[8 * word + i] = cast(_mm512_mul_ps(
-                _mm512_permutexvar_ps(codes, table),
-                cast(scales),
-            ));
-        }
     }
 }

@@ -2,9 +2,7 @@
 
 use super::balance::Balanced;
 #[cfg(target_arch = "x86_64")]
-use super::bfloat16::Bfloat16;
-#[cfg(target_arch = "x86_64")]
-use super::nibbles::Nibbles;
+use super::pieces::Pieces;
 use super::{Kernel, LINES, NC, PIECE, chunks};
 use crate::cpu::num::Stored;
 use crate::cpu::prefetcher::Prefetcher;
@@ -59,9 +57,7 @@ pub(super) struct Source<'a> {
     stored: Weight<'a>,
     rows_are_lines: bool,
     #[cfg(target_arch = "x86_64")]
-    nibbles: Option<Nibbles<'a>>,
-    #[cfg(target_arch = "x86_64")]
-    bfloat16: Option<Bfloat16>,
+    pieces: Option<Pieces<'a>>,
     balanced: Option<&'a Balanced>,
 }
 
@@ -101,9 +97,7 @@ impl<'a> Source<'a> {
             side,
             stored,
             #[cfg(target_arch = "x86_64")]
-            nibbles: Nibbles::new(stored),
-            #[cfg(target_arch = "x86_64")]
-            bfloat16: Bfloat16::new(stored),
+            pieces: Pieces::new(stored),
             rows_are_lines,
             balanced,
         }
@@ -204,13 +198,10 @@ impl<'a> Source<'a> {
         piece: &mut [[f32; LINES]; PIECE],
     ) {
         #[cfg(target_arch = "x86_64")]
-        if (lines.len(), depth.len()) == (LINES, PIECE) {
-            if let Some(nibbles) = &self.nibbles {
-                return nibbles.load_transposed(lines.start, depth.start, piece);
-            }
-            if let Some(matrix) = &self.bfloat16 {
-                return matrix.load_transposed(lines.start, depth.start, piece);
-            }
+        if (lines.len(), depth.len()) == (LINES, PIECE)
+            && let Some(pieces) = &self.pieces
+        {
+            return pieces.load_transposed(lines.start, depth.start, piece);
         }
         if let Weight::Dense(mat) = self.stored
             && (mat.cs, lines.len(), depth.len()) == (1, LINES, PIECE)
@@ -270,13 +261,10 @@ impl<'a> Source<'a> {
         block: &mut [[f32; COLUMNS]],
     ) {
         #[cfg(target_arch = "x86_64")]
-        if (depth.len(), lines.len()) == (block.len(), COLUMNS) {
-            if let Some(nibbles) = &self.nibbles {
-                return nibbles.load(depth.start, lines.start, block);
-            }
-            if let Some(matrix) = &self.bfloat16 {
-                return matrix.load(depth.start, lines.start, block);
-            }
+        if (depth.len(), lines.len()) == (block.len(), COLUMNS)
+            && let Some(pieces) = &self.pieces
+        {
+            return pieces.load(depth.start, lines.start, block);
         }
         self.stored.load_tile(lanes, depth, lines, block);
     }

@@ -1,6 +1,7 @@
 //! Seeded property tests against float64, for every kernel that this CPU can run.
 
 use super::*;
+use crate::cpu::gguf;
 use crate::cpu::num::Stored;
 use crate::cpu::quantized::{Codes, NibbleTable, Quantized, Scales};
 use crate::cpu::weight::{Balance, LowRank};
@@ -376,25 +377,58 @@ fn a_quantized_weight_gives_the_bits_of_its_values() {
         };
         let value = |at: usize| scales[at / block_size] * table.get(&bytes, at);
         let dense = Matrix::new((rows, cols), 1, |i, j| value(i * cols + j));
+        assert_same_bits(&quantized, &dense, &format!("blocks of {block_size}"));
+    }
+}
 
-        let backward = [Weight::Quantized(&quantized), Weight::Dense(dense.view())];
-        for (weights, k, n) in [
-            (backward, rows, cols),
-            (backward.map(Weight::t), cols, rows),
-        ] {
-            let x = Matrix::new((5, k), 0, |_, _| values(0, rng));
-            for &kernel in Kernel::all() {
-                let [got, want] = weights.map(|weight| {
-                    let mut out = Matrix::new((5, n), 0, |_, _| f32::NAN);
-                    gemm(
-                        kernel,
-                        &Matmul::new("test", x.view(), weight, out.view_mut()),
-                    )
-                    .unwrap();
-                    out.data[..5 * n].to_vec()
-                });
-                assert!(got == want, "{kernel}, blocks of {block_size}, depth {k}");
-            }
+#[test]
+fn gguf_blocks_give_the_bits_of_their_values() {
+    let rng = &mut StdRng::seed_from_u64(0);
+    let (rows, cols) = (2 * NC + 3, 512);
+    for format in gguf::Format::ALL {
+        let bytes = format.bytes();
+        let mut blocks: Vec<u8> = (0..rows * cols / format.values() * bytes)
+            .map(|_| rng.random())
+            .collect();
+        // Without this bit, every float16 is finite.
+        for block in blocks.chunks_mut(bytes) {
+            [1, 3, bytes - 1]
+                .into_iter()
+                .for_each(|at| block[at] &= !0x40);
+        }
+
+        let quantized = Quantized::of_blocks(rows, cols, &blocks, format);
+        let mut decoded = vec![0.0; rows * cols];
+        quantized.decode_fast(0, 0, &mut decoded);
+        let dense = Matrix::new((rows, cols), 1, |i, j| decoded[i * cols + j]);
+        assert_same_bits(&quantized, &dense, &format!("{format:?}"));
+    }
+}
+
+/// Multiplies by both matrices, in both passes and on every kernel.
+fn assert_same_bits(quantized: &Quantized<'_>, dense: &Matrix, format: &str) {
+    let (rng, rows, cols) = (
+        &mut StdRng::seed_from_u64(1),
+        quantized.rows,
+        quantized.cols,
+    );
+    let backward = [Weight::Quantized(quantized), Weight::Dense(dense.view())];
+    for (weights, k, n) in [
+        (backward, rows, cols),
+        (backward.map(Weight::t), cols, rows),
+    ] {
+        let x = Matrix::new((5, k), 0, |_, _| values(0, rng));
+        for &kernel in Kernel::all() {
+            let [got, want] = weights.map(|weight| {
+                let mut out = Matrix::new((5, n), 0, |_, _| f32::NAN);
+                gemm(
+                    kernel,
+                    &Matmul::new("test", x.view(), weight, out.view_mut()),
+                )
+                .unwrap();
+                out.data[..5 * n].to_vec()
+            });
+            assert!(got == want, "{kernel}, {format}, depth {k}");
         }
     }
 }
