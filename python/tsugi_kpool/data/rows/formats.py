@@ -24,10 +24,12 @@ class RunFormat:
     has_problem_types: bool = True
     #: For an encoder, ``data/rows/targets`` finds and reads the target column, and other columns have no effect.
     reads_targets: bool = True
+    #: Sets of labels get a fitted threshold, and a run at a coordinator is calibrated too.
+    fits_decisions: bool = True
 
 
 CURRENT = RunFormat(5)
-_FOURTH = replace(CURRENT, number=4, reads_targets=False)
+_FOURTH = replace(CURRENT, number=4, reads_targets=False, fits_decisions=False)
 _THIRD = replace(_FOURTH, number=3, reads_text_pairs=False, has_problem_types=False)
 _SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
 _FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)

@@ -165,8 +165,7 @@ class Classification(Task):
         return defaults.clamp(max(80 / rows, 1 / 3) * len(self.labels), 1, 24)
 
     def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
-        """Format 5 has the recipe of format 4. If it reads other answers, the hash of the data differs."""
-        return {"--run-format": min(self.format.number, 4), "--problem-type": self._problem.NAME}
+        return {"--run-format": self.format.number, "--problem-type": self._problem.NAME}
 
     def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
         return [(f"{self.encoder.text_of(example)} ", False), (self.encoder.answer_of(example), True)]
@@ -276,7 +275,7 @@ class Classification(Task):
                 parameter /= temperature
 
         fitted = f"a temperature of {temperature:.3g}"
-        if isinstance(problem, LabelSets):
+        if isinstance(problem, LabelSets) and self.format.fits_decisions:
             problem.decision = problem.decision.fitted((logits / temperature).numpy(), targets.bool().numpy())
             fitted += f" and a threshold of {problem.decision.threshold:g}"
         summary = f"with {fitted}, from the {counted(len(examples), 'held-out row')}"
@@ -284,7 +283,9 @@ class Classification(Task):
         return Calibration(problem.losses(logits, targets).mean().item(), summary, divisors)
 
     def cross_fitted(self, score: Score) -> Score:
-        return self._problem.cross_fitted(score) if isinstance(self._problem, LabelSets) and score.answers else score
+        if isinstance(self._problem, LabelSets) and self.format.fits_decisions and score.answers:
+            return self._problem.cross_fitted(score)
+        return score
 
     def spelled(self, answer: str) -> str:
         return self._problem.spelled(answer)

@@ -58,15 +58,15 @@ def earlier_classifier_format(plan: Plan) -> int | None:
 
     shared = {name: own[name] for name in ("chat template", "--learning-rate", "--lora-r", "--seed")}
     runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
-    if not runs or all(runs[-1].get(name) == own[name] for name in ("data", "--problem-type")):
+    if not runs or runs[-1].get("--run-format") == own["--run-format"]:
         return None
 
     digests = own["data"], _digest_in_format_4(plan.given)
     stored = next((each for each in reversed(runs) if each.get("data") in digests), None)
-    if stored is None or all(stored.get(name) == own[name] for name in ("data", "--problem-type")):
+    if stored is None or stored.get("--run-format") == own["--run-format"]:
         return None
     if "--problem-type" in stored:
-        return 4
+        return 4 if stored["--run-format"] == 4 else None
     return None if config.problem_type else 3
 
 

@@ -88,8 +88,10 @@ def _save_result(plan: Plan, trainer: AdapterTrainer) -> list[str]:
 
     if plan.config.keep_best and not has_stopped:
         load_best(trainer, trainer.console)
-    has_left_early = has_stopped or (trainer.is_elastic and trainer.run_step() < trainer.total_steps)
-    if saves and plan.data.held_out and plan.data.is_unseen and not has_left_early:
+    is_final = not has_stopped
+    if trainer.is_elastic:
+        is_final &= plan.task.format.fits_decisions and trainer.run_step() >= trainer.total_steps
+    if saves and is_final and plan.data.held_out and plan.data.is_unseen:
         trainer.calibration = plan.task.calibrate(trainer.model, plan.data.held_out, trainer.collator.max_tokens)
 
     saved = []
