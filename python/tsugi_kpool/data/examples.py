@@ -16,7 +16,7 @@ from .rows.dialects import translate
 from .rows.fields import UnknownLayout, as_option, listed
 from .rows.formats import CURRENT, FORMATS
 from .rows.layouts import STORED, Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
-from .rows.messages import MEDIA
+from .rows.messages import MEDIA, as_answer
 from .rows.report import DataError, Report, SkipRow, shorten
 from .rows.suggestions import input_choices, suggesting
 from .rows.targets.column import stored_number
@@ -128,6 +128,8 @@ def _example(fields: Mapping[str, Any], unknown_keys: set[str], for_encoder: boo
         raise SkipRow("empty text")
 
     answer = fields["answer"]
+    if isinstance(answer, tuple | set | frozenset):
+        answer = as_answer([*answer], "the labels", lists=True)
     stored = "" if is_blank(answer) else stored_number(answer)
     example = to_example({**fields, "answer": "?" if stored == "" else answer}, unknown_keys)
     return marking_pair(example, fields) | {STORED: stored}

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import itertools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -87,7 +88,7 @@ def _may_be_encoder(model: str) -> bool:
         file = folder / "config.json"
         return _is_not_causal(file) if file.exists() else (folder / "labels.json").exists()
     if not is_hub_name(model):
-        return not folder.exists() and model.replace("-", "").isalnum()  # an old name such as bert-base-uncased
+        return re.fullmatch(r"\w+(-\w+)+", model) is not None  # an old name such as bert-base-uncased
 
     from huggingface_hub import try_to_load_from_cache
 

@@ -81,6 +81,7 @@ SET_FORMS = {
     "a last comma": lambda labels: "".join(f"{label}," for label in labels),
     "any separator": lambda labels: random.choice([", ", ";"]).join(labels),
     "JSON": json.dumps,
+    "flags": lambda labels: json.dumps({label: label in labels for label in LABELS}),
     "list": str,
     "tuple": lambda labels: str(tuple(labels)),
     "set": lambda labels: str(set(labels)),
@@ -99,6 +100,23 @@ def test_sets_in_one_column(read, form):
         sets = random_sets(seed)
         assert read(labeled([*map(SET_FORMS[form], sets)], delimiter=",;\t,"[seed])) == spelled(sets)
         assert read.warnings == ""
+
+
+@pytest.mark.parametrize("kind", [list, tuple, set, np.array])
+def test_sets_in_memory(read, kind):
+    sets = random_sets(0)
+    assert read(pandas.DataFrame({"text": sentences(len(sets)), "label": [*map(kind, sets)]})) == spelled(sets)
+
+
+def test_no_label_column_is_lost_to_its_name_or_the_sample(read, monkeypatch):
+    monkeypatch.setattr(reading, "_SURVEYED_ROWS", 30)
+    sets = [[name for name, period in [("phone", 2), ("time", 3), ("user", 5)] if n % period == 0] for n in range(900)]
+    sets[-1] = ["rare"]
+    columns = {label: [int(label in each) for each in sets] for label in ("phone", "time", "user", "rare")}
+    assert read(table({"request": sentences(900), **columns})) == spelled(sets)
+
+    with pytest.raises(DataError, match=r"label=stars\n.*\n.*label=phone\+time\+user\+rare"):
+        read(table({"request": sentences(900), "stars": [*"12345"] * 180, **columns}))
 
 
 @pytest.mark.parametrize("marks", [(0, 1), ("FALSE", "TRUE"), ("", "x"), ("no", "Yes"), (0.0, 1.0)])
@@ -202,9 +220,9 @@ MEASURED = [str(round(random.Random(n).gauss(60, 15))) for n in range(600)]
     ("cells", "name", "kind", "other"),
     [
         ("01.11 01.12 02.10 10.71 47.11 62.01 86.10".split() * 9, "label", "labels", "numbers"),
-        ([*(f"{400 + n}.{n % 10}" for n in range(30)), "V58.61"] * 9, "diagnosis", "labels", None),
+        ([*(f"{400 + n}.{n % 10}" for n in range(30)), "V58.61"] * 9, "diagnosis", "labels", "numbers"),
         ("1.1 1.2 1.3 1.10 2.1 2.2 2.3".split() * 9, "section", "labels", "numbers"),
-        ([*"1.1 1.2 1.3 2.1 2.2 2.3 3.1 3.2 3.3 4.1".split(), "other"] * 9, "section", "labels", None),
+        ([*"1.1 1.2 1.3 2.1 2.2 2.3 3.1 3.2 3.3 4.1".split(), "other"] * 9, "section", "labels", "numbers"),
         ("100 250 500 750 1,000 2,500 5,000".split() * 9, "band", "labels", "numbers"),
         ("$4.99 $9.99 $14.99 $19.99 $29.99 $49.99".split() * 9, "plan", "labels", "numbers"),
         ([*"12345"] * 9, "rating", "labels", "numbers"),
@@ -233,6 +251,7 @@ def test_missing_values_among_labels(read):
     assert read(labeled(["1.0", "", "2", "NA", "2.0"])) == ["1", "2", "2"]
     assert read(labeled(["EU", "", "NA"])) == ["EU", "NA"]
     assert read(labeled(["['a']", "['b']"])) == ["a", "b"]
+    assert read(labeled(["[Bug]", "[Idea]"])) == ["[Bug]", "[Idea]"]
 
 
 @pytest.mark.parametrize(
@@ -242,6 +261,7 @@ def test_missing_values_among_labels(read):
         ([*map("${}".format, range(100, 200)), "12 €"], r"'12 €', expected one in \$"),
         ([f"{n}{'KM'[n % 2]}" for n in range(100)], "100 of the 100 answers differ in 'label'.*in one unit"),
         (sentences(50, 1), "so they are not labels.*causal language model.*single_label_classification"),
+        ([f"tag{n}; tag{n + 100}" for n in range(50)], "several labels, pass --problem-type multi_label"),
         (['["O", "B-PER", "O"]'], "AutoModelForTokenClassification"),
         (["", ""], "no row with a label or a number"),
     ],
@@ -255,6 +275,7 @@ def test_chosen_kind_wins(read):
     assert read(labeled(HALVES), problem_type="single_label_classification") == HALVES
     assert read(labeled(["1", "5"]), problem_type="regression") == ["1.0", "5.0"]
     assert read(labeled(["a;b", "c", ""]), problem_type="multi_label_classification") == spelled(["ab", "c", ""])
+    assert read(labeled(["a b", "a", "b"]), problem_type="multi_label_classification") == spelled(["ab", "a", "b"])
 
 
 ROWS = 90

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 from ..fields import normalize
 from ..report import DataError, shorten
-from ..values import WorkbookCell
+from ..values import WorkbookCell, parsed
 from .numbers import NumberForm, Written, is_currency
 from .sets import SetForm, items_of, likeliest_separator, refuse_spans, without_zero_fraction
 
@@ -123,14 +123,14 @@ def _labels_or_numbers(
     written = [each for cell in cells if (each := Written.of(cell.text))]
     has_unit = any(each.unit for each in written)
     has_fractions = not all(value.is_integer() for value in values)
-    is_amount = _NAME_OF_AMOUNTS.search(name) is not None
+    is_amount = has_unit or _NAME_OF_AMOUNTS.search(name) is not None
     is_code = _NAME_OF_CODES.search(name) is not None and not is_amount
     hardly_repeat = 2 * len(values) >= values.total()
 
     # Such as 01.11, V58.61 among other diagnoses, or the sections 1.1 and 1.10.
     has_other_cells = values.total() < cells.total() or (has_fractions and _has_twins(written))
     if any(each.has_leading_zero for each in written) or (has_other_cells and not (hardly_repeat or is_amount)):
-        return "labels", "numbers" if values.total() == cells.total() else None
+        return "labels", "numbers"
 
     are_tiers = any(is_currency(each.unit) for each in written) and not hardly_repeat
     if has_fractions and len(values) >= (_MIN_WHOLE_NUMBERS if are_tiers else _MIN_FRACTIONS):
@@ -209,8 +209,8 @@ def _as_sets(cells: Counter[TargetCell], like: Target | None) -> Reading:
 def _as_labels(cells: Counter[TargetCell]) -> Reading:
     """A cell such as "NA" is a label, unless all others are numbers."""
     labels = {cell.text: cell.text for cell in cells if cell.text}
-    lists = {text: items_of(text) for text in labels}
-    labels = {text: items[0] for text, items in lists.items() if items} if _have_one_item(lists) else labels
+    if all(map(_is_list_of_one, labels)):
+        labels = {text: item for text in labels for item in items_of(text) or ()}
 
     known = {text: label for text, label in labels.items() if label.lower() not in _MISSING}
     if known and all(map(Written.of, known.values())):
@@ -219,8 +219,9 @@ def _as_labels(cells: Counter[TargetCell]) -> Reading:
     return Reading(Target("labels"), {cell: labels.get(cell.text) for cell in cells})
 
 
-def _have_one_item(lists: Mapping[str, list[str] | None]) -> bool:
-    return all(items is not None and len(items) == 1 for items in lists.values())
+def _is_list_of_one(text: str) -> bool:
+    """A name such as "[Bug]" keeps its brackets."""
+    return isinstance(parsed(text), list) and len(items_of(text) or ()) == 1
 
 
 def total_among(answers: Counter[str]) -> str | None:
@@ -242,6 +243,9 @@ def doubt_about(answers: Counter[str], name: str) -> str | None:
     counts = f"{len(answers):,} of the {answers.total():,} answers differ"
     cause = f"{counts} in {name!r}, such as {shorten(repr(single[0]))}, so they are not labels"
     anyway = f"To make each one a label, pass --problem-type {PROBLEM_TYPES['labels']}"
+    separator = likeliest_separator(single)
+    if separator and 2 * sum(separator in answer and not answer.endswith(".") for answer in single) > len(single):
+        anyway = f"If a cell has several labels, pass --problem-type {PROBLEM_TYPES['label sets']}. {anyway}"
     if 2 * sum(len(answer.split()) > 2 or not re.search(r"\d", answer) for answer in single) <= len(single):
         return f"{cause}. If they are amounts, write all in one unit, and pass --problem-type regression. {anyway}"
     return (

@@ -28,10 +28,16 @@ def without_zero_fraction(label: str) -> str:
 
 
 def items_of(text: str) -> list[str] | None:
-    """Return the items of a list as JSON, Python, NumPy, R or PostgreSQL write it, or None for any other text."""
+    """Return the items of a list as JSON, Python, NumPy, R or PostgreSQL write it, or None for any other text.
+
+    An object of flags gives the keys that are set.
+    """
     match = _BRACKETS.fullmatch(text.strip())
-    if match is None or isinstance(parsed(text), dict) and text.strip() != "{}":
+    if match is None:
         return None
+    if isinstance(flags := parsed(text), dict):
+        are_flags = all(as_flag(value) is not None for value in flags.values())
+        return [str(label) for label, value in flags.items() if as_flag(value)] if are_flags else None
 
     inner = _NUMPY_SCALAR.sub(r"\1", next(group for group in match.groups() if group is not None))
     is_array = not _ITEM_OF_ARRAY.sub("", inner).strip()
@@ -62,7 +68,7 @@ class SetForm:
         """``is_chosen`` says that the cells are sets, so that a separator needs no evidence."""
         lists = [items for items in map(items_of, texts) if items is not None]
         plain = {text for text in texts if text and items_of(text) is None}
-        separators = _evident_separators(plain) or (likeliest_separator(plain) if is_chosen else "")
+        separators = _evident_separators(plain, is_chosen) or (likeliest_separator(plain) if is_chosen else "")
         joiner = _joiner(separators, plain)
 
         parts = {part for text in plain for part in _split(text, separators) if part != text}
@@ -111,11 +117,13 @@ def _split(text: str, separators: str) -> list[str]:
     return [without_zero_fraction(part.strip()) for part in parts if part.strip()]
 
 
-def _evident_separators(texts: Collection[str]) -> str:
+def _evident_separators(texts: Collection[str], is_chosen: bool) -> str:
     """Return the separators that leave the fewest labels. A table that people have typed may have several."""
     present = "".join(each for each in _SEPARATORS if any(each in text for text in texts))
     candidates = [each for each in (*present, present) if each and _separates_labels(each, texts)]
-    candidates = candidates or [each for each in _WEAK_SEPARATORS if _joins_whole_answers(each, texts)]
+    if not candidates:
+        least = 1 if is_chosen and not present else max(3, 0.4 * len(texts))
+        candidates = [each for each in _WEAK_SEPARATORS if _joins_whole_answers(each, texts, least)]
     return min(candidates, key=lambda each: len({part for text in texts for part in _split(text, each)}), default="")
 
 
@@ -132,12 +140,12 @@ def _separates_labels(separators: str, texts: Collection[str]) -> bool:
     return 2 * len(first & later) >= len(later) > 0 and len(first | later) < len(texts)
 
 
-def _joins_whole_answers(separator: str, texts: Collection[str]) -> bool:
-    """Return whether most answers are combinations of others, which "very good" beside "good" is not."""
+def _joins_whole_answers(separator: str, texts: Collection[str], least: float) -> bool:
+    """Return whether enough answers are combinations of others, which "very good" beside "good" is not."""
     combined = [parts for text in texts if len(parts := _split(text, separator)) > 1]
     are_known = sum(all(part in texts for part in parts) for parts in combined)
     is_number = all(Written.of(text) for text in texts)
-    return not is_number and are_known >= max(3, 0.4 * len(texts), 0.6 * len(combined))
+    return not is_number and are_known >= max(least, 0.6 * len(combined))
 
 
 def _joiner(separators: str, texts: Collection[str]) -> str:

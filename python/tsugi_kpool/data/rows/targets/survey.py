@@ -28,7 +28,7 @@ _NAME_OF_METADATA = re.compile(
 )
 _NAME_OF_SIDE_TEXT = re.compile(r"name|address|location|director|actors|cast|source|note|comment(s$)")
 _LIKELY_TARGET = re.compile(r"label|class|categor|sentiment|polarity|intent|emotion|rating|stars")
-_POSSIBLE_TARGET = re.compile(r"target|topic|tags?$|genre|score|grade|spam")
+_POSSIBLE_TARGET = re.compile(r"target|topic|tags?$|genre|score|grade|spam|price|amount")
 _DATE_OR_ADDRESS = re.compile(
     r"\d{1,4}[-/.]\d{1,2}[-/.]\d{1,4}|\d{1,2}:\d\d|\w+://|\S+\.[a-z]{3,4}$|.*\b\d\d:\d\d:\d\d"
 )
@@ -39,9 +39,7 @@ _HOW_TO_CHOOSE = "Pass --columns text=NAME,label=NAME, or without a header, text
 class Rank(enum.IntEnum):
     """How much a candidate looks like the target, by its name."""
 
-    OTHER, POSSIBLE, LIKELY = range(3)
-    #: These two need no option, unless the table has another of them.
-    COLUMN_PER_LABEL, USUAL_NAME = range(3, 5)
+    OTHER, POSSIBLE, COLUMN_PER_LABEL, LIKELY, USUAL_NAME = range(5)
 
 
 class Candidate(NamedTuple):
@@ -125,29 +123,33 @@ class Survey:
 
     def _is_metadata(self, name: str) -> bool:
         values = self._values(name)
-        if len(set(values)) < 2 and not self._is_mark(name):
+        if values and None not in self._marks(name):  # a label may have any name, and be too rare for the sample
+            return False
+        if len(set(values)) < 2:
             return True
 
         words = normalize(re.sub("(?<=[a-z])(?=[A-Z])", " ", name))
-        is_named = _NAME_OF_METADATA.search(words) and _rank_of(words) is Rank.OTHER
+        if _rank_of(words) is not Rank.OTHER:
+            return False
+
         is_located = 2 * sum(_DATE_OR_ADDRESS.match(value) is not None for value in values) > len(values)
         is_short = median_words(values) < _SENTENCE_WORDS + 1
         is_split = {value.lower() for value in values} <= _SPLITS
-        return (is_short and bool(is_named or is_located)) or is_split or _is_serial(values)
+        return (is_short and bool(_NAME_OF_METADATA.search(words) or is_located)) or is_split or _is_serial(values)
 
-    def _is_mark(self, name: str) -> bool:
-        marks = {as_mark(cell.text) for cell in self._columns[name]}
-        return marks == {True, False}
+    def _marks(self, name: str) -> set[bool | None]:
+        return {as_mark(cell.text) for cell in self._columns[name]}
 
     def _candidates(self, names: Sequence[str], kind: TargetKind | None) -> list[Candidate]:
         """Return the possible targets, with the likeliest first. Tables tend to end with theirs."""
-        marks = [name for name in names if self._is_mark(name)]
-        are_labels = len(marks) > 2 or (len(marks) == 2 and kind == "label sets")
+        marks = [name for name in names if self._marks(name) in ({False}, {True, False})]
+        ticked = sum(True in self._marks(name) for name in marks)
+        are_labels = ticked > 2 or (ticked == 2 and kind == "label sets")
         found = (self._candidate(name, kind) for name in reversed(names) if not (are_labels and name in marks))
         candidates = [each for each in found if each]
 
-        if len(marks) > 1 and kind != "numbers":
-            description = f"{counted(len(marks), 'label')}, one column for each"
+        if ticked > 1 and kind != "numbers":
+            description = f"{counted(ticked, 'label')}, one column for each"
             rank = Rank.COLUMN_PER_LABEL if are_labels else Rank.OTHER
             candidates.append(Candidate(Marks.choice_of(marks), "label sets", description, rank))
         of_kind = [each for each in candidates if each.kind == kind]
@@ -169,7 +171,7 @@ class Survey:
 
     def _texts(self, names: Sequence[str]) -> list[str]:
         """Return the columns of sentences with their titles, or else the longest of the short texts."""
-        filled = [name for name in names if 2 * len(self._values(name)) >= self._rows]
+        filled = [name for name in names if 2 * len(self._values(name)) >= self._rows and None in self._marks(name)]
         words = {name: median_words(self._values(name)) for name in filled}
         own = [name for name in filled if not (_NAME_OF_SIDE_TEXT.search(normalize(name)) or self._are_names(name))]
         if any(words[name] >= _SENTENCE_WORDS for name in own):
@@ -191,8 +193,9 @@ def _rank_of(name: str) -> Rank:
 
 
 def _has_clear_winner(candidates: Sequence[Candidate]) -> bool:
-    first, *others = candidates
-    return not others or first.rank >= Rank.COLUMN_PER_LABEL > others[0].rank
+    """A name that only suggests a target does not decide against another column."""
+    certain = [each for each in candidates if each.rank in (Rank.COLUMN_PER_LABEL, Rank.USUAL_NAME)]
+    return len(candidates) == 1 or certain == [candidates[0]]
 
 
 def _describe(kind: TargetKind, answers: Counter[str], name: str) -> str | None:
