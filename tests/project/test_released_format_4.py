@@ -67,8 +67,10 @@ def test_finished_folder_answers_as_it_did_and_is_kept(expected, trained_rows, k
             for name, value in old.items():
                 assert row[name] == (pytest.approx(value, rel=0.005, abs=0.005) if type(value) is float else value)
 
+    results = Path(folder, "train_results.json")
+    curve = json.loads(results.read_text())["held_out_loss"]
     command(f"{KINDS[kind]} --max-steps 8 --out {folder}")
-    assert not trained_rows.any()
+    assert not trained_rows.any() and json.loads(results.read_text())["held_out_loss"] == pytest.approx(curve, rel=0.01)
     torch.testing.assert_close(stored(folder), then["weights"], rtol=0.005, atol=0)
 
 

@@ -24,7 +24,7 @@ class RunFormat:
     has_problem_types: bool = True
     #: For an encoder, ``data/rows/targets`` finds and reads the target column, and other columns have no effect.
     reads_targets: bool = True
-    #: Sets of labels get a fitted threshold, and a run at a coordinator is calibrated too.
+    #: Sets get a fitted threshold, a run at a coordinator is calibrated too, and the loss is from before that.
     fits_decisions: bool = True
 
 

@@ -111,12 +111,12 @@ class Reporter:
     def measure_end(self, trainer: AdapterTrainer) -> None:
         """All ranks must call it, with the same weights."""
         data = self._plan.data
-        if trainer.calibration:
+        if trainer.calibration and self._task.format.fits_decisions:
             self._held_out_loss = trainer.calibration.loss
         elif data.held_out:
             logged = curve(trainer.state.log_history, "eval_loss").get(trainer.run_step())
             # The weights may have changed since.
-            is_stale = trainer.is_elastic or self._plan.config.keep_best
+            is_stale = trainer.is_elastic or trainer.calibration or self._plan.config.keep_best
             self._held_out_loss = trainer.mean_loss(trainer.eval_dataset) if logged is None or is_stale else logged
         generated = self._budget.rows(budget.GENERATED, _GENERATED) if self._memorizes else 0
         self._after = self._score(trainer, self._conversations(), generated)
