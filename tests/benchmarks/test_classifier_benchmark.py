@@ -47,13 +47,13 @@ def test_train_and_its_peers_are_scored(folder, monkeypatch, capsys):
 @pytest.mark.long("trains two encoders")
 @pytest.mark.parametrize("are_sets", [True, False])
 def test_sets_and_numbers_are_scored(tmp_path, are_sets):
-    for seed, name in enumerate(("train", "test")):
+    for seed, name in enumerate(("train.csv", "test.csv")):
         rows = labeled_rows(120, seed)
         sets = (f'{a["text"]} {b["text"]},"{a["label"]},{b["label"]}"' for a, b in zip(rows, sorted(rows, key=str)))
         numbers = (f"{row['text']},{n % 3 + n / 1000}" for n, row in enumerate(rows))
         (tmp_path / name).write_text("\n".join(["text,label", *(sets if are_sets else numbers)]))
 
-    files = [str(tmp_path / name) for name in ("train", "test", "scores")]
+    files = [str(tmp_path / name) for name in ("train.csv", "test.csv", "scores")]
     benches.main(["targets", *files[:2], "--model", save_encoder(tmp_path / "encoder"), "--jsonl", files[2]])
     scores = json.loads((tmp_path / "scores").read_text())[-1]
     assert min(scores[name] for name in ("train", "frozen", "TF-IDF")) > 0.7

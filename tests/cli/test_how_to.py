@@ -43,7 +43,7 @@ def accuracy(folder):
 @pytest.mark.parametrize("title", ["Train a classifier", "Extract fields"])
 def test_built_in_table_has_the_shown_goal(title, capsys):
     assert main([*commands_of(title)[0], "--dry-run"]) == 0
-    assert re.search(r"(?m)^goal .*", capsys.readouterr().out)[0] in PAGE
+    assert re.search(r"(?m)^(goal|target) .*", capsys.readouterr().out)[0] in PAGE
 
 
 @pytest.mark.exhaustive
