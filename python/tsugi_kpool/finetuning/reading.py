@@ -32,9 +32,9 @@ class UnfitData(DataError, FinetuneError):
     """An encoder cannot learn these rows. Programs may catch it as either class."""
 
 
-def read_data(config: FinetuneConfig, console: Console) -> tuple[Examples, Examples | None]:
-    """Return the examples of ``data`` and of ``eval_data``."""
-    column = _target_column_for(config, console)
+def read_data(config: FinetuneConfig, console: Console, opens_model: bool = True) -> tuple[Examples, Examples | None]:
+    """Return the examples of ``data`` and of ``eval_data``. Without the model, they are those of a language model."""
+    column = _target_column_for(config, console) if opens_model else None
     if column is None:
         examples = Examples(config.data, config.dataset_train_split, config, console)
     else:

@@ -25,7 +25,7 @@ def main(options: argparse.Namespace) -> int:
         )
     config = config_from(options, options.config)
     if options.json:
-        read_data(config, Console(file=sys.stderr))[0].write_json_lines(sys.stdout)
+        read_data(config, Console(file=sys.stderr), opens_model=False)[0].write_json_lines(sys.stdout)
     elif options.dry_run:
         _show_first_row(with_run_format(config), Console())
     else:
