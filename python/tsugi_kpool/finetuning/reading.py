@@ -34,7 +34,12 @@ class UnfitData(DataError, FinetuneError):
 
 def read_data(config: FinetuneConfig, console: Console, opens_model: bool = True) -> tuple[Examples, Examples | None]:
     """Return the examples of ``data`` and of ``eval_data``. Without the model, they are those of a language model."""
-    column = _target_column_for(config, console) if opens_model else None
+    try:
+        column = _target_column_for(config, console) if opens_model else None
+    except FinetuneError:
+        read_data(config, console, opens_model=False)  # a mistake in the data is reported first
+        raise
+
     if column is None:
         examples = Examples(config.data, config.dataset_train_split, config, console)
     else:
@@ -69,11 +74,8 @@ def _target_column_for(config: FinetuneConfig, console: Console) -> TargetColumn
     with console.capturing():
         from .models.source import open_model
 
-        try:
-            source = open_model(config)
-            trained = source.trained() if source.adapter else None
-        except FinetuneError:  # the plan reports it, after any mistake in the data
-            return None
+        source = open_model(config)
+        trained = source.trained() if source.adapter else None
 
     if not source.is_encoder or (trained and trained.target is None):
         return None
