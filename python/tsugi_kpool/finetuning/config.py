@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ..data.rows.formats import CURRENT
+from ..data.rows.targets.column import PROBLEM_TYPES
 from ..util import readers
 from ..util.readers import amount, fraction, positive
 from ..util.texts import read_text
 
 _SCHEDULES = ("linear", "cosine", "constant", "constant_with_warmup")
-_PROBLEM_TYPES = ("single_label_classification", "multi_label_classification", "regression")
+_PROBLEM_TYPES = tuple(PROBLEM_TYPES.values())
 
 
 #: The format of the folders that ``train`` writes.

@@ -188,7 +188,12 @@ class Task(abc.ABC):
             scores["untrained"] = unseen.metrics_of(self.UNTRAINED, kind, before)
 
         known = [pair._replace(answer=self.spelled(pair.answer)) for pair in trained]
-        return scores | {"baseline": unseen.best_baseline(kind, known, score.pairs)}
+        scores["baseline"] = unseen.best_baseline(kind, known, score.pairs)
+        return scores | self.own_baselines(model, rows, max_tokens)
+
+    def own_baselines(self, model: Model, rows: Sequence[Row], max_tokens: int | None) -> dict[str, Metrics]:
+        """Return the metrics of baselines that only this kind of model has."""
+        return {}
 
     @abc.abstractmethod
     def tokenizer_settings(self) -> dict[str, object]:

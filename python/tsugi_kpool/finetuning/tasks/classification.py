@@ -34,7 +34,7 @@ from ..models.model import check_weights, load_finite
 from ..models.source import ModelSource, find_file
 from ..models.targets import encoder_targets
 from ..scoring.metrics import Kind, Metrics
-from ..scoring.score import Pair, Score, pairs_of, prompt_of, sample_rows
+from ..scoring.score import Score, pairs_of, prompt_of, sample_rows
 from ..scoring.thresholds import Decision
 from . import defaults, head
 from .answer_kinds import are_free_text, read_answers, refusal_of_free_text
@@ -137,7 +137,7 @@ class Classification(Task):
     def show(self, content: Content, examples: Examples, console: Console) -> None:
         console.say("target", self._problem.content.reason)
         if examples.target:
-            show_target(examples, examples.other_kind, console)
+            show_target(examples, console)
 
     def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
         """The dtype is the one in which transformers loads the result, also on a GPU."""
@@ -299,22 +299,12 @@ class Classification(Task):
         with model.disable_adapter():
             return self.cross_fitted(self._score(self.collator(model, max_tokens or 1024), rows, self._regression))
 
-    def compare(
-        self,
-        model: Model,
-        rows: Sequence[Row],
-        score: Score,
-        kind: Kind,
-        trained: Sequence[Pair],
-        max_tokens: int | None,
-        untrained_rows: int | None = None,
-    ) -> dict[str, Metrics]:
-        scores = super().compare(model, rows, score, kind, trained, max_tokens, untrained_rows)
-        if scores and isinstance(model, PeftModel) and self.takes_pairs:
-            with model.disable_adapter():
-                cosine = cosine_baseline(self.collator(model, max_tokens or 1024), self.encoder, rows)
-            scores |= {"cosine": cosine} if cosine else {}
-        return scores
+    def own_baselines(self, model: Model, rows: Sequence[Row], max_tokens: int | None) -> dict[str, Metrics]:
+        if not (isinstance(model, PeftModel) and self.takes_pairs):
+            return {}
+        with model.disable_adapter():
+            cosine = cosine_baseline(self.collator(model, max_tokens or 1024), self.encoder, rows)
+        return {"cosine": cosine} if cosine else {}
 
     def _score(self, collator: LabelCollator, rows: Iterable[Row], regression: head.Regression | None) -> Score:
         score, encoder, remaining = Score(), self.encoder, iter(rows)

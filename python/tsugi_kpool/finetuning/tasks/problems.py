@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from ...data.rows.targets.column import PROBLEM_TYPES
 from ..goal import Content
 from ..scoring.metrics import Kind, whole_number
 from ..scoring.score import Score
@@ -52,7 +53,7 @@ class Problem(abc.ABC):
 
 
 class OneLabel(Problem):
-    NAME = "single_label_classification"
+    NAME = PROBLEM_TYPES["labels"]
 
     def __init__(self, content: Content):
         super().__init__(content)
@@ -79,7 +80,7 @@ class OneLabel(Problem):
 
 
 class LabelSets(Problem):
-    NAME = "multi_label_classification"
+    NAME = PROBLEM_TYPES["label sets"]
     decision = Decision()
 
     def spelled(self, answer: str) -> str:
@@ -124,7 +125,7 @@ class LabelSets(Problem):
 
 
 class Numbers(Problem):
-    NAME = "regression"
+    NAME = PROBLEM_TYPES["numbers"]
 
     def spelled(self, answer: str) -> str:
         return spelling_of(number_in(answer))

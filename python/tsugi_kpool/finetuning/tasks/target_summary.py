@@ -5,7 +5,7 @@ import statistics
 from collections import Counter, defaultdict
 
 from ...data.rows.report import counted, shorten
-from ...data.rows.targets.column import PROBLEM_TYPES, Target, TargetKind
+from ...data.rows.targets.column import PROBLEM_TYPES, Target
 from ..console import Console
 from ..dataset import Examples
 from ..goal import Content, answers_of, as_labels, in_order
@@ -30,7 +30,7 @@ def content_of(answers: Counter[str], target: Target) -> Content:
     return Content(target.kind, 0.0, reason, ("score",), spread=statistics.pstdev(numbers) or 1.0)
 
 
-def show_target(examples: Examples, other: TargetKind | None, console: Console) -> None:
+def show_target(examples: Examples, console: Console) -> None:
     answers, target = answers_of(examples), examples.target
     assert target is not None
     if target.kind == "numbers":
@@ -45,7 +45,7 @@ def show_target(examples: Examples, other: TargetKind | None, console: Console) 
         console.say("labels", _listed(answers))
         _warn_of_several_rows_per_text(examples, console)
 
-    if other:
+    if other := examples.other_kind:
         console.say("note", f"if the answers are {_OTHER_READINGS[other]}, pass --problem-type {PROBLEM_TYPES[other]}")
 
 
