@@ -57,6 +57,8 @@ _FEW_ROWS_PER_LABEL = 50
 _MAX_SCRAMBLED_ROWS = 400
 #: The scrambled copies to which the head is fitted.
 _FITTED_COPIES = 512
+#: Runs of format 4 fit their temperature to at most this many rows. Later ones report the loss of all.
+_EARLIER_CALIBRATION_ROWS = 1000
 #: The rows on which the ranks compare their speeds before one of them fits the head.
 _TIMED_ROWS = 8
 
@@ -266,7 +268,8 @@ class Classification(Task):
         """Divide the last layer by a temperature, which changes no label. Sets of labels also get their threshold."""
         if self.kind == "numbers" or not self._start:
             return None
-        problem, examples = self._problem, head.sample_of(held_out, len(held_out))
+        count = len(held_out) if self.format.fits_decisions else _EARLIER_CALIBRATION_ROWS
+        problem, examples = self._problem, head.sample_of(held_out, count)
         logits, targets = self.collator(model, max_tokens).logits(examples).double(), self.encoder.targets(examples)[1]
         temperature = head.best_temperature(lambda value: problem.losses(logits / value, targets).sum().item())
 
