@@ -19,6 +19,7 @@ from support.encoders import FAMILIES, WORDS, labeled_rows, save_encoder
 from tsugi_kpool import DataError, FinetuneError, open_run, predict
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.tasks.classification import Classification
+from tsugi_kpool.runlog.calibration import StoredCalibration
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("runs of finetune")
@@ -113,6 +114,23 @@ def test_two_ranks_and_a_coordinator_train_the_head_too(train, bert):
     for out in ("late", "pulled"):
         torch.testing.assert_close(weights(out), weights("first"))
     assert predict("pulled", TEXTS) == predict("first", TEXTS)
+
+
+def test_calibration_that_the_coordinator_does_not_store_gives_a_warning(train, bert, monkeypatch):
+    def refuse(*_):
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr(StoredCalibration, "write", refuse)
+    with contextlib.closing(Server("127.0.0.1", 0, key := b"0123456789abcdef")) as server:
+        result = train(bert, ROWS, coordinator=f"127.0.0.1:{server.port}#{key.hex()}")
+    assert any("without its calibration: the disk is full" in warning for warning in result.warnings)
+    assert result.scores["model"].loss < result.held_out_loss[3]
+
+
+@pytest.mark.parametrize(("run_format", "rows"), [(4, "1,000"), (None, "1,080")])
+def test_calibration_uses_the_rows_of_its_format(train, bert, capsys, run_format, rows):
+    train(bert, ROWS, eval_data=labeled_rows(1080, seed=5), run_format=run_format, verbose=True)
+    assert f"from the {rows} held-out rows" in " ".join(capsys.readouterr().out.split())
 
 
 def test_adapter_continues_on_its_own_labels(train, bert):

@@ -68,12 +68,13 @@ def formats_in(path):
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("family", READABLE)
 @pytest.mark.parametrize(("dtype", "bound"), [(torch.float32, 1e-3), (torch.bfloat16, 0.1)])
-def test_gradients_are_those_on_the_dequantized_weights(family, dtype, bound):
+@pytest.mark.parametrize("use_reentrant", [False, True])
+def test_gradients_are_those_on_the_dequantized_weights(family, dtype, bound, use_reentrant):
     """The backend draws other dropout masks than PEFT, so both models take each backend."""
     name = save_gguf(family, "Q4_K_M", **WIDE)
     ours = adapted(load_gguf(name, dtype=dtype)[0], 0.1)
     theirs = adapted(dequantized(load_gguf(name, dtype=torch.float32)[0]), 0.1)
-    ours.gradient_checkpointing_enable()
+    ours.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
     assert error(gradient_of(ours), gradient_of(theirs)) < bound
     without_dropout = gradient_of(theirs.eval())
 

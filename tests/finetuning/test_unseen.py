@@ -76,7 +76,7 @@ def test_confidence_is_the_probability_among_the_labels(classifier):
 def test_predict_keeps_every_row_and_column(classifier, capsys):
     Path("new.csv").write_text("id;Satz;prediction\n007;=1+1;x\n8;;y\n9;cat;z\n")
     command = ["predict", str(classifier.out), "new.csv"]
-    assert main(command) == 0 and "did not answer 1 row: empty question" in capsys.readouterr().err
+    assert main(command) == 0 and "did not answer 1 row: empty text" in capsys.readouterr().err
     rows = read_csv("predictions.csv", ";")
     assert [list(row.values())[:3] for row in rows] == [["007", "'=1+1", "x"], ["8", "", "y"], ["9", "cat", "z"]]
     assert [bool(row["prediction_2"] and row["confidence"]) for row in rows] == [True, False, True]

@@ -194,7 +194,9 @@ def read_prompts(
             prompt = marking_pair(to_prompt(fields), fields) if trained else to_prompt(fields)
             _count(layout, report)
         except SkipRow as skip:
-            report.add("did not answer", "row", str(skip), where)
+            is_classified = trained is not None and trained.is_classifier
+            cause = str(skip).replace("question", "text") if is_classified else str(skip)
+            report.add("did not answer", "row", cause, where)
             prompt = None
         except RecursionError:
             raise DataError(f"{where}: the row is nested too deeply") from None

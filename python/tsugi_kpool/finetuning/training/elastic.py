@@ -3,7 +3,7 @@
 import dataclasses
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -58,16 +58,18 @@ def earlier_classifier_format(plan: Plan) -> int | None:
 
     shared = {name: own[name] for name in ("chat template", "--learning-rate", "--lora-r", "--seed")}
     runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
-    if not runs or runs[-1].get("--run-format") == own["--run-format"]:
+    if not runs or _classifier_format(runs[-1]) == own["--run-format"]:
         return None
 
     digests = own["data"], _digest_in_format_4(plan.given)
-    stored = next((each for each in reversed(runs) if each.get("data") in digests), None)
-    if stored is None or stored.get("--run-format") == own["--run-format"]:
-        return None
-    if "--problem-type" in stored:
-        return 4 if stored["--run-format"] == 4 else None
-    return None if config.problem_type else 3
+    stored = next((_classifier_format(each) for each in reversed(runs) if each.get("data") in digests), None)
+    can_continue = (4,) if config.problem_type else (3, 4)  # format 3 has no --problem-type
+    return stored if stored in can_continue and stored != own["--run-format"] else None
+
+
+def _classifier_format(settings: Mapping[str, Any]) -> int:
+    """Classifiers record their format from format 4 on."""
+    return settings["--run-format"] if "--problem-type" in settings else 3
 
 
 def _digest_in_format_4(given: FinetuneConfig) -> str | None:

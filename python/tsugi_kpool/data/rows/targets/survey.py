@@ -93,11 +93,16 @@ class Survey:
 
     def option(self) -> str:
         """Return the likeliest option that trains a classifier on this table, or "" if it has no text or no label."""
-        texts, candidates = self._readings([*self._columns], None) if self._rows >= _MIN_ROWS else ([], [])
+        texts, candidates = self._unguided
         return as_option(input_choices(texts) | {"label": candidates[0].choice}) if texts and candidates else ""
 
     def texts(self) -> list[str]:
-        return self._readings([*self._columns], None)[0] if self._rows >= _MIN_ROWS else []
+        return self._unguided[0]
+
+    @functools.cached_property
+    def _unguided(self) -> tuple[list[str], list[Candidate]]:
+        """The readings if the user has chosen nothing."""
+        return self._readings([*self._columns], None) if self._rows >= _MIN_ROWS else ([], [])
 
     @property
     def _rows(self) -> int:
