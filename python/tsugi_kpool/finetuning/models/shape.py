@@ -37,6 +37,11 @@ class Shape(NamedTuple):
         """Those by which the layers multiply each token."""
         return sum(each.inputs * each.outputs * each.active for each in self.matrices)
 
+    @property
+    def outputs(self) -> int:
+        """The values that those multiplications give for each token."""
+        return sum(each.outputs * each.active for each in self.matrices)
+
 
 def shape_of(config: PretrainedConfig, is_encoder: bool, trust_remote_code: bool) -> Shape | None:
     """Return None if the model cannot be built without its weights."""

@@ -1,11 +1,10 @@
 """Estimate how long a run takes on this CPU, from a second of timing one layer of the model's width."""
 
-import statistics
 import time
 import warnings
 
 import torch
-from peft import LoraConfig, inject_adapter_in_model
+from peft import LoraConfig, get_peft_model
 from torch import nn
 
 from ...backend import use_backend
@@ -21,8 +20,8 @@ _TIMED_S = 1.0
 _MAX_WIDTH, _MAX_TOKENS = 2048, 256
 #: With fewer tokens times weights, a run is too short to be timed, and gets the rate of a slow core.
 _SHORT, _SLOW_RATE = 5e11, 1e10
-#: The rest of a step, and the measurements, relative to the linear layers.
-_OTHER_WORK = 1.3
+#: The outputs of linear layers for which the rest of a step takes a second. Faster matmuls do not shorten it.
+_OUTPUT_RATE = 2.3e8
 #: Python's time for a layer in a step, and the tokens that take as long as loading and probing a model.
 _LAYER_S, _START_TOKENS = 0.005, 2000
 #: The seconds of the imports, and the bytes that a merge writes in a second.
@@ -33,13 +32,12 @@ def seconds_of(plan: Plan, shape: Shape, steps: int, merged_bytes: float) -> flo
     """Return the time of a run that has this many steps left."""
     tokens, lengths = step_tokens(plan), plan.data.train.lengths
     attention = 3 * shape.layers * plan.source.width * float((lengths**2).sum() / lengths.sum())
-    work = (steps * tokens + _START_TOKENS) * (shape.active + shape.head / 2 + attention)
-    if plan.config.gradient_checkpointing:
-        work *= 1.5
+    all_tokens = (steps * tokens + _START_TOKENS) * (1.5 if plan.config.gradient_checkpointing else 1)
+    work = all_tokens * (shape.active + shape.head / 2 + attention)
 
     rate = _SLOW_RATE if work < _SHORT else _time_layer(plan, int(min(tokens, _MAX_TOKENS)))
     others = _IMPORTS_S + merged_bytes / _MERGED_RATE + steps * shape.layers * _LAYER_S
-    return _OTHER_WORK * work / rate + others
+    return work / rate + all_tokens * shape.outputs / _OUTPUT_RATE + others
 
 
 def _time_layer(plan: Plan, tokens: int) -> float:
@@ -48,8 +46,8 @@ def _time_layer(plan: Plan, tokens: int) -> float:
     has_int8 = quantized.INT8 == "auto" and dtype is not torch.float32
     with torch.random.fork_rng([]), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the model's own report has them
-        layer = nn.Sequential(nn.Linear(width, 2 * width, bias=False, dtype=dtype))
-        inject_adapter_in_model(LoraConfig(r=plan.config.lora_r, target_modules=["0"]), layer)
+        base = nn.Sequential(nn.Linear(width, 2 * width, bias=False, dtype=dtype))
+        layer = get_peft_model(base, LoraConfig(r=plan.config.lora_r, target_modules=["0"]))
         use_backend(layer, int8="all" if has_int8 else None)
         x = torch.randn(tokens, width, dtype=dtype, requires_grad=True)
 
@@ -59,4 +57,4 @@ def _time_layer(plan: Plan, tokens: int) -> float:
         output = layer(x)
         output.backward(output.detach())
         times.append(time.perf_counter() - start)
-    return 2 * width**2 * tokens / statistics.median(times[1:])
+    return 2 * width**2 * tokens / min(times)  # the first second of the threads is slower than a run

@@ -42,8 +42,7 @@ def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
     config, dtype = plan.config, dtype_for(plan.source, plan.config, device)
     fixed = _weight_bytes(plan, shape, dtype, device) + _TRAINED * _trained_parameters(plan, shape)
 
-    outputs = sum(each.outputs * each.active for each in shape.matrices)
-    plain = (_KEPT if ops.available() else _KEPT_BY_PYTHON) * outputs * dtype.itemsize
+    plain = (_KEPT if ops.available() else _KEPT_BY_PYTHON) * shape.outputs * dtype.itemsize
     checkpointed = shape.layers * plan.source.width * dtype.itemsize + 2 * plain / shape.layers
 
     most = config.micro_batch_tokens or max_pass_tokens(device)
