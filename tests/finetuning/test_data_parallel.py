@@ -49,6 +49,11 @@ def run(ranks, model, out, *options, patch="", rows=None, status=0):
     return done[0].stdout + done[0].stderr
 
 
+def save_attentive_encoder():
+    """With smaller weights, the first token hardly depends on the text, and a huge head would amplify rounding."""
+    return save_encoder("model", initializer_range=0.3)
+
+
 def results(out):
     return json.loads(Path(out, "train_results.json").read_text())
 
@@ -85,11 +90,10 @@ def test_ranks_give_the_adapter_of_one_process(llama, ranks, seed):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["encoder", "experts"])
 def test_other_models_give_the_adapter_of_one_process(kind):
-    model = save_encoder("model") if kind == "encoder" else save_model("model", "qwen3_moe")
+    model = save_attentive_encoder() if kind == "encoder" else save_model("model", "qwen3_moe")
     for ranks, out in (1, "alone"), (2, "ranks"):
         run(ranks, model, out, rows=labeled_rows(70) if kind == "encoder" else None)
-    # The head of a random encoder has weights of about 30, which amplify the rounding.
-    assert_same_run("ranks", tolerance=2e-2 if kind == "encoder" else 1e-3)
+    assert_same_run("ranks")
 
 
 SLOW_FIRST_RANK = """
@@ -105,7 +109,7 @@ fastest_rank.timeit.repeat = lambda *_, **__: [4.0 if is_first else 1.0]
 @pytest.mark.parametrize(("stage", "is_saved"), [("head.fit", False), ("loop.from_all_ranks", True)])
 def test_a_rank_that_dies_before_or_after_training_is_reported(stage, is_saved):
     patch = f"{SLOW_FIRST_RANK}if not is_first: {stage} = lambda *_: os._exit(9)"
-    output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=1)
+    output = run(2, save_attentive_encoder(), "out", rows=labeled_rows(70), patch=patch, status=1)
     assert "another rank has failed" in output and "Traceback" not in output
     assert Path("out/adapter_model.safetensors").exists() == is_saved
 
@@ -124,10 +128,10 @@ def test_an_error_of_nccl_keeps_its_message():
 @pytest.mark.sample(1, of="hosts")
 def test_a_slow_rank_does_not_fit_the_head_of_a_classifier():
     patch = f"{SLOW_FIRST_RANK}if is_first: del head.fit"
-    model, rows = save_encoder("model"), labeled_rows(70)
+    model, rows = save_attentive_encoder(), labeled_rows(70)
     run(1, model, "alone", rows=rows)
     run(2, model, "ranks", rows=rows, patch=patch)
-    assert_same_run("ranks", tolerance=2e-2)
+    assert_same_run("ranks")
     torch.testing.assert_close(*(load_file(f"{out}/train_start.safetensors") for out in ("ranks", "alone")))
 
 
@@ -210,7 +214,7 @@ sys.argv = [each for each in sys.argv if each not in ("--dtype", "float32")]
 
 @pytest.mark.sample(1, of="hosts")
 def test_the_unused_head_of_a_classifier_may_differ():
-    run(1, save_encoder("model"), "first", rows=labeled_rows(70))
+    run(1, save_attentive_encoder(), "first", rows=labeled_rows(70))
     Path("first/train_start.safetensors").unlink()
     patch = "import torch; torch.manual_seed(int(os.environ['RANK']))"
     assert "use local SGD" in run(2, "first", "out", "--sync-method", "local-sgd", patch=patch, rows=labeled_rows(70))
@@ -232,7 +236,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 waiting._log.addFilter(press_ctrl_c)
 waiting._FIRST_NOTICE_S, head.fit = 1, stall
 """
-    output = run(2, save_encoder("model"), "out", rows=labeled_rows(70), patch=patch, status=130)
+    output = run(2, save_attentive_encoder(), "out", rows=labeled_rows(70), patch=patch, status=130)
     assert "s for rank 1, in order to fit the head" in output
 
 
