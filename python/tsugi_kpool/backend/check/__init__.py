@@ -102,9 +102,18 @@ def check_backend(
     with setups.training(model), use_backend(model, "peft"), step as (inputs, default_loss):
         with setups.with_nonzero_adapters(model):
             runner = Runner(model, inputs, loss or default_loss)
-            check = compare(runner, accelerate)
+            check = dataclasses.replace(compare(runner, accelerate), reads_left_padding=_reads_left_padding(inputs))
 
     if lacks_trainer:
         check = dataclasses.replace(check, further=(*check.further, Comparison(TRAINERS_STEP, 0.0, math.inf)))
     print(check)
     return check
+
+
+def _reads_left_padding(batch: object) -> bool:
+    """A causal model predicts the first token of a row from the position before it."""
+    mask, labels = (batch.get(name) if isinstance(batch, Mapping) else None for name in ("attention_mask", "labels"))
+    if not (isinstance(mask, Tensor) and isinstance(labels, Tensor) and mask.ndim == 2 and mask.shape == labels.shape):
+        return False
+    is_before_text = mask.cumsum(1)[:, :-1] == 0
+    return bool((is_before_text & (labels[:, 1:] != -100).to(mask.device)).any())

@@ -11,6 +11,10 @@ TRAINERS_STEP = "the trainer's step"
 _LOSS_MARGIN = 6
 #: Smaller differences always agree. torch's cross entropy in float32 alone moves GPT-2's gradient by 2e-4.
 _NEGLIGIBLE, _NEGLIGIBLE_IN_LOSS = 1e-3, 1e-4
+_LEFT_PADDING = (
+    "  A label is predicted from left padding, whose output depends on the attention kernel. "
+    "Pad on the right, or set the label of each row's first token to -100."
+)
 
 
 @dataclass(frozen=True)
@@ -57,6 +61,7 @@ class BackendCheck:
         further: The comparisons of single parameters and operators, of dropout and of recomputation.
         without_approximations: The two differences if int8 and the sampled output layer are replaced by exact
             results, which is how they are compared with the rounding. None if the step uses neither.
+        reads_left_padding: Whether a label of the batch is predicted from a position of left padding.
     """
 
     loss: float
@@ -71,6 +76,7 @@ class BackendCheck:
     report: BackendReport
     further: tuple[Comparison, ...] = ()
     without_approximations: tuple[float, float] | None = None
+    reads_left_padding: bool = False
 
     @property
     def comparisons(self) -> tuple[Comparison, ...]:
@@ -110,6 +116,8 @@ class BackendCheck:
             rows.append((each.subject, f"{each.difference:.1e}", f"{each.bound:.1e}", each.verdict))
 
         lines = [f"check_backend: {verdict}", *aligned(values), *aligned(rows)]
+        if self.reads_left_padding and not self.agrees:
+            lines.append(_LEFT_PADDING)
         if TRAINERS_STEP in unclear:
             unclear.remove(TRAINERS_STEP)
             lines.append("  TRL's trainer calls this model in its own way. Pass the trainer to check its step.")
