@@ -23,7 +23,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
@@ -44,6 +44,7 @@ help:
 	@echo "make docs          build the documentation site into build/site"
 	@echo "make release-check audit both wheels and the source distribution (builds twice)"
 	@echo "make test-kernels  test the CUDA kernels on a CPU"
+	@echo "make verify-ptx    prove small launches of the CUDA kernels with SentryWard, an independent verifier"
 	@echo "make test-stand-in compare whole CUDA steps with PEFT's on a stand-in GPU, as sm_75, sm_80 and sm_90"
 	@echo "make gpu-coverage  list the lines for GPUs that those comparisons do not reach"
 	@echo "make test-matrix   test one wheel on several versions of torch, Python and PEFT (downloads about 5 GB)"
@@ -96,6 +97,7 @@ test: lint
 test-long: lint-all $(SERVERS)
 	tools/beside '$(STAGE) "CUDA kernels, in the background" $(KERNEL_TESTS)' \
 		tools/beside '$(STAGE) "PEFT suite, in the background" $(PY) tests/peft_suite/run.py --every $(if $(EXHAUSTIVE),1,34)' \
+		tools/beside '$(STAGE) "the site, in the background" $(MAKE) --no-print-directory docs' \
 		tools/beside '$(call on-stand-ins,75)' \
 		tools/beside '$(call on-stand-ins,80)' \
 		tools/beside '$(call on-stand-ins,90)' \
@@ -104,7 +106,7 @@ test-long: lint-all $(SERVERS)
 
 # The stages run in turn. At low priority beside all Python tests, the others would exceed their time limits.
 test-all: build/tokenizers
-	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all test-python test-rust test-peft test-stand-in fuzz
+	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-peft test-stand-in fuzz
 
 # The checkout's native library works with every torch, so only the other packages need an environment of their own.
 LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography pytest pytest-timeout
@@ -146,7 +148,7 @@ build/seaweedfs build/llama.cpp build/ollama build/clang-format build/python: to
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
 # These stay out of the environment: only Ray's isolated test may start it, and transformers would use the tokenizers' packages.
-build/coverage build/ray build/tokenizers: build/%: tools/requirements-%.txt | packages
+build/coverage build/ray build/tokenizers build/verifier: build/%: tools/requirements-%.txt | packages
 	rm -rf $@ && mkdir -p $@
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $@ -r $< || { rm -rf $@; exit 1; }
 
@@ -206,6 +208,9 @@ build/%-tools: tools/requirements-%.txt
 
 test-kernels: setup
 	TSUGI_TEST_ALL=1 $(KERNEL_TESTS)
+
+verify-ptx: setup build/verifier
+	PYTHONPATH="$$PYTHONPATH:build/verifier" $(PY) -m tools.verifier
 
 test-stand-in: setup
 	$(call on-stand-ins,75 80 90)

@@ -223,11 +223,13 @@ Torch lora_experts(
       std::move(rng), std::move(row_weights), false));
 }
 
-std::tuple<Torch, List, List, List> _lora_experts_backward(
-    Torch grad, Maybe x, Maybe h, Torch ends, List a, List b, std::vector<double> scaling, double dropout_p,
-    Maybe rng, bool need_x, bool need_a, bool need_b, Maybe row_weights, bool need_weights) {
+// Like backward(), for experts.
+std::unique_ptr<std::vector<Tensor>> experts_backward(
+    Maybe onto, Torch grad, Maybe x, Maybe h, Torch ends, const List& a, const List& b, const std::vector<double>& scaling,
+    double dropout_p, Maybe rng, bool need_x, bool need_a, bool need_b, Maybe row_weights, bool need_weights) {
   const Borrow borrow_of("lora_experts");
-  const auto out = bridge::lora_experts_backward({
+  return bridge::lora_experts_backward({
+      .onto = borrow_of("dx", onto),
       .grad = borrow_of("grad", grad),
       .x = borrow_of("x", x),
       .h = borrow_of("h", h),
@@ -243,7 +245,25 @@ std::tuple<Torch, List, List, List> _lora_experts_backward(
       .need_b = need_b,
       .need_weights = need_weights,
   });
+}
+
+std::tuple<Torch, List, List, List> _lora_experts_backward(
+    Torch grad, Maybe x, Maybe h, Torch ends, List a, List b, std::vector<double> scaling, double dropout_p,
+    Maybe rng, bool need_x, bool need_a, bool need_b, Maybe row_weights, bool need_weights) {
+  const auto out = experts_backward(
+      std::nullopt, std::move(grad), std::move(x), std::move(h), std::move(ends), a, b, scaling, dropout_p,
+      std::move(rng), need_x, need_a, need_b, std::move(row_weights), need_weights);
   return gradients(*out, need_a ? a.size() : 0, need_b ? b.size() : 0);
+}
+
+std::tuple<List, List> _lora_experts_backward_onto_(
+    Torch dx, Torch grad, Maybe x, Maybe h, Torch ends, List a, List b, std::vector<double> scaling, bool need_a,
+    bool need_b) {
+  const auto out = experts_backward(
+      std::move(dx), std::move(grad), std::move(x), std::move(h), std::move(ends), a, b, scaling, 0.0, std::nullopt,
+      true, need_a, need_b, std::nullopt, false);
+  const size_t for_a = need_a ? a.size() : 0;
+  return {release(*out, 0, for_a), release(*out, for_a, out->size() - for_a)};
 }
 
 // With adapters, followed by lora_delta: for one token a second call from Python costs as much as the matmul.
@@ -329,6 +349,7 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("_lora_experts_apply(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False) -> (Tensor, Tensor)");
   m.def("_lora_experts_add_(Tensor(a!) y, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling) -> Tensor");
   m.def("_lora_experts_backward(Tensor grad, Tensor? x, Tensor? h, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
+  m.def("_lora_experts_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, bool need_A, bool need_B) -> (Tensor[], Tensor[])");
   m.def("_quantized_linear(Tensor x, Tensor[] weight, Tensor? bias, int out_features, int in_features, int block_size, bool backward, bool allow_int16, Tensor[] A, Tensor[] B, float[] scaling, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> Tensor");
   m.def("sideband_accumulate_(Tensor(a!)[] sum, Tensor(b!) stats, Tensor(c!)[] grad, float weight=1.0, bool zero_grad=False) -> ()");
   m.def("sideband_stats(Tensor[] sum, Tensor stats) -> Tensor");
@@ -354,6 +375,7 @@ STABLE_TORCH_LIBRARY(tsugi, m) {
   TSUGI_OP(m, _lora_experts_apply);    \
   TSUGI_OP(m, _lora_experts_add_);     \
   TSUGI_OP(m, _lora_experts_backward); \
+  TSUGI_OP(m, _lora_experts_backward_onto_); \
   TSUGI_OP(m, _quantized_linear);      \
   TSUGI_OP(m, sideband_accumulate_);   \
   TSUGI_OP(m, sideband_stats);         \

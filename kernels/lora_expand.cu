@@ -305,10 +305,10 @@ TSUGI_DEVICE void lora_expand(const ExpandParams& p) {
   }
 #define TSUGI_ROWS(STEM, T, P, EXPERTS)                            \
   TSUGI_INSTANCE(STEM##_expand, T, P, false, false, true, EXPERTS) \
-  TSUGI_INSTANCE(STEM##_dx, T, P, true, false, false, EXPERTS)     \
   TSUGI_INSTANCE(STEM##_dx_masked, T, P, true, true, false, EXPERTS)
 #define TSUGI_KERNEL(T, P)                                           \
   TSUGI_ROWS(lora, T, P, false)                                      \
+  TSUGI_INSTANCE(lora_dx, T, P, true, false, false, false)           \
   TSUGI_INSTANCE(lora_dx_onto, T, P, true, false, true, false)       \
   TSUGI_INSTANCE(lora_dx_masked_onto, T, P, true, true, true, false) \
   TSUGI_ROWS(lora_experts, T, P, true)

@@ -42,7 +42,7 @@ TSUGI_DEVICE void lora_experts_plan(const PlanParams& p) {
   };
   bool in_order = true;
   for (int e = lane; e < p.experts; e += 32) in_order = in_order && end_of(e - 1) <= end_of(e) && end_of(e) <= p.rows;
-  const bool valid = !__any_sync(0xffffffffu, !in_order);
+  const bool valid = __ballot_sync(0xffffffffu, !in_order) == 0;
   long long done = 0;  // tiles of the experts before these 32
   // Writes every step-th tile of the rows [first, last), starting at `tile`.
   auto write = [&](long long at, long long first, long long last, int expert, int tile, int step) {

@@ -549,7 +549,6 @@ inline T atomic_add(T* at, T v) {
 #define __shfl_xor_sync(mask, v, x) ::simt::shuffle(mask, v, ::simt::lane_id() ^ (x), "__shfl_xor_sync", SIMT_SITE)
 #define __shfl_down_sync(mask, v, d) ::simt::shuffle(mask, v, ::simt::lane_id() + (d), "__shfl_down_sync", SIMT_SITE)
 #define __ballot_sync(mask, p) ::simt::ballot(mask, (p), "__ballot_sync", SIMT_SITE)
-#define __any_sync(mask, p) (::simt::ballot(mask, (p), "__any_sync", SIMT_SITE) != 0)
 #define atomicAdd(at, v) ::simt::atomic_add(at, v)
 
 #define SHARED_ARRAY(T, name, n) T* name = ::simt::static_shared<T, (n), __COUNTER__>()

@@ -1,4 +1,4 @@
-"""Predicts CUDA kernel times on an H100 or H200 from the SASS in the built library. No GPU is needed.
+"""Predicts CUDA kernel times on an A100, H100 or H200 from the SASS in the built library. No GPU is needed.
 
     python tools/kernel_model.py [--device H100] [--rows 8192] [--rank 16]
     python tools/kernel_model.py --write
@@ -32,6 +32,8 @@ class Device:
     clock: float
     bandwidth: float  # achieved by a copy
     product: float  # FLOP/s of the base GEMMs
+    cache: float = 50e6  # bytes of L2
+    architecture: str = "sm_90"
 
     @property
     def share(self) -> float:
@@ -40,12 +42,16 @@ class Device:
 
 
 H100 = Device(132, 228 * 1024, 1.755e9, 3.0e12, 700e12)
-DEVICES = {"H100": H100, "H200": Device(132, 228 * 1024, 1.98e9, 4.3e12, 750e12)}
+DEVICES = {
+    "A100": Device(108, 164 * 1024, 1.41e9, 1.73e12, 245e12, 40e6, "sm_80"),
+    "H100": H100,
+    "H200": Device(132, 228 * 1024, 1.98e9, 4.3e12, 750e12),
+}
 #: Instructions per cycle of each of the four warp schedulers, with one 8-warp block per SM and with more.
 ISSUE_ONE, ISSUE_MORE = 0.5, 0.72
 #: Cycles of a block's prologue and epilogue.
 BESIDE = 2500
-#: Partial sums are reduced from L2: startup latency in seconds, and bandwidth in bytes per second.
+#: Partial sums are reduced from L2 as far as they fit: startup latency in seconds, and bandwidth in bytes per second.
 GAP, CACHE = 2.0e-6, 5.5e12
 #: Llama-3-8B: the layers that share an input, with their in- and out-features.
 LAYERS = {
@@ -114,6 +120,12 @@ def seconds(name: str, grid, shared: int, work: Work, registers: int, device: De
     return waves * (work.steps * step + beside) / device.clock
 
 
+def of_scratch(size: float, device: Device) -> float:
+    """Return the seconds of a kernel that reads this many bytes of scratch. What exceeds L2 is written out first."""
+    spilled = max(size - device.cache, 0.0)
+    return GAP + (size - spilled) / CACHE + 2 * spilled / device.bandwidth
+
+
 def layer(
     kernels, registers, rows: int, inputs: int, outputs: int, adapters: Adapters, onto: bool, device: Device
 ) -> dict[str, float]:
@@ -125,7 +137,7 @@ def layer(
     for name, grid, shared in _native.kernel_launches(rows, inputs, outputs, ranks, p, adapters.wide, *of_device):
         stem = re.sub(r"tsugi_lora_|_b?f\d+.*", "", name)
         if stem == "reduce":  # reads the previous kernel's partials
-            times[f"{before} sums"] = GAP + partial / CACHE
+            times[f"{before} sums"] = of_scratch(partial, device)
             continue
         before = stem
         partial = {
@@ -155,6 +167,8 @@ def of_one_x(
 
 #: Qwen3-30B-A3B: each projection's name, in- and out-features; the number of experts, and experts per token.
 EXPERTS, OF_TOKEN = [("gate_up", 2048, 1536), ("down", 768, 2048)], (128, 8)
+#: The rows of the busiest expert, relative to the mean, for which the kernels' grids are planned.
+BUSIEST = 5
 
 
 def of_experts(
@@ -169,27 +183,35 @@ def of_experts(
     times: dict[str, float] = {}
     arguments = (rows, inputs, outputs, ranks, p, wide, device.processors, device.shared, count)
     seen: dict[str, int] = {}
+    strips = pieces = 1  # of the last pass
     for name, grid, shared in _native.kernel_launches(*arguments):
         stem = re.sub(r"tsugi_lora_|experts_|_b?f\d+.*", "", name)
         seen[stem] = seen.get(stem, 0) + 1
         first = seen[stem] == 1
         if stem in ("plan", "pack", "reduce", "unpack"):
-            # pack copies B; unpack and reduce read the previous kernel's output from L2.
-            moved = {"pack": 2 * factors * outputs * element, "reduce": rows * total * 8}
-            moved["unpack"] = factors * (outputs if first else inputs) * (4 + element)
-            times[f"{stem} {seen[stem]}"] = GAP + moved.get(stem, 0) / CACHE
+            # pack copies B for both passes, and then A. unpack and reduce read the previous kernel's partial sums.
+            moved = {
+                "pack": 2 * factors * (outputs if seen[stem] < 3 else inputs) * element,
+                "reduce": rows * total * (4 * strips + element),
+                "unpack": factors * (outputs if first else inputs) * (4 * pieces + element),
+            }
+            times[f"{stem} {seen[stem]}"] = of_scratch(moved.get(stem, 0), device)
             continue
         alike = name.replace("experts_", "")  # the dense layer's kernel
+        longest = 0.0  # the seconds of a block that outlasts the others
         if stem in ("x_pass", "dy_pass"):  # split per expert, plus the unrouted rows
-            pieces = grid[2] // count
+            strips, pieces = grid[0], grid[2] // count
             grid = [*grid[:2], count * pieces]
             done = work(alike, kernels[name], (1, grid[1], pieces), own, inputs, outputs, ranks, p)
+            busiest = replace(done, steps=BUSIEST * done.steps)
+            longest = seconds(name, (1, 1, 1), shared, busiest, registers[name], device)
         else:
+            strips = grid[2]
             grid = [grid[0] * tiles // ceil((rows + 127 * (count + 1)) // 128), *grid[1:]]  # the rest exit early
             done = work(alike, kernels[name], grid, rows, inputs, outputs, ranks, p)
-        if stem == "expand":  # reads its output, since PyTorch's grouped GEMM cannot accumulate
+        if stem == "expand":  # reads y or dx, since PyTorch's grouped GEMM cannot accumulate
             done = replace(done, bytes=2 * done.bytes)
-        times[f"{stem} {seen[stem]}"] = seconds(name, grid, shared, done, registers[name], device)
+        times[f"{stem} {seen[stem]}"] = max(seconds(name, grid, shared, done, registers[name], device), longest)
     return times
 
 
@@ -199,6 +221,8 @@ def experts_overhead(
     """Return the adapters' time relative to the frozen experts, forward and backward (dX only)."""
     added = frozen = 0.0
     count, top_k = OF_TOKEN
+    # The backward pass gathers the routed rows again, which saves their memory.
+    added += told("gather", {"rows": (1 + top_k) * tokens * EXPERTS[0][1] * 2 / device.bandwidth}, show)
     for name, inputs, outputs in EXPERTS:
         added += told(name, of_experts(kernels, registers, tokens, inputs, outputs, adapters, device), show)
         products = 2 * tokens * top_k * inputs * outputs / device.product
@@ -224,9 +248,9 @@ def told(name: str, times: dict[str, float], show: bool) -> float:
     return sum(times.values())
 
 
-def registers() -> dict[str, int]:
+def registers(architecture: str = "sm_90") -> dict[str, int]:
     """Return the registers per thread of each kernel."""
-    return {name: count for name, architecture, count, *_ in _native.kernel_resources() if architecture == "sm_90"}
+    return {name: count for name, built_for, count, *_ in _native.kernel_resources() if built_for == architecture}
 
 
 def cases(r: int) -> list[tuple[str, tuple[Adapters]]]:
@@ -254,6 +278,7 @@ def expected(kernels) -> dict[str, dict[str, dict[str, float]]]:
             for shape, sizes in TIMED.items()
         }
         for name, device in DEVICES.items()
+        if device.architecture == "sm_90"
     }
 
 
@@ -264,20 +289,20 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=8192)
     parser.add_argument("--rank", type=int, default=16)
     arguments = parser.parse_args()
-    kernels = machine_code.built("lora_")
     if arguments.write:
-        EXPECTED.write_text(json.dumps(expected(kernels), indent=1) + "\n")
+        EXPECTED.write_text(json.dumps(expected(machine_code.built("lora_")), indent=1) + "\n")
         return
     device = DEVICES[arguments.device]
+    kernels, used = machine_code.built("lora_", device.architecture), registers(device.architecture)
     print(
         f"Llama-3-8B layer on an {arguments.device}, {arguments.rows} rows, bfloat16, r = {arguments.rank}: vs. the frozen layer"
     )
     for name, case in cases(arguments.rank):
-        share = overhead(kernels, registers(), arguments.rows, *case, show=name == "K = 2", device=device)
+        share = overhead(kernels, used, arguments.rows, *case, show=name == "K = 2", device=device)
         print(f"{name:24}{share:6.1%}")
     print(f"Qwen3-30B-A3B's experts, {arguments.rows} tokens: vs. the frozen experts")
     for name, case in cases(arguments.rank):
-        share = experts_overhead(kernels, registers(), arguments.rows, *case, show=name == "K = 1", device=device)
+        share = experts_overhead(kernels, used, arguments.rows, *case, show=name == "K = 1", device=device)
         print(f"{name:24}{share:6.1%}")
 
 

@@ -193,6 +193,16 @@ def disassemble(device_code: bytes, architecture: str, suffix: str = ".fatbin") 
     return kernels
 
 
+def ptx_files(part: str) -> list[str]:
+    """Return the PTX of the built library's files that have a kernel whose name contains ``part``."""
+    with tempfile.TemporaryDirectory() as folder:
+        for index, code in enumerate(code for code in fatbins() if part.encode() in code):
+            Path(folder, f"{index}.fatbin").write_bytes(code)
+            command = [tool("cuobjdump"), "-xptx", "all", f"{index}.fatbin"]
+            subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
+        return [file.read_text() for file in sorted(Path(folder).glob("*.ptx"))]
+
+
 def built(part: str = "", architecture: str = "sm_90") -> dict[str, Kernel]:
     """Return the built library's kernels whose names contain ``part``."""
     codes = [code for code in fatbins() if part.encode() in code]

@@ -1,4 +1,4 @@
-# Runs the same `make` targets as local development, on every change.
+# Runs .ci/run on every change, and beside it what needs other platforms or tools.
 name: CI
 on:
   push: { branches: [main] }
@@ -7,29 +7,23 @@ permissions: { contents: read }
 concurrency: { group: "${{ github.workflow }}-${{ github.ref }}", cancel-in-progress: true }
 
 jobs:
-  make:
+  checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        target: [lint-all, test-rust, test-python, test-peft, docs]
-        python: ["3.13"]
-        include: # oldest and newest supported versions
-          - { target: test-python, python: "3.10" }
-          - { target: test-python, python: "3.14" }
+        python: ["3.10", "3.13", "3.14"] # the oldest, the pinned and the newest version
     steps:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
         with: { persist-credentials: false }
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with: { python-version: "${{ matrix.python }}" }
       - name: Install micromamba, which installs SeaweedFS, llama.cpp, Ollama and clang-format
-        if: matrix.target == 'test-python' || matrix.target == 'lint-all'
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/
-      - run: echo "TSUGI_TEST_SEED=$(sh .ci/seed)" | tee -a "$GITHUB_ENV"
-      - run: make ${{ matrix.target }}
+      - run: PYTHON=$(command -v python) .ci/run
 
   cross:
     runs-on: ubuntu-24.04

@@ -31,7 +31,7 @@ from benches.device.layers import LLAMA, TINY, Layer, layer_table, variant_table
 from benches.device.results import OutOfTime, Results
 from benches.device.sideband import sideband_table
 from tsugi_kpool import _native
-from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
+from tsugi_kpool.ops import selftest, selftest_cases, selftest_families, selftest_times
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -58,8 +58,8 @@ def families() -> Iterator[dict[str, Any]]:
     for family in selftest_families.FAMILIES:
         if fault := selftest.fault(device, family):
             raise AssertionError(fault)
-        times = selftest_families.time_family(device, family) or ()
-        yield {"family": family, **{f"{name}_us": each * 1e6 for name, each in zip(("ours", "torch"), times)}}
+        for path, ours, by_torch in selftest_times.time_family(device, family):
+            yield {"path": path, "ours_us": ours * 1e6, "torch_us": by_torch * 1e6}
 
 
 def checks(device: str, results: Results) -> dict[str, str]:

@@ -4,10 +4,12 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch._ops import OpOverload
 
 from support.stand_in.values import on_host, tensors_in
+from tsugi_kpool import _native
 
 
 class Gpu(NamedTuple):
@@ -20,7 +22,9 @@ class Gpu(NamedTuple):
 
 
 def _rates(*tflop_s: float) -> dict[str, float]:
-    return dict(zip(("gemm", "gemm32", "flash", "efficient"), tflop_s))
+    """The adapters' kernels use the same instructions of the tensor cores as FlashAttention does."""
+    rates = dict(zip(("gemm", "gemm32", "flash", "efficient"), tflop_s))
+    return rates | {"adapter": rates["flash"]}
 
 
 GPUS = {
@@ -38,7 +42,7 @@ _GAP_S = 2e-6
 #: The host's seconds that the stand-in leaves out: for each launch, and in addition for a GEMM and for Triton.
 LAUNCH_S, GEMM_S, TRITON_S = 3e-6, 8e-6, 15e-6
 #: A matmul with a size of at most this is an adapter's.
-_MAX_RANK = 64
+_MAX_RANK = 256
 #: Operators that only write their result.
 _WRITING = (
     "nll_loss_forward",
@@ -75,13 +79,16 @@ def bytes_of(*values: object) -> int:
     return sum(math.prod(n for n, stride in zip(x.shape, x.stride()) if stride or not n) * x.itemsize for x in tensors)
 
 
-def costs_of(op: OpOverload, arguments: Arguments, result: object, launches: int) -> Iterator[Cost]:
+def costs_of(op: OpOverload, arguments: Arguments, result: object, launches: int, scratch: int) -> Iterator[Cost]:
+    """``scratch`` is the bytes that the call has allocated beside its results."""
     name = op._opname
     given, made = tensors_in(value for key, value in arguments.items() if key != "out"), tensors_in([result])
     size = bytes_of(given, made)
 
     if op.namespace == "tsugi" and "lora" in name:
         yield from _lora(arguments, size, launches)
+        yield Cost("adapter", 0, 2 * scratch)  # which is written and read
+        yield Cost("adapter", 0, _idle_bytes(arguments) if "experts_backward" in name else 0)
     elif op.namespace == "tsugi":
         yield Cost("plain", launches, size + bytes_of(arguments.get("logits")))  # which are read twice
     elif name == "gemm_4bit":
@@ -97,8 +104,9 @@ def costs_of(op: OpOverload, arguments: Arguments, result: object, launches: int
             yield Cost("plain", launches - 1, 2 * bytes_of(x if name == "mm" else made))
     elif name in ("copy_", "_to_copy") and given[-1].device != made[0].device:
         yield Cost("PCIe", launches, made[0].nbytes)
-    elif name == "bmm":
-        yield Cost(_gemm(made[0].itemsize), launches, size, 2 * made[0].numel() * given[0].shape[2])
+    elif name in ("bmm", "baddbmm", "_grouped_mm"):
+        x, y = [each for each in given if each.is_floating_point()][-2:]
+        yield Cost(_gemm(made[0].itemsize), launches, size, 2 * x.numel() * y.shape[-1])
     elif "attention" in name:
         yield Cost("flash" if "flash" in name else "efficient", launches, size, _attention_flops(name, arguments))
     else:
@@ -116,16 +124,34 @@ def _matmul(m: int, n: int, k: int, itemsize: int, accumulates: bool) -> Iterato
 
 
 def _lora(arguments: Arguments, size: int, launches: int) -> Iterator[Cost]:
-    """Every activation is read or written once, and an accumulated dx twice."""
-    weight = arguments.get("weight")
-    size += bytes_of(arguments.get("dx")) * arguments.get("onto", True) - bytes_of(weight)
+    """Every activation is read or written once, and an accumulated y or dx twice."""
+    weight, rows = arguments.get("weight"), arguments.get("grad", arguments["x"])
+    size += bytes_of(arguments.get("y"), arguments.get("dx")) - bytes_of(weight)
+    factors = sum(factor.shape[-2:].numel() for factor in (*arguments["A"], *arguments.get("B", ())))
+    flops = 2 * rows.shape[:-1].numel() * factors * (2 if "grad" in arguments else 1)
     if weight is None or not arguments.get("need_x", True):
-        yield Cost("adapter", launches, size)
+        yield Cost("adapter", launches, size, flops)
         return
 
-    rows = arguments.get("grad", arguments["x"])
-    yield Cost("adapter", launches - 1, size)
+    yield Cost("adapter", launches - 1, size, flops)
     yield from _matmul(rows.shape[:-1].numel(), weight.numel() // rows.shape[-1], rows.shape[-1], weight.itemsize, True)
+
+
+def _idle_bytes(arguments: Arguments) -> float:
+    """Return what the other multiprocessors could have read while the blocks of the busiest expert finish."""
+    (a,), grad, ends = arguments["A"], arguments["grad"], on_host(arguments["ends"])
+    (experts, rank, inputs), (rows, outputs) = a.shape, grad.shape
+    busiest = int(ends.diff(prepend=ends.new_zeros(1)).max())
+    gpu = torch.cuda.get_device_properties(grad.device)
+    of_gpu = gpu.multi_processor_count, gpu.shared_memory_per_multiprocessor
+
+    idle = 0.0
+    for name, grid, _ in _native.kernel_launches(rows, inputs, outputs, [rank], 0, a.itemsize == 4, *of_gpu, experts):
+        if "_pass" in name:
+            blocks = grid[0] * grid[1] * (grid[2] // experts)
+            row_bytes = (outputs if "dy_pass" in name else inputs) * grad.itemsize
+            idle += row_bytes * max(busiest * gpu.multi_processor_count / blocks - rows, 0)
+    return idle
 
 
 def _attention_flops(name: str, arguments: Arguments) -> float:

@@ -2,7 +2,8 @@
 
 The step runs on a stand-in (tests/support/stand_in), where torch chooses and launches its kernels, but none computes. A
 roofline turns their bytes and FLOPs into times. The host's time and the memory are measured. The exit status is 1 if a
-contender with this package is slower than "hub" anywhere, takes more host time, or needs more memory.
+contender with this package is slower than "hub" anywhere, takes more host time, or needs more memory, or
+if the LoRA kernels take longer than their fallback.
 """
 
 import argparse
@@ -31,6 +32,11 @@ ROOT = Path(__file__).resolve().parents[2]
 WORKLOADS = [
     *(f"{model},{rows}" for model in ("1B,16", "8B,nf4") for rows in workloads.ROWS),
     "1B,16,2048,dropout",
+    "1B,16,2048,rank32",
+    "1B,16,2048,rank64",
+    "1B,16,8192,rank256",
+    "1B,16,8192,rank256,dropout",
+    "30B-A3B,16,8192",
     "8B,nf4,8192,offloading",
     "8B,nf4,8192,checkpointing",
     "8B,kbit,2048,checkpointing",
@@ -47,8 +53,12 @@ def estimates(names: Sequence[str], contenders: Sequence[str], rounds: int) -> I
     gc.disable()  # so that no contender pays for another's garbage
 
     for name in names:
-        results = trace.estimate(Workload.parse(name), contenders, gpus, rounds)
-        for contender, found in zip(contenders, results, strict=True):
+        workload = Workload.parse(name)
+        if workload.has_experts and major < 8:  # such a GPU has no grouped matmul
+            continue
+        # Liger-Kernel's own experts are not modelled.
+        present = [each for each in contenders if each != "liger" or not workload.has_experts]
+        for contender, found in zip(present, trace.estimate(workload, present, gpus, rounds), strict=True):
             yield {"workload": name, "contender": contender, **found._asdict()}
         gc.collect()
 
@@ -80,7 +90,7 @@ def show(rows: Sequence[Row], has_operators: bool) -> None:
 
 
 def shortfalls(rows: Sequence[Row]) -> Iterator[str]:
-    """Compare the rows of one workload with "hub"."""
+    """Compare the rows of one workload with "hub", and the LoRA kernels with their fallback."""
 
     def figures(row: Row) -> dict[str, float]:
         times = {f"{kind} on {gpu}": ms for kind in ("device_ms", "step_ms") for gpu, ms in row[kind].items()}
@@ -91,6 +101,11 @@ def shortfalls(rows: Sequence[Row]) -> Iterator[str]:
             for name, value in figures(row).items():
                 if value > figures(hub)[name]:
                     yield f"{row['workload']}, {row['contender']}: {name} is {value / figures(hub)[name]:.2f} of hub's"
+
+    times = {row["contender"]: row["device_ms"] for row in rows}
+    for gpu, ms in times.get("train", {}).items():
+        if "addmm" in times and ms > times["addmm"][gpu]:
+            yield f"{rows[0]['workload']}, train: device_ms on {gpu} is {ms / times['addmm'][gpu]:.3f} of addmm's"
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -121,7 +136,7 @@ def main(arguments: list[str] | None = None) -> int:
     rows, missed = list[Row](), list[str]()
     for capability in options.capabilities:
         found = on_stand_in(capability, options.workloads, options.contenders, options.rounds)
-        for name in options.workloads:
+        for name in dict.fromkeys(row["workload"] for row in found):
             own = [row for row in found if row["workload"] == name]
             show(own, options.operators)
             missed += shortfalls(own)

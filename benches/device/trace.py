@@ -33,6 +33,11 @@ def _launches() -> int:
     return sum(variable(name).value for name in ("kernels", "gemms", "launches"))
 
 
+def _allocated() -> int:
+    """Return the bytes of all allocations so far, including those that were freed."""
+    return torch.cuda.memory_stats_as_nested_dict()["requested_bytes"]["all"]["allocated"]
+
+
 class Trace(Values):
     """Records the cost of each operator, and of each Triton kernel, which is skipped."""
 
@@ -69,11 +74,13 @@ class Trace(Values):
             with self:
                 return op._op_dk(torch.DispatchKey.CompositeImplicitAutograd, *args, **kwargs or {})
 
-        before = _launches()
+        is_ours = op.namespace == "tsugi"
+        before, allocated = _launches(), _allocated() if is_ours else 0
         result = super().__torch_dispatch__(op, types, args, kwargs)
         if launches := _launches() - before:
             named = dict(zip((argument.name for argument in op._schema.arguments), args)) | dict(kwargs or {})
-            for cost in roofline.costs_of(op, named, result, launches):
+            scratch = _allocated() - allocated - bytes_of(result) if is_ours else 0
+            for cost in roofline.costs_of(op, named, result, launches, scratch):
                 self._add(op._opname, cost)
         return result
 

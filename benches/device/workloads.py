@@ -1,10 +1,10 @@
-"""The training steps that ``step-cost`` estimates and ``gpu`` measures: Llama 3 with rank 16 on all linear layers."""
+"""The training steps that ``step-cost`` estimates and ``gpu`` measures, with rank 16 on all projections by default."""
 
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from types import MethodType, SimpleNamespace
-from typing import NamedTuple
+from typing import NamedTuple, cast
 from unittest import mock
 
 import torch
@@ -19,7 +19,16 @@ from support.llamas import SHAPES
 from tsugi_kpool import BackendReport, use_backend
 from tsugi_kpool.ops import selftest, varlen
 
-MODELS = {"1B": SHAPES["Llama-3.2-1B"], "8B": SHAPES["Llama-3.1-8B"], "tiny": SHAPES["tiny"]}
+_QWEN3_MOE = dict(model_type="qwen3_moe", num_attention_heads=32, num_key_value_heads=4, num_experts_per_tok=8)
+#: Llama 3, and the mixture of experts Qwen3-30B-A3B.
+MODELS = {
+    "1B": SHAPES["Llama-3.2-1B"],
+    "8B": SHAPES["Llama-3.1-8B"],
+    "tiny": SHAPES["tiny"],
+    "30B-A3B": _QWEN3_MOE
+    | dict(num_hidden_layers=48, hidden_size=2048, head_dim=128, num_experts=128, moe_intermediate_size=768),
+    "tiny-MoE": _QWEN3_MOE | SHAPES["tiny"] | dict(num_experts=16, moe_intermediate_size=256),
+}
 #: The lengths of the rows, which a language model wrote. "chat" rows are padded, and 40% of each is an untrained
 #: prompt. "documents" are joined into one row, as TRL's packing does.
 ROWS = {
@@ -38,11 +47,13 @@ CONTENDERS = {
     "ours": "use_backend(model)",
     "hub+ours": "use_backend(model) beside the Hub's kernels",
     "train": "use_backend(model, packing=True, logits=False), as in train",
+    "addmm": "train with the fallback of the LoRA kernels: torch's matmuls, and PEFT for experts",
     "python": "train without this package's kernels, as in the pure Python build",
 }
-OURS = ("ours", "hub+ours", "train", "python")
+OURS = ("ours", "hub+ours", "train", "addmm", "python")
 NO_KERNELS = "this build has no kernels"
-_OPTIONS = ("checkpointing", "offloading", "dropout")
+_RANKS = {"rank32": 32, "rank64": 64, "rank256": 256}
+_OPTIONS = ("checkpointing", "offloading", "dropout", *_RANKS)
 Batch = dict[str, Tensor]
 
 
@@ -53,7 +64,7 @@ class Workload(NamedTuple):
     #: "16", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
     weights: str
     rows: str
-    #: "checkpointing", "offloading" for checkpoints in the host's memory, or "dropout".
+    #: "checkpointing", "offloading" for checkpoints in the host's memory, "dropout", or another rank.
     options: tuple[str, ...]
 
     @classmethod
@@ -65,6 +76,10 @@ class Workload(NamedTuple):
                 raise ValueError(f"the workload {text!r} has {word!r}, expected one of {', '.join(known)}")
         return cls(words[0], words[1], words[2], tuple(words[3:]))
 
+    @property
+    def has_experts(self) -> bool:
+        return "num_experts" in MODELS[self.model]
+
 
 def half_dtype() -> torch.dtype:
     return torch.bfloat16 if torch.cuda.get_device_capability() >= (8,) else torch.float16
@@ -74,7 +89,7 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
     """Return the model on the GPU, with uninitialized weights."""
     fields = MODELS[workload.model] | ({"num_hidden_layers": layers} if layers else {})
     with torch.device("meta"):
-        config = transformers.LlamaConfig(**fields, use_cache=False)
+        config = transformers.AutoConfig.for_model(**{"model_type": "llama"} | fields, use_cache=False)
         base = transformers.AutoModelForCausalLM.from_config(config, dtype=half_dtype())
     base.to_empty(device="cuda").tie_weights()
 
@@ -88,7 +103,11 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
         base.gradient_checkpointing_enable({"use_reentrant": False}, offload=True)
 
     dropout = 0.05 * ("dropout" in workload.options)
-    lora = LoraConfig(r=16, lora_alpha=32, lora_dropout=dropout, target_modules="all-linear", task_type="CAUSAL_LM")
+    rank = next((_RANKS[option] for option in workload.options if option in _RANKS), 16)
+    lora = LoraConfig(r=rank, lora_alpha=32, lora_dropout=dropout, target_modules="all-linear", task_type="CAUSAL_LM")
+    if workload.has_experts:
+        lora.target_modules = {"q_proj", "k_proj", "v_proj", "o_proj"}
+        lora.target_parameters = ["experts.gate_up_proj", "experts.down_proj"]
     return get_peft_model(base, lora).train()
 
 
@@ -140,7 +159,9 @@ def prepare(model: PeftModel, contender: str) -> BackendReport | None:
     """Set the model up as one of :data:`CONTENDERS`. Run its steps inside :func:`running`."""
     if contender in ("hub", "no-pad", "hub+ours", "liger"):
         _use_triton_kernels(model.get_base_model(), everywhere=contender == "liger")
-    if contender in ("train", "python"):
+    if contender in ("addmm", "python"):  # which leave experts to PEFT
+        return use_backend(model, packing=True, logits=False)
+    if contender == "train":
         return use_backend(model, "tsugi", packing=True, logits=False)
     return use_backend(model, "tsugi") if contender in OURS else None
 
@@ -156,9 +177,10 @@ def running(contender: str) -> Iterator[None]:
         if contender not in OURS and half_dtype() is torch.float16:
             # A T4 would store all scores, unless its user repeats the keys.
             stack.enter_context(mock.patch.object(sdpa_attention, "use_gqa_in_sdpa", lambda *_: False))
-        if contender == "python":
+        if contender in ("addmm", "python"):
             device = torch.device("cuda", 0)
-            faults = dict.fromkeys([device, (device, "gated"), (device, "rope"), (device, "loss")], NO_KERNELS)
+            others = [(device, family) for family in ("gated", "rope", "loss") if contender == "python"]
+            faults = dict.fromkeys([device, *others], NO_KERNELS)
             stack.enter_context(mock.patch.dict(selftest._faults, faults))
         yield
 
@@ -189,10 +211,10 @@ def _use_triton_kernels(base: nn.Module, everywhere: bool) -> None:
         vars(module).update(forward=MethodType(forward, module), _kernel_repo=SimpleNamespace(layer_name=layer_name))
 
     for module in base.modules():
-        if isinstance(module, modeling_llama.LlamaRMSNorm):
+        if type(module).__name__.endswith("RMSNorm"):
             from_hub(module, "RMSNorm", lambda self, x: LigerRMSNormFunction.apply(x, self.weight, 1e-5))
-        elif isinstance(module, modeling_llama.LlamaAttention):
-            (rope,) = module._kernel_funcs.values()
+        elif type(module).__name__.endswith("Attention"):
+            (rope,) = cast(nn.ModuleDict, module._kernel_funcs).values()
             from_hub(rope, "RoPE", lambda self, *states: liger_rotary_pos_emb(*states))
         elif isinstance(module, modeling_llama.LlamaMLP) and everywhere:
             module.forward = MethodType(LigerSwiGLUMLP.forward, module)

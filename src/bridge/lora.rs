@@ -13,6 +13,7 @@ use crate::ops::lora::quantize::{self, Quantizer};
 use crate::ops::lora::{
     balance, lora_backward, lora_expand, lora_experts, lora_linear, lora_shrink, quantized_linear,
 };
+use crate::refuse;
 use crate::tensor::{DType, MatMut, StackMut};
 use crate::torch::{self, Tensor, Tensors};
 use cxx::{CxxVector, UniquePtr};
@@ -78,6 +79,8 @@ mod ffi {
 
     /// Arguments of the gradients of `lora_experts`.
     struct ExpertsBackward<'a> {
+        /// The matrix to which dx is added, if any.
+        onto: &'a CxxVector<Tensor>,
         grad: &'a Tensor,
         x: &'a CxxVector<Tensor>,
         h: &'a CxxVector<Tensor>,
@@ -497,26 +500,39 @@ fn lora_experts_backward(args: &ffi::ExpertsBackward<'_>) -> Result<Tensors> {
         } else {
             vec![0]
         };
-        let dx = torch::empty(op, &sizes, grad.get().dtype(), grad.get())?;
+        let onto = args.onto.iter().next();
+        if let Some(onto) = onto {
+            lora_backward::check_onto(&onto.view(op)?, &grad.view(op)?, &sizes)?;
+            let read = [args.a, args.b, args.x, args.h].into_iter().flatten();
+            let read: Vec<&Tensor> = read.chain([args.grad]).collect();
+            check_written(op, &[onto], &read)?;
+        }
+        let dx = match onto {
+            None => Some(torch::empty(op, &sizes, grad.get().dtype(), grad.get())?),
+            Some(_) => None,
+        };
+        let target = onto.or(dx.as_deref()).filter(|_| args.need_x);
         let (da, db) = (like(args.a, args.need_a)?, like(args.b, args.need_b)?);
         let dw = weights_gradient(op, args.row_weights, args.need_weights)?;
         let stacks = |tensors: &[UniquePtr<Tensor>]| -> Result<Vec<StackMut>> {
             tensors.iter().map(|t| out_stack(op, t)).collect()
         };
         let gradients = lora_experts::Gradients {
-            x: args.need_x.then(|| out_rows(op, &dx)).transpose()?,
+            x: target.map(|dx| out_rows(op, dx)).transpose()?,
             a: args.need_a.then(|| stacks(&da)).transpose()?,
             b: args.need_b.then(|| stacks(&db)).transpose()?,
             weights: dw.as_ref().map(|dw| out_rows(op, dw)).transpose()?,
         };
         match &device {
+            None if onto.is_some() => refuse!(op, "dx can be accumulated only on a CUDA device"),
             None => call.run_backward(&gradients)?,
             Some(device) => {
                 let mask = mask(args.dropout_p, rng);
-                cuda::experts::lora_experts_backward(device, &call, mask, &gradients)?;
+                let onto_x = onto.is_some();
+                cuda::experts::lora_experts_backward(device, &call, mask, &gradients, onto_x)?;
             }
         }
-        Ok(torch::list([dx].into_iter().chain(da).chain(db).chain(dw)))
+        Ok(torch::list(dx.into_iter().chain(da).chain(db).chain(dw)))
     })
 }
 

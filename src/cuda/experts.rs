@@ -171,12 +171,17 @@ pub fn lora_experts(
     expand(device, OP, &up)
 }
 
+/// With `onto_x`, dX is added to the contents of `out.x`. No kernel does that with dropout.
 pub fn lora_experts_backward(
     device: &dyn Machine,
     call: &Call,
     mask: Mask,
     out: &Gradients,
+    onto_x: bool,
 ) -> Result<()> {
+    if onto_x && mask.drops() {
+        refuse!(OP, "dx cannot be accumulated with dropout");
+    }
     let grad = call.given(call.grad, "grad")?;
     let (adapters, weights) = (&call.adapters, call.row_weights.as_ref());
     let kind = Kind::of(OP, grad.dtype, adapters.dtype)?;
@@ -226,11 +231,16 @@ pub fn lora_experts_backward(
         unpack(device, kind, sums, &da, false, |_| mask.factor())?;
     }
     if let Some(dx) = out.x {
+        // Without a mask, this is the forward pass's second product, with A^T in place of B.
+        let with = match mask.drops() {
+            true => With::A(mask, null(), None),
+            false => With::B(&[], onto_x.then_some(*dx.mat())),
+        };
         let up = Expand {
             h: dh,
-            weights: &stacked(device, kind, &call.a, false)?,
+            weights: &stacked(device, kind, &call.a, !mask.drops())?,
             out: dx,
-            with: With::A(mask, null(), None),
+            with,
             experts: Some(&experts),
         };
         expand(device, OP, &up)?;

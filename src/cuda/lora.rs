@@ -47,7 +47,7 @@ impl Mask {
         }
     }
 
-    fn drops(self) -> bool {
+    pub(super) fn drops(self) -> bool {
         self.threshold > 0
     }
 
@@ -1018,11 +1018,11 @@ pub(super) fn kernel_names() -> Vec<String> {
                     names.push(kind.instance(&format!("{rows}_{stem}"), kind.tile_of_x(r)));
                 }
             }
-            for stem in ["expand", "dx", "dx_masked"] {
+            for stem in ["expand", "dx_masked"] {
                 names.push(kind.whole(&format!("{rows}_{stem}")));
             }
         }
-        for stem in ["dx_onto", "dx_masked_onto"] {
+        for stem in ["dx", "dx_onto", "dx_masked_onto"] {
             names.push(kind.whole(&format!("lora_{stem}")));
         }
         names.push(format!("tsugi_lora_reduce_{}", kind.adapter));

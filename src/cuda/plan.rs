@@ -247,5 +247,5 @@ fn of_experts(machine: &Recorder, layer: &Layer<'_>, rng: Option<TensorRef<'_>>)
         b: Some(gradients(&b)?),
         weights: None,
     };
-    lora_experts_backward(machine, &call, mask, &out)
+    lora_experts_backward(machine, &call, mask, &out, !mask.drops())
 }

@@ -1,5 +1,7 @@
 """Whole training steps on the stand-in GPU, where torch chooses and launches its kernels. No test asserts a time."""
 
+import json
+
 import pytest
 import torch
 
@@ -44,3 +46,23 @@ def test_step_launches_the_fused_kernels_and_moves_less_than_pefts(capability, a
         for ours in (beside_hub, train):
             assert all(ours[name] < hub[name] for name in ("launches", "gb", "gib"))
     assert rows[4]["tflop"] == pytest.approx(rows[3]["tflop"], rel=0.1)  # so no matmul was missed
+
+
+@on_stand_in
+@pytest.mark.long("builds the stand-in, and traces steps on it")
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("name", "operator"),
+    [("tiny,16,8192,rank256", "addmm_"), ("tiny-MoE,16,2048", "_lora_experts_backward_onto_")],
+)
+def test_high_ranks_and_experts_take_no_longer_than_the_fallback(name, operator):
+    train, addmm = step_cost.on_stand_in(80, [name], ["train", "addmm"], rounds=1)
+    assert operator in {each.partition(",")[0] for each in train["operators"]}
+    assert train["gb"] <= addmm["gb"] and not [*step_cost.shortfalls([train, addmm])]
+
+
+def test_every_stored_workload_is_as_fast_as_the_fallback():
+    rows = json.loads(steps.ESTIMATES.read_text())["rows"]
+    times = {(row["workload"], gpu, row["contender"]): ms for row in rows for gpu, ms in row["device_ms"].items()}
+    assert {workload for workload, _, _ in times} == {*step_cost.WORKLOADS}
+    assert all(ms <= times[workload, gpu, "addmm"] for (workload, gpu, who), ms in times.items() if who == "train")

@@ -19,7 +19,6 @@ from tsugi_kpool import use_backend
 IS_T4 = torch.cuda.get_device_capability() < (8, 0)
 HALF = torch.float16 if IS_T4 else torch.bfloat16
 SIZES = dict(hidden_size=64, intermediate_size=128, head_dim=16, vocab_size=1500, initializer_range=0.08)
-#: With narrower recurrent heads, the error of a step in bfloat16 varies sevenfold between batches.
 QWEN3_5 = dict(head_dim=32, linear_key_head_dim=32, linear_value_head_dim=32)
 LEAN = dict(packing=True, logits=False)
 #: The sizes from which a path is taken, lowered so that a tiny model takes those of a real one.
@@ -79,10 +78,7 @@ def batch_of(rows="right"):
         return dict(input_ids=ids[real][None], labels=ids[real][None], position_ids=real.nonzero()[None, :, 1])
 
     real = real.flip(1) if rows == "left" else real
-    labels = ids.masked_fill(~real, -100)
-    if rows == "left" and torch.cuda.get_device_capability() >= (9, 0):
-        labels[real.cumsum(1) == 1] = -100  # cuDNN gets a finite mask, so PEFT's padding attends to the whole row
-    return dict(input_ids=ids * real, attention_mask=real.long(), labels=labels)
+    return dict(input_ids=ids * real, attention_mask=real.long(), labels=ids.masked_fill(~real, -100))
 
 
 def on_gpu(batch):
@@ -97,7 +93,7 @@ def loss_and_gradients(model, batch, autocast=True):
     torch.manual_seed(2)
     model.zero_grad()
     calls.clear()
-    with torch.autocast("cuda", HALF, autocast):
+    with torch.autocast("cuda", autocast if isinstance(autocast, torch.dtype) else HALF, bool(autocast)):
         loss = model(**{name: value.to(model.device) for name, value in batch.items()}).loss
     (loss * 1024 / 3).backward()  # as with a GradScaler and three micro-batches
     return [loss, *(p.grad for p in trained(model))]
@@ -127,7 +123,8 @@ class Step:
     rows: str = "right"
     dtype: torch.dtype = HALF
     adapter_dtype: torch.dtype = torch.float32
-    autocast: bool = True
+    #: True stands for the GPU's usual 16-bit dtype.
+    autocast: bool | torch.dtype = True
     #: "dense", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
     weights: str = "dense"
     #: "plain", "reentrant" or "offloaded".

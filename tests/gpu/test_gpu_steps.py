@@ -8,7 +8,6 @@ from gpu_steps import (
     HALF,
     IS_T4,
     LEAN,
-    QWEN3_5,
     SIZES,
     Step,
     batch_of,
@@ -17,10 +16,11 @@ from gpu_steps import (
     on_gpu,
     only_as,
     paths_of_a_real_model,
+    worst_error,
 )
 from support.stand_in.computing import cudnn_plans
 from support.stand_in.launches import waits_in_mid_step
-from tsugi_kpool import use_backend
+from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.frozen import dequantized
 from tsugi_kpool.backend.lora import group, linear
 from tsugi_kpool.backend.rewrites.head import loss
@@ -28,6 +28,8 @@ from tsugi_kpool.backend.rewrites.layers import attention, norm
 from tsugi_kpool.ops import varlen
 
 WINDOW = dict(sliding_window=24)
+FLOAT32 = dict(dtype=torch.float32, autocast=False)
+EXPERTS = dict(target_modules=["q_proj"], target_parameters=["experts.gate_up_proj", "experts.down_proj"])
 #: Every run of CI compares these.
 CORE = {
     "the one line": Step(options={}, rows="one"),
@@ -37,12 +39,14 @@ OTHERS = {
     "without autocast": Step(options={}, rows="one", autocast=False),
     "padded": Step(options={}),
     "packed with logits": Step(options=dict(packing=True)),
-    "left padding": Step(rows="left"),
     "documents": Step(options={}, rows="documents"),
     "large": Step(is_large=True),
     "large without autocast": Step(is_large=True, autocast=False),
     "16-bit adapters": Step(adapter_dtype=HALF),
     "rank 40": Step(lora=dict(r=40), is_large=True),
+    "rank 40 without autocast": Step(lora=dict(r=40), autocast=False),
+    "ranks 8 and 40": Step(lora=dict(r=40, rank_pattern={"v_proj": 8, "gate_proj": 8}), is_large=True),
+    "float16 autocast": Step(dtype=torch.float16, autocast=torch.float16, is_large=True),
     "reentrant": Step(checkpointing="reentrant", is_large=True),
     "offloaded": Step(checkpointing="offloaded", rows="prefixes", is_large=True),
     "NF4 as in TRL": Step(weights="nf4", adapter_dtype=HALF, checkpointing="plain", is_large=True),
@@ -62,11 +66,17 @@ OTHERS = {
     "Phi-3": Step("phi3"),
     "GPT-2": Step("gpt2"),
     "LFM2": Step("lfm2"),
-    "Qwen3.5": Step("qwen3_5", QWEN3_5, dict(target_modules=".*language_model.*proj(_qkv|_z)?")),
-    # In 16 bits, rounding changes the choice of experts, and PEFT's own gradient for a random Gemma 4 by over 25%.
-    "Gemma 4": Step("gemma4_text", dict(vocab_size_per_layer_input=1500), dtype=torch.float32, autocast=False),
-    "Qwen3 MoE": Step("qwen3_moe", dtype=torch.float32, autocast=False),
-    "gpt-oss": Step("gpt_oss", dtype=torch.float32, autocast=False),
+    # In 16 bits, PEFT's own error varies sevenfold between batches for Qwen3.5, and exceeds 25% for a random Gemma 4.
+    "Qwen3.5": Step("qwen3_5", dict(head_dim=32), dict(target_modules=".*language_model.*proj(_qkv|_z)?"), **FLOAT32),
+    "Gemma 4": Step("gemma4_text", dict(vocab_size_per_layer_input=1500), **FLOAT32),
+}
+#: In 16 bits, every token takes every expert, so that rounding cannot change the choice.
+MIXTURES = {
+    "Qwen3": Step("qwen3_moe", dict(num_experts=3, num_experts_per_tok=3), EXPERTS),
+    "Qwen3 with rank 40": Step("qwen3_moe", dict(num_experts=3, num_experts_per_tok=3), EXPERTS | dict(r=40)),
+    "gpt-oss": Step("gpt_oss", dict(num_local_experts=3, num_experts_per_tok=3), EXPERTS, checkpointing="plain"),
+    "Qwen3 in float32": Step("qwen3_moe", lora=EXPERTS, checkpointing="reentrant", **FLOAT32),
+    "gpt-oss in float32": Step("gpt_oss", lora=EXPERTS, **FLOAT32),
 }
 
 
@@ -85,6 +95,33 @@ def test_step(name):
     report = step.compare()
     assert report.packed_share < 0.7 or not step.options
     assert not has_called("gemm_4bit")
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", MIXTURES)
+def test_step_with_experts(name):
+    report = MIXTURES[name].compare()
+    assert IS_T4 or (has_called("tsugi_lora_experts_dy_pass") and not report.fallback_calls)
+
+
+def test_labels_that_read_left_padding():
+    """With cuDNN's finite mask, PEFT's padding attends to the whole row, so its error is taken without those labels."""
+    (model, exact), batch = Step().models(), batch_of("left")
+    others = batch | {"labels": batch["labels"].masked_fill(batch["attention_mask"].cumsum(1) == 1, -100)}
+    limit = 1.5 * worst_error(loss_and_gradients(model, others), loss_and_gradients(exact, others, autocast=False))
+
+    with paths_of_a_real_model():
+        use_backend(model, **LEAN)
+        ours = loss_and_gradients(model, batch)
+    assert worst_error(ours, loss_and_gradients(exact, batch, autocast=False)) < limit < 0.1
+
+
+@only_as(90)
+def test_check_backend_names_left_padding():
+    model, _ = Step(fields=dict(num_hidden_layers=1), lora=dict(target_modules=["q_proj", "v_proj"])).models()
+    use_backend(model, **LEAN)
+    check = check_backend(model, on_gpu(batch_of("left")))
+    assert not check.agrees and "predicted from left padding" in str(check)
 
 
 def changing_result(owner, name, change):

@@ -1054,7 +1054,7 @@ impl<X: Float, P: Float> Experts<X, P> {
         match on {
             Some(machine) => {
                 let mask = mask_of(mixture.p);
-                experts::lora_experts_backward(machine, &call, mask, &out).unwrap();
+                experts::lora_experts_backward(machine, &call, mask, &out, false).unwrap();
             }
             None => call.run_backward(&out).unwrap(),
         }
@@ -1062,11 +1062,12 @@ impl<X: Float, P: Float> Experts<X, P> {
     }
 }
 
-/// Returns the expected forward and backward launches, for any number of experts. B is packed if it has PEFT's layout, and H is
-/// reduced if shrink used split-K.
+/// Returns the expected forward and backward launches, for any number of experts. B is packed if it has PEFT's layout, A is
+/// packed for dX without dropout, and H is reduced if shrink used split-K.
 fn kernels_of_experts(mixture: &Mixture, weighted: bool, split: bool) -> Vec<String> {
     let packed = mixture.peft && mixture.counts.len() > 1;
     let masked = mixture.p > 0.0;
+    let has_ranks = mixture.ranks.iter().any(|&r| r > 1);
     let all = [
         ("experts_plan", true),
         ("experts_shrink", true),
@@ -1083,7 +1084,8 @@ fn kernels_of_experts(mixture: &Mixture, weighted: bool, split: bool) -> Vec<Str
         ("row_weights", weighted),
         ("experts_x_pass", true),
         ("experts_unpack", true),
-        ("experts_dx", !masked),
+        ("experts_pack", !masked && has_ranks),
+        ("experts_expand", !masked),
         ("experts_dx_masked", masked),
     ];
     let launched = all.into_iter().filter(|(_, is_launched)| *is_launched);

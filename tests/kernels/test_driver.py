@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -90,6 +91,19 @@ def test_kernel_fault_falls_back_to_torch(tmp_path):
         assert "an illegal memory access was encountered" in reason
     (kept,) = (tmp_path / "cache" / "tsugi-kpool").glob("stand-in-*.json")
     assert json.loads(kept.read_text())["faults"] == {"LoRA": reason}
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("gpu", "capability"), [("A100", 80), ("H100", 90)])
+def test_with_estimated_times_the_self_test_keeps_the_kernels(tmp_path, gpu, capability):
+    environment = stand_in.environment(tmp_path, runtime=f"-DCAPABILITY={capability} -DSIZES_ONLY", counts=True)
+    environment["PYTHONPATH"] = os.pathsep.join(sys.path)
+    output = subprocess.check_output([sys.executable, "-m", "support.modelled_clock", gpu], env=environment, text=True)
+
+    times, slower = json.loads(output.splitlines()[-1])
+    print(times)
+    assert len(times) == 13 and not slower
+    assert all(2e-5 < ours < by_torch for path, (ours, by_torch) in times.items() if "bfloat16" in path)
 
 
 ON_A_T4 = """

@@ -48,7 +48,6 @@ GATES = {
     "lora_x_pass_bf16_f32_r32": 252,
     "lora_experts_shrink_bf16_bf16_r32": 69,
     "lora_experts_expand_bf16_bf16": 587,
-    "lora_experts_dx_bf16_bf16": 373,
     "lora_experts_dy_pass_bf16_bf16_r32": 603,
     "lora_experts_x_pass_bf16_bf16_r32": 104,
 }
@@ -205,11 +204,8 @@ def tight(tmp_path_factory):
     """Return each LoRA file's PTX and its kernels at risk of spilling: those that run two blocks per SM, and the one
     with the most registers."""
     folder, registers, found = tmp_path_factory.mktemp("ptx"), kernel_model.registers(), {}
-    for i, code in enumerate(code for code in machine_code.fatbins() if b"tsugi_lora_" in code):
-        (folder / f"{i}.fatbin").write_bytes(code)
-        command = [machine_code.tool("cuobjdump"), "-xptx", "all", f"{i}.fatbin"]
-        subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        (ptx,) = folder.glob(f"{i}.*.ptx")
+    for i, text in enumerate(machine_code.ptx_files("tsugi_lora_")):
+        (ptx := folder / f"{i}.ptx").write_text(text)
         entries = {part.partition("(")[0]: part for part in ptx.read_text().split(".entry ")[1:]}
         shared = {name for name, part in entries.items() if re.search(r"\.minnctapersm [2-9]", part)}
         found[ptx] = sorted(shared | {max(entries, key=lambda name: registers[name])})

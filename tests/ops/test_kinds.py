@@ -8,7 +8,7 @@ import time
 import pytest
 import torch
 
-from tsugi_kpool.ops import kinds
+from tsugi_kpool.ops import kinds, selftest
 from tsugi_kpool.ops.selftest_cases import Verdict
 
 DEVICE = torch.device("cuda:0")
@@ -61,10 +61,11 @@ def test_verdict_is_shared_between_processes(tries, monkeypatch):
     for verdict in (
         Verdict(None, lasting=True),
         Verdict("the kernels give wrong results on NVIDIA H200", lasting=True),
+        Verdict(None, lasting=True, slower={"LoRA in float16 with float16": "300 us"}),
     ):
         found.append(verdict)
         tried.clear()
-        monkeypatch.setitem(KIND, "driver", f"for {verdict.fault}")
+        monkeypatch.setitem(KIND, "driver", f"for {verdict}")
         for _ in range(3):
             forget(monkeypatch)
             assert kinds.verdict_on(DEVICE) == verdict
@@ -78,6 +79,28 @@ def test_changed_environment_is_tested_again(tries, monkeypatch, changed):
     monkeypatch.setitem(KIND, changed, "another")
     kinds.verdict_on(DEVICE)
     assert len(tried) == 2
+
+
+def test_verdict_of_another_self_test_is_not_reused(monkeypatch, tmp_path):
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "NVIDIA H200")
+    monkeypatch.setattr(kinds, "__file__", str(tmp_path / "kinds.py"))
+    builds = set()
+    for text in ("MARGIN = 1.0", "MARGIN = 1.15"):
+        (tmp_path / "selftest_times.py").write_text(text)
+        builds.add(kinds._kind(DEVICE)["build"])
+    assert len(builds) == 2
+
+
+def test_slower_path_is_no_fault_and_leaves_the_others(subprocess_runs, monkeypatch):
+    for name in ("_faults", "_slower"):
+        monkeypatch.setattr(selftest, name, {})
+    subprocess_runs(PASSES.replace("true", 'true, "slower": {"LoRA in bfloat16 with float32": "300 us"}'))
+    forget(monkeypatch)
+
+    assert selftest.fault(DEVICE) is None
+    assert selftest.slowness(DEVICE, "LoRA", torch.bfloat16, torch.float32) == "300 us"
+    assert selftest.slowness(DEVICE, "LoRA", torch.bfloat16, torch.bfloat16) is None
+    assert selftest.slowness(torch.device("cuda:1"), "LoRA", torch.bfloat16, torch.float32) is None
 
 
 def test_corrupt_file_is_rewritten(tries, monkeypatch, tmp_path):

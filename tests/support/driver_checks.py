@@ -14,7 +14,7 @@ import torch
 from support.cuda_checks import readers
 from support.stand_in import Driver
 from tsugi_kpool import _native, ops, use_backend
-from tsugi_kpool.ops import selftest, selftest_cases, selftest_families
+from tsugi_kpool.ops import selftest, selftest_cases, selftest_families, selftest_times
 
 driver = Driver()
 NO_BINARY_FOR_GPU, UNSUPPORTED_PTX, INVALID_VALUE = 209, 222, 1
@@ -180,16 +180,26 @@ def check_the_self_tests_launch_every_other_kernel():
     assert tried == {name for name in _native.kernel_names() if not name.startswith("tsugi_lora_")}
 
 
-def check_the_self_test_keeps_the_faster_kernels():
-    device = torch.device("cuda:0")
-    for family in ("LoRA", "gated", "rope", "loss"):
-        assert selftest_families.time_family(device, family) == (1e-3, 1e-3)
-        with mock.patch.object(selftest_families, "_check_results", lambda *_: selftest_cases.Verdict(None, True)):
-            assert selftest_families.run_family(device, family).fault is None
-            with mock.patch.object(selftest_families, "time_family", lambda *_: (3e-4, 2e-4)):
+def check_the_self_test_times_each_path_with_a_margin():
+    device, right = torch.device("cuda:0"), selftest_cases.Verdict(None, True)
+    assert {timing[1:] for timing in selftest_times.time_family(device, "LoRA")} == {(1e-3, 1e-3)}
+
+    def seconds(function, inputs):
+        is_ours = getattr(function, "func", function).__name__ in ("lora", "gated", "rope", "loss")
+        return (3e-4 if inputs[0].dtype is torch.float16 else 2.2e-4) if is_ours else 2e-4
+
+    for family, path in ("LoRA", "LoRA in float16 with float16"), ("gated", "gated in float16"):
+        with mock.patch.object(selftest_families, "_check_results", lambda *_: right):
+            with mock.patch.object(selftest_times, "_seconds", seconds):
                 verdict = selftest_families.run_family(device, family)
-        assert verdict.lasting
-        assert verdict.fault == f"the {family} kernels are slower on stand-in: 300 us against torch's 200 us"
+        assert verdict.lasting and verdict.fault is None
+        assert verdict.slower == {path: f"{path} takes 300 us on stand-in, and torch takes 200 us"}
+
+
+def check_the_self_test_times_the_kernels_of_a_step_in_bfloat16():
+    timed = {one[0] for one in launches(lambda: [*selftest_times.time_family(torch.device("cuda:0"), "LoRA")])}
+    planned = _native.kernel_launches(8192, 4096, 4096, [16], 0.0, True, 132, 228 * 1024)
+    assert {name for name, *_ in planned} <= timed and not any("_f16_f32" in name for name in timed)
 
 
 def check_a_family_that_fails_falls_back_alone():

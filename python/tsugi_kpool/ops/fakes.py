@@ -209,6 +209,7 @@ SHAPES: dict[str, Callable[..., Any]] = {
     "_lora_backward": _gradients,
     "_lora_backward_onto_": _gradients_onto,
     "_lora_experts_backward": _gradients,
+    "_lora_experts_backward_onto_": lambda *args: _gradients_onto(*args[:8], 0.0, None, *args[8:])[:2],
     "_quantized_linear": lambda x, weight, bias, outputs, inputs, block_size, backward, *_: x.new_empty(
         (*x.shape[:-1], inputs if backward else outputs)
     ),

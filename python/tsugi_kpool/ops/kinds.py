@@ -2,7 +2,7 @@
 
 An illegal memory access disables CUDA for the whole process, including PEFT's layers, so the first run on a GPU model must not
 happen in the user's process. Verdicts are stored in ``~/.cache/tsugi-kpool`` (``XDG_CACHE_HOME``), one file per combination of
-device, driver, torch version and build.
+device, driver, torch version, build and self-test.
 """
 
 import contextlib
@@ -41,8 +41,8 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
 
     with _locked(path) as file:
         stored = _read(file)
-        faults, timed_out = stored.get("faults", {}), stored.get("timed_out", [])
-        found = {name: Verdict(fault, lasting=True) for name, fault in faults.items()}
+        faults, slower, timed_out = stored.get("faults", {}), stored.get("slower", {}), stored.get("timed_out", [])
+        found = {name: Verdict(fault, lasting=True, slower=slower.get(name, {})) for name, fault in faults.items()}
         if family not in found:
             # A subprocess takes seconds to start, so it also tests the other families.
             others = [name for name in _families() if name not in (family, *found, *timed_out)]
@@ -58,7 +58,8 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
                 if family in timed_out:
                     fault = faults[family] = f"{fault}, twice; delete {path} to run it again"
                 found[family], timed_out = Verdict(fault, lasting=True), sorted({*timed_out, family})
-            _write(file, {**kind, "faults": faults, "timed_out": timed_out})
+            slower = {name: verdict.slower for name, verdict in found.items() if verdict.slower}
+            _write(file, {**kind, "faults": faults, "slower": slower, "timed_out": timed_out})
 
     _known.update({(path, name): verdict for name, verdict in found.items() if verdict.lasting})
     return found.get(family)
@@ -90,6 +91,7 @@ def _kind(device: torch.device) -> dict[str, str]:
     """Return everything that a verdict depends on."""
     driver = system.nvidia_driver()
     files = [Path(str(module.__file__)) for module in (varlen, native_library()) if module]
+    files += sorted(Path(__file__).parent.glob("selftest_*.py"))
     build = hashlib.blake2b(b"".join(map(Path.read_bytes, files)), digest_size=16).hexdigest()
     return {"device": torch.cuda.get_device_name(device), "driver": driver, "torch": torch.__version__, "build": build}
 
@@ -161,5 +163,5 @@ def _verdicts_in(output: bytes, name: str) -> dict[str, Verdict]:
         with contextlib.suppress(ValueError, KeyError, TypeError):  # other libraries print too
             answer = json.loads(line)
             if answer["name"] == name:  # the subprocess may see different devices, and so have tested another one
-                found[answer["family"]] = Verdict(answer["fault"], answer["lasting"])
+                found[answer["family"]] = Verdict(answer["fault"], answer["lasting"], slower=answer.get("slower", {}))
     return found

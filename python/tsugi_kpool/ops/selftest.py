@@ -2,7 +2,8 @@
 
 Kernel selection depends on the hardware, and no build has run on all of it. Kernels that fail or disagree with plain torch in
 float64 are not used on that device. A GPU has a verdict for each family of kernels (``selftest_families.py``), and is tested in
-a subprocess where possible (``kinds.py``).
+a subprocess where possible (``kinds.py``). Kernels that are right but slower than torch have no fault. They are left out only
+of the path that was timed (``selftest_times.py``).
 
 The test is isolated from its caller:
 
@@ -29,8 +30,9 @@ from ..util.warn import warn_user
 from . import kinds
 from .selftest_cases import LORA, Verdict, describe, dtype_name, inconclusive
 from .selftest_families import run_family
+from .selftest_times import path_name
 
-__all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "lasting_fault"]
+__all__ = ["LORA", "dtype_name", "fault", "fault_when_compiled", "lasting_fault", "slowness"]
 
 _WAIT_S = 5.0  # threads normally exit within 30 ms, even under heavy load
 _FIRST_BACKOFF_S = 1.0
@@ -52,6 +54,8 @@ _Key = torch.device | str | tuple[torch.device | str, str]
 #: both run the test and store the same result.
 _faults: dict[_Key, str | None] = {}
 _backoffs: dict[_Key, _Backoff] = {}
+#: The times of the slower paths, by device and by their names.
+_slower: dict[tuple[torch.device | str, str], str] = {}
 
 
 def _key(device: torch.device | str, family: str) -> _Key:
@@ -78,6 +82,7 @@ def fault(device: torch.device | str, family: str = LORA) -> str | None:
             f'{verdict.fault}. CUDA is now unusable in this process. Restart it with use_backend(model, "peft")'
         )
     if verdict.lasting:
+        _slower.update({(device, path): times for path, times in verdict.slower.items()})
         _faults[key] = verdict.fault
         if verdict.fault and family != LORA:  # the backend reports on its layers
             warn_user(f"tsugi_kpool falls back to torch: {verdict.fault}")
@@ -85,6 +90,11 @@ def fault(device: torch.device | str, family: str = LORA) -> str | None:
         seconds = _FIRST_BACKOFF_S if backoff is None else 2 * backoff.seconds
         _backoffs[key] = _Backoff(verdict.fault, time.monotonic() + seconds, seconds)
     return verdict.fault
+
+
+def slowness(device: torch.device, family: str, *dtypes: torch.dtype) -> str | None:
+    """Return why torch is preferred in these dtypes, or None. Call :func:`fault` first, which also takes the times."""
+    return _slower.get((device, path_name(family, dtypes))) if _slower else None
 
 
 def lasting_fault(device: torch.device | str, family: str = LORA) -> str | None:

@@ -2,8 +2,8 @@
 
 import functools
 import sys
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
 
@@ -25,6 +25,8 @@ class Verdict:
     fault: str | None  # None if the test passed
     lasting: bool  # False for a transient failure, such as running out of memory
     broken: bool = False  # whether the device is now unusable in this process
+    #: The paths that are right but slower than torch, by their names in ``selftest_times.py``, with their times.
+    slower: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -4,29 +4,25 @@
 this to test GPUs in a subprocess. The cases of the LoRA kernels are in ``selftest_cases.py``.
 """
 
-import contextlib
 import functools
 import itertools
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from types import ModuleType
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
 from . import reference, varlen
+from . import selftest_passes as passes
 from .selftest_cases import LORA, Verdict, device_name, dtype_name, judge, run_selftest
+from .selftest_passes import Function
+from .selftest_times import slower_paths
 
-#: Maps inputs on one device to results.
-Function = Callable[..., Sequence[Tensor]]
 #: The relative error that rounding may cause in each dtype.
 _LIMITS = {torch.float32: 1e-4, torch.bfloat16: 2e-2, torch.float16: 3e-3}
-#: The elements of a timed tensor. A fast GPU then takes longer than the host does to launch a kernel.
-_TIMED_ELEMENTS = 2**25
-_LOSS_SCALE = 1024.0
 
 
 @dataclass(frozen=True)
@@ -51,13 +47,6 @@ class Case:
 def _noise(dtype: torch.dtype, *shapes: tuple[int, ...]) -> list[Tensor]:
     generator = torch.Generator("cpu").manual_seed(0)  # leave the global RNG untouched
     return [torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu").to(dtype) for shape in shapes]
-
-
-def _with_gradients(function: Callable[..., Tensor], grad: Tensor, *inputs: Tensor) -> list[Tensor]:
-    with torch.enable_grad(), torch.autograd.set_multithreading_enabled(False):
-        leaves = [x.detach().requires_grad_() for x in inputs]
-        result = function(*leaves)
-        return [result.detach(), *torch.autograd.grad(result, leaves, grad)]
 
 
 # ---- local SGD and pools ---------------------------------------------------------------------------------------------
@@ -117,74 +106,31 @@ def _variance_cases(device: torch.device) -> Iterator[Case]:
 # ---- the layers of a decoder -----------------------------------------------------------------------------------------
 
 
-def _lora(grad: Tensor, x: Tensor, weight: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
-    adapter = [a], [b], [1.0], 0.0, None
-    y, h = torch.ops.tsugi._lora_apply(None, x, weight, None, *adapter)
-    dx, (da,), (db,) = torch.ops.tsugi.lora_backward(grad, x, h, weight, *adapter)
-    return [y, dx, da, db]
-
-
-def _lora_by_torch(grad: Tensor, x: Tensor, weight: Tensor, a: Tensor, b: Tensor) -> list[Tensor]:
-    """These are the matmuls of the fallback, which is faster than PEFT."""
-    a, b = a.to(x.dtype), b.to(x.dtype)
-    h, dh = x @ a.T, grad @ b
-    y = (x @ weight.T).addmm_(h, b.T)
-    dx = (dh @ a).addmm_(grad, weight)
-    return [y, dx, (dh.T @ x).float(), (grad.T @ h).float()]
-
-
-def _gated(kind: int, grad: Tensor, gate: Tensor, up: Tensor) -> list[Tensor]:
-    return [torch.ops.tsugi._gated(gate, up, kind), *torch.ops.tsugi._gated_backward(grad, gate, up, kind)]
-
-
-def _gated_by_torch(kind: int, *inputs: Tensor) -> list[Tensor]:
-    activation = (F.silu, functools.partial(F.gelu, approximate="tanh"))[kind]
-    return _with_gradients(lambda gate, up: activation(gate) * up, *inputs)
-
-
 def _gated_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for kind, shape in enumerate([(64, 1024), (33, 1027)]):
-            ours, by_torch = functools.partial(_gated, kind), functools.partial(_gated_by_torch, kind)
+            ours, by_torch = functools.partial(passes.gated, kind), functools.partial(passes.gated_by_torch, kind)
             yield Case(dtype_name(dtype), _noise(dtype, shape, shape, shape), ours, by_torch, limit)
-
-
-def _rope(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
-    """The first two are [batch, length, heads, width], as a projection gives them."""
-    return [torch.ops.tsugi._rope(each.transpose(1, 2), cos, sin, each is grad) for each in (x, grad)]
-
-
-def _rope_by_torch(grad: Tensor, x: Tensor, cos: Tensor, sin: Tensor) -> list[Tensor]:
-    def rotate(x: Tensor) -> Tensor:
-        half = x.shape[-1] // 2
-        return x * cos[:, None] + torch.cat((-x[..., half:], x[..., :half]), -1) * sin[:, None]
-
-    return _with_gradients(rotate, grad.transpose(1, 2), x.transpose(1, 2))
 
 
 def _rope_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for rows, width in ((1, 128), (2, 22)):
             states, angles = (2, 33, 12, width), (rows, 33, width)
-            yield Case(dtype_name(dtype), _noise(dtype, states, states, angles, angles), _rope, _rope_by_torch, limit)
-
-
-def _loss(logits: Tensor, targets: Tensor) -> list[Tensor]:
-    gradient, statistics = torch.ops.tsugi._softmax_gradient(logits, targets, _LOSS_SCALE)
-    return [statistics[:, 0], gradient]
-
-
-def _loss_by_torch(logits: Tensor, targets: Tensor) -> list[Tensor]:
-    wide = torch.promote_types(logits.dtype, torch.float32)
-    grad = logits.new_full(targets.shape, _LOSS_SCALE, dtype=wide)
-    return _with_gradients(lambda logits: F.cross_entropy(logits.to(wide), targets, reduction="none"), grad, logits)
+            yield Case(
+                dtype_name(dtype),
+                _noise(dtype, states, states, angles, angles),
+                passes.rope,
+                passes.rope_by_torch,
+                limit,
+            )
 
 
 def _loss_cases(device: torch.device) -> Iterator[Case]:
     for dtype, limit in _LIMITS.items():
         for classes in (8192, 5027):
             inputs = 4 * _noise(dtype, (9, classes))[0], torch.arange(9, device="cpu") * 600
-            yield Case(dtype_name(dtype), inputs, _loss, _loss_by_torch, limit)
+            yield Case(dtype_name(dtype), inputs, passes.loss, passes.loss_by_torch, limit)
 
 
 #: The ends and the parents of segments: unrelated sequences, and a tree of shared prefixes.
@@ -198,7 +144,7 @@ def _attention(forest: Forest, options: varlen.Options, grad: Tensor, *states: T
         assert kernel is not None
         return varlen.attend(kernel, (query, key, value), varlen.Segments.of(*forest, query.device), options)
 
-    return _with_gradients(attend, grad, *states)
+    return passes.with_gradients(attend, grad, *states)
 
 
 def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *states: Tensor) -> list[Tensor]:
@@ -215,7 +161,7 @@ def _attention_by_torch(forest: Forest, options: varlen.Options, grad: Tensor, *
         scores = (query @ key.mT * options.scale).masked_fill(~seen.to(query.device), -torch.inf)
         return (scores.softmax(-1) @ value).transpose(1, 2)
 
-    return _with_gradients(attend, grad, *states)
+    return passes.with_gradients(attend, grad, *states)
 
 
 def _attention_cases(device: torch.device) -> Iterator[Case]:
@@ -250,14 +196,9 @@ FAMILIES = (LORA, *CASES)
 def run_family(device: torch.device, family: str) -> Verdict:
     """Test one family. A failing CUDA kernel can make the device unusable in this process."""
     verdict = _check_results(device, family)
-    if verdict.fault:
+    if verdict.fault or device.type != "cuda":
         return verdict
-
-    with contextlib.suppress(torch.OutOfMemoryError):  # the kernels are right, and most likely faster
-        if device.type == "cuda" and (times := time_family(device, family)) and times[0] > times[1]:
-            comparison = f"{times[0] * 1e6:.0f} us against torch's {times[1] * 1e6:.0f} us"
-            return Verdict(f"the {family} kernels are slower on {device_name(device)}: {comparison}", lasting=True)
-    return verdict
+    return replace(verdict, slower=slower_paths(device, family))
 
 
 def _check_results(device: torch.device, family: str) -> Verdict:
@@ -268,47 +209,6 @@ def _check_results(device: torch.device, family: str) -> Verdict:
         if verdict := judge(device, f"the {family} kernels", case.label, case.limit, *errors):
             return verdict
     return Verdict(None, lasting=True)
-
-
-def time_family(device: torch.device, family: str) -> tuple[float, float] | None:
-    """Return the seconds of a forward and backward pass in our kernels and in torch's, if the two compete."""
-
-    def noise(*shape: int) -> Tensor:
-        generator = torch.Generator(device).manual_seed(0)
-        return torch.randn(shape, generator=generator, dtype=torch.float16, device=device)
-
-    tokens = _TIMED_ELEMENTS // 4096
-    functions: Sequence[Function]
-    if family == LORA:
-        functions = _lora, _lora_by_torch
-        adapter = noise(16, 4096).float() / 64, noise(4096, 16).float() / 64
-        inputs = [noise(tokens, 4096), noise(tokens, 4096), noise(4096, 4096) / 64, *adapter]
-    elif family == "gated":
-        functions = functools.partial(_gated, 0), functools.partial(_gated_by_torch, 0)
-        inputs = [noise(tokens, 4096) for _ in range(3)]
-    elif family == "rope":
-        functions = _rope, _rope_by_torch
-        inputs = [noise(1, tokens, 32, 128) for _ in range(2)] + [noise(1, tokens, 128) for _ in range(2)]
-    elif family == "loss":
-        functions = _loss, _loss_by_torch
-        inputs = [noise(512, _TIMED_ELEMENTS // 512), torch.arange(512, device=device)]
-    else:
-        return None
-
-    # The two take turns, and the fastest run counts, because other processes may be using the device.
-    rounds = [[_seconds(function, inputs) for function in functions] for _ in range(8)]
-    ours, by_torch = map(min, zip(*rounds))
-    return ours, by_torch
-
-
-def _seconds(function: Function, inputs: Sequence[Tensor]) -> float:
-    begin, end = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
-    stream = torch.cuda.current_stream(inputs[0].device)
-    begin.record(stream)
-    function(*inputs)
-    end.record(stream)
-    end.synchronize()
-    return begin.elapsed_time(end) / 1e3
 
 
 def main(device: torch.device, families: Sequence[str]) -> None:

@@ -95,6 +95,7 @@ type Function = fn([u64; 4]) -> u64;
 fn comparison(how: &str, kind: &str) -> Option<Function> {
     let ordered: Option<Function> = match kind {
         "s16" => compare!(how, |v| v as i16),
+        "b16" => compare!(how, |v| v as u16),
         "s32" => compare!(how, |v| v as i32),
         "u32" | "b32" => compare!(how, |v| v as u32),
         "s64" => compare!(how, |v| v as i64),
@@ -145,6 +146,8 @@ pub fn function(name: &str) -> Option<Function> {
                     .wrapping_add(v[2] as i32),
             )
         },
+        "mad.wide.s32" => |v| ((v[0] as i32 as i64 * v[1] as i32 as i64) as u64).wrapping_add(v[2]),
+        "mad.wide.u32" => |v| (u64::from(v[0] as u32) * u64::from(v[1] as u32)).wrapping_add(v[2]),
         "div.s32" => |v| of_i(v[0] as i32 / v[1] as i32),
         "div.u32" => |v| u64::from(v[0] as u32 / v[1] as u32),
         "div.s64" => |v| (v[0] as i64 / v[1] as i64) as u64,
@@ -159,7 +162,7 @@ pub fn function(name: &str) -> Option<Function> {
         "max.s64" => |v| (v[0] as i64).max(v[1] as i64) as u64,
         // Bitwise operations.
         "and.b16" | "and.b32" | "and.b64" | "and.pred" => |v| v[0] & v[1],
-        "or.b32" | "or.b64" | "or.pred" => |v| v[0] | v[1],
+        "or.b16" | "or.b32" | "or.b64" | "or.pred" => |v| v[0] | v[1],
         "xor.b32" | "xor.b64" | "xor.pred" => |v| v[0] ^ v[1],
         "not.b32" => |v| u64::from(!(v[0] as u32)),
         "not.b64" => |v| !v[0],
@@ -170,6 +173,7 @@ pub fn function(name: &str) -> Option<Function> {
                 .unwrap_or(0)
                 .into()
         },
+        "shl.b16" => |v| v[0] << shift(v[1], 16) & 0xffff,
         "shl.b64" => |v| v[0].checked_shl(shift(v[1], 64)).unwrap_or(0),
         "shr.u32" => |v| {
             (v[0] as u32)
@@ -177,12 +181,16 @@ pub fn function(name: &str) -> Option<Function> {
                 .unwrap_or(0)
                 .into()
         },
+        "shr.u16" => |v| (v[0] & 0xffff) >> shift(v[1], 16),
         "shr.s32" => |v| of_i(v[0] as i32 >> shift(v[1], 31)),
         "shr.u64" => |v| v[0].checked_shr(shift(v[1], 64)).unwrap_or(0),
         "shr.s64" => |v| (v[0] as i64 >> shift(v[1], 63)) as u64,
         "shf.l.wrap.b32" => |v| ((v[1] << 32 | v[0]) << (v[2] & 31)) >> 32 & 0xffff_ffff,
         "clz.b32" => |v| (v[0] as u32).leading_zeros().into(),
         "popc.b32" => |v| (v[0] as u32).count_ones().into(),
+        "brev.b32" => |v| (v[0] as u32).reverse_bits().into(),
+        "bfe.u32" => |v| u64::from(v[0] as u32) >> v[1] & ((1 << v[2]) - 1),
+        "bfe.s32" => |v| of_i((v[0] as i32) << (32 - v[1] - v[2]) >> (32 - v[2])),
         "bfi.b32" => |v| insert(v[0], v[1], v[2], v[3], 32),
         "bfi.b64" => |v| insert(v[0], v[1], v[2], v[3], 64),
         "prmt.b32" => |v| permute(v[0], v[1], v[2]),

@@ -2,13 +2,14 @@
 //!
 //! The host executor (`kernels/simt.h`) runs the C++ source with emulated intrinsics. Only this interpreter tests the inline
 //! assembly, nvcc's parameter layout and the optimized code. Instructions follow NVIDIA's "Parallel Thread Execution ISA", and
-//! an unimplemented one fails the test.
+//! an unimplemented one fails the test. `others.rs` checks that reading with kernels of Triton and CUB.
 //!
 //! Blocks run sequentially, and their warps run in turn from barrier to barrier. Faults and undefined behaviour panic:
 //! misaligned addresses, or divergent threads at a warp-wide instruction. Asynchronous copies complete as late as allowed. Race
 //! detection is left to the host executor.
 
 mod compute;
+mod others;
 mod read;
 mod warp;
 
@@ -37,6 +38,7 @@ struct Kernel {
 #[derive(Clone, Copy)]
 enum Special {
     Parameters,
+    Lane,
     Thread,
     Threads,
     /// The argument is the axis.
@@ -63,8 +65,8 @@ struct At(Slot, i64);
 
 enum What {
     Compute(fn([u64; 4]) -> u64, Slot, [Slot; 4]),
-    /// An addition that produces or consumes the thread's carry flag.
-    Add(Carry, Slot, [Slot; 2]),
+    /// An addition of this many bits that produces or consumes the thread's carry flag.
+    Add(Carry, Slot, [Slot; 2], u32),
     /// Unpacks a value into slots of the given bit width, lowest first, or packs them back.
     Split(Vec<Slot>, Slot, u32),
     Join(Slot, Vec<Slot>, u32),
@@ -84,9 +86,9 @@ enum What {
 }
 
 #[derive(Clone, Copy)]
-enum Carry {
-    Left,
-    Taken,
+struct Carry {
+    is_taken: bool,
+    is_left: bool,
 }
 
 /// Warp-wide instructions.
@@ -94,7 +96,6 @@ enum OfWarp {
     Barrier,
     Shuffle(Shuffle, Slot, Option<Slot>, [Slot; 3]),
     Ballot(Slot, Slot),
-    Any(Slot, Slot),
     LoadMatrices(Vec<Slot>, At, bool),
     Multiply(Multiply, [Vec<Slot>; 4]),
 }
@@ -137,12 +138,18 @@ fn kernel(architecture: u32, name: &str) -> Arc<Kernel> {
 /// # Safety
 /// As for `Machine::launch`: the parameters are those of this kernel, and every address in them is valid for it.
 pub unsafe fn run(architecture: u32, launch: &Launch<'_>) {
-    let kernel = kernel(architecture, launch.kernel);
+    // SAFETY: guaranteed by the caller.
+    unsafe { execute(&kernel(architecture, launch.kernel), launch) }
+}
+
+/// # Safety
+/// As for [`run`].
+unsafe fn execute(kernel: &Kernel, launch: &Launch<'_>) {
     assert_eq!(launch.params_bytes, kernel.parameter, "{}", launch.kernel);
     assert!(launch.threads.is_multiple_of(32));
     let [x, y, z] = launch.grid;
     let mut warps: Vec<Warp<'_>> = (0..launch.threads / 32)
-        .map(|_| Warp::new(&kernel))
+        .map(|_| Warp::new(kernel))
         .collect();
     for block in 0..x * y * z {
         let at = [block % x, block / x % y, block / (x * y)];
@@ -151,6 +158,7 @@ pub unsafe fn run(architecture: u32, launch: &Launch<'_>) {
         for (number, warp) in warps.iter_mut().enumerate() {
             warp.start(|special, lane| match special {
                 Special::Parameters => launch.params as u64,
+                Special::Lane => lane as u64,
                 Special::Thread => (number * 32 + lane) as u64,
                 Special::Threads => launch.threads as u64,
                 Special::Block(axis) => at[axis] as u64,

@@ -121,6 +121,8 @@ impl Reader {
             let slot = self.slot();
             self.kernel.constants.push((slot, value));
             slot
+        } else if text == "%laneid" {
+            self.special(Special::Lane)
         } else if text == "%tid.x" {
             self.special(Special::Thread)
         } else if text == "%ntid.x" {
@@ -225,12 +227,12 @@ impl Reader {
             ("cp", [left]) if name == "cp.async.wait_group" => What::Wait(self.operand(left)),
             ("bar", ["0"]) if words[1] == "sync" => What::Barrier,
             ("add" | "addc", [to, a, b]) if words[0] == "addc" || words[1] == "cc" => {
-                let carry = if words[0] == "addc" {
-                    Carry::Taken
-                } else {
-                    Carry::Left
+                let carry = Carry {
+                    is_taken: words[0] == "addc",
+                    is_left: words[1] == "cc",
                 };
-                What::Add(carry, self.operand(to), [self.operand(a), self.operand(b)])
+                let terms = [self.operand(a), self.operand(b)];
+                What::Add(carry, self.operand(to), terms, bits())
             }
             ("mov", [to, from]) if to.starts_with('{') => {
                 let to = self.list(to);
@@ -281,7 +283,6 @@ impl Reader {
             ("vote.sync.ballot.b32", [to, of, _]) => {
                 OfWarp::Ballot(self.operand(to), self.operand(of))
             }
-            ("vote.sync.any.pred", [to, of, _]) => OfWarp::Any(self.operand(to), self.operand(of)),
             (_, [to, value, by, clamp, _]) if words[0] == "shfl" => {
                 let how = match words[2] {
                     "down" => Shuffle::Down,

@@ -2,7 +2,7 @@
 //! where their paths join.
 
 use super::compute::truncated;
-use super::{At, Carry, Kernel, Multiply, OfWarp, Shuffle, Slot, Space, Special, What};
+use super::{At, Kernel, Multiply, OfWarp, Shuffle, Slot, Space, Special, What};
 use half::{bf16, f16};
 use std::collections::VecDeque;
 use std::ops::Add;
@@ -170,15 +170,15 @@ impl<'a> Warp<'a> {
                     }
                 }
             }
-            What::Add(carry, to, [a, b]) => {
+            What::Add(carry, to, terms, bits) => {
+                let limit = 1u128 << bits;
                 for lane in lanes(active) {
-                    let [a, b] = [a, b].map(|slot| self.slots[*slot][lane] as u32);
-                    let (mut sum, is_over) = a.overflowing_add(b);
-                    match carry {
-                        Carry::Left => self.carry[lane] = is_over,
-                        Carry::Taken => sum = sum.wrapping_add(self.carry[lane].into()),
+                    let [a, b] = terms.map(|slot| u128::from(self.slots[slot][lane]) % limit);
+                    let sum = a + b + u128::from(carry.is_taken && self.carry[lane]);
+                    if carry.is_left {
+                        self.carry[lane] = sum >= limit;
                     }
-                    self.slots[*to][lane] = sum.into();
+                    self.slots[*to][lane] = (sum % limit) as u64;
                 }
             }
             What::Split(to, from, bits) => {
@@ -306,10 +306,6 @@ impl<'a> Warp<'a> {
                 let votes =
                     lanes(active).fold(0, |votes, lane| votes | self.slots[*of][lane] << lane);
                 lanes(active).for_each(|lane| self.slots[*to][lane] = votes);
-            }
-            OfWarp::Any(to, of) => {
-                let any = lanes(active).any(|lane| self.slots[*of][lane] == 1);
-                lanes(active).for_each(|lane| self.slots[*to][lane] = any.into());
             }
             OfWarp::LoadMatrices(to, at, transposed) => {
                 for (matrix, slot) in to.iter().enumerate() {

@@ -52,12 +52,15 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t bytes, enum cudaM
   return cudaSuccess;
 }
 
-// CUB's scans, which a model's masks need, divide by these attributes.
+// CUB's scans, which a model's masks need, and the sorts of a router divide by these attributes.
 cudaError_t cudaDeviceGetAttribute(int* value, enum cudaDeviceAttr which, int device) {
-  if (which == cudaDevAttrMaxGridDimX || which == cudaDevAttrMaxSharedMemoryPerBlockOptin) {
-    *value = which == cudaDevAttrMaxGridDimX ? 0x7fffffff : 163 << 10;
-    return cudaSuccess;
-  }
+  *value = which == cudaDevAttrMaxGridDimX                    ? 0x7fffffff
+           : which == cudaDevAttrMaxSharedMemoryPerBlockOptin ? 163 << 10
+           : which == cudaDevAttrMaxThreadsPerMultiProcessor  ? 2048
+           : which == cudaDevAttrMaxThreadsPerBlock           ? 1024
+           : which == cudaDevAttrWarpSize                     ? 32
+                                                              : 0;
+  if (*value) return cudaSuccess;
   __typeof__(cudaDeviceGetAttribute)* const of_runtime = dlsym(RTLD_NEXT, "cudaDeviceGetAttribute");
   return of_runtime(value, which, device);
 }

@@ -61,6 +61,13 @@ def _is_index(tensor: Tensor) -> bool:
     return not tensor.is_floating_point() and tensor.dtype is not torch.uint8 and tensor.numel() <= 2**16
 
 
+def _uneven_counts(rows: int, experts: int) -> Tensor:
+    """Return the rows of each expert. Of 128 experts, the busiest gets 5 times the mean, and the idlest a third."""
+    shares = (1 / torch.arange(9, 9 + experts, dtype=torch.float64, device=CPU)).cumsum(0)
+    ends = (rows * shares / shares[-1]).round()
+    return ends.diff(prepend=ends.new_zeros(1))
+
+
 class Values(TorchDispatchMode):
     def __torch_dispatch__(
         self, op: OpOverload, types: object, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -79,7 +86,9 @@ class Values(TorchDispatchMode):
         variable("scalar").value = -1
 
         made = tensors_in([result])
-        if made and all(map(_is_index, given)) and all(x.is_cuda and _is_index(x) for x in made):
+        if op._opname == "histc":  # which counts the choices of a router, whose logits have no values
+            on_host(result).copy_(_uneven_counts(given[0].numel(), len(result)))
+        elif made and all(map(_is_index, given)) and all(x.is_cuda and _is_index(x) for x in made):
             computed = op(*tree_map(_for_host, args), **tree_map(_for_host, kwargs))
             for tensor, value in zip(made, tensors_in([computed])):
                 on_host(tensor).copy_(value)

@@ -304,7 +304,9 @@ def refuse_device(x: Tensor, family: str = selftest.LORA) -> str | None:
     if _is_compiling():
         # The first call on a device, which triggers the self-test, may be compiled.
         return selftest.fault_when_compiled(device, x.device.index, family)
-    return selftest.fault("cpu" if device == "cpu" else x.device, family)
+    if family == selftest.LORA:  # whose speed is a matter of the call
+        return selftest.fault("cpu" if device == "cpu" else x.device)
+    return selftest.fault(x.device, family) or selftest.slowness(x.device, family, x.dtype)
 
 
 def refuse_context(x: Any) -> str | None:

@@ -19,11 +19,13 @@ from torch.nn.parameter import Parameter
 from torch.utils._pytree import tree_map
 
 from ...ops.experts import lora_experts_onto
+from ...ops.grouped import Factors, can_accumulate, grouped_linear
 from ...ops.selftest import dtype_name
 from ..core.calls import CALLS
 from ..core.plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
 from ..core.recompute import other_hooks
 from ..frozen.dense import FastMatmulMode, fast, gains_now, is_grouped_fallback
+from .shared_input import keeps_float32
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
 _KNOWN_FORWARDS = ("transformers.models.", "torch.nn.modules.")
@@ -244,14 +246,26 @@ class FactoredWeight:
 
     def add_to(self, y: Tensor, x: Tensor, ends: Tensor, transposed: bool, of_tokens: bool = False) -> Tensor:
         """Add the adapter terms of x W (x W^T if ``transposed``) to y. Rows are sorted by expert."""
-        A, B = (self.right, self.left) if transposed else ([a.mT for a in self.left], [b.mT for b in self.right])
-        if A[0].dtype not in ADAPTER_DTYPES[y.dtype]:
-            A, B = [a.to(y.dtype) for a in A], [b.to(y.dtype) for b in B]
+        A, B = self._factors_for(y, transposed)
         rows = _rows_of(x, self.use.tokens) if of_tokens and x.dtype is y.dtype else None
         # The matmul with W has already determined the dtype.
         device = y.device.type
         with torch.autocast(device, enabled=False) if torch.is_autocast_enabled(device) else contextlib.nullcontext():
             return lora_experts_onto(y, x.to(y.dtype), ends, A, B, self.scaling, self.use.tokens, rows)
+
+    def _factors_for(self, y: Tensor, transposed: bool) -> tuple[list[Tensor], list[Tensor]]:
+        """Return A and B in the dtype in which they are multiplied. On a GPU, autocast applies as to a linear layer."""
+        A, B = (self.right, self.left) if transposed else ([a.mT for a in self.left], [b.mT for b in self.right])
+        is_cast = y.is_cuda and torch.is_autocast_enabled("cuda") and not keeps_float32(y, A)
+        if is_cast or A[0].dtype not in ADAPTER_DTYPES[y.dtype]:
+            return [a.to(y.dtype) for a in A], [b.to(y.dtype) for b in B]
+        return A, B
+
+    def multiply_groups(self, x: Tensor, ends: Tensor) -> Tensor:
+        """Return x W with the adapters from one autograd node. Rows are sorted by expert."""
+        factors, tokens = Factors(*self._factors_for(x, transposed=False), self.scaling), self.use.tokens
+        with torch.autocast("cuda", enabled=False):
+            return grouped_linear(x, self.base, ends, factors, tokens, _rows_of(x, tokens))
 
     def add_one(self, y: Tensor, x: Tensor, transposed: bool) -> Tensor:
         """Add the adapters of a single expert to all rows."""
@@ -388,9 +402,19 @@ def _grouped(
     return weight.add_to(function(x, weight.base, offs=offs, **named), x, offs, transposed=False, of_tokens=True)
 
 
+def _grouped_mm(
+    function: Callable, x: Any, weight: Any, offs: Tensor | None = None, *others: Any, **named: Any
+) -> Tensor | None:
+    has_options = bool(others) or any(value is not None for value in named.values())
+    is_usual = isinstance(weight, FactoredWeight) and weight.ndim == 3 and weight.ids is None and not has_options
+    if is_usual and offs is not None and can_accumulate(x, weight.base):
+        return weight.multiply_groups(x, offs)
+    return _grouped(function, x, weight, offs, *others, **named)
+
+
 _MATMULS: dict[Any, Callable] = {
     F.linear: _linear,
     **dict.fromkeys((torch.matmul, Tensor.matmul, Tensor.__matmul__, torch.mm, Tensor.mm), _matmul),
     **dict.fromkeys((torch.bmm, Tensor.bmm), _bmm),
-    torch._grouped_mm: _grouped,
+    torch._grouped_mm: _grouped_mm,
 }

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from ... import ops
+from ...ops import selftest
 from ...ops.autograd import native, overload
 from ...ops.int8 import forward_arguments
 from ...util.warn import warn_user
@@ -120,7 +121,7 @@ class LinearPlan(Plan):
         return refuse_operands(layer, x, self.groups[0][0][0])
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
-        if not self.has_kernels or self._is_launch_bound(layer, x):
+        if self.takes_matmuls(x) or self._is_launch_bound(layer, x):
             member = self.as_member(x)
             outputs = member and _compute(self.engine_of_torch(), x, {layer: (self, member)})
             return outputs[layer] if outputs else self._by_torch(x)
@@ -185,6 +186,24 @@ class LinearPlan(Plan):
             return bias
         return (self.offset if bias is None else bias + self.offset).to(dtype)
 
+    def takes_matmuls(self, x: Tensor) -> bool:
+        """Return whether torch's matmuls compute this call, because the kernels are missing or slower."""
+        if not self.has_kernels:
+            return True
+        if not x.is_cuda:
+            return False
+
+        A, _, _, dropout_p = self.groups[0]
+        dtype = compute_dtype(x)
+        # With dropout, or for adapters of a wider dtype, the matmuls need several more passes over x and y.
+        if dropout_p or not (self.is_plain and (A[0].dtype is dtype or is_autocast(x)) and ops.is_eager()):
+            return False
+        if len(A) > 1 or len(A[0]) > _MOST_RANK:
+            return min(map(len, A)) > _MOST_RANK
+
+        adapters = torch.float32 if shared_input.keeps_float32(x, A) else dtype
+        return selftest.slowness(x.device, selftest.LORA, dtype, adapters) is not None
+
     def _is_launch_bound(self, layer: Any, x: Tensor) -> bool:
         """With one adapter that needs no cast, torch's matmuls have the lowest launch overhead."""
         A, _, _, dropout_p = self.groups[0]
@@ -214,6 +233,8 @@ class LinearPlan(Plan):
 LAUNCHED = frozenset({"cuda", "mps", "xpu"})
 #: The largest launch-bound frozen matmul, in multiply-adds: about 0.1 ms for forward and backward on an H100.
 _SHORT = 1 << 34
+#: Above this rank, the backward kernels' partial sums take more time than their fusion saves.
+_MOST_RANK = 32
 
 
 @functools.cache
@@ -231,14 +252,16 @@ def compute_together(plans: Mapping[nn.Module, LinearPlan], x: Tensor) -> dict[n
     if len(plans) < 2 or first.refuse(layer, x) is not None or not ops.is_eager():
         return {}
 
-    members = {}
+    members, takes_matmuls = {}, first.takes_matmuls(x)
     for layer, plan in plans.items():
         if refuse_operands(layer, x, plan.groups[0][0][0]) or (member := plan.as_member(x)) is None:
+            break
+        if first.has_kernels and plan.takes_matmuls(x) != takes_matmuls:
             break
         members[layer] = plan, member
     if len(members) < 2:
         return {}
-    return _compute(group.Kernels if first.has_kernels else first.engine_of_torch(), x, members)
+    return _compute(first.engine_of_torch() if takes_matmuls else group.Kernels, x, members)
 
 
 def _compute(

@@ -77,9 +77,13 @@ def _chain_input(x: Tensor, shared: _SharedInput) -> None:
 
 
 def keeps_float32(x: Tensor, A: list[Tensor]) -> bool:
-    """Return whether adapters skip autocast. At a low rank, the casts cost a GPU more than reading float32."""
+    """Return whether adapters skip autocast. At a low rank, the casts cost a GPU more than reading float32.
+
+    That holds only beside bfloat16. Beside float16, the kernels multiply float32 adapters in TF32, which is slower.
+    """
     is_wide = x.is_cuda and A[0].dtype is torch.float32 and torch.is_autocast_enabled("cuda")
-    return is_wide and sum([a.shape[0] for a in A]) <= _MOST_FLOAT32_COLUMNS
+    is_split = is_wide and torch.get_autocast_dtype("cuda") is torch.bfloat16
+    return is_split and sum([a.shape[-2] for a in A]) <= _MOST_FLOAT32_COLUMNS
 
 
 def _apply(int8: Passes, base: Tensor | None, x: Tensor, *others: Any) -> Tensor:
