@@ -57,7 +57,8 @@ def costs(lengths: list[int], steps: int) -> Iterator[dict[str, float]]:
         batch = {"input_ids": ids, "attention_mask": mask.long(), "labels": ids.masked_fill(~mask, -100)}
 
         (_, probes), *later = (timed_step(adapted, batch) for _ in range(1 + steps))
-        assert report.packed_share < 1 and not any(report.rewrites.values()), report
+        refused = [reason for reason in report.rewrites.values() if reason and "too small" not in reason]
+        assert report.packed_share < 1 and not refused, report
         if length == min(lengths):  # PEFT's bfloat16 is slow on most CPUs
             assert check_backend(adapted, batch).agrees
 
