@@ -60,6 +60,8 @@ GPU_STEPS = {
     "1B, bfloat16, A100": ("1B,16,8192", "A100"),
     "8B, NF4, A100": ("8B,nf4,8192", "A100"),
     "8B, NF4, half padding, A100": ("8B,nf4,8192-chat", "A100"),
+    "1B, bfloat16, r=256, A100": ("1B,16,8192,rank256", "A100"),
+    "Qwen3-30B-A3B with its experts, A100": ("30B-A3B,16,8192", "A100"),
     "1B, float16, T4": ("1B,16,8192", "T4"),
     "8B, NF4, T4": ("8B,nf4,8192", "T4"),
 }
@@ -302,8 +304,11 @@ def step_cost_table() -> str:
     }
     rows = []
     for label, (workload, gpu) in GPU_STEPS.items():
-        speedups = (times_ms[workload, gpu, "unfused"] / times_ms[workload, gpu, name] for name in contenders)
-        rows.append([label, *(f"{speedup:.2f}" for speedup in speedups)])
+        unfused, others = (
+            times_ms[workload, gpu, "unfused"],
+            (times_ms.get((workload, gpu, name)) for name in contenders),
+        )
+        rows.append([label, *(f"{unfused / ms:.2f}" if ms else "not modelled" for ms in others)])
     return table(["Speedup over unfused PEFT, 8,192 tokens", *contenders.values()], rows)
 
 

@@ -98,7 +98,9 @@ def test_kernel_fault_falls_back_to_torch(tmp_path):
 def test_with_estimated_times_the_self_test_keeps_the_kernels(tmp_path, gpu, capability):
     environment = stand_in.environment(tmp_path, runtime=f"-DCAPABILITY={capability} -DSIZES_ONLY", counts=True)
     environment["PYTHONPATH"] = os.pathsep.join(sys.path)
-    output = subprocess.check_output([sys.executable, "-m", "support.modelled_clock", gpu], env=environment, text=True)
+    output = subprocess.check_output(
+        [sys.executable, HERE / "benchmarks/modelled_clock.py", gpu], env=environment, text=True
+    )
 
     times, slower = json.loads(output.splitlines()[-1])
     print(times)

@@ -94,7 +94,8 @@ def test_no_private_member_is_used_across_packages():
         home = path.relative_to(package).parts[0].removesuffix(".py")
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") not in ("self", "cls"):
-                used += [] if "super()" in ast.unparse(node.value) else [(home, node.attr)]
+                is_exempt = "super()" in (owner := ast.unparse(node.value)) or owner == "torch.ops.tsugi"
+                used += [] if is_exempt else [(home, node.attr)]
             elif isinstance(node, ast.ImportFrom) and node.level:
                 used += [(home, alias.name) for alias in node.names]
             elif isinstance(getattr(node, "ctx", None), ast.Store) or isinstance(node, (ast.FunctionDef, ast.ClassDef)):
