@@ -40,6 +40,8 @@ nav:
       - labels.md
       - data.md
       - layers.md
+      - packing.md
+      - precision.md
       - distributed.md
       - elastic.md
       - frameworks.md

@@ -8,7 +8,8 @@ from pathlib import Path
 
 README = Path(__file__).resolve().parent.parent / "README.md"
 GITHUB = "https://github.com/tsugiai/tsugi-kpool/blob/main/"
-_DOCS_URL = r"https://(?:github|raw\.githubusercontent)\.com/tsugiai/tsugi-kpool/(?:blob/)?main/docs/"
+#: The start of a relative link in README, inline or in a definition.
+_RELATIVE = re.compile(r"(\]\(|\]: )(?!https://|#)(docs/)?")
 #: Members of public names that only the package itself uses.
 _INTERNAL = {
     "Pool": (
@@ -49,7 +50,7 @@ def with_docstrings(markdown: str) -> str:
 def on_page_markdown(markdown: str, page, config, files) -> str:
     """Use README as the home page, add the docstrings to the reference, and point links outside docs/ at GitHub."""
     if page.file.src_uri == "index.md":
-        return re.sub(_DOCS_URL, "", README.read_text())
+        return _RELATIVE.sub(lambda match: match[1] + ("" if match[2] else GITHUB), README.read_text())
     if page.file.src_uri == "api.md":
         markdown = with_docstrings(re.sub(r" Signatures are .*?/api/\)\.", "", markdown, flags=re.DOTALL))
 

@@ -31,11 +31,12 @@ def assert_ran(model, *rewrites):
 
 
 def test_readme():
-    code = block_with("../README.md", "# the one line").replace("range(10)", "range(2)")
-    exec(code.replace("SmolLM2-135M", "SmolLM2-135M-Instruct"), names := {})
-    assert_ran(model := names["model"], *OF_A_DECODER, "loss")
+    code = block_with("../README.md", "# the one line").replace("max_steps=10", "max_steps=2")
+    exec(code, names := {})
+    assert_ran(model := names["model"], *OF_A_DECODER, "packing", "chunked head")
+    assert names["report"].packed_share < 0.8
 
-    model.generate(input_ids=names["ids"], max_new_tokens=3, min_new_tokens=3)
+    model.eval().generate(input_ids=torch.tensor([names["rows"][0]["input_ids"]]), max_new_tokens=3, min_new_tokens=3)
     assert_ran(model, "generation")
 
 
@@ -63,7 +64,7 @@ def test_own_loop_with_dropout_and_checkpointing():
     model.add_adapter(LoraConfig(target_modules="all-linear", lora_dropout=0.05))
     model.gradient_checkpointing_enable()
 
-    exec(block_with("layers.md", "report = "), {"model": model, "loader": [batch]})
+    exec(block_with("packing.md", "report = "), {"model": model, "loader": [batch]})
     assert_ran(model, *OF_A_DECODER, "packing", "chunked head", "loss")
     check = check_backend(model, batch)
     assert check.agrees and check.is_conclusive

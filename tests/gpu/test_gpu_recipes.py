@@ -143,11 +143,11 @@ def with_backend(backend):
 
 
 @pytest.mark.sample(1)
-@pytest.mark.parametrize("text", ["report = ", "adapter_rows("])
-def test_snippet_of_the_layers(text):
+@pytest.mark.parametrize(("page", "text"), [("packing.md", "report = "), ("layers.md", "adapter_rows(")])
+def test_snippet_of_the_layers(page, text):
     def gradients(dtype):
         names = names_of_a_snippet(dtype, has_adapter=text != "adapter_rows(")
-        exec(block_with("layers.md", text), names)
+        exec(block_with(page, text), names)
         return [p.grad for p in trained(names["model"])]
 
     with mock.patch.multiple(tsugi_kpool, use_backend=mock.DEFAULT, adapter_rows=adapter_rows_of_peft):

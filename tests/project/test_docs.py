@@ -62,9 +62,9 @@ def make_names(page: Path, block: str) -> dict[str, object]:
     """Return the variables that the prose around a block introduces.
 
     ``model`` has a pool on the pages about pools, and otherwise one ordinary adapter. ``pool`` or ``sync`` is its handle,
-    and ``folder`` holds a checkpoint. README's example must be self-contained, so it gets nothing.
+    and ``folder`` holds a checkpoint. README's script must be self-contained, so it gets nothing.
     """
-    if page.name == "README.md":
+    if "# the one line" in block and page.name == "README.md":
         return {}
     from transformers import TrainingArguments
 
@@ -216,7 +216,6 @@ def test_links_resolve(page):
         elif path.startswith("http"):
             continue
         else:
-            assert page.name != "README.md" or heading, f"{link}: relative links do not work on PyPI"
             target = (page.parent / path) if path else page
         assert target.exists(), f"{page.name} links to {link}"
         assert not heading or heading in headings_of(target), f"{page.name} links to {link}"
@@ -274,6 +273,12 @@ def test_readme_chart_and_its_caption_match_results():
 
     speedups = [result["tuned"] / result["baseline"] for result in families.values()]
     assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
+
+
+def test_readmes_results_are_those_of_the_benchmarks():
+    table = (ROOT / "README.md").read_text().partition("## Install")[0]
+    figures = re.findall(r"\d\.\d+×|\d\.\d(?= GB)|1/\d+", table)
+    assert len(figures) == 6 and all(figure in (ROOT / "docs" / "benchmark.md").read_text() for figure in figures)
 
 
 def test_generated_tables_match_results():

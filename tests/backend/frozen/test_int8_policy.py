@@ -153,6 +153,6 @@ def test_documented_table_equals_the_native_one():
     native = {}
     for name, *passes in re.findall(r'row\("([^"=]+)", +\[(.+?)\], +\[(.+?)\]\)', source):
         native[name] = [" / ".join(pair) for pair in zip(*(re.findall(r"\w+", cells.lower()) for cells in passes))]
-    lines = [line.strip("| ").split(" | ") for line in (ROOT / "docs/layers.md").read_text().splitlines()]
+    lines = [line.strip("| ").split(" | ") for line in (ROOT / "docs/precision.md").read_text().splitlines()]
     documented = {cells[0].strip(" |"): [c.strip("| ") for c in cells[-3:]] for cells in lines if " / " in cells[-1]}
     assert len(native) > 5 and documented == native
