@@ -304,7 +304,7 @@ def refuse_device(x: Tensor, family: str = selftest.LORA) -> str | None:
     if _is_compiling():
         # The first call on a device, which triggers the self-test, may be compiled.
         return selftest.fault_when_compiled(device, x.device.index, family)
-    if family == selftest.LORA:  # whose speed is a matter of the call
+    if family == selftest.LORA:  # LinearPlan asks for its slower paths, because they depend on the adapters
         return selftest.fault("cpu" if device == "cpu" else x.device)
     return selftest.fault(x.device, family) or selftest.slowness(x.device, family, x.dtype)
 

@@ -402,9 +402,10 @@ def _grouped(
     return weight.add_to(function(x, weight.base, offs=offs, **named), x, offs, transposed=False, of_tokens=True)
 
 
-def _grouped_mm(
+def _accumulating(
     function: Callable, x: Any, weight: Any, offs: Tensor | None = None, *others: Any, **named: Any
 ) -> Tensor | None:
+    """Like :func:`_grouped`, but from one autograd node where that is possible."""
     has_options = bool(others) or any(value is not None for value in named.values())
     is_usual = isinstance(weight, FactoredWeight) and weight.ndim == 3 and weight.ids is None and not has_options
     if is_usual and offs is not None and can_accumulate(x, weight.base):
@@ -416,5 +417,5 @@ _MATMULS: dict[Any, Callable] = {
     F.linear: _linear,
     **dict.fromkeys((torch.matmul, Tensor.matmul, Tensor.__matmul__, torch.mm, Tensor.mm), _matmul),
     **dict.fromkeys((torch.bmm, Tensor.bmm), _bmm),
-    torch._grouped_mm: _grouped_mm,
+    torch._grouped_mm: _accumulating,
 }
