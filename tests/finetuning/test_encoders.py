@@ -129,7 +129,8 @@ def test_calibration_that_the_coordinator_does_not_store_gives_a_warning(train, 
 
 @pytest.mark.parametrize(("run_format", "rows"), [(4, "1,000"), (None, "1,080")])
 def test_calibration_uses_the_rows_of_its_format(train, bert, capsys, run_format, rows):
-    train(bert, ROWS, eval_data=labeled_rows(1080, seed=5), run_format=run_format, verbose=True)
+    unseen = [row for row in labeled_rows(1100, seed=5) if row not in ROWS][:1080]
+    train(bert, ROWS, eval_data=unseen, run_format=run_format, verbose=True)
     assert f"from the {rows} held-out rows" in " ".join(capsys.readouterr().out.split())
 
 

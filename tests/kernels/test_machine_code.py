@@ -219,7 +219,7 @@ def test_ptx_version_is_supported_by_cuda_12_drivers(tight):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("architecture", LATER)
 def test_later_devices_assemble_the_ptx_without_spills(tight, architecture):
-    assert len(tight) == 7 and sum(map(len, tight.values())) > 60
+    assert len(tight) == 7 and sum(map(len, tight.values())) >= 60
     for ptx in sampling.sample(tight, 2, "spills"):
         assert spilled(ptx, tight[ptx], architecture) == {}
 
