@@ -59,6 +59,8 @@ def test_high_ranks_and_experts_take_no_longer_than_the_fallback(name, operator)
     train, addmm = step_cost.on_stand_in(80, [name], ["train", "addmm"], rounds=1)
     assert operator in {each.partition(",")[0] for each in train["operators"]}
     assert not [*step_cost.shortfalls([train, addmm])]
+    # The bytes of experts include what idle multiprocessors could have read, so only their times compare.
+    assert "MoE" in name or train["gb"] <= addmm["gb"]
 
 
 def test_every_stored_workload_is_as_fast_as_the_fallback():
