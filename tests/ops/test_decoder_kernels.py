@@ -22,7 +22,7 @@ dtypes = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.
 non_finite = pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 #: The largest error, relative to the largest element.
 TOLERANCE = {torch.float32: 4e-6, torch.bfloat16: 1.2e-2, torch.float16: 1.5e-3}
-WIDTHS = [1, 2, 7, 16, 31, 64, 80, 129, 256]
+WIDTHS = [1, 2, 7, 16, 31, 64, 80, 129, 256, 512]
 ACTIVATIONS = [F.silu, lambda x: F.gelu(x, approximate="tanh")]
 
 
@@ -384,8 +384,8 @@ def good_arguments(op):
         ("_attention", {"q": torch.ones(5, 3, 8)}, "q has 3 heads and k has 2"),
         ("_attention", {"q": torch.ones(5, 0, 8)}, "q has 0 heads and k has 2"),
         ("_attention", {"k": torch.ones(5, 0, 8)}, "q has 4 heads and k has 0"),
-        ("_attention", {"q": torch.ones(5, 4, 0)}, "q is [5, 4, 0]; its head_dim must be from 1 to 256"),
-        ("_attention", {"q": torch.ones(5, 4, 257)}, "q is [5, 4, 257]; its head_dim"),
+        ("_attention", {"q": torch.ones(5, 4, 0)}, "q is [5, 4, 0]; its head_dim must be from 1 to 512"),
+        ("_attention", {"q": torch.ones(5, 4, 513)}, "q is [5, 4, 513]; its head_dim"),
         ("_attention", {"v": torch.ones(5, 2, 4)}, "v is [5, 2, 4]; it must be [5, 2, 8]"),
         ("_attention", {"ends": [2, 4]}, "ends covers 4 tokens; it must cover all 5"),
         ("_attention", {"ends": [2, 6]}, "ends[1] is 6"),

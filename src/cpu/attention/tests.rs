@@ -143,7 +143,7 @@ fn matches_the_reference_with_windows() {
 
 #[test]
 fn matches_the_reference_for_any_group_and_width() {
-    for (heads, head_dim) in [(1, 1), (1, 256), (2, 7), (4, 64), (5, 41), (35, 9)] {
+    for (heads, head_dim) in [(1, 1), (1, 512), (2, 7), (4, 64), (5, 41), (35, 9)] {
         Case {
             heads,
             kv_heads: 1,

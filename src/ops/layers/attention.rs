@@ -11,8 +11,8 @@ use crate::tensor::{DType, TensorRef, shape};
 pub const OP: &str = "_attention";
 pub const BACKWARD: &str = "_attention_backward";
 
-/// The widest head whose blocks of keys stay in the cache.
-const MAX_HEAD_DIM: usize = 256;
+/// The widest head whose blocks of keys and values stay in an L2 cache of 512 KB.
+const MAX_HEAD_DIM: usize = 512;
 
 /// The arguments other than q, k and v. See [`Forest::new`] and [`Attention`].
 #[derive(Default)]

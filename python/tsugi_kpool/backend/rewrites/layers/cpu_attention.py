@@ -17,7 +17,7 @@ from ....ops.autograd import below_autograd, eager_apply, must_be_composed, over
 from ...core.plan import compute_dtype, has_cpu_kernels, is_autocast
 from ...core.replay import repeated
 
-_MAX_WIDTH = 256
+_MAX_WIDTH = 512
 #: A row whose bias is below this everywhere would lose digits of its logsumexp, which the backward pass needs.
 _MIN_BIAS = -1e3
 
