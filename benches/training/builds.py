@@ -21,7 +21,7 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import measure
-from benches.training.families import speedups
+from benches.training.families import time_rounds
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.cli.demo.passes import padding_free
 from tsugi_kpool.cli.workload import silence_transformers
@@ -91,7 +91,8 @@ def compare(case: str, name: str, rounds: int) -> dict[str, object]:
         }
 
     measure.check(case, answers["ours"], answers["PEFT"], _GRADIENT_LIMIT)
-    return {"case": case, "speedup": speedups(timers, rounds)["ours"]}
+    times = time_rounds(timers, rounds)
+    return {"case": case, "speedup": measure.ratio(times["PEFT"], times["ours"])}
 
 
 def main(arguments: list[str] | None = None) -> None:

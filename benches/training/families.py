@@ -1,22 +1,20 @@
-"""A training step and a generated token of 16 popular model families, against eager PEFT in float32.
+"""A training step and a generated token of 16 popular model families, against PEFT's fastest way in float32.
 
-"as_loaded" is ``use_backend(model)`` in the dtype of the published checkpoint, under ``Trainer`` or that of sentence-
-transformers. "tuned" is a plain loop in bfloat16, with ``packing=True, logits=False``. "peft_tuned" is the best that
-plain PEFT gets for free: the fastest of padded rows, rows split by length and one padding-free row, with Mamba-2 in
-chunks of 32 tokens. ``--compile`` adds "peft_compiled", which is the fastest with compiled layers. For generation, the
-baseline is a merged model. Gradients are checked without dropout, and steps are timed with it. Peak memory is the
-weights and the most that a step adds. The weights are random (``family_models.py``), so nothing is downloaded.
+"tsugi" is ``use_backend(model)`` in the dtype of the published checkpoint, under ``Trainer`` or that of sentence-
+transformers. The peer is the best that plain PEFT gets for free: the fastest of padded rows, rows split by length and
+one padding-free row, with Mamba-2 in chunks of 32 tokens. ``--compile`` also tries the fastest with compiled layers.
+For generation, the peer is a merged model. Gradients are checked without dropout, and steps are timed with it. Peak
+memory is the weights and the most that a step adds. PEFT's is the lower of its fastest eager and its compiled step.
+The weights are random (``family_models.py``), so nothing is downloaded.
 """
 
 import argparse
 import copy
-import functools
 import itertools
 import math
 import statistics
 import time
-import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -24,7 +22,6 @@ import torch
 import torch.nn.functional as F
 from peft import PeftModel
 from torch import Tensor
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from benches import measure
 from benches.training.compiled import compile_layers
@@ -39,6 +36,9 @@ from tsugi_kpool.cli.workload import silence_transformers
 #: The tokens of each row. 35% to 38% of either batch is padding.
 _TEXT_ROWS, _IMAGE_ROWS = [112, 76, 54, 38], [232, 68]
 _LIMITS = {torch.float32: 1e-3, torch.bfloat16: 0.08, torch.float16: 0.08}
+#: A peer is timed in every round unless its trial step takes this many times as long as the fastest one's.
+_CLEARLY_SLOWER = 1.15
+_OURS, _COMPILED = "tsugi", "PEFT compiled"
 
 
 @dataclass
@@ -83,20 +83,6 @@ class Contender:
             self.step()
         return peak.megabytes or math.nan
 
-    def saved_megabytes(self) -> float:
-        """Return the size of the activations that a forward pass keeps for its backward pass."""
-        weights = {each.untyped_storage().data_ptr() for each in self.model.parameters()}
-        sizes: dict[StorageWeakRef, int] = {}
-
-        def count(tensor: Tensor) -> Tensor:
-            if (storage := tensor.untyped_storage()).data_ptr() not in weights:
-                sizes[StorageWeakRef(storage)] = storage.nbytes()
-            return tensor.detach()
-
-        with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
-            _graph = self.loss(self.batches[0])
-        return sum(size for storage, size in sizes.items() if not storage.expired()) / 1e6
-
 
 def split_by_length(batch: Batch, parts: int) -> list[Batch]:
     rows, found = len(batch["input_ids"]), []
@@ -108,17 +94,17 @@ def split_by_length(batch: Batch, parts: int) -> list[Batch]:
     return found
 
 
-def speedups(timers: Mapping[str, Callable[[], float]], rounds: int) -> dict[str, float]:
-    """Return the median ratio of PEFT's time to that of each. Every other round runs backwards."""
+def time_rounds(timers: Mapping[str, Callable[[], float]], rounds: int) -> dict[str, list[float]]:
+    """Return the seconds of each in every round. Every other round runs backwards."""
     times: dict[str, list[float]] = {name: [] for name in timers}
     for index in range(rounds):
         for name in reversed(times) if index % 2 else times:
             times[name].append(timers[name]())
-    return {name: measure.ratio(times["PEFT"], own) for name, own in times.items()}
+    return times
 
 
-def peers_of(plain: Contender) -> dict[str, Contender]:
-    """Return the ways in which PEFT can avoid padding. Some families would let joined rows attend to each other."""
+def peers_of(plain: Contender, wanted: Mapping[str, Tensor]) -> dict[str, Contender]:
+    """Return the ways in which PEFT gets the wanted gradient. In some families, joined rows attend to each other."""
     model, (batch,) = loaded_as(plain.model, torch.float32), plain.batches
     for module in model.modules():
         if "chunk_size" in vars(module):
@@ -129,24 +115,32 @@ def peers_of(plain: Contender) -> dict[str, Contender]:
         f"PEFT in {parts} parts": Contender(plain.family, model, split_by_length(batch, parts))
         for parts in {min(rows, 2), rows}
     }
+    for name, peer in peers.items():
+        measure.check(name, peer.gradient(), wanted, _LIMITS[torch.float32])
+
     if plain.family.task == "text" and "padding-free" in candidates_for(model.get_base_model()):
         joined = Contender(plain.family, model, [batch], is_padding_free=True)
-        found, expected = joined.gradient()["gradient"], plain.gradient()["gradient"]
-        if (found - expected).norm() < _LIMITS[torch.float32] * expected.norm():
+        if measure.relative_error(joined.gradient()["gradient"], wanted["gradient"]) < _LIMITS[torch.float32]:
             peers["PEFT padding-free"] = joined
-    return peers
+    return peers | {"PEFT padded": replace(plain, model=model)}
 
 
-def compile_fastest(peers: Iterable[Contender]) -> Contender:
+def fastest_of(peers: Mapping[str, Contender]) -> dict[str, Contender]:
+    """Return the peers that may be the fastest, in the order of their times."""
+    seconds = {name: peer.step() for name, peer in peers.items()}
+    limit = _CLEARLY_SLOWER * min(seconds.values())
+    return {name: peers[name] for name in sorted(seconds, key=seconds.__getitem__) if seconds[name] <= limit}
+
+
+def compile_peer(peer: Contender) -> Contender:
     """The shapes are dynamic, because real batches differ in their lengths."""
-    fastest = min(peers, key=lambda peer: min(peer.step() for _ in range(2)))
-    compiled = replace(fastest, model=loaded_as(fastest.model, torch.float32))
+    compiled = replace(peer, model=loaded_as(peer.model, torch.float32))
 
     # torch 2.11 fails to compile Qwen3.5's linear attention, and Granite with dynamic shapes.
     for name, module in compiled.model.named_modules():
         if name.endswith(".linear_attn"):
             module.forward = torch.compiler.disable(module.forward)
-    is_granite = fastest.family.model_type == "granitemoehybrid"
+    is_granite = peer.family.model_type == "granitemoehybrid"
     compile_layers(compiled.model.get_base_model(), dynamic=not is_granite)
 
     compiled.model.train()
@@ -154,39 +148,33 @@ def compile_fastest(peers: Iterable[Contender]) -> Contender:
     return compiled
 
 
-def compare_steps(
-    family: Family, models: Mapping[str, PeftModel], batch: Batch, rounds: int, compiles: bool
-) -> dict[str, float | str]:
-    contenders = {name: Contender(family, model, [batch]) for name, model in models.items()}
-    contenders["as_loaded"].loss_of_trainer = loss_under_trainer(family, models["as_loaded"])
-    peers = peers_of(contenders["PEFT"])
-    contenders |= peers
+def compare_steps(plain: Contender, ours: Contender, rounds: int, compiles: bool) -> dict[str, object]:
+    wanted, found = plain.gradient(), ours.gradient()
+    measure.check(_OURS, found, wanted, _LIMITS[ours.family.dtype])
+    ours.step()  # the first one with dropout runs further probes
+
+    eager = fastest_of(peers_of(plain, wanted))
+    peers = dict(eager)
     if compiles:
-        contenders["compiled"] = compile_fastest(peers.values())
+        peers[_COMPILED] = compile_peer(next(iter(eager.values())))
+        measure.check(_COMPILED, peers[_COMPILED].gradient(), wanted, _LIMITS[torch.float32])
 
-    answers = {name: each.gradient() for name, each in contenders.items()}
-    for name, answer in answers.items():
-        dtype = {"as_loaded": family.dtype, "tuned": torch.bfloat16}.get(name, torch.float32)
-        measure.check(name, answer, answers["PEFT"], _LIMITS[dtype])
-    saved = {name: contenders[name].saved_megabytes() for name in ("PEFT", "tuned")}
-
-    ratios = speedups({name: each.step for name, each in contenders.items()}, rounds)
-    best_peer = max((name for name in ratios if name.startswith("PEFT")), key=ratios.__getitem__)
-    results: dict[str, float | str] = {
-        "as_loaded": ratios["as_loaded"],
-        "tuned": ratios["tuned"],
-        "peer": best_peer,
-        "peft_tuned": ratios[best_peer],
-        "over_peft_tuned": ratios["tuned"] / ratios[best_peer],
-        "peak_mb": contenders["tuned"].peak_megabytes(),
-        "peft_tuned_peak_mb": contenders[best_peer].peak_megabytes(),
-        "saved_mb": saved["tuned"],
-        "peft_saved_mb": saved["PEFT"],
+    times = time_rounds({name: each.step for name, each in (peers | {_OURS: ours}).items()}, rounds)
+    speedups = {name: measure.ratio(times[name], times[_OURS]) for name in peers}
+    best = min(peers, key=speedups.__getitem__)
+    best_eager = min(eager, key=speedups.__getitem__)
+    by_round = [theirs / own for theirs, own in zip(times[best], times[_OURS])]
+    return {
+        "peer": best,
+        "speedup": speedups[best],
+        "lowest": min(by_round),
+        "highest": max(by_round),
+        "over_eager": speedups[best_eager],
+        "gradient_error": measure.relative_error(found["gradient"], wanted["gradient"]),
+        "peak_mb": ours.peak_megabytes(),
+        "peer_peak_mb": min(peers[name].peak_megabytes() for name in (best_eager, _COMPILED) if name in peers),
+        "seconds": times,
     }
-    if compiles:
-        results["peft_compiled"] = ratios["compiled"]
-        results["peft_compiled_peak_mb"] = contenders["compiled"].peak_megabytes()
-    return results
 
 
 def generate(model: PeftModel) -> tuple[Tensor, float]:
@@ -211,31 +199,27 @@ def generate(model: PeftModel) -> tuple[Tensor, float]:
     return torch.cat(output.logits), statistics.median(end - start for start, end in itertools.pairwise(times))
 
 
-def compare_generation(theirs: PeftModel, ours: PeftModel, rounds: int) -> dict[str, float]:
-    models = {"PEFT": theirs, "generate": ours, "peft_merged": copy.deepcopy(theirs).merge_and_unload()}
-    answers = {name: {"logits": generate(model)[0]} for name, model in models.items()}
-    for name, answer in answers.items():
-        measure.check(name, answer, answers["PEFT"], _LIMITS[models[name].dtype])
+def generation_speedup(theirs: PeftModel, ours: PeftModel, rounds: int) -> float:
+    merged = copy.deepcopy(theirs).merge_and_unload()
+    measure.check(_OURS, {"logits": generate(ours)[0]}, {"logits": generate(merged)[0]}, _LIMITS[ours.dtype])
 
-    def seconds(model: PeftModel) -> float:
-        return generate(model)[1]
-
-    ratios = speedups({name: functools.partial(seconds, model) for name, model in models.items()}, rounds)
-    return {name: ratio for name, ratio in ratios.items() if name != "PEFT"}
+    times = time_rounds({"merged": lambda: generate(merged)[1], _OURS: lambda: generate(ours)[1]}, rounds)
+    return measure.ratio(times["merged"], times[_OURS])
 
 
 def compare(name: str, lengths: list[int] | None, rounds: int, compiles: bool) -> dict[str, object]:
     family = FAMILIES[name]
-    models = {"PEFT": adapted_model(family)}
-    models["as_loaded"] = loaded_as(models["PEFT"], family.dtype)
-    models["tuned"] = loaded_as(models["PEFT"], torch.bfloat16)
-    use_backend(models["as_loaded"])
-    use_backend(models["tuned"], packing=True, logits=False)
+    model = adapted_model(family)
+    accelerated = loaded_as(model, family.dtype)
+    use_backend(accelerated)
 
     lengths = sorted(lengths or (_IMAGE_ROWS if family.task == "image" else _TEXT_ROWS), reverse=True)
-    results = compare_steps(family, models, batch_for(family, lengths), rounds, compiles)
+    plain = Contender(family, model, [batch_for(family, lengths)])
+    ours = replace(plain, model=accelerated, loss_of_trainer=loss_under_trainer(family, accelerated))
+
+    results = compare_steps(plain, ours, rounds, compiles)
     if family.task in ("text", "image"):
-        results |= compare_generation(models["PEFT"], models["as_loaded"], rounds)
+        results["generate"] = generation_speedup(model, accelerated, rounds)
     return {"family": name, **results}
 
 
@@ -249,7 +233,5 @@ def main(arguments: list[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     silence_transformers()
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that logits=False has no effect on an encoder
-        rows = (compare(name, options.lengths, options.rounds, options.compile) for name in options.families)
-        measure.write(options.json, {"families": measure.print_rows(rows)})
+    rows = (compare(name, options.lengths, options.rounds, options.compile) for name in options.families)
+    measure.write(options.json, {"families": measure.print_rows(rows)})

@@ -1,6 +1,7 @@
-"""Popular model families with random weights, at their real width and with a few layers of their pattern.
+"""Popular model families with random weights, at their real width and with a part of their layers.
 
-The vocabulary shrinks with the depth, so that the head keeps its share of a step.
+The vocabulary shrinks with the depth, so that the head keeps its share of a step. A language model has enough layers
+for over 30,000 classes, because a smaller head would not be sampled as the published model's is.
 """
 
 import copy
@@ -49,12 +50,12 @@ _QWEN3_5 = _sizes("LLLF", 1024, 3584, (8, 2), 41344, head_dim=256) | {
     "linear_num_value_heads": 16,
     "rope_parameters": _MROPE | {"mrope_section": [11, 11, 10], "partial_rotary_factor": 0.25},
 }
-_GEMMA4 = _sizes("SFSF", 1536, 6144, (8, 1), 29952, head_dim=256, global_head_dim=512) | {
+_GEMMA4 = _sizes("SFSF", 1536, 6144, (8, 1), 30016, head_dim=256, global_head_dim=512) | {
     "num_kv_shared_layers": 2,
     "vocab_size_per_layer_input": 4096,
     "final_logit_softcapping": 30.0,
 }
-_GRANITE = _sizes("LLF", 768, 2048, (12, 4), 9408, mamba_n_heads=48, mamba_d_head=32, mamba_d_state=128) | {
+_GRANITE = _sizes("LLLLLFLLLL", 768, 2048, (12, 4), 31360, mamba_n_heads=48, mamba_d_head=32, mamba_d_state=128) | {
     "shared_intermediate_size": 2048,
     "num_local_experts": 0,
     "num_experts_per_tok": 0,
@@ -65,11 +66,12 @@ _GRANITE = _sizes("LLF", 768, 2048, (12, 4), 9408, mamba_n_heads=48, mamba_d_hea
     "logits_scaling": 3,
 }
 #: It has only the 4 experts that a token uses, of 32.
-_GPT_OSS = _sizes("S", 2880, 2880, (64, 8), 8320, head_dim=64, num_local_experts=4, tie_word_embeddings=False)
+_GPT_OSS = _sizes("SFSF", 2880, 2880, (64, 8), 33536, head_dim=64, num_local_experts=4, tie_word_embeddings=False)
+_QWEN3_VL_ROPE = _MROPE | {"mrope_section": [24, 20, 20]}
 _QWEN3_VL: Fields = {
-    "text_config": _sizes("FF", 2048, 6144, (16, 8), 10816, rope_parameters=_MROPE | {"mrope_section": [24, 20, 20]}),
+    "text_config": _sizes("F" * 6, 2048, 6144, (16, 8), 32576, rope_parameters=_QWEN3_VL_ROPE),
     "vision_config": {
-        "depth": 2,
+        "depth": 5,
         "hidden_size": 1024,
         "intermediate_size": 4096,
         "num_heads": 16,
@@ -80,9 +82,9 @@ _QWEN3_VL: Fields = {
     "tie_word_embeddings": True,
 }
 _SMOLVLM: Fields = {
-    "text_config": _sizes("FFFFF", 576, 1536, (9, 3), 8192, model_type="llama"),
+    "text_config": _sizes("F" * 19, 576, 1536, (9, 3), 31232, model_type="llama"),
     "vision_config": {
-        "num_hidden_layers": 2,
+        "num_hidden_layers": 8,
         "hidden_size": 768,
         "intermediate_size": 3072,
         "num_attention_heads": 12,
@@ -104,13 +106,14 @@ _DEBERTA = _sizes("FFF", 768, 3072, (12, 12), 4096, pooler_hidden_size=768) | {
 }
 _EMBEDDINGGEMMA = _sizes("SSSSSF", 768, 1152, (3, 1), 4096, sliding_window=512, use_bidirectional_attention=True)
 
+#: By the published model whose widths they have.
 FAMILIES = {
-    "Llama-3.2-1B": Family("llama", _sizes("FF", 2048, 8192, (32, 8), 16000)),
-    "Qwen3-0.6B": Family("qwen3", _sizes("FFF", 1024, 3072, (16, 8), 16256, head_dim=128)),
+    "Llama-3.2-1B": Family("llama", _sizes("FFFF", 2048, 8192, (32, 8), 32064)),
+    "Qwen3-0.6B": Family("qwen3", _sizes("FFFFFF", 1024, 3072, (16, 8), 32576, head_dim=128)),
     "Qwen3.5-0.8B": Family("qwen3_5_text", _QWEN3_5),
     "Gemma-3-270M": Family("gemma3_text", _sizes("SSSSSF", 640, 2048, (4, 1), 87360, sliding_window=512)),
     "Gemma-4-E2B": Family("gemma4", {"text_config": _GEMMA4}),
-    "LFM2.5-350M": Family("lfm2", _sizes("CCF", 1024, 4608, (16, 8), 12288, block_auto_adjust_ff_dim=False)),
+    "LFM2.5-350M": Family("lfm2", _sizes("CCFCCFCF", 1024, 4608, (16, 8), 32768, block_auto_adjust_ff_dim=False)),
     "Granite-4-H-350M": Family("granitemoehybrid", _GRANITE),
     "gpt-oss-20B": Family("gpt_oss", _GPT_OSS),
     "Qwen3-VL-2B": Family("qwen3_vl", _QWEN3_VL, "image"),

@@ -28,7 +28,7 @@ def test_layers_and_lengths_share_their_graphs(compiler, model_type, task, graph
     family = Family(model_type, SIZES, task)
     batches = [batch_for(family, [11, 5, 5]), batch_for(family, [7, 5, 5])]
     eager = families.Contender(family, adapted_model(family), batches)
-    compiled = families.compile_fastest([eager])
+    compiled = families.compile_peer(eager)
 
     expected = eager.gradient()
     assert compiler.frame_count == graphs
