@@ -23,13 +23,13 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
 	@echo "make test          lints and the short tests, in about 6 minutes once set up"
 	@echo "make test-long     the rest of CI: the long tests, the CUDA kernels, the site, and a sample of PEFT's LoRA suite"
-	@echo "make test-all      both, with every case of the sweeps, and the fuzzers"
+	@echo "make test-all      both, with every case of the sweeps, a small run of each benchmark, and the fuzzers"
 	@echo "make test-latest   the manual's recipes on the newest torch, transformers, PEFT and TRL (downloads about 3 GB)"
 	@echo "make lint          formatting, lints and type checks"
 	@echo "make bench         benchmarks against PEFT and plain torch"
@@ -106,7 +106,7 @@ test-long: lint-all $(SERVERS)
 
 # The stages run in turn. At low priority beside all Python tests, the others would exceed their time limits.
 test-all: build/tokenizers
-	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-peft test-stand-in fuzz
+	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-benches test-peft test-stand-in fuzz
 
 # The checkout's native library works with every torch, so only the other packages need an environment of their own.
 LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography pytest pytest-timeout
@@ -136,6 +136,10 @@ lint-all: lint build/clang-format
 # Includes the CUDA kernels, which run on the CPU under the host executor and sanitizers.
 test-rust: setup
 	$(CARGO_TEST) $(FEATURES) --workspace -- --include-ignored
+
+# One checked iteration of each Rust benchmark. Those in Python are part of test-python.
+test-benches: setup
+	cargo bench --quiet --bench '*' -- --test
 
 test-python: setup $(SERVERS)
 	$(PYTEST) -n 3
