@@ -315,7 +315,9 @@ RECURRENCES = [
         expected_in=("granitemoehybrid", "lfm2", "qwen3_5"),
     )
     for name, function in {
-        "causal convolution": recurrence.Recurrence("causal_conv1d_fn", recurrent_functions.Convolution),
+        "causal convolution": recurrence.Recurrence(
+            "causal_conv1d_fn", recurrent_functions.Convolution, "causal_conv1d_update"
+        ),
         "delta rule": recurrence.Recurrence("torch_chunk_gated_delta_rule", recurrent_functions.DeltaRule),
         "Mamba-2 scan": recurrence.Recurrence("mamba2_chunk_scan", recurrent_functions.Mamba2Scan),
     }.items()

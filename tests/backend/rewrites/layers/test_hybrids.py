@@ -15,6 +15,7 @@ from support.causal_models import tiny_model
 from test_derivatives import batched_grad, hessian_vector_product
 from test_every_architecture import replay_errors
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend.frozen import dense as frozen
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.backend.rewrites.base.family_functions import original_of
 from tsugi_kpool.backend.rewrites.layers import attention, recurrence
@@ -192,3 +193,29 @@ def test_train_loads_the_hubs_kernels_on_a_gpu_and_they_get_padded_rows(monkeypa
     _, _, report = compare_step(model, chats(), **LEAN)
     assert len(scans) == 2 and shapes == [(5, 24, 4, 16)] * 2
     assert report.packed_share < 0.5 and "keep the kernels of the Hub" in str(report)
+
+
+@hybrids
+@pytest.mark.parametrize("autocast", [False, True])
+def test_generated_tokens_are_convolved_in_float32_where_their_dtype_is_emulated(family, autocast, monkeypatch):
+    monkeypatch.setattr(frozen, "SLOW_DTYPES", frozenset({torch.bfloat16}))
+    ids = torch.randint(6, 200, (40, 9), generator=torch.Generator().manual_seed(0))  # too many rows for a fused step
+    model = hybrid(family).bfloat16().float().eval()
+    exact = model(input_ids=ids).logits[:, 4:]
+    model.bfloat16()
+
+    @torch.no_grad()
+    @torch.autocast("cpu", enabled=autocast)
+    def decode():
+        cache = model(input_ids=ids[:, :4], use_cache=True).past_key_values
+        with torch.autograd.profiler.profile(record_shapes=True, use_kineto=True) as profile:
+            logits = [model(input_ids=each, past_key_values=cache).logits for each in ids[:, 4:].split(1, 1)]
+        events = profile.kineto_results.events()
+        dtypes = {event.dtypes()[0] for event in events if event.name() == "aten::convolution"}
+        return error(torch.cat(logits, 1), exact), dtypes
+
+    with use_backend(model):
+        our_error, our_dtypes = decode()
+    peft_error, peft_dtypes = decode()
+    assert our_dtypes == {"float"} and peft_dtypes == {"c10::BFloat16"}
+    assert our_error < 1.5 * peft_error

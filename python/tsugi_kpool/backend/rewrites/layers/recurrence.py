@@ -20,8 +20,9 @@ from transformers import Cache
 
 from ....ops.recurrence import Forest
 from ....ops.selftest import LORA
-from ...core.plan import has_cpu_kernels
+from ...core.plan import compute_dtype, has_cpu_kernels
 from ...core.refusal import Refusal
+from ...frozen import dense as frozen
 from ..base.arguments import Inputs, bind
 from ..base.boundaries import BOUNDARIES, has_boundaries, starts_of
 from ..base.family_functions import original_of, wrap_function
@@ -38,12 +39,15 @@ Original = Callable[..., Result]
 _NOT_IMPLEMENTED = ("cu_seqlens", "seq_idx", "z")
 #: A twin's rows are short, and the library pads each to a whole chunk.
 _CHUNK_OF_PROBES = 8
+_UPDATE_ARGUMENTS = ("hidden_states", "conv_state", "weight", "bias", "activation")
 
 
 class Recurrence(NamedTuple):
     #: Of the function in a family's Python module.
     name: str
     arguments: type[Function]
+    #: Of a convolution's function for a generated token.
+    update_name: str | None = None
 
 
 class _Current(threading.local):
@@ -57,6 +61,8 @@ _current = _Current()
 
 def install(recurrence: Recurrence, rewrite: Rewrite, plain: type[nn.Module]) -> None:
     wrap_function(plain, recurrence.name, functools.partial(_call, rewrite, recurrence.arguments))
+    if recurrence.update_name:
+        wrap_function(plain, recurrence.update_name, functools.partial(_update, rewrite))
 
 
 def forward_of(rewrite: Rewrite, plain: type[nn.Module], inner: Forward) -> Forward:
@@ -159,6 +165,21 @@ def _call(rewrite: Rewrite, kind: type[Function], original: Original, *args: obj
         return original(*args, **kwargs)
     compute = functools.partial(_by_library, original) if reason else _by_kernel
     return _without_isolated(compute, kind(**named), layout)
+
+
+def _update(rewrite: Rewrite, original: Original, *args: object, **kwargs: object) -> Result:
+    """Give the library float32 weights where the CPU emulates their dtype. torch would convolve channel by channel."""
+    if torch.compiler.is_compiling():
+        return original(*args, **kwargs)
+
+    _, reason = _current.layers.get(rewrite, (None, NOT_NEEDED))
+    named = reason or bind(original, args, kwargs, _UPDATE_ARGUMENTS)
+    if isinstance(named, Refusal) or "weight" not in named or compute_dtype(named["weight"]) not in frozen.SLOW_DTYPES:
+        return original(*args, **kwargs)
+
+    widened = {name: named[name].float() for name in ("weight", "bias") if named.get(name) is not None}
+    with torch.autocast("cpu", enabled=False):
+        return original(**named | widened)
 
 
 def _by_name(kind: type[Function], original: Original, args: tuple[object, ...], kwargs: Inputs) -> Inputs | None:
