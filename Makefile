@@ -137,9 +137,9 @@ lint-all: lint build/clang-format
 test-rust: setup
 	$(CARGO_TEST) $(FEATURES) --workspace -- --include-ignored
 
-# One checked iteration of each Rust benchmark. Those in Python are part of test-python.
+# One checked iteration of each Rust benchmark that needs no GPU. Those in Python are part of test-python.
 test-benches: setup
-	cargo bench --quiet --bench '*' -- --test
+	cargo bench --quiet $(addprefix --bench ,decoder frozen integer sideband_node) -- --test
 
 test-python: setup $(SERVERS)
 	$(PYTEST) -n 3
