@@ -1,40 +1,64 @@
 """Draws README's chart from the results of ``python -m benches families``. ``tools.tables`` calls it."""
 
 import io
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Mapping
 
 import matplotlib
 from matplotlib.axes import Axes
 
 from tsugi_kpool.util.figures import styled_figure
 
-_PEFT, _OURS = "#e5e7eb", "#1d6fa5"
+#: The results of each family, by the name of the published model.
+Families = Mapping[str, Mapping[str, float]]
+_BAR, _LINE = "#7fb5d9", "#1f2937"
 #: Text stays text, and the same results give the same file.
 _SVG = {"svg.fonttype": "none", "svg.hashsalt": "tsugi-kpool"}
 
 
-def chart(families: Mapping[str, Mapping[str, float]]) -> str:
-    """Return an SVG image of each family's time and memory, as shares of those of PEFT."""
-    times = [result["baseline"] / result["tuned"] for result in families.values()]
-    peaks = [result["peak_mb"] / result["baseline_peak_mb"] for result in families.values()]
+def without_size(name: str) -> str:
+    """The measured model has only some layers of the published one."""
+    return re.sub(r"-E?[\d.]+[MB]$", "", name)
 
+
+def chart(families: Families, machine: str) -> str:
+    """Return an SVG image of each family's gain in speed and in memory. Both panels have one scale."""
     image = io.StringIO()
-    with matplotlib.rc_context(_SVG), styled_figure(figsize=(9, 4.4), layout="constrained") as figure:
-        left, right = figure.subplots(1, 2, sharey=True)
-        _draw_shares(left, "Time of a training step", [*families], times)
-        _draw_shares(right, "Peak memory", [*families], peaks)
-        figure.legend(*left.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
+    with matplotlib.rc_context(_SVG), styled_figure(figsize=(9, 5.2), layout="constrained") as figure:
+        left, right = figure.subplots(1, 2, sharex=True, sharey=True)
+        _draw_speed(left, families)
+        _draw_memory(right, families)
+
+        conditions = (
+            "use_backend(model) under its trainer, against the better of eager and compiled PEFT in float32 (dashed).\n"
+            f"Cut-down models with random weights, on {machine}. Lines span the rounds."
+        )
+        figure.supxlabel(conditions, fontsize=9)
         figure.savefig(image, format="svg", metadata={"Date": None, "Creator": None})
     return image.getvalue()
 
 
-def _draw_shares(axes: Axes, title: str, names: Sequence[str], shares: Sequence[float]) -> None:
-    axes.barh(names, 1, color=_PEFT, label="the better of eager and compiled PEFT (100%)")
-    bars = axes.barh(names, shares, color=_OURS, label="with tsugi-kpool (less is better)")
-    axes.bar_label(bars, [f"{share:.0%}" for share in shares], padding=-28, color="white", fontsize=9)
+def _draw_speed(axes: Axes, families: Families) -> None:
+    _draw_ratios(axes, "Speedup of a training step", {name: each["speedup"] for name, each in families.items()})
+    for row, result in enumerate(families.values()):
+        axes.plot([result["lowest"], result["highest"]], [row, row], color=_LINE, linewidth=1, marker="|", markersize=5)
+
+
+def _draw_memory(axes: Axes, families: Families) -> None:
+    ratios = {name: each["peer_peak_mb"] / each["peak_mb"] for name, each in families.items()}
+    _draw_ratios(axes, "Reduction of peak memory", ratios)
+
+
+def _draw_ratios(axes: Axes, title: str, ratios: Mapping[str, float]) -> None:
+    axes.barh([*map(without_size, ratios)], [*ratios.values()], color=_BAR)
+    axes.axvline(1, color=_LINE, linewidth=0.8, linestyle="--")
+    for row, ratio in enumerate(ratios.values()):
+        axes.text(0.05, row, f"{ratio:.1f}×", color=_LINE, fontsize=9, verticalalignment="center_baseline")
 
     axes.set_title(title, weight="bold")
-    axes.set(xticks=[], ylim=(len(names) - 0.4, -0.6))
+    axes.set_ylim(len(ratios) - 0.4, -0.6)
+    axes.locator_params("x", integer=True)
+    axes.xaxis.set_major_formatter("{x:g}×")
     axes.tick_params(length=0)
     axes.spines[:].set_visible(False)
     axes.grid(False)

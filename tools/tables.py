@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import mean
 
 from tools import markdown
-from tools.chart import chart
+from tools.chart import Families, chart, without_size
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
@@ -17,10 +17,11 @@ CHART = ROOT / "docs" / "images" / "families.svg"
 DECODERS = {
     "full": "SmolLM2-135M, 2 × 256 tokens",
     "long": "1 × 1,024 tokens",
-    "padded": "4 × 192 tokens, 40% padding",
     "nf4": "2 × 256 tokens in NF4",
     "1b": "2 layers of Llama-3.2-1B",
 }
+#: The prefix of each CPU's results of ``trainer``.
+TRAINER_CPUS = {"Zen 1": "trainer-zen1", "Skylake": "trainer", "AMX Xeon": "trainer-amx"}
 TRAINER_STEPS = {
     "350": "337 tokens",
     "1000": "1,043 tokens",
@@ -134,15 +135,31 @@ def classifiers_table() -> str:
     return table(["Accuracy in % (textbook, frozen)", *(f"{model}, {sizes[size]}" for model, size in columns)], rows)
 
 
-def trainer_table(cpu: str, prefix: str) -> str:
+def trainer_table() -> str:
+    rows = []
+    for cpu, prefix in TRAINER_CPUS.items():
+        eager_run, dtype = ("compiled", "-bfloat16") if "AMX" in cpu else ("350", "")
+        eager = functools.partial(figure, f"{prefix}-{eager_run}", contender=f"peft{dtype}")
+        compiled = functools.partial(figure, f"{prefix}-compiled", contender=f"compiled{dtype}")
+        ours = functools.partial(figure, f"{prefix}-350", contender="tsugi")
+
+        speedups = (f"{peer('our_speedup'):.2f}×" for peer in (eager, compiled))
+        peaks = "{:.1f} ({:.1f}, {:.1f})".format(*(each("peak_mb") / 1000 for each in (ours, eager, compiled)))
+        rows.append([cpu, *speedups, peaks])
+    return table(["Step of 337 tokens", "Over eager PEFT", "Over compiled PEFT", "Peak GB (eager, compiled)"], rows)
+
+
+def variants_table() -> str:
+    def speedup(name: str) -> str:
+        is_stored = (RESULTS / "layers" / f"{name}.json").exists()
+        return f"{figure(name, 'our_speedup', contender='release'):.2f}×" if is_stored else "–"
+
     rows = []
     for case, label in TRAINER_STEPS.items():
-        results = json.loads((RESULTS / "layers" / f"{prefix}-{case}.json").read_text())["rows"]
-        of = {result["contender"]: result for result in results}
-        speedups = [f"{of[peer]['our_speedup']:.2f}×" if peer in of else "not run" for peer in ("peft", "release")]
-        peaks = [f"{of[name]['peak_mb'] / 1000:.1f}" if name in of else "–" for name in ("tsugi", "peft", "release")]
-        rows.append([label, *speedups, "{} ({}, {})".format(*peaks)])
-    return table([f"Step on {cpu}", "Over eager PEFT", "Over 02b2ae0", "Peak GB (PEFT, 02b2ae0)"], rows)
+        speedups = (speedup(f"{prefix}-{case}") for prefix in TRAINER_CPUS.values())
+        peak = figure(f"trainer-{case}", "peak_mb", contender="tsugi")
+        rows.append([label, *speedups, f"{peak / 1000:.1f}"])
+    return table(["Speedup over 02b2ae0", *TRAINER_CPUS, "Peak GB on Skylake"], rows)
 
 
 def decoders_table() -> str:
@@ -177,26 +194,23 @@ def encoders_table() -> str:
     return table(["Model and batch", *contenders], rows)
 
 
-def families() -> dict[str, dict[str, float]]:
-    """Return the results, with the better of eager and compiled PEFT as the baseline of speed and of memory."""
-    rows = json.loads((RESULTS / "layers" / "families-skylake.json").read_text())["families"]
-    for row in rows:
-        row["baseline"] = max(row["peft_tuned"], row["peft_compiled"])
-        row["baseline_peak_mb"] = min(row["peft_tuned_peak_mb"], row["peft_compiled_peak_mb"])
+def families() -> Families:
+    rows = json.loads((RESULTS / "layers" / "families-zen1.json").read_text())["families"]
     return {row.pop("family"): row for row in rows}
+
+
+def families_chart() -> str:
+    return chart(families(), "2 threads of an AMD EPYC (Zen 1, AVX2)")
 
 
 def families_table() -> str:
     rows = []
     for name, result in families().items():
-        speedups = [result[each] / result["baseline"] for each in ("as_loaded", "tuned")]
-        speedups += [result["over_peft_tuned"], result["tuned"]]
-        peaks = f"{result['peak_mb']:,.0f} ({result['baseline_peak_mb']:,.0f})"
-        generation = times(result["generate"] / result["peft_merged"]) if "generate" in result else ""
-        rows.append([name, *map(times, speedups), peaks, generation])
-
-    of_steps = "As loaded", "Tuned", "Tuned, over eager PEFT", "Tuned, over eager, padded PEFT"
-    return table(["Family", *of_steps, "Peak MB (PEFT)", "`generate`"], rows)
+        speedup = "{speedup:.2f}× ({lowest:.2f} to {highest:.2f})".format_map(result)
+        peaks = "{peak_mb:,.0f} ({peer_peak_mb:,.0f})".format_map(result)
+        generation = times(result["generate"]) if "generate" in result else ""
+        rows.append([without_size(name), speedup, f"{result['over_eager']:.2f}×", peaks, generation])
+    return table(["Family", "Speedup (range)", "Over eager PEFT", "Peak MB (PEFT)", "`generate`"], rows)
 
 
 def trl_table() -> str:
@@ -225,11 +239,8 @@ def workers_table() -> str:
 
 
 def plans_table() -> str:
-    rows = [
-        [name, f"{result['speedup']:.2f}×", f"{result['start_megabytes']:.1f}"]
-        for name, result in read_lines("sync/plans.jsonl")
-    ]
-    return table(["Hosts and link", "Speedup over the best host", "MB before the first step"], rows)
+    rows = [[name, f"{result['speedup']:.2f}×"] for name, result in read_lines("sync/plans.jsonl")]
+    return table(["Hosts and link", "Speedup over the best host"], rows)
 
 
 def generation_table() -> str:
@@ -315,8 +326,8 @@ def step_cost_table() -> str:
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "kernels.md", step_cost_table()
-    yield ROOT / "docs" / "benchmark.md", trainer_table("Skylake", "trainer")
-    yield ROOT / "docs" / "benchmark.md", trainer_table("the AMX Xeon", "trainer-amx")
+    yield ROOT / "docs" / "benchmark.md", trainer_table()
+    yield ROOT / "docs" / "benchmark.md", variants_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table
     for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
@@ -324,7 +335,7 @@ def tables() -> Iterator[tuple[Path, str]]:
 
 
 def main() -> None:
-    CHART.write_text(chart(families()), encoding="utf-8")
+    CHART.write_text(families_chart(), encoding="utf-8")
     for page, new in tables():
         first_cell = new[: new.index("|", 1) + 1]
         (old,) = re.findall(rf"^{re.escape(first_cell)}.*\n(?:\|.*\n)*", page.read_text(), re.MULTILINE)

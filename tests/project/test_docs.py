@@ -269,9 +269,9 @@ def test_memory_table_matches_results():
 def test_readme_chart_and_its_caption_match_results():
     families, labels = tables.families(), re.compile(r">([^<]+)</text>")
     drawn = labels.findall(tables.CHART.read_text())
-    assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.chart(families))
+    assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.families_chart())
 
-    speedups = [result["tuned"] / result["baseline"] for result in families.values()]
+    speedups = [result["speedup"] for result in families.values()]
     assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
 
 
