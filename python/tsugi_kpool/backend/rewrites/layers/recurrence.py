@@ -174,12 +174,16 @@ def _update(rewrite: Rewrite, original: Original, *args: object, **kwargs: objec
 
     _, reason = _current.layers.get(rewrite, (None, NOT_NEEDED))
     named = reason or bind(original, args, kwargs, _UPDATE_ARGUMENTS)
-    if isinstance(named, Refusal) or "weight" not in named or compute_dtype(named["weight"]) not in frozen.SLOW_DTYPES:
+    if isinstance(named, Refusal) or not _is_emulated(named.get("weight")):
         return original(*args, **kwargs)
 
     widened = {name: named[name].float() for name in ("weight", "bias") if named.get(name) is not None}
     with torch.autocast("cpu", enabled=False):
         return original(**named | widened)
+
+
+def _is_emulated(weight: object) -> bool:
+    return isinstance(weight, Tensor) and weight.is_cpu and compute_dtype(weight) in frozen.SLOW_DTYPES
 
 
 def _by_name(kind: type[Function], original: Original, args: tuple[object, ...], kwargs: Inputs) -> Inputs | None:
