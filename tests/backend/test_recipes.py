@@ -9,6 +9,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from decoders import error, gradient
 from support.manual import block_with
 from tsugi_kpool import check_backend, use_backend
+from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 
 pytestmark = [pytest.mark.long("loads pretrained models"), pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")]
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -35,6 +36,9 @@ def test_readme():
     exec(code, names := {})
     assert_ran(model := names["model"], *OF_A_DECODER, "packing", "chunked head")
     assert names["report"].packed_share < 0.8
+    if torch.bfloat16 in INT8_KERNELS:
+        assert {int8 for int8, _ in names["report"].precisions} == {"all"}
+        assert_ran(model, "screened logits")
 
     model.eval().generate(input_ids=torch.tensor([names["rows"][0]["input_ids"]]), max_new_tokens=3, min_new_tokens=3)
     assert_ran(model, "generation")

@@ -84,17 +84,23 @@ def test_the_first_tokens_are_exact(form, packing):
 
 
 @pytest.mark.parametrize("reentrant", [False, True])
-def test_recomputation_repeats_the_forward_pass(reentrant):
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_recomputation_repeats_the_forward_pass(reentrant, is_partial, monkeypatch):
     def seeded():
         torch.manual_seed(0)
         return decision_of(model)
 
     model = llama(lora={"lora_dropout": 0.1})
     model.enable_input_require_grads()
+    if is_partial:
+        divergence = float(re.search(r"by (\S+) millinats", seeded()[1])[1])
+        monkeypatch.setattr(int8_forward, "BOUND", 0.75 * divergence)
+
     want = seeded()[2]
     model.gradient_checkpointing_enable({"use_reentrant": reentrant})
-    int8, _, got = seeded()
+    int8, reason, got = seeded()
     assert int8 == "all" and got.equal(want)
+    assert ("14 of 14 layers" not in reason) == is_partial, reason
 
 
 def test_other_passes_keep_their_numbers():
