@@ -59,6 +59,14 @@ def test_missing_torch_suggests_setup():
     assert done.stderr.endswith(": run `make setup`, then .venv/bin/python -m benches layer\n")
 
 
+@pytest.mark.exhaustive
+@pytest.mark.long("trains a pretrained model")
+def test_probe_benchmark(tmp_path):
+    assert benches.main(["probe", "--lengths", "16", "--steps", "1", "--json", str(tmp_path / "rows.json")]) == 0
+    (row,) = json.loads((tmp_path / "rows.json").read_text())["rows"]
+    assert row["tokens"] == 32 and row["probes_in_steps"] > 0
+
+
 def test_rust_benchmarks_are_in_cargo_toml():
     text = (benches.FOLDER.parent / "Cargo.toml").read_text()
     assert all(f'path = "benches/{path.parent.name}/{path.name}"' in text for path in benches.FOLDER.glob("*/*.rs"))

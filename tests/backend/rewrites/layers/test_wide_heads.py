@@ -24,7 +24,7 @@ def gemma4(width=512, **fields):
 @pytest.mark.parametrize("packing", [False, True])
 @pytest.mark.parametrize("checkpointing", [None, {"use_reentrant": False}, {"use_reentrant": True}], ids=str)
 def test_long_rows(packing, checkpointing):
-    model = gemma4(num_kv_shared_layers=0 if checkpointing else 2)
+    model = gemma4()
     if checkpointing:
         model.gradient_checkpointing_enable(checkpointing)
 
