@@ -312,6 +312,7 @@ def _main(rank, size, port, pipe, scenario, arguments):
     try:
         store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=size, timeout=timedelta(seconds=30))
+        _wait_until_connected(store, rank, size)
         value = ("result", scenario(rank, *_unpack(arguments)))
     except BaseException:
         value = ("error", traceback.format_exc())
@@ -319,6 +320,12 @@ def _main(rank, size, port, pipe, scenario, arguments):
     pipe.close()
     # Skip interpreter shutdown: after a failure, groups wait for collectives that never complete.
     os._exit(0)
+
+
+def _wait_until_connected(store, rank, size):
+    """Gloo fails on a rank that is still connecting if another one already closes its group or exits."""
+    store.set(f"connected/{rank}", "")
+    store.wait([f"connected/{other}" for other in range(size)])
 
 
 def each(rank, calls):
