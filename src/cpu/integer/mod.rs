@@ -64,10 +64,6 @@ const KC: usize = 1024;
 const STRIPS: usize = NC / LINES;
 /// Tasks whose columns are packed together if the weight's rows run across them. See [`Columns::pack_band`].
 const BAND: usize = 4;
-/// The last chunks of a pass keep up to this many whole groups. Threads that share a group wait while one of them packs it.
-const LAST_GROUPS: usize = 2;
-/// Each thread's share must still hold this many such chunks, so that a slow core does not set the pace.
-const CHUNKS_PER_THREAD: usize = 8;
 /// The most depth for which the next group's weight is prefetched. More would leave the L2 cache before it is used, and on Skylake
 /// costs 4% of a forward pass. Most CPUs with VNNI have a larger cache, and gain 3% at the second depth.
 const PREFETCHED_DEPTH: usize = 1536;
@@ -207,11 +203,9 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         let failed: Vec<_> = (0..groups).map(|_| false.into()).collect();
         let mut partial = room::<Tile>(op, if k > step { groups * panels } else { 0 })?;
         let mut x = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
-        let last_groups = LAST_GROUPS.min(groups / (CHUNKS_PER_THREAD * threads()));
 
         for (index, depth) in chunks(0..k, step).enumerate() {
             let grain = (2 * GRAIN).div_ceil(LINES * NC * depth.len());
-            let grain = grain.max(last_groups * panels);
             let pass = Pass {
                 depth,
                 source: self.source(Side::Weight, self.matmul.weight),
