@@ -29,6 +29,8 @@ _HOME = BUILD / "python"
 _PREFIX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tsugi-kpool-wine"
 #: These files are in tools/.
 _REQUIREMENTS = ("-r", "windows/packages.txt", "-c", "requirements.txt", "-c", "requirements-torch.txt")
+#: Linux allows AMX only on request, which a Windows program does not make. torch's matmuls would crash on it.
+_WITHOUT_AMX = {"ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16", "MKL_ENABLE_INSTRUCTIONS": "AVX512_E3"}
 
 
 def windows_path(path: Path) -> str:
@@ -38,7 +40,7 @@ def windows_path(path: Path) -> str:
 def environment() -> dict[str, str]:
     """Return all environment variables of a Windows process, which must not import the checkout's package."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    return inherited | {
+    of_wine = {
         "KMP_AFFINITY": "disabled",  # Intel's OpenMP cannot read Wine's description of the processors
         "LC_ALL": "C.UTF-8",  # the encoding of file names on the Linux side
         "WINEDEBUG": "-all",
@@ -49,6 +51,7 @@ def environment() -> dict[str, str]:
         "WINEPATH": windows_path(_HOME / "Library" / "bin"),
         "WINEPREFIX": str(_PREFIX),
     }
+    return _WITHOUT_AMX | inherited | of_wine
 
 
 def _create_windows() -> None:

@@ -211,7 +211,8 @@ def test_generated_tokens_are_convolved_in_float32_where_their_dtype_is_emulated
         with torch.autograd.profiler.profile(record_shapes=True, use_kineto=True) as profile:
             logits = [model(input_ids=each, past_key_values=cache).logits for each in ids[:, 4:].split(1, 1)]
         events = profile.kineto_results.events()
-        dtypes = {event.dtypes()[0] for event in events if event.name() == "aten::convolution"}
+        names = (event.dtypes()[0] for event in events if event.name() == "aten::convolution")
+        dtypes = {name.removeprefix("struct ") for name in names}  # which Microsoft's compiler adds
         return error(torch.cat(logits, 1), exact), dtypes
 
     with use_backend(model):
