@@ -2,8 +2,8 @@
 
 All runs of a seed start from the same adapters (r=16 on all linear layers) and see the same batches of Hamlet. This package runs once for
 each setting of ``int8``, in bfloat16 or in float32 with the matmul precision "medium". Every trained adapter is evaluated by PEFT in
-float32. "kept" is the run's fall in held-out loss divided by that of float32. "screened" is "backward" with ``logits=False``,
-and "trainer" is "auto" with it, which is what ``use_backend(model)`` does under ``Trainer``.
+float32. "kept" is the run's fall in held-out loss divided by that of float32, and "error" is its standard error over the held-out rows.
+"screened" is "backward" with ``logits=False``, and "trainer" is "auto" with it, which is what ``use_backend(model)`` does under ``Trainer``.
 The task "preference" is DPO between a passage and a copy in which one late token is replaced.
 """
 
@@ -87,15 +87,21 @@ def preference_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
 LOSSES = {"text": text_loss, "preference": preference_loss}
 
 
-def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> float:
+def draw_rows(rows: Tensor, count: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Return ``count`` rows from shuffled epochs, and the rows that are not among them."""
+    generator = torch.Generator().manual_seed(seed)
+    epochs = [torch.randperm(len(rows), generator=generator) for _ in range(count // len(rows) + 1)]
+    return rows[torch.cat(epochs)[:count]], rows[epochs[0][count:]]
+
+
+def train(model: Any, rows: Tensor, options: argparse.Namespace) -> float:
     """Train with a linear schedule, and return the CPU seconds per step."""
-    generator, steps = torch.Generator().manual_seed(seed), options.steps
-    epochs = [torch.randperm(len(rows), generator=generator) for _ in range(steps * ROWS // len(rows) + 1)]
+    steps = options.steps
     parameters = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=options.lr, fused=True)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda i: min(20 * (i + 1) / steps, 1 - i / steps))
     start = time.process_time()
-    for batch in rows[torch.cat(epochs)[: steps * ROWS]].split(ROWS):
+    for batch in rows.split(ROWS):
         LOSSES[options.task](model, batch).backward()
         torch.nn.utils.clip_grad_norm_(parameters, 1.0)
         optimizer.step()
@@ -105,8 +111,16 @@ def train(model: Any, rows: Tensor, options: argparse.Namespace, seed: int) -> f
 
 
 @torch.no_grad()
-def evaluate(model: Any, rows: Tensor, task: str) -> float:
-    return sum(LOSSES[task](model, batch).item() * len(batch) for batch in rows.split(4)) / len(rows)
+def evaluate(model: Any, rows: Tensor, task: str) -> Tensor:
+    """Return the loss of each row."""
+    return torch.stack([LOSSES[task](model, row) for row in rows.split(1)]).double()
+
+
+def share_kept(fall: Tensor, exact_fall: Tensor) -> tuple[float, float]:
+    """Return the ratio of the mean falls in the rows' losses, and its standard error."""
+    share = fall.mean() / exact_fall.mean()
+    residuals = (fall - share * exact_fall) / exact_fall.mean()
+    return float(share), float(residuals.std() / len(residuals) ** 0.5)
 
 
 def adapters_of(model: Any) -> dict[str, Tensor]:
@@ -114,14 +128,19 @@ def adapters_of(model: Any) -> dict[str, Tensor]:
 
 
 def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    rows, held_out = split_text(options.model)
-    held_out = held_out[: options.held_out]
+    training, reserved = split_text(options.model)
     for seed in range(options.seeds):
+        rows, unused = draw_rows(training, options.steps * ROWS, seed)
+        held_out = torch.cat([reserved, unused])[: options.held_out or len(reserved)]
+
         exact = load(options, torch.float32, seed)
         initial = adapters_of(exact)
-        before, seconds = evaluate(exact, held_out, options.task), train(exact, rows, options, seed)
+        before = evaluate(exact, held_out, options.task)
+        seconds = train(exact, rows, options)
         best = evaluate(exact, held_out, options.task)
-        yield {"seed": seed, "run": "peft float32", "before": before, "loss": best, "kept": 1.0, "step_s": seconds}
+        losses = {"before": float(before.mean()), "loss": float(best.mean())}
+        yield {"seed": seed, "run": "peft float32", **losses, "kept": 1.0, "step_s": seconds}
+
         for setting in options.int8:
             model = load(options, getattr(torch, options.dtype), seed)
             model.load_state_dict(initial, strict=False)
@@ -130,18 +149,19 @@ def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
             report = use_backend(model, "tsugi", packing=False, logits=setting not in WITHOUT_LOGITS, int8=int8)
             torch.set_float32_matmul_precision("medium" if options.dtype == "float32" else "highest")
             with mock.patch.object(screening, "_MIN_ROWS", TOKENS - 1):
-                seconds = train(model, rows, options, seed)
+                seconds = train(model, rows, options)
             torch.set_float32_matmul_precision("highest")
             exact.load_state_dict(adapters_of(model), strict=False)
             loss = evaluate(exact, held_out, options.task)
-            kept = (before - loss) / (before - best)
+            kept, error = share_kept(before - loss, before - best)
             chosen = "; ".join(map(": ".join, report.precisions))
             yield {
                 "seed": seed,
                 "run": f"int8 {setting}",
                 "chosen": chosen,
-                "loss": loss,
+                "loss": float(loss.mean()),
                 "kept": kept,
+                "error": error,
                 "step_s": seconds,
             }
 
@@ -154,7 +174,11 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
-    parser.add_argument("--held-out", type=int, help="the most rows to evaluate (default: all)")
+    parser.add_argument(
+        "--held-out",
+        type=int,
+        help=f"the most rows to evaluate: one in {HELD_OUT} (default), and then those that a short run does not reach",
+    )
     parser.add_argument("--lr", type=float, default=3e-4, help="peak learning rate (default: %(default)s)")
     settings = [*SETTINGS, *WITHOUT_LOGITS]
     parser.add_argument(
