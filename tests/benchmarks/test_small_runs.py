@@ -21,6 +21,8 @@ class Run(NamedTuple):
     result: str
     #: Code that reduces a size for which the benchmark's module, ``bench``, has no option.
     shrink: str = ""
+    #: Whether it needs the integer GEMMs, which are not the default on every CPU.
+    needs_int8: bool = False
 
 
 TRL = "--contenders 'trl float32' 'trl bfloat16 + tsugi'"
@@ -51,7 +53,11 @@ RUNS = [
     ),
     Run("names --adapters 2 --tokens 2 --features 128 --new-tokens 2 --seconds 0", r"new_tokens 2, .*_ours \d"),
     Run("plans --jobs 5", r"\d MB before the first step|are skipped", "bench.POINTS = dict([bench.POINTS.popitem()])"),
-    Run("precision --model distilbert/distilgpt2 --steps 3 --seeds 1 --held-out 2", r"int8 trainer \d+\.\d%"),
+    Run(
+        "precision --model distilbert/distilgpt2 --steps 3 --seeds 1 --held-out 2",
+        r"int8 trainer \d+\.\d%",
+        needs_int8=True,
+    ),
     Run("regroup --prompts 1 --tokens 4", r"bfloat16 over float32, .* clipped \d"),
     Run("sft --rows 16 --contenders 'trl float32' manual", r"manual, .* held_out \d", "bench.HELD_OUT = 4"),
     Run(f"sft --method dpo --rows 16 --steps 2 {TRL}", r"tsugi, .* over_fastest_trl \d"),
@@ -102,7 +108,10 @@ def test_every_benchmark_has_a_test():
 @pytest.mark.long("starts an interpreter, and may train a pretrained model")
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("run", RUNS, ids=lambda run: run.arguments.split()[0])
-def test_benchmark_prints_its_result(run, tmp_path):
+def test_benchmark_prints_its_result(run, tmp_path, monkeypatch):
+    if run.needs_int8:
+        monkeypatch.setenv("TSUGI_CPU_PRODUCT", "own")
+
     arguments = [each.format(folder=tmp_path) for each in shlex.split(run.arguments)]
     output = output_of(arguments, run.shrink)
     assert re.search(run.result, output), output
