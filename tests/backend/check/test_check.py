@@ -55,6 +55,21 @@ def test_model_is_left_as_it_was(backend):
     assert state()[0] == before[0] and all(map(torch.equal, state()[1], before[1]))
 
 
+@pytest.mark.parametrize("convolution, shape", [(nn.Conv1d, (6, 32, 1)), (nn.Conv2d, (6, 32, 1, 1))])
+def test_rounding_in_convolutions_counts_as_in_linear_layers(convolution, shape):
+    def rounding(make_layer, x):
+        body = [make_layer() for _ in range(64)]
+        for layer in body:
+            nn.init.orthogonal_(layer.weight)
+        layers = nn.Sequential(*body, nn.Flatten(), nn.Linear(32, 3))
+        model = get_peft_model(layers, LoraConfig(target_modules=["65"], init_lora_weights=False))
+        return check_backend(model.bfloat16(), x.bfloat16()).gradient_rounding
+
+    x = torch.randn(shape)
+    in_linear_layers = rounding(lambda: nn.Linear(32, 32, bias=False), x.flatten(1))
+    assert rounding(lambda: convolution(32, 32, 1, bias=False), x) == pytest.approx(in_linear_layers, rel=0.4)
+
+
 def test_dropout_does_not_widen_the_rounding():
     check = check_backend(adapted("gpt2", attn_pdrop=0.3, resid_pdrop=0.3), chats())
     assert check.agrees and check.gradient_rounding < 1e-4 and not check.is_random

@@ -113,7 +113,7 @@ def epsilon_of(model: nn.Module) -> float:
 
 @contextlib.contextmanager
 def rounding_differently(model: nn.Module, seed: int) -> Iterator[None]:
-    """Move the outputs of the linear layers, and their gradients, by about one rounding error.
+    """Move the outputs of the linear layers and convolutions, and their gradients, by about one rounding error.
 
     That measures the rounding without a copy of the model in a wider dtype. Each layer has its own generator, so
     recomputation moves its output in the same way.
@@ -135,14 +135,14 @@ def rounding_differently(model: nn.Module, seed: int) -> Iterator[None]:
 
     seeds = random.Random(seed)
     with contextlib.ExitStack() as hooks:
-        for layer in _linear_layers(model):
+        for layer in _matmul_layers(model):
             hooks.enter_context(layer.register_forward_hook(functools.partial(hook, seeds.getrandbits(31))))
         yield
 
 
-def _linear_layers(module: nn.Module) -> Iterator[nn.Module]:
-    if isinstance(module, LoraLayer | nn.Linear) or is_linear(module):
+def _matmul_layers(module: nn.Module) -> Iterator[nn.Module]:
+    if isinstance(module, LoraLayer | nn.Linear | nn.modules.conv._ConvNd) or is_linear(module):
         yield module
     else:
         for child in module.children():
-            yield from _linear_layers(child)
+            yield from _matmul_layers(child)
