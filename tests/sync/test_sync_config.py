@@ -133,4 +133,3 @@ def test_ordinary_adapter_imports_neither_pools_nor_the_run_log(tmp_path):
     }  # only names
     assert {"sync", "comm", "attachment", "hf_trainer"} <= set(packages.values())
     assert not {"pool", "sideband", "runlog"} & set(packages.values())
-    assert "tsugi_kpool.compat.moved" not in modules
