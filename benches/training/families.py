@@ -1,8 +1,9 @@
-"""A training step and a generated token of 16 popular model families, against PEFT's fastest way in float32.
+"""A training step and a generated token of 16 popular model families, against PEFT's fastest way.
 
 "tsugi" is ``use_backend(model)`` in the dtype of the published checkpoint, under ``Trainer`` or that of sentence-
 transformers. The peer is the best that plain PEFT gets for free: the fastest of padded rows, rows split by length and
-one padding-free row, with Mamba-2 in chunks of 32 tokens. ``--compile`` also tries the fastest with compiled layers.
+one padding-free row, with Mamba-2 in chunks of 32 tokens. It runs in float32, and also in the checkpoint's dtype if
+the CPU has instructions for that. ``--compile`` also tries the fastest with compiled layers.
 For generation, the peer is a merged model. Gradients are checked without dropout, and steps are timed with it. Peak
 memory is the weights and the most that a step adds. PEFT's is the lower of its fastest eager and its compiled step.
 The weights are random (``family_models.py``), so nothing is downloaded.
@@ -29,6 +30,7 @@ from benches.training.family_models import FAMILIES, Batch, Family, adapted_mode
 from benches.training.family_trainers import Loss, loss_under_trainer, target_embeddings
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.check.setups import without_dropout
+from tsugi_kpool.backend.frozen.dense import SLOW_DTYPES
 from tsugi_kpool.cli.demo.passes import candidates_for, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
 from tsugi_kpool.cli.workload import silence_transformers
@@ -125,6 +127,21 @@ def peers_of(plain: Contender, wanted: Mapping[str, Tensor]) -> dict[str, Conten
     return peers | {"PEFT padded": replace(plain, model=model)}
 
 
+def has_fast_half_dtype(family: Family) -> bool:
+    return family.dtype not in {torch.float32, *SLOW_DTYPES}
+
+
+def in_dtype_of_checkpoint(peers: Mapping[str, Contender], wanted: Mapping[str, Tensor]) -> dict[str, Contender]:
+    """Float32 has shown which peers are right. The rounding of 16 bits could hide a wrong one."""
+    converted = {}
+    for name, peer in peers.items():
+        dtype = peer.family.dtype
+        label = f"{name}, {str(dtype).removeprefix('torch.')}"
+        converted[label] = replace(peer, model=loaded_as(peer.model, dtype))
+        measure.check(label, converted[label].gradient(), wanted, _LIMITS[dtype])
+    return converted
+
+
 def fastest_of(peers: Mapping[str, Contender]) -> dict[str, Contender]:
     """Return the peers that may be the fastest, in the order of their times."""
     seconds = {name: peer.step() for name, peer in peers.items()}
@@ -134,7 +151,7 @@ def fastest_of(peers: Mapping[str, Contender]) -> dict[str, Contender]:
 
 def compile_peer(peer: Contender) -> Contender:
     """The shapes are dynamic, because real batches differ in their lengths."""
-    compiled = replace(peer, model=loaded_as(peer.model, torch.float32))
+    compiled = replace(peer, model=loaded_as(peer.model, peer.model.dtype))
 
     # torch 2.11 fails to compile Qwen3.5's linear attention, and Granite with dynamic shapes.
     for name, module in compiled.model.named_modules():
@@ -153,11 +170,15 @@ def compare_steps(plain: Contender, ours: Contender, rounds: int, compiles: bool
     measure.check(_OURS, found, wanted, _LIMITS[ours.family.dtype])
     ours.step()  # the first one with dropout runs further probes
 
-    eager = fastest_of(peers_of(plain, wanted))
+    candidates = peers_of(plain, wanted)
+    if has_fast_half_dtype(plain.family):
+        candidates |= in_dtype_of_checkpoint(candidates, wanted)
+
+    eager = fastest_of(candidates)
     peers = dict(eager)
     if compiles:
         peers[_COMPILED] = compile_peer(next(iter(eager.values())))
-        measure.check(_COMPILED, peers[_COMPILED].gradient(), wanted, _LIMITS[torch.float32])
+        measure.check(_COMPILED, peers[_COMPILED].gradient(), wanted, _LIMITS[peers[_COMPILED].model.dtype])
 
     times = time_rounds({name: each.step for name, each in (peers | {_OURS: ours}).items()}, rounds)
     speedups = {name: measure.ratio(times[name], times[_OURS]) for name in peers}
@@ -199,12 +220,18 @@ def generate(model: PeftModel) -> tuple[Tensor, float]:
     return torch.cat(output.logits), statistics.median(end - start for start, end in itertools.pairwise(times))
 
 
-def generation_speedup(theirs: PeftModel, ours: PeftModel, rounds: int) -> float:
+def generation_speedup(family: Family, theirs: PeftModel, ours: PeftModel, rounds: int) -> float:
     merged = copy.deepcopy(theirs).merge_and_unload()
     measure.check(_OURS, {"logits": generate(ours)[0]}, {"logits": generate(merged)[0]}, _LIMITS[ours.dtype])
 
-    times = time_rounds({"merged": lambda: generate(merged)[1], _OURS: lambda: generate(ours)[1]}, rounds)
-    return measure.ratio(times["merged"], times[_OURS])
+    timers = {_OURS: lambda: generate(ours)[1], "merged": lambda: generate(merged)[1]}
+    if has_fast_half_dtype(family):
+        rounded = loaded_as(merged, family.dtype)
+        timers["merged in 16 bits"] = lambda: generate(rounded)[1]
+
+    times = time_rounds(timers, rounds)
+    own = times.pop(_OURS)
+    return min(measure.ratio(each, own) for each in times.values())
 
 
 def compare(name: str, lengths: list[int] | None, rounds: int, compiles: bool) -> dict[str, object]:
@@ -219,7 +246,7 @@ def compare(name: str, lengths: list[int] | None, rounds: int, compiles: bool) -
 
     results = compare_steps(plain, ours, rounds, compiles)
     if family.task in ("text", "image"):
-        results["generate"] = generation_speedup(model, accelerated, rounds)
+        results["generate"] = generation_speedup(family, model, accelerated, rounds)
     return {"family": name, **results}
 
 
