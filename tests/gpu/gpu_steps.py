@@ -99,6 +99,13 @@ def loss_and_gradients(model, batch, autocast=True):
     return [loss, *(p.grad for p in trained(model))]
 
 
+def scale_attention(model):
+    """Gemma 4 learns this factor. Without it, attention is so sharp that even the float32 reference is 5e-5 off."""
+    for name, p in model.named_parameters():
+        if "k_norm" in name:
+            p.data /= p.numel() ** 0.5
+
+
 def quantize(model, exact):
     """Replace the linear layers by NF4, and round those of a float32 copy alike."""
     for name, old in [*model.named_modules()]:
@@ -137,6 +144,8 @@ class Step:
         base = tiny_model(self.family, **SIZES | self.fields, use_cache=False)
         for p in base.parameters():
             p.data = (p.data + 0.2 * torch.randn_like(p) * (p.ndim == 1)).to(self.dtype)
+        if self.family == "gemma4_text":
+            scale_attention(base)
         exact = copy.deepcopy(base).float()
         self._prepare(base.cuda(), exact)
 
