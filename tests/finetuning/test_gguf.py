@@ -4,6 +4,7 @@ import errno
 import json
 import shutil
 import sys
+import threading
 from pathlib import Path
 
 import gguf
@@ -149,6 +150,7 @@ def test_failure_leaves_the_previous_model(error, monkeypatch):
     monkeypatch.setattr(writer.Tensors, "__getitem__", fail_late)
     assert export() in (1, 130)
     assert files_of("merged") == before and sorted(map(str, Path().iterdir())) == ["adapter", "base", "merged"]
+    assert not any("progress" in thread.name for thread in threading.enumerate())
 
 
 def test_full_disk_is_named_when_torch_does_not(train, monkeypatch):

@@ -20,6 +20,10 @@ from tsugi_kpool.finetuning.scoring import unrelated
 from tsugi_kpool.finetuning.training.callbacks import Progress
 
 
+def progress_threads():
+    return sum("progress" in thread.name for thread in threading.enumerate())
+
+
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_phase_is_shown_while_its_thread_is_busy(monkeypatch, capsys, is_terminal):
     monkeypatch.setattr(console, "SILENT_S", 0)
@@ -36,7 +40,25 @@ def test_phase_is_shown_while_its_thread_is_busy(monkeypatch, capsys, is_termina
             shown += capsys.readouterr().err
 
     assert ("\r" in shown) == is_terminal
-    assert not any("progress" in thread.name for thread in threading.enumerate())
+    assert progress_threads() == 0
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+@pytest.mark.parametrize("block", ["ending_phases", "capturing"])
+def test_loop_that_an_error_left_open_is_no_longer_shown(monkeypatch, block, is_terminal):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    shown = console.Console()
+    rows = shown.progress(range(3), 3, "encoding")
+
+    with shown.phase("merging", "tensors"):
+        with pytest.raises(KeyboardInterrupt), getattr(shown, block)():
+            next(rows)
+            assert progress_threads() == 2
+            raise KeyboardInterrupt
+        assert progress_threads() == 1
+
+    rows.close()
+    assert progress_threads() == 0
 
 
 @pytest.mark.parametrize(("silent_s", "shown"), [(1, ""), (12, "training  0/2\n")])

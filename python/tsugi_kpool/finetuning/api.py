@@ -60,7 +60,7 @@ def finetune(
         raise TypeError(f"config is {config!r}, expected a FinetuneConfig, a dict or the path of a YAML file")
 
     console = Console(verbose)
-    with contextlib.ExitStack() as stack:
+    with console.ending_phases(), contextlib.ExitStack() as stack:
         # The stored run decides how the data is read, and another machine may have it.
         if "LOCAL_RANK" in os.environ or size_variable():
             with console.capturing():

@@ -32,6 +32,7 @@ class Console:
         self._file = file
         self._said_at = time.monotonic()
         self._phases: list[Phase] = []
+        self._displays: dict[Phase, contextlib.ExitStack] = {}
 
     def say(self, label: str, text: str, file: TextIO | None = None, wrap: bool = True) -> None:
         """Print labeled text. On a terminal, it wraps below itself, unless it is a command to be copied."""
@@ -69,6 +70,16 @@ class Console:
             yield
 
     @contextlib.contextmanager
+    def ending_phases(self) -> Iterator[None]:
+        """End the phases that begin in a block. A traceback can keep a loop of ``progress`` open."""
+        earlier = len(self._phases)
+        try:
+            yield
+        finally:
+            for phase in reversed(self._phases[earlier:]):
+                self._displays[phase].close()
+
+    @contextlib.contextmanager
     def _showing(self, phase: Phase) -> Iterator[None]:
         def log() -> None:
             if self._phases[-1] is phase and self.silent_s > SILENT_S:
@@ -77,6 +88,9 @@ class Console:
         with contextlib.ExitStack() as stack:
             self._phases.append(phase)
             stack.callback(self._phases.remove, phase)
+            self._displays[phase] = stack
+            stack.callback(self._displays.pop, phase)
+
             if self.is_printing:
                 stack.enter_context(as_bar(phase) if self.is_animated else ticking(log))
             yield
@@ -90,6 +104,7 @@ class Console:
     def capturing(self) -> Iterator[None]:
         """Take over Python's warnings and silence the libraries, until the block ends. This imports transformers."""
         with contextlib.ExitStack() as stack:
+            stack.enter_context(self.ending_phases())
             stack.enter_context(warnings.catch_warnings())
             from huggingface_hub import constants
             from transformers.utils import logging as output

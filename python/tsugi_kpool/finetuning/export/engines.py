@@ -69,7 +69,8 @@ class EngineFiles:
         if self._model is not None:
             progress = functools.partial(self._console.progress, label="GGUF", unit="tensors")
             try:
-                self._model.write(staging / GGUF_FILE, self._name, progress)
+                with self._console.ending_phases():
+                    self._model.write(staging / GGUF_FILE, self._name, progress)
             except UnsupportedError as error:
                 warn_of_no_file(error, self._console)
                 self._model = None
