@@ -31,8 +31,8 @@ class Console:
         self.warnings: list[str] = []
         self._file = file
         self._said_at = time.monotonic()
-        self._phases: list[Phase] = []
-        self._displays: dict[Phase, contextlib.ExitStack] = {}
+        #: The open phases, with the innermost last, and what ends each.
+        self._phases: dict[Phase, contextlib.ExitStack] = {}
 
     def say(self, label: str, text: str, file: TextIO | None = None, wrap: bool = True) -> None:
         """Print labeled text. On a terminal, it wraps below itself, unless it is a command to be copied."""
@@ -76,20 +76,19 @@ class Console:
         try:
             yield
         finally:
-            for phase in reversed(self._phases[earlier:]):
-                self._displays[phase].close()
+            displays = list(self._phases.values())
+            for display in reversed(displays[earlier:]):
+                display.close()
 
     @contextlib.contextmanager
     def _showing(self, phase: Phase) -> Iterator[None]:
         def log() -> None:
-            if self._phases[-1] is phase and self.silent_s > SILENT_S:
+            if list(self._phases)[-1] is phase and self.silent_s > SILENT_S:
                 self.say(phase.label, str(phase), sys.stderr)
 
         with contextlib.ExitStack() as stack:
-            self._phases.append(phase)
-            stack.callback(self._phases.remove, phase)
-            self._displays[phase] = stack
-            stack.callback(self._displays.pop, phase)
+            self._phases[phase] = stack
+            stack.callback(self._phases.pop, phase)
 
             if self.is_printing:
                 stack.enter_context(as_bar(phase) if self.is_animated else ticking(log))
