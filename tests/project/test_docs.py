@@ -271,8 +271,9 @@ def test_readme_chart_and_its_caption_match_results():
     drawn = labels.findall(tables.CHART.read_text())
     assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.families_chart())
 
-    speedups = [result["speedup"] for result in families.values()]
-    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
+    for cpu in "zen1", "zen3":
+        speedups = [result["speedup"] for result in tables.families(cpu).values()]
+        assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
 
 
 def test_readmes_results_are_those_of_the_benchmarks():
