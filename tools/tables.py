@@ -21,7 +21,13 @@ DECODERS = {
     "1b": "2 layers of Llama-3.2-1B",
 }
 #: The prefix of each CPU's results of ``trainer``.
-TRAINER_CPUS = {"Zen 1": "trainer-zen1", "Skylake": "trainer", "VNNI": "trainer-vnni", "AMX Xeon": "trainer-amx"}
+TRAINER_CPUS = {
+    "Zen 1": "trainer-zen1",
+    "Zen 3": "trainer-zen3",
+    "Skylake": "trainer",
+    "VNNI": "trainer-vnni",
+    "AMX Xeon": "trainer-amx",
+}
 TRAINER_STEPS = {
     "350": "337 tokens",
     "1000": "1,043 tokens",
