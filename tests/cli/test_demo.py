@@ -6,6 +6,9 @@ import argparse
 import contextlib
 import functools
 import json
+import os
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -334,6 +337,22 @@ def test_doctor_describes_installation(capsys):
     for word in ("native", "torch", "peft", "processor", "CPU class", "bfloat16", "threads", "GPU"):
         assert f"\n{word} " in printed
     assert printed.count("accelerated; ") >= len(doctor.DTYPE_PAIRS)
+
+
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs to share one core with another process")
+def test_doctor_judges_no_kernel_on_a_busy_cpu():
+    on_one_core = f"import os; os.sched_setaffinity(0, [{min(os.sched_getaffinity(0))}])\n"
+    spin = "parent = os.getppid()\nwhile os.getppid() == parent: pass"
+    check = "from tsugi_kpool.__main__ import main; main(['doctor', '--json'])"
+
+    with subprocess.Popen([sys.executable, "-c", on_one_core + spin]) as other:
+        try:
+            printed = subprocess.check_output([sys.executable, "-c", on_one_core + check])
+        finally:
+            other.kill()
+
+    for dtype in "float32", "bfloat16", "float16":
+        assert json.loads(printed)["facts"][dtype].endswith("; not checked, because the CPU is busy")
 
 
 def test_doctor_explains_missing_native_library(monkeypatch, capsys):

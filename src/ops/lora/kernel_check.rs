@@ -4,22 +4,51 @@ use crate::cpu::choice::{Gemm, fastest};
 use crate::cpu::integer::{Format, Kernel};
 use crate::cpu::weight::{Matmul, Weight};
 use crate::error::Result;
+use crate::host::{parallel_for, threads};
 use crate::ops::scratch::Scratch;
 use crate::tensor::{DType, Precision};
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 const OP: &str = "doctor";
 const TOKENS: usize = 512;
 const FEATURES: usize = 1024;
 const ROUNDS: usize = 5;
-/// The factor by which another kernel must be faster before the table counts as wrong. Timings on a busy machine are noisy.
+/// The factor by which another kernel must be faster before the table counts as wrong. Even an idle machine is noisy.
 const MARGIN: f64 = 1.25;
 
 /// Describes the speed of each candidate for this dtype, and whether the table has chosen the fastest ones.
 pub fn report(dtype: DType) -> Result<String> {
-    Ok(describe(dtype, &measure(dtype)?, |precision| {
-        fastest(dtype, precision)
-    }))
+    let was_busy = is_busy()?;
+    let speeds = measure(dtype)?;
+    let is_reliable = !was_busy && !is_busy()?;
+
+    let chosen = |precision| fastest(dtype, precision);
+    Ok(describe(dtype, &speeds, is_reliable, chosen))
+}
+
+/// Whether a thread has to wait for its core. That slows the candidates down unequally, since all threads wait for that one.
+///
+/// Each thread reads the clock in a loop, and adds up the pauses between its readings. Unlike the load average, these are also
+/// right in a container with a CPU quota, and in a virtual machine.
+fn is_busy() -> Result<bool> {
+    const WINDOW: Duration = Duration::from_millis(30);
+    /// More than an interrupt takes, and less than a time slice of the scheduler.
+    const PAUSE: Duration = Duration::from_micros(500);
+
+    let (start, has_waited) = (Instant::now(), AtomicBool::new(false));
+    parallel_for(OP, threads(), 1, &|_| {
+        let (mut last, mut paused) = (Duration::ZERO, Duration::ZERO);
+        while last < WINDOW {
+            let now = start.elapsed();
+            if now - last > PAUSE {
+                paused += now - last;
+            }
+            last = now;
+        }
+        has_waited.fetch_or(paused > WINDOW / 5, Relaxed);
+    })?;
+    Ok(has_waited.into_inner())
 }
 
 /// The GFLOP/s of each candidate, from its fastest of several interleaved runs.
@@ -53,7 +82,12 @@ fn measure(dtype: DType) -> Result<Vec<(Gemm, f64)>> {
     Ok(speeds)
 }
 
-fn describe(dtype: DType, speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> Gemm) -> String {
+fn describe(
+    dtype: DType,
+    speeds: &[(Gemm, f64)],
+    is_reliable: bool,
+    chosen: impl Fn(Precision) -> Gemm,
+) -> String {
     let list: Vec<_> = speeds
         .iter()
         .map(|(gemm, speed)| format!("{gemm} {speed:.0}"))
@@ -65,7 +99,8 @@ fn describe(dtype: DType, speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> 
         let allowed = speeds
             .iter()
             .filter(|(gemm, _)| precision == Precision::Low || !gemm.has_low_precision(dtype));
-        if let Some((best, highest)) = allowed.max_by(|a, b| a.1.total_cmp(&b.1))
+        if is_reliable
+            && let Some((best, highest)) = allowed.max_by(|a, b| a.1.total_cmp(&b.1))
             && let Some((_, speed)) = speeds.iter().find(|(gemm, _)| *gemm == used)
             && *highest > MARGIN * speed
         {
@@ -74,6 +109,10 @@ fn describe(dtype: DType, speeds: &[(Gemm, f64)], chosen: impl Fn(Precision) -> 
                 highest / speed
             );
         }
+    }
+
+    if !is_reliable {
+        text += "; not checked, because the CPU is busy";
     }
     text
 }
@@ -88,6 +127,7 @@ mod tests {
             describe(
                 DType::F32,
                 &[(Gemm::Torch, 100.0), (Gemm::Float32, speed)],
+                true,
                 |_| Gemm::Torch,
             )
         };
@@ -101,11 +141,23 @@ mod tests {
     }
 
     #[test]
+    fn unreliable_speeds_get_no_verdict() {
+        let speeds = [(Gemm::Torch, 100.0), (Gemm::Float32, 200.0)];
+        assert_eq!(
+            describe(DType::F32, &speeds, false, |_| Gemm::Torch),
+            "torch 100, float32 GEMM 200 GFLOP/s; forward: torch; backward: torch; not checked, because the CPU is busy"
+        );
+    }
+
+    #[test]
     fn int8_is_no_candidate_for_the_forward_pass() {
         if let Some(int8) = Kernel::best(Format::Int8).map(Gemm::Integer) {
-            let text = describe(DType::F32, &[(Gemm::Torch, 100.0), (int8, 300.0)], |_| {
-                Gemm::Torch
-            });
+            let text = describe(
+                DType::F32,
+                &[(Gemm::Torch, 100.0), (int8, 300.0)],
+                true,
+                |_| Gemm::Torch,
+            );
             assert!(text.contains("forward: torch; backward: torch, which is the WRONG"));
         }
     }
