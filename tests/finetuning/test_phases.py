@@ -13,7 +13,7 @@ from transformers import TrainerState
 
 from support.causal_models import facts, tiny_model
 from tsugi_kpool import use_backend
-from tsugi_kpool.finetuning import console, progress
+from tsugi_kpool.finetuning import console, dataset, progress
 from tsugi_kpool.finetuning.models import generation
 from tsugi_kpool.finetuning.planning import budget
 from tsugi_kpool.finetuning.scoring import unrelated
@@ -59,6 +59,17 @@ def test_loop_that_an_error_left_open_is_no_longer_shown(monkeypatch, block, is_
 
     rows.close()
     assert progress_threads() == 0
+
+
+def test_finetune_that_is_interrupted_while_reading_stops_showing_it(train, monkeypatch):
+    def interrupt(example):
+        assert progress_threads() == 1
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(dataset, "unmarked", interrupt)
+    with pytest.raises(KeyboardInterrupt) as caught:
+        train(verbose=True)
+    assert caught.traceback and progress_threads() == 0
 
 
 @pytest.mark.parametrize(("silent_s", "shown"), [(1, ""), (12, "training  0/2\n")])
