@@ -29,8 +29,8 @@ pub fn report(dtype: DType) -> Result<String> {
 
 /// Whether a thread has to wait for its core. That slows the candidates down unequally, since all threads wait for that one.
 ///
-/// Each thread reads the clock in a loop, and adds up the pauses between its readings. Unlike the load average, these are also
-/// right in a container with a CPU quota, and in a virtual machine.
+/// Each thread reads the clock in a loop, and adds up the pauses between its readings. The load average would lag behind, and
+/// count processes on cores that this one does not use.
 fn is_busy() -> Result<bool> {
     const WINDOW: Duration = Duration::from_millis(30);
     /// More than an interrupt takes, and less than a time slice of the scheduler.
