@@ -29,26 +29,36 @@ pub fn report(dtype: DType) -> Result<String> {
 
 /// Whether a thread has to wait for its core. That slows the candidates down unequally, since all threads wait for that one.
 ///
-/// Each thread reads the clock in a loop, and adds up the pauses between its readings. The load average would lag behind, and
-/// count processes on cores that this one does not use.
+/// The load average would lag behind, and count processes on cores that this one does not use.
 fn is_busy() -> Result<bool> {
     const WINDOW: Duration = Duration::from_millis(30);
+    const LONGEST_WAIT: Duration = Duration::from_millis(6);
+
+    let start = Instant::now();
+    let has_waited = AtomicBool::new(false);
+    parallel_for(OP, threads(), 1, &|_| {
+        if time_off_core(start, WINDOW) > LONGEST_WAIT {
+            has_waited.store(true, Relaxed);
+        }
+    })?;
+    Ok(has_waited.into_inner())
+}
+
+/// Reads the clock until `window` has passed since `start`, and adds up the pauses between the readings.
+fn time_off_core(start: Instant, window: Duration) -> Duration {
     /// More than an interrupt takes, and less than a time slice of the scheduler.
     const PAUSE: Duration = Duration::from_micros(500);
 
-    let (start, has_waited) = (Instant::now(), AtomicBool::new(false));
-    parallel_for(OP, threads(), 1, &|_| {
-        let (mut last, mut paused) = (Duration::ZERO, Duration::ZERO);
-        while last < WINDOW {
-            let now = start.elapsed();
-            if now - last > PAUSE {
-                paused += now - last;
-            }
-            last = now;
+    let mut last = Duration::ZERO;
+    let mut paused = Duration::ZERO;
+    while last < window {
+        let now = start.elapsed();
+        if now - last > PAUSE {
+            paused += now - last;
         }
-        has_waited.fetch_or(paused > WINDOW / 5, Relaxed);
-    })?;
-    Ok(has_waited.into_inner())
+        last = now;
+    }
+    paused
 }
 
 /// The GFLOP/s of each candidate, from its fastest of several interleaved runs.
