@@ -4,7 +4,6 @@ import errno
 import json
 import shutil
 import sys
-import threading
 from pathlib import Path
 
 import gguf
@@ -15,6 +14,7 @@ from tokenizers import Regex, normalizers, pre_tokenizers
 
 from support import families
 from support.causal_models import save_model
+from support.displays import progress_threads
 from support.families import export, save_adapter
 from tsugi_kpool import FinetuneError
 from tsugi_kpool.__main__ import main
@@ -150,7 +150,7 @@ def test_failure_leaves_the_previous_model(error, monkeypatch):
     monkeypatch.setattr(writer.Tensors, "__getitem__", fail_late)
     assert export() in (1, 130)
     assert files_of("merged") == before and sorted(map(str, Path().iterdir())) == ["adapter", "base", "merged"]
-    assert not any("progress" in thread.name for thread in threading.enumerate())
+    assert progress_threads() == 0
 
 
 def test_full_disk_is_named_when_torch_does_not(train, monkeypatch):

@@ -2,7 +2,6 @@
 
 import re
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -12,16 +11,13 @@ from peft import LoraConfig, get_peft_model
 from transformers import TrainerState
 
 from support.causal_models import facts, tiny_model
+from support.displays import progress_threads
 from tsugi_kpool import use_backend
 from tsugi_kpool.finetuning import console, dataset, progress
 from tsugi_kpool.finetuning.models import generation
 from tsugi_kpool.finetuning.planning import budget
 from tsugi_kpool.finetuning.scoring import unrelated
 from tsugi_kpool.finetuning.training.callbacks import Progress
-
-
-def progress_threads():
-    return sum("progress" in thread.name for thread in threading.enumerate())
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
