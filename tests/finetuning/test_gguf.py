@@ -19,6 +19,7 @@ from support.families import export, save_adapter
 from tsugi_kpool import FinetuneError
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import disk
+from tsugi_kpool.finetuning.export import engines
 from tsugi_kpool.finetuning.export.gguf import writer
 
 pytestmark = [pytest.mark.long("trains and merges models"), pytest.mark.filterwarnings("ignore")]
@@ -105,7 +106,14 @@ def test_unknown_tokenizer_gets_the_converters_command(part, step, reason, capsy
     assert_refused(capsys, reason)
 
 
-def test_weight_beyond_16_bits_gets_no_file(capsys):
+def test_weight_beyond_16_bits_gets_no_file(monkeypatch, capsys):
+    warn = engines.warn_of_no_file
+
+    def warn_after_the_display(error, console):
+        assert progress_threads() == 1, "only the merge is still shown"
+        warn(error, console)
+
+    monkeypatch.setattr(engines, "warn_of_no_file", warn_after_the_display)
     save_adapter("llama3", dtype=torch.float32)
     weights = load_file("base/model.safetensors")
     weights["lm_head.weight"][3, 3] = 1e6
