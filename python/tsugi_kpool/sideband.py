@@ -100,6 +100,8 @@ class Sideband:
         self._ended = False
         self.node: int | None = None
         """This host's node index, or None before :meth:`start`."""
+        self.hosts = 0
+        """The number of nodes in the job, or 0 before :meth:`start`."""
 
     @classmethod
     def from_config(cls, config: Any, group: dist.ProcessGroup | None = None) -> Sideband:
@@ -150,6 +152,7 @@ class Sideband:
                 raise
         else:  # if local ranks share this address, the first to bind it runs the agent
             self._run(agent, node, nodes, key, self._job, restarts())
+        self.hosts = len(nodes)
         self.node = node
 
     def _start_from_store(self) -> None:
@@ -179,6 +182,7 @@ class Sideband:
             addresses = [each["address"] for each in hellos.values() if "address" in each]  # earlier releases send none
             reachable = reachable_from(addresses, hello["address"])
             self._start_as_leader(rendezvous, node, list(leaders.values()), key, job, epoch, reachable)
+        self.hosts = len(leaders)
         self.node = node
 
     def _start_as_leader(

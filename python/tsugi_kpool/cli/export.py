@@ -12,7 +12,7 @@ from safetensors import safe_open
 from ..adapters.exported import Exported
 from ..finetuning.console import Console
 from ..finetuning.models.gguf.location import is_gguf_name
-from ..pool.export import export
+from ..pool.export import MODES, export
 from ..pool.tuner import KPoolLoraConfig
 from .common import CommandError, first_line
 from .finetuning import config_from, explained
@@ -88,6 +88,9 @@ def main(options: argparse.Namespace) -> int:
     config = read_adapter(str(options.pool))
     if getattr(options, "gguf", "none") != "none" and options.mode != "merged":
         raise CommandError(f"--gguf {options.gguf} needs --mode merged, but the mode is {options.mode}")
+    adapters = getattr(options, "adapters", None)
+    if adapters and options.mode not in MODES:
+        raise CommandError(f"--adapters {','.join(map(str, adapters))} is for a pool, but the mode is {options.mode}")
     if options.mode in ("merged", "gguf"):
         if isinstance(config, KPoolLoraConfig) or not isinstance(config, LoraConfig):
             raise CommandError(
@@ -113,12 +116,12 @@ def main(options: argparse.Namespace) -> int:
         pool = PeftModel.from_pretrained(
             model, options.pool, config=config, torch_device="cpu", low_cpu_mem_usage=not needs_weights
         )
-        exported = export(pool, mode=options.mode, r=options.r)
+        exported = export(pool, mode=options.mode, r=options.r, adapters=adapters)
         exported.save_pretrained(options.folder)
     except (OSError, ValueError, RuntimeError) as error:
         raise CommandError(first_line(error).removeprefix("export: ")) from error
-    adapters = {name: {"r": each.r, "lora_alpha": each.lora_alpha} for name, each in exported.configs.items()}
-    print_result(exported, options.folder, options.json, mode=exported.mode, adapters=adapters)
+    ranks = {name: {"r": each.r, "lora_alpha": each.lora_alpha} for name, each in exported.configs.items()}
+    print_result(exported, options.folder, options.json, mode=exported.mode, adapters=ranks)
     return 0
 
 

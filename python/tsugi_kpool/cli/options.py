@@ -488,6 +488,12 @@ def add_export(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--dtype", choices=DTYPES, help="for --mode merged (default: the base model's)")
     add_config_options(parser, ["trust_remote_code", "gguf"])
     parser.add_argument("--r", type=positive, help="LoRA rank for --mode svd (default: the rank of one pool adapter)")
+    parser.add_argument(
+        "--adapters",
+        type=lambda text: [int(each) if each.isdecimal() else each for each in text.split(",")],
+        metavar="NAMES",
+        help="export only these adapters of a pool, such as adapter_2 or 0,2 (default: the whole pool)",
+    )
     parser.add_argument("--base", metavar="PATH", help="base model (default: from the adapter's config)")
     parser.add_argument("--json", action="store_true", help=JSON_HELP)
 

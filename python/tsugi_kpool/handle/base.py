@@ -31,6 +31,8 @@ from .engine import Engine
 from .router import make_router
 
 Loss = float | Tensor | Callable[[], float | Tensor]
+Adapters = int | str | Iterable[int | str]
+Begin = Callable[[int], tuple[int, ...]]
 ReadStates = Callable[[], list[State]]
 ReadCandidates = Callable[[], dict[Path, list[State]]]
 
@@ -110,7 +112,14 @@ class Pool(ABC):
             self._hooks.append(registry.watched_module(model).register_forward_pre_hook(_before_forward))
             self._hooks += [module.register_forward_hook(_after_forward) for module in registry.loss_modules(model)]
 
-    def step(self, loss: Loss | None = None, weight: float = 1.0, *, samples: float | None = None) -> "Step":
+    def step(
+        self,
+        loss: Loss | None = None,
+        weight: float = 1.0,
+        *,
+        samples: float | None = None,
+        adapters: Adapters | None = None,
+    ) -> "Step":
         """Return a context manager for the forward and backward passes of one optimizer step.
 
         Put all micro-batches inside the block and call ``opt.step()`` after it. The block yields the indices of the
@@ -121,15 +130,24 @@ class Pool(ABC):
             weight: The number of tokens or samples, if it differs between steps or ranks. A rank that has run out of
                 data passes 0 and skips the forward and backward passes.
             samples: The step's contribution to :attr:`run_samples`; ``weight`` by default.
+            adapters: The adapters of a K-of-N pool to train, as indices or names, in place of the router's. Any
+                number from 1 to N is allowed, and all ranks must choose the same.
 
         Raises:
             RuntimeError: If the handle is closed, a step is already open, or a pool would lose gradients.
-            ValueError: If ``weight`` or ``samples`` is negative or not finite.
+            ValueError: If ``weight`` or ``samples`` is negative or not finite, or ``adapters`` are not of a K-of-N pool.
         """
         for name, value in (("weight", weight), ("samples", weight if samples is None else samples)):
             if not (is_number(value) and 0.0 <= value < math.inf):
                 raise ValueError(f"pool.step: {name} is {value!r}, expected a finite number of at least 0")
-        return Step(self, loss, weight, samples)
+        return Step(self, loss, weight, samples, None if adapters is None else self.begin_with(adapters))
+
+    def begin_with(self, adapters: Adapters) -> Begin:
+        """Return a function that opens a step like :meth:`begin`, with these adapters."""
+        raise ValueError(
+            f"step: adapters is {adapters!r}, but local SGD trains all parameters in every step. Leave it out, or use "
+            "a pool: KPoolLoraConfig(n_adapters=...) without all_learn"
+        )
 
     @abstractmethod
     def begin(self, step: int) -> tuple[int, ...]:
@@ -510,7 +528,10 @@ class Pool(ABC):
 class Step(contextlib.ContextDecorator):
     """The result of ``pool.step()``. Each ``with`` block, or each call of a decorated function, is one step."""
 
-    def __init__(self, pool: Pool, loss: Loss | None, weight: float, samples: float | None = None):
+    def __init__(
+        self, pool: Pool, loss: Loss | None, weight: float, samples: float | None = None, begin: Begin | None = None
+    ):
+        self._begin = begin or pool.begin
         self._pool, self._loss, self._weight, self._samples, self._used = pool, loss, weight, samples, False
 
     def __call__(self, function: Any) -> Any:
@@ -519,7 +540,7 @@ class Step(contextlib.ContextDecorator):
 
     def __enter__(self) -> tuple[int, ...]:
         self._used = True
-        return self._pool.begin(self._pool.current_step)
+        return self._begin(self._pool.current_step)
 
     def __exit__(self, kind: type | None, *_: object) -> None:
         pool = self._pool

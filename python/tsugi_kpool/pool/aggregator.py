@@ -46,6 +46,7 @@ from .buffers import (
     Residual,
     drop_gradients,
 )
+from .choice import Choices
 from .holding import check_choices, kind_of
 from .nonfinite import NonFinite, ScaledStep, Scalers, Withheld
 from .records import FireResult, pack_fire, row_of, unpack_fires
@@ -116,9 +117,9 @@ class Aggregator(CollectiveEngine):
         # The optimizer, if it is stepped here, one adapter at a time, when a FIRE completes.
         self._stepped = optimizer if config.overlap and not self.is_alone else None
         check_ranks_match(ranks, adapters, config, model=model, optimizer=optimizer, settings=self._settings)
-        kind, self._windows = self._policies(len(adapters))
+        self._kind, self._windows = self._policies(len(adapters))
         self._adapters = [
-            kind(i, params, rule_of(config, ranks.size, params), ranks.size) for i, params in enumerate(adapters)
+            self._kind(i, params, rule_of(config, ranks.size, params), ranks.size) for i, params in enumerate(adapters)
         ]
         for a in self._adapters:
             self._windows.first_window(a)
@@ -131,7 +132,9 @@ class Aggregator(CollectiveEngine):
         self._spare: dict[tuple, GradientSum] = {}
         self._limit = BandwidthLimit(config.max_mbit_s)
         self._two_phase: list[Payload] = []  # sent in the last step, awaiting a second collective
+        self._fired_step = -1  # of the last FIRE
         self._scalers = Scalers(ranks)
+        self._choices = Choices(ranks)
         self._nonfinite = NonFinite(self._adapters, config.nonfinite_limit, ranks.names)
         self._withheld: Withheld | None = None
         self._epoch, self._step = 0, -1
@@ -212,6 +215,7 @@ class Aggregator(CollectiveEngine):
         weight: float = 1.0,
         loss: float | Tensor | None = None,
         found_inf: bool | Tensor = False,
+        is_chosen: bool = False,
     ) -> list[AggregationDecision]:
         """Accumulate the active adapters' gradients, decide HOLD or FIRE, and start the FIREs.
 
@@ -226,6 +230,7 @@ class Aggregator(CollectiveEngine):
             found_inf: A tensor is reduced in place across ranks to keep GradScalers in sync; if it is nonzero on any
                 rank, all ranks skip the step. Pass one from the first step on every rank that has data, or on none.
                 ``True`` skips only this rank's gradients.
+            is_chosen: Whether ``active`` comes from the caller instead of a router, so that ranks may disagree.
 
         Returns:
             One decision per active adapter. If the caller steps the optimizer, ``.grad`` holds the aggregated gradient
@@ -238,12 +243,17 @@ class Aggregator(CollectiveEngine):
         """
         self._ranks.check_usable()
         active = self._check_active(active)
-        self._check_step(step, active, weight)
+        self._check_step(step, weight)
+        self._check_not_in_flight(step, active)
+        self._choices.send(step, active, is_chosen)
+        return self._run_step(step, active, weight, loss, found_inf)
+
+    def _run_step(
+        self, step: int, active: tuple[int, ...], weight: float, loss: float | Tensor | None, found_inf: bool | Tensor
+    ) -> list[AggregationDecision]:
         moment = self._step_info(step, active, weight, found_inf)
         self._limit.end_step()
-        payloads, self._two_phase = self._two_phase, []
-        for payload in payloads:
-            payload.start_second_phase(self._ranks)
+        self._start_second_phases()
         scaled = self._scalers.agree(moment, found_inf)
         given = Contribution(weight, loss, scaled.left_out_here)
         chosen = [self._adapters[i] for i in active]
@@ -259,6 +269,12 @@ class Aggregator(CollectiveEngine):
         self._log_decisions({a: decision for a, decision in decisions.items() if a not in flights}, moment)
         return self._end_step(decisions)
 
+    def _start_second_phases(self) -> None:
+        payloads, self._two_phase = self._two_phase, []
+        for payload in payloads:
+            self._choices.check(self._fired_step)
+            payload.start_second_phase(self._ranks)
+
     def _check_active(self, active: Iterable[int]) -> tuple[int, ...]:
         active = tuple(int(i) for i in active)
         if not all(0 <= i < len(self._adapters) for i in active):
@@ -267,11 +283,13 @@ class Aggregator(CollectiveEngine):
             raise ValueError(f"active is {active}, expected no duplicate indices")
         return active
 
-    def _check_step(self, step: int, active: tuple[int, ...], weight: float) -> None:
+    def _check_step(self, step: int, weight: float) -> None:
         if step <= self._step:
             raise ValueError(f"step is {step}, expected a value greater than the previous step, {self._step}")
         if not (math.isfinite(weight) and weight >= 0):
             raise ValueError(f"weight is {weight}, expected a finite number >= 0")
+
+    def _check_not_in_flight(self, step: int, active: tuple[int, ...]) -> None:
         for i in active:
             if self._adapters[i].flight is not None:
                 raise ValueError(f"adapter {i} has a FIRE in flight: call before_step({step}, active) first")
@@ -283,6 +301,7 @@ class Aggregator(CollectiveEngine):
         drift = self._drift_ms()
         scaled = 1.0 if isinstance(found_inf, Tensor) else 0.0 if weight > 0 else math.nan
         router = self._router_digest(step) if step >= 0 else 0
+        router += self._choices.are_compared  # a FIRE then shows if only some ranks choose their adapters
         return StepInfo(self._epoch, step, active, router, math.nan if drift is None else float(drift), scaled)
 
     def _step_unbuffered(
@@ -341,6 +360,7 @@ class Aggregator(CollectiveEngine):
         flights = {a: self._pack_flight(a, decision, moment, wire) for a, decision in decisions.items()}
         for a, flight in flights.items():
             a.flight = flight  # set before sending, so that a started collective is always tracked
+            self._fired_step = moment.step
             flight.payload.send(self._ranks)
             if flight.payload.two_phase:
                 self._two_phase.append(flight.payload)
@@ -364,6 +384,7 @@ class Aggregator(CollectiveEngine):
         if self.world_size > 1 and not flight.payload.exchanges:
             self._ranks.refuse(f"the FIRE of adapter {a.index} was interrupted before it was sent")
         started = time.perf_counter()
+        self._choices.check(flight.moment.step)
         codes, body = flight.payload.receive(self._ranks)
         waited_ms = (time.perf_counter() - started) * 1e3
         fires, finite = unpack_fires(codes, body)
@@ -467,6 +488,7 @@ class Aggregator(CollectiveEngine):
         self._notify()
 
     def _finish_all(self) -> None:
+        self._choices.check(self._step)
         for a in self._adapters:
             if a.flight is not None:
                 self._finish(a, a.flight)
@@ -535,6 +557,7 @@ class Aggregator(CollectiveEngine):
         self._ranks.broken = None
         self._epoch, self._step = state["epoch"] + 1, state["step"]
         self._active, self._two_phase = (), []
+        self._choices = Choices(self._ranks)
         self.agreed_losses = list(state["agreed_losses"])
         for a, entry in zip(self._adapters, state["adapters"]):
             checkpoint.load_adapter(a, entry, self._config.buffer_capacity)

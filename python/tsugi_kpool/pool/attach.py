@@ -61,8 +61,9 @@ def attach_pool(
                 f"attach: the pool steps the {type(optimizer).__name__} inside the {type(wrapper).__name__}, so that "
                 "wrapper has no effect on the adapters. Set overlap=False to step it yourself"
             )
-        suggest_trigger(config)
-        if pool.world_size > 1:
+        if not pool.has_advised:
+            suggest_trigger(config)
+        if pool.world_size > 1 and not pool.has_advised:
             log_default_wire(config)
     unfreeze(members)
     pool.remove_on_close(*watch(members, model))

@@ -181,20 +181,35 @@ class AdapterBuffer:
         An empty buffer is zeroed on rollback instead, because allocation is slower than accumulation.
         """
         stats = self.stats.clone()
-        # Parameters frozen for the whole window must not be updated by its FIRE.
-        trained = tuple(p.requires_grad for p in self.params)
         if self.held:
             flat = self.flat.clone()
             self.buffer = GradientSum(flat, stats, self.views(flat))
-            trained = tuple(map(max, trained, self.trained or (True,) * len(trained)))
         else:
             undo.append(self.flat.zero_)
             self.buffer = replace(self.buffer, stats=stats)
+        self.count_step(step, self.trainable)
+        if any(p.grad is not None and p.grad.is_sparse for p in self.params):
+            raise ValueError(f"adapter {self.index} has a sparse gradient; only dense gradients are supported")
+
+    @property
+    def trainable(self) -> tuple[bool, ...]:
+        return tuple(p.requires_grad for p in self.params)
+
+    def count_step(self, step: int, trained: tuple[bool, ...]) -> None:
+        """Extend the window by a step, in which the parameters flagged in ``trained`` required gradients."""
+        if self.held:  # only parameters frozen for the whole window are not updated by its FIRE
+            trained = tuple(map(max, trained, self.trained or (True,) * len(trained)))
+        else:
             self.first_step = step
         self.trained = None if all(trained) else trained
         self.held, self.left_out = self.held + 1, 0
-        if any(p.grad is not None and p.grad.is_sparse for p in self.params):
-            raise ValueError(f"adapter {self.index} has a sparse gradient; only dense gradients are supported")
+
+    def take_over(self, unsent: "AdapterBuffer") -> None:
+        """Move the steps of another buffer of this adapter here, for a FIRE during which that one fills again."""
+        self.flat.add_(unsent.flat)
+        self.stats.add_(unsent.stats)
+        self.loss = self.loss + unsent.loss
+        unsent.end_window(unsent.bound, unsent.buffer)
 
     def take(self, weight: float, undo: Undo) -> None:
         """Accumulate this step's gradients."""

@@ -77,7 +77,8 @@ class KPoolLoraConfig(LoraConfig):
         routing_seed: The seed of ``"random"``, from 0 to 2^64 - 1.
         aggregation_mode: ``"synchronous"`` averages the active adapters' gradients in every step.
             ``"buffer_convergence"`` accumulates them (HOLD) until the trigger sends them (FIRE).
-        buffer_capacity: The number of held steps that forces a FIRE; at least 2.
+        buffer_capacity: The number of held steps that forces a FIRE; at least 2. With the sideband, also the steps of
+            one adapter by which a host may run ahead.
         buffer_convergence_eps: The threshold of ``trigger="variance"``, in squared gradient units.
         trigger: ``"variance"``, ``"steps"`` (recommended), ``"noise_scale"`` or, for existing pools, ``"relative"``.
         hold_steps: For ``trigger="steps"``: steps per FIRE at the peak learning rate. It grows as the rate decays.
@@ -85,7 +86,7 @@ class KPoolLoraConfig(LoraConfig):
         fire_cost: For ``trigger="noise_scale"``: the time of a sync divided by the time of a step.
         relative_theta: The dimensionless threshold of ``trigger="relative"``.
         agreement: How ranks agree on a decision: ``"planned"`` or ``"stepwise"``. None means stepwise for
-            ``trigger="variance"``, and planned otherwise.
+            ``trigger="variance"`` unless the sideband runs on several hosts, and planned otherwise.
         decision_delay: With ``"stepwise"``, the steps between a record and its decision: 0 or 1.
         hold_action: What HOLD does with a gradient: ``"defer"``, ``"local"`` or ``"discard"``.
         lr_scaling: How one optimizer step stands for m held steps: ``"adam"`` (emulates m Adam steps), ``"linear"``,
@@ -100,8 +101,9 @@ class KPoolLoraConfig(LoraConfig):
         sync_timeout_s: The timeout of a collective, in seconds.
         nonfinite_limit: Raise ``NonFiniteError`` on all ranks after one had no finite gradient of an adapter for this many
             steps in a row. None never raises.
-        max_drift_ms: Adapters HOLD while the drift between nodes exceeds this.
-        sideband_enabled: Measure the drift between nodes. Requires ``aggregation_mode="buffer_convergence"``.
+        max_drift_ms: Adapters HOLD instead of waiting for a FIRE once the drift between nodes, or the wait, exceeds this.
+        sideband_enabled: Measure the drift between nodes, and train past those that stall. Requires
+            ``aggregation_mode="buffer_convergence"``.
         sideband_addr: This node's listening address, ``tcp://host:port``, with IPv6 in brackets.
         sideband_peers: The other nodes' addresses.
         sideband_heartbeat_ms: The interval between messages to a peer.

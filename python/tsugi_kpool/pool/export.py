@@ -25,9 +25,11 @@ from torch import Tensor, nn
 from ..adapters.export_config import check_fields, check_initialization, plain_config
 from ..adapters.exported import PREFIX, Exported, base_name, lora_tensors
 from ..adapters.factors import Factors, compress, to_common_rank
+from ..handle.base import Adapters
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
 from . import watch
+from .choice import indices_of
 from .config import KPoolLoraConfig
 from .members import Members, find_members, find_tuner
 from .targets import adapted_parameter
@@ -44,6 +46,7 @@ def export(
     *,
     mode: str = "concat",
     r: int | None = None,
+    adapters: Adapters | None = None,
     config: KPoolLoraConfig | None = None,
     save_embedding_layers: bool | Literal["auto"] = "auto",
     trained_unattached: bool = False,
@@ -59,6 +62,8 @@ def export(
         mode: ``"concat"`` gives one exact adapter of rank N r. ``"svd"`` gives the best adapter of rank ``r``; ``energy``
             reports how much was kept. ``"per_adapter"`` gives the N adapters, each with its own scaling and folder.
         r: The rank for ``"svd"``. Default: the pool's r.
+        adapters: Export only these, as indices or names, and without the factor K / N. That is the function that
+            ``pool.step(adapters=...)`` trains. Default: the whole pool.
         config: Provides K and N for a pool that was built manually.
         save_embedding_layers: Whether to include the base model's embeddings, as in PEFT's ``save_pretrained``.
             ``"auto"`` includes them if they are adapted or resized.
@@ -85,12 +90,12 @@ def export(
     if save_embedding_layers not in (True, False, "auto"):
         raise ValueError(f"export: save_embedding_layers is {save_embedding_layers!r}, expected True, False or 'auto'")
     inner = unwrap(model)
-    if not trained_unattached and watch.trained_unattached(find_tuner(inner)):
+    if adapters is None and not trained_unattached and watch.trained_unattached(find_tuner(inner)):
         message = f"export: {watch.UNATTACHED}. Pass trained_unattached=True if this is intended"
         if folder is not None:  # a saved file would be used without any warning
             raise RuntimeError(message)
         warn_user(message)
-    source = _Source(model, config)
+    source = _Source(model, config, adapters)
     watch.warn_if_held(inner, "export")
     _check_shared(source, mode)
     with torch.no_grad(), warnings.catch_warnings():
@@ -105,24 +110,27 @@ def export(
 class _Source:
     """A validated pool with the tensors and layers to export."""
 
-    def __init__(self, model: nn.Module, config: KPoolLoraConfig | None):
+    def __init__(self, model: nn.Module, config: KPoolLoraConfig | None, adapters: Adapters | None):
         inner = unwrap(model)
         # A user's module may contain the PeftModel. Adapters that were injected in place have none.
         self.model = next((module for module in inner.modules() if isinstance(module, peft.PeftModel)), inner)
         tuner, config = find_tuner(self.model), config_of(model, config, "export")
         self.members = find_members(self.model, config.n_adapters)
+        names = self.members.names
+        self.indices = range(len(names)) if adapters is None else indices_of(adapters, names, "export")
+        self.members = replace(self.members, names=tuple(names[i] for i in self.indices))
         #: One config, or one per adapter for a manually built pool.
         self.configs: list[LoraConfig] = [config] if tuner is not None else _member_configs(self.model, self.members)
         for each in self.configs:
             check_fields(each)
             check_initialization(each)
-        self.share = config.share  # K / N
-        names = {module: name for name, module in self.model.named_modules()}
-        self.layers = {base_name(names[layer]): layer for layer in self.members.layers}  # by checkpoint path
+        self.share = config.share if adapters is None else 1.0  # K / N
+        paths = {module: name for name, module in self.model.named_modules()}
+        self.layers = {base_name(paths[layer]): layer for layer in self.members.layers}  # by checkpoint path
         self.state = _state_dict(self.model)
-        applied = self.share if self.members.whole else 1.0  # the part of K / N that the scalings already include
+        applied = config.share if self.members.whole else 1.0  # the part of K / N that the scalings already include
         self.adapters = {
-            path: _adapters(path, names[layer], layer, self.members, self.state, applied)
+            path: _adapters(path, paths[layer], layer, self.members, self.state, applied)
             for path, layer in self.layers.items()
         }
         self.pool = None if tuner is None else tuner.active_pool  # PEFT's adapter name, unless built manually
@@ -216,6 +224,7 @@ def _one_adapter(source: _Source, mode: str, max_rank: int, save_embedding_layer
     layers = {
         path: [replace(adapter, scaling=adapter.scaling * source.share) for adapter in adapters.values()]
         for path, adapters in source.adapters.items()
+        if adapters
     }
     energy, layer_energy = 1.0, dict[str, float]()
     if mode == "svd":
@@ -227,10 +236,10 @@ def _one_adapter(source: _Source, mode: str, max_rank: int, save_embedding_layer
 def _per_adapter(source: _Source, save_embedding_layers: bool | str) -> Exported:
     shared = source.extra_tensors(save_embedding_layers) if source.pool is not None else {}
     configs, tensors = {}, {}
-    for i, member in enumerate(source.members.names):
+    for place, (i, member) in enumerate(zip(source.indices, source.members.names)):
         own = {path: [adapters[member]] for path, adapters in source.adapters.items() if member in adapters}
         extra = source.extra_tensors(save_embedding_layers, member) if source.pool is None else shared
-        config = source.configs[i if source.pool is None else 0]
+        config = source.configs[place if source.pool is None else 0]
         configs[f"adapter_{i}"], tensors[f"adapter_{i}"] = source.exported(config, own, extra)
     return Exported("per_adapter", configs, tensors)
 

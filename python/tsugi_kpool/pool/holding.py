@@ -33,7 +33,7 @@ class Deferred(AdapterBuffer):
         self._stepped, self._max_grad_norm, self._scaling = stepped, max_grad_norm, SCALINGS[scaling]
 
     def apply(self, rates: Sequence, arrival: FireResult, undo: Undo) -> None:
-        scaled = self._scaling(max(self.held, 1))  # held is 0 when only a residual is flushed
+        scaled = self._scaling(arrival.steps or max(self.held, 1))  # held is 0 when only a residual is flushed
         self.lr_factor = scaled.rate
         grads = [torch.empty_like(p) for p in self.params]
         scale = scaled.gradient / arrival.total
@@ -53,6 +53,7 @@ class Local(AdapterBuffer):
 
     hold_action = "local"
     is_stepped = True
+    _sent: Tensor | None = None  # the weights when the FIRE in flight started, if they may have moved since
 
     def __init__(self, *adapter: Any, optimizer: Optimizer, max_grad_norm: float | None):
         super().__init__(*adapter)
@@ -71,6 +72,10 @@ class Local(AdapterBuffer):
                 p.grad = None if p.grad is None else p.grad.clone()  # keep the unclipped gradient for a retry
         clip(self.params, self._max_grad_norm)
         step_optimizer(self._optimizer, self.params, learning_rates(self._optimizer), 1.0)
+
+    def take_over(self, unsent: AdapterBuffer) -> None:
+        super().take_over(unsent)
+        self._sent = self.values()
 
     @property
     def common(self) -> Sequence[Tensor]:
@@ -91,7 +96,11 @@ class Local(AdapterBuffer):
 
     def restore_synced(self, undo: Undo) -> None:
         undo.append(backup_tensors(self.params, self._optimizer))
-        for p, start in zip(self.params, self.views(self.anchor)):
+        weights = self.anchor
+        if self._sent is not None:  # keep the steps since then
+            weights = weights + (self.values() - self._sent).nan_to_num_(0.0, 0.0, 0.0)
+            self._sent = None
+        for p, start in zip(self.params, self.views(weights)):
             p.copy_(start)
 
 

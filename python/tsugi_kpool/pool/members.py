@@ -263,7 +263,7 @@ class PoolTuner(LoraModel):
     def members(self, pool: str) -> tuple[str, ...]:
         return member_names(pool, self.peft_config[pool].n_adapters)
 
-    def _owner(self, member: str) -> str | None:
+    def pool_of(self, member: str) -> str | None:
         return next((pool for pool in self.peft_config if member in self.members(pool)), None)
 
     def _layers(self) -> list[LoraLayer]:

@@ -50,6 +50,7 @@ class FireResult:
     body: Tensor  # [numel], the sum over ranks
     finite: bool  # whether all of body is finite
     waited_ms: float
+    steps: int | None = None  # the mean number of steps that it carries, if ranks can differ in that
 
     @property
     def loss(self) -> float | None:

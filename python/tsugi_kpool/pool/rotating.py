@@ -1,5 +1,6 @@
 """``RotatingPool``: the training loop's handle for a pool that trains K of its N adapters in each step."""
 
+import functools
 import weakref
 from collections.abc import Sequence
 from typing import Any
@@ -9,15 +10,18 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
 from ..checkpoints.state import State
-from ..handle.base import AggregationDecision, Pool, ReadCandidates, ReadStates
+from ..handle.base import Adapters, AggregationDecision, Begin, Pool, ReadCandidates, ReadStates
 from ..sync.handle import start_sideband
 from ..util.warn import warn_user
 from . import own_steps as own_steps  # registers its optimizer hooks
+from .backlog import BacklogAggregator
+from .choice import indices_of
 from .config import KPoolLoraConfig
 from .grad_scaler import leave_unscaled, patch_grad_scaler, unscaled, unscaled_without_data
 from .members import Members
 from .step import StepChecks
-from .stepwise import LegacyAggregator
+from .stragglers import use_sideband
+from .watch import allow_partial_eval
 from .whole import check_not_whole, end_evaluation, without_evaluation
 
 _LOGGED_FIELDS = (
@@ -50,10 +54,11 @@ class RotatingPool(Pool):
         self._last_scaler: GradScaler | None = None  # of an earlier step
         self._found_inf: bool | Tensor | None = None  # None if not reported
         self._chosen: tuple[int, tuple[int, ...]] | None = None  # the last step that was begun, and its adapters
+        self._is_chosen = False  # whether the caller chose the adapters of the last step
         self._clips = max_grad_norm is not None
         self._copies_optimizer = config.hold_action != "local"
         try:
-            self._engine = self._aggregator = LegacyAggregator(
+            self._engine = self._aggregator = BacklogAggregator(
                 members.parameters,
                 config,
                 group=group,
@@ -72,19 +77,37 @@ class RotatingPool(Pool):
         self.checks.alone, self.checks.steps_itself = self.world_size == 1, self._aggregator.steps_itself
         patch_grad_scaler()
         self.sideband = start_sideband(config, group, self._aggregator, self.world_size > 1)
+        #: Whether a warning has recommended other settings for the sideband.
+        self.has_advised = self._use_sideband()
         self._register(model, {name: getattr(config, name) for name in _LOGGED_FIELDS})
+
+    def _use_sideband(self) -> bool:
+        if self.sideband is None or self.world_size == 1:
+            return False
+        try:
+            return use_sideband(self._aggregator, self.config, self.sideband.hosts, self._optimizer is not None)
+        except BaseException as error:
+            self.sideband.stop()
+            self._aggregator.close(error)
+            raise
 
     def select(self, step: int) -> tuple[int, ...]:
         return self._router.select(step)
 
-    def begin(self, step: int) -> tuple[int, ...]:
+    def begin_with(self, adapters: Adapters) -> Begin:
+        return functools.partial(self.begin, chosen=indices_of(adapters, self.members.names, "pool.step"))
+
+    def begin(self, step: int, chosen: tuple[int, ...] | None = None) -> tuple[int, ...]:
         self._check_can_begin(step)
         end_evaluation(self._model())
         check_not_whole(self._model(), self.members, "step")
         self.checks.check_applied()
-        # Losses that arrive in before_step can change the routing, so a retried step reuses its adapters.
-        active = self._chosen[1] if self._chosen is not None and self._chosen[0] == step else self.select(step)
-        self._chosen = step, active
+        active = chosen or self._route(step)
+        self._is_chosen = chosen is not None
+        if chosen is None:
+            self.checks.check_not_overridden(self._active or self.select(0), active)
+        elif self.members.tuner is not None:
+            allow_partial_eval(self.members.tuner)
         # A leftover gradient, even a zero one, would make the optimizer update an inactive adapter.
         self.drop_gradients(set(self._active) - set(active))
         self._aggregator.before_step(step, active)
@@ -93,6 +116,12 @@ class RotatingPool(Pool):
         self._open_step, self._active = step, active
         self.checks.begin(step, active)
         return active
+
+    def _route(self, step: int) -> tuple[int, ...]:
+        # Losses that arrive in before_step can change the routing, so a retried step reuses its adapters.
+        if self._chosen is None or self._chosen[0] != step:
+            self._chosen = step, self.select(step)
+        return self._chosen[1]
 
     def end(self, step: int, active: Sequence[int], weight: float) -> None:
         self._check_not_closed("step")
@@ -109,13 +138,15 @@ class RotatingPool(Pool):
         routing = loss if self._losses and self.config.routing_strategy == "loss_aware" else None
         found_inf = False if self._found_inf is None else self._found_inf
         self.abandon()  # the step is over, even if the aggregator raises
-        self.decisions = self._aggregator.after_backward(step, active, weight=weight, loss=routing, found_inf=found_inf)
+        self.decisions = self._aggregator.after_backward(
+            step, active, weight=weight, loss=routing, found_inf=found_inf, is_chosen=self._is_chosen
+        )
         for flag in overflowed[1:]:
             flag.copy_(overflowed[0])
         self._count(self.decisions)
         drift = None
         if self.sideband is not None:
-            drift = self._report_to_sideband(step, max(self.held) / self.config.buffer_capacity)
+            drift = self._report_to_sideband(step, min(max(self.held) / self.config.buffer_capacity, 1.0))
         self.diagnostics.end_step(step, loss, drift)
 
     def abandon(self) -> None:
@@ -178,7 +209,8 @@ class RotatingPool(Pool):
             rows.insert(
                 len(rows) - (self.world_size > 1), ("gradients", f"{updates}; held {self.counts['hold']:,} times")
             )
-        return [("training", f"{steps}, each with {self.config.k_active} of {len(self._adapters)} adapters"), *rows]
+        used = "with a choice of" if self._is_chosen else f"each with {self.config.k_active} of"
+        return [("training", f"{steps}, {used} {len(self._adapters)} adapters"), *rows]
 
     def _mode_state(self, finish: bool) -> State:
         state = self._aggregator.state_dict(finish=finish)

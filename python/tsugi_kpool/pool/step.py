@@ -43,6 +43,19 @@ class StepChecks:
         self._step, self.active = step, tuple(active)
         self.had_backward = self._had_gradient = self._applied = False
 
+    def check_not_overridden(self, last: Sequence[int], routed: Sequence[int]) -> None:
+        """Warn if the router replaces adapters that were activated by name since the ``last`` step."""
+        members = self._members
+        now = set(members.now_active())
+        expected = [{members.names[i] for i in indices} for indices in (last, routed)]
+        if now in expected or members.whole or not now or not now.issubset(members.names):
+            return
+        self._warn_once(
+            "overridden",
+            f"pool.step: set_adapter activated {sorted(now)}, but the router selects the adapters of a step, here "
+            f"{sorted(expected[1])}. To train the former, call pool.step(adapters={sorted(now)})",
+        )
+
     def refuse(self, what: str, message: str, refuses: bool = True) -> None:
         """Raise RuntimeError on several processes; on one, warn once per ``what``."""
         if refuses and not self.alone:
@@ -111,6 +124,18 @@ class StepChecks:
                     "pool.record_loss(loss) inside `with pool.step():`, or choose 'round_robin' or 'random'"
                 )
         if not self._gradients() and not self._applied:
+            self._report_no_gradient()
+
+    def _report_no_gradient(self) -> None:
+        names = self._members.names
+        trained = [name for i, name in enumerate(names) if any(p.grad is not None for p in self.parameters([i]))]
+        if trained and self.had_backward:
+            self.refuse(
+                "other adapters",
+                f"pool.step: step {self._step} is for {[names[i] for i in self.active]}, but the gradients went to "
+                f"{trained}, which the pool does not synchronize. Choose with pool.step(adapters={trained})",
+            )
+        else:
             self._warn_once(
                 "no gradient",
                 f"pool.step: no active adapter has a gradient at the end of step {self._step}: call loss.backward() inside "

@@ -24,7 +24,7 @@ from .aggregator import Aggregator
 from .buffers import AdapterBuffer, Contribution, Decision, GradientSum, PendingFire
 from .holding import Deferred
 from .records import AdapterStats, mean_loss
-from .windows import Windows, fold
+from .windows import Planned, Windows, fold
 
 _PART = len(AdapterStats._fields)
 
@@ -57,6 +57,10 @@ class Discard(Deferred):
         last = self.empty()
         last.add(self.params, weight)
         self._last = (self.first_step, self.held), last
+
+    def take_over(self, unsent: AdapterBuffer) -> None:
+        self._last = (self.first_step, self.held), unsent.outgoing
+        super().take_over(unsent)
 
 
 @dataclass(frozen=True)
@@ -96,6 +100,17 @@ class LegacyAggregator(Aggregator):
             norm = self._max_grad_norm
             kind = functools.partial(Discard, stepped=self._stepped, max_grad_norm=norm, scaling="none")
         return kind, windows
+
+    @property
+    def is_stepwise(self) -> bool:
+        return self._stepwise is not None
+
+    def plan_windows(self) -> None:
+        """Switch to planned windows, whose held steps exchange nothing. Call on all ranks, before the first step."""
+        self._stepwise = None
+        self._windows = Planned(self._config, self._optimizer)
+        for a in self._adapters:
+            self._windows.first_window(a)
 
     def _accumulate(
         self, chosen: list[AdapterBuffer], moment: StepInfo, given: Contribution, finite: list[int]
@@ -190,8 +205,19 @@ class LegacyAggregator(Aggregator):
         return [record.step, list(record.active), record.rows.tolist()]
 
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
-        n = len(self._adapters)
-        return super().prepare(lambda: [{**state, "pending": _upgrade_record(state["pending"], n)} for state in read()])
+        return super().prepare(lambda: [self._converted(state) for state in read()])
+
+    def _converted(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Upgrade a state. With the sideband, the default agreement depends on the hosts, so either one loads."""
+        config, agreement = self._config, self._windows.name
+        is_default = config.agreement is None and config.trigger == "variance"
+        if is_default and getattr(config, "sideband_enabled", False) and state["agreement"] not in (agreement, "none"):
+            is_planned = agreement == "planned"
+            lengths = dict.fromkeys(("planned", "wanted"), int(is_planned))
+            adapters = [entry | lengths for entry in state["adapters"]]
+            pending = None if is_planned else state["pending"]
+            state = state | {"agreement": agreement, "adapters": adapters, "pending": pending}
+        return state | {"pending": _upgrade_record(state["pending"], len(self._adapters))}
 
     def resume(self, state: dict[str, Any]) -> None:
         self._record = None

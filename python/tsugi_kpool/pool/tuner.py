@@ -22,11 +22,12 @@ from ..backend.swap import use_backend
 from ..util.warn import warn_user
 from .config import KPOOL, KPoolLoraConfig
 from .freezing import preserve_requires_grad, set_requires_grad_flags
-from .members import PoolTuner, collect_parameters, member_names
+from .members import Before, PoolTuner, collect_parameters, member_names
+from .named import patch_set_adapter
 from .rebuild import replacing_pool, unwrap_base_model
 from .targets import translate_fused_experts, warn_of_unmatched
 from .tying import tie_heads, untie_bases
-from .watch import UNATTACHED, LookForUnattached, trained_unattached, warn_if_held
+from .watch import UNATTACHED, LookForUnattached, allow_partial_eval, trained_unattached, warn_if_held
 from .whole import whole_pool
 
 __all__ = ["KPoolLoraConfig", "KPoolModel"]
@@ -230,7 +231,7 @@ class KPoolModel(PoolTuner):
         pools: list[str] = []
         active: list[str] = []
         for name in names:
-            owner = name if name in self.peft_config else self._owner(name)
+            owner = name if name in self.peft_config else self.pool_of(name)
             if owner is None:
                 raise ValueError(f"set_adapter: there is no pool or adapter {name!r}; pools: {list(self.peft_config)}")
             if owner not in pools:
@@ -238,6 +239,8 @@ class KPoolModel(PoolTuner):
             active += [name] if name != owner else self._resolve_members(owner, inference_mode)
         if inference_mode or not set(names) <= set(self.peft_config):
             self.leave_whole()
+        if not set(names) <= set(self.peft_config):
+            allow_partial_eval(self)
         self._check_reference(pools, inference_mode)
         flags = {pool: [p.requires_grad for p in self._parameters_of(pool)] for pool in self._training}
         _set_auxiliary_adapter(self.model, pools[0] if len(pools) == 1 else pools, inference_mode=inference_mode)
@@ -259,6 +262,24 @@ class KPoolModel(PoolTuner):
         self.whole = whole
         self.active_adapter = pools[0] if len(pools) == 1 else pools
         self._restore_requires_grad(flags, [] if inference_mode else pools)
+
+    def _enable_peft_forward_hooks(self, *args: Any, **kwargs: Any) -> contextlib.AbstractContextManager[None]:
+        hooks = super()._enable_peft_forward_hooks(*args, **kwargs)
+        return hooks if kwargs.get("adapter_names") is None else self._answering_alone(hooks)
+
+    @contextlib.contextmanager
+    def _answering_alone(self, hooks: contextlib.AbstractContextManager[None]) -> Iterator[None]:
+        """Enter PEFT's hooks for ``adapter_names``. An adapter that has a sample to itself is not scaled by K / N."""
+        allow_partial_eval(self)
+        scaled = self.pools if self.before_whole is not None else self.active_adapters if self.whole else []
+        factors = {member: 1 / self.peft_config[pool].share for pool in scaled for member in self.members(pool)}
+        before = Before("", [])
+        before.scale(self._layers() if factors else [], factors)
+        try:
+            with hooks:
+                yield
+        finally:
+            before.restore_scaling()
 
     def _parameters_of(self, pool: str) -> list[nn.Parameter]:
         """Return the parameters of a pool's adapters and of its auxiliary modules, such as ``modules_to_save``."""
@@ -312,7 +333,7 @@ class KPoolModel(PoolTuner):
     def delete_adapter(self, adapter_name: str) -> None:
         """Delete a pool and all N of its adapters."""
         if adapter_name not in self.peft_config:
-            owner = self._owner(adapter_name)
+            owner = self.pool_of(adapter_name)
             if owner is None:
                 raise ValueError(f"delete_adapter: there is no pool {adapter_name!r}; pools: {list(self.peft_config)}")
             raise ValueError(
@@ -508,5 +529,6 @@ def _patch_peft_0_20() -> None:
 PEFT_TYPE_TO_PREFIX_MAPPING[KPOOL] = KPoolModel.prefix
 PEFT_TYPE_TO_CONFIG_MAPPING[KPOOL] = KPoolLoraConfig
 PEFT_TYPE_TO_TUNER_MAPPING[KPOOL] = KPoolModel
+patch_set_adapter()
 if not hasattr(BaseTuner, "_get_adapter_state_dict"):
     _patch_peft_0_20()

@@ -1,0 +1,64 @@
+"""Which settings let a pool's sideband recover the time that stalled hosts cost, and the warning for the others."""
+
+from ..util.warn import warn_user
+from .backlog import BacklogAggregator
+from .config import KPoolLoraConfig
+
+#: The settings that docs/pool.md recommends.
+RECIPE = {
+    "aggregation_mode": "buffer_convergence",
+    "trigger": "steps",
+    "hold_steps": 1,
+    "hold_action": "local",
+    "buffer_capacity": 256,
+    "sideband_enabled": True,
+}
+
+
+def use_sideband(aggregator: BacklogAggregator, config: KPoolLoraConfig, hosts: int, has_optimizer: bool) -> bool:
+    """Stop held steps from waiting for other hosts, as far as the settings allow. Return whether this warned.
+
+    Call on all ranks, before the first step.
+    """
+    hosts = max(aggregator.gather_objects("count the hosts", hosts))
+    if hosts > 1 and config.agreement is None and config.decision_delay:
+        aggregator.plan_windows()
+
+    problem = _why_steps_wait(config, hosts, has_optimizer, aggregator.is_stepwise)
+    if problem is None:
+        aggregator.use_backlog()
+        problem = _why_little_is_gained(config)
+    if problem is None:
+        return False
+
+    recipe = ", ".join(f"{name}={value!r}" for name, value in RECIPE.items())
+    warn_user(
+        f"attach: sideband_enabled is True, but {problem}. For hosts that stall, use the recipe under 'Stragglers' in "
+        f"docs/pool.md: KPoolLoraConfig({recipe}) with attach(model, optimizer=opt)"
+    )
+    return True
+
+
+def _why_steps_wait(config: KPoolLoraConfig, hosts: int, has_optimizer: bool, is_stepwise: bool) -> str | None:
+    if hosts == 1:
+        return "all ranks share one host, so it has no drift to measure and gains nothing"
+    if is_stepwise:
+        setting = "agreement='stepwise'" if config.agreement else "decision_delay=0"
+        return f"with {setting} every step waits for all ranks, so it gains nothing"
+    if not has_optimizer:
+        return "without optimizer= every FIRE waits for all ranks"
+    if not config.overlap:
+        return "with overlap=False every FIRE waits for all ranks"
+    if config.routing_strategy == "loss_aware":
+        return "routing_strategy='loss_aware' waits for the losses of all ranks after every FIRE"
+    return None
+
+
+def _why_little_is_gained(config: KPoolLoraConfig) -> str | None:
+    if config.hold_action != "local":
+        return f"with hold_action={config.hold_action!r} an adapter stops learning while a host is late"
+    if config.max_hold_steps is not None and config.max_hold_steps <= config.n_adapters / config.k_active:
+        return f"max_hold_steps={config.max_hold_steps} lets no host run ahead"
+    if config.max_drift_ms >= 1e3 * config.sync_timeout_s:
+        return f"with max_drift_ms={config.max_drift_ms!r} every step waits for a late FIRE until sync_timeout_s"
+    return None
