@@ -76,6 +76,12 @@ def test_grpo():
     assert last < 0.8 * first
 
 
+@pytest.mark.exhaustive
+def test_topics():
+    lines = python("-c", block_with("how-to.md", "pool.step(adapters=")).splitlines()
+    assert len(lines) == 3 and set(lines) <= set(PAGE.splitlines())
+
+
 def test_report():
     """The lines about matmuls depend on the CPU."""
     output = python("-c", block_with("how-to.md", "print(report)"))

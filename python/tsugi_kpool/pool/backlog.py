@@ -256,6 +256,9 @@ class BacklogAggregator(LegacyAggregator):
         for a, unsent, entry in zip(self._adapters, self._unsent, state["adapters"]):
             # Ranks differ in which FIREs they have started, so these count as held.
             held = a.held + self._behind[a.index]
+            if held and not a.held:
+                entry["first_step"] = next(each.moment.step for each in self._backlog if a.index in each.moment.active)
+                entry["trained"] = None
             entry["flight"] = None
             entry["held"] = held
             entry["sum"] = (a.flat + unsent.flat).cpu() if held else None

@@ -2,6 +2,7 @@
 
 import hashlib
 import numbers
+import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -9,9 +10,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..comm.errors import format_ranks
+from ..comm.errors import SyncError, format_ranks
 from ..comm.ranks import Collective, Ranks
 from ..handle.base import Adapters
+
+_POLL_S = 1e-3
+_LONGEST_POLL_S = 20.0  # then Ranks.wait takes over, which logs the wait and notices a rank that has left
+_GRACE_S = 10.0  # for a comparison to complete after a FIRE that was started later
 
 
 def indices_of(adapters: Adapters, names: Sequence[str], call: str) -> tuple[int, ...]:
@@ -54,6 +59,8 @@ class Choices:
         self._ranks = ranks
         self._pending: deque[_Comparison] = deque()
         self._last_step = -1
+        self._all_compare = False  # known once a comparison has completed
+        self._first_fire: Collective | None = None  # after the first comparison
         self.are_compared = False
 
     def send(self, step: int, active: tuple[int, ...], is_chosen: bool) -> None:
@@ -71,6 +78,10 @@ class Choices:
         self._pending.append(_Comparison(step, active, digests, exchange))
         self._last_step = step
 
+    def note_fire(self, exchange: Collective) -> None:
+        if self.are_compared and self._first_fire is None:
+            self._first_fire = exchange
+
     def check(self, step: int) -> None:
         """Wait for the comparisons up to ``step``, and raise SyncError on a difference. Call before a wait for it."""
         while self._pending and self._pending[0].step <= step:
@@ -78,8 +89,11 @@ class Choices:
 
     def _check_oldest(self) -> None:
         step, active, digests, exchange = self._pending[0]
+        if not self._all_compare and self._first_fire is not None:
+            self._check_all_compare(step, exchange, self._first_fire)
         self._ranks.wait(exchange)
         self._pending.popleft()
+        self._all_compare = True
 
         values = digests.flatten().tolist()
         others = [name for name, value in zip(self._ranks.names, values) if value != values[self._ranks.rank]]
@@ -88,3 +102,24 @@ class Choices:
                 f"the ranks chose different adapters in step {step}: rank {self._ranks.me} chose {list(active)}, but "
                 f"{format_ranks(others)} did not. Pass the same adapters= to pool.step on all ranks"
             )
+
+    def _check_all_compare(self, step: int, comparison: Collective, fire: Collective) -> None:
+        """Raise if a rank follows its router. Such a rank joins the FIRE, but never the comparison before it."""
+        if not _any_completes([comparison, fire], _LONGEST_POLL_S) or _any_completes([comparison], _GRACE_S):
+            return
+
+        message = (
+            f"the ranks chose different adapters in step {step}: rank {self._ranks.me} passed adapters= to pool.step, "
+            "but another rank did not. Pass the same adapters= on all ranks"
+        )
+        self._ranks.leave(SyncError(message))
+        self._ranks.refuse(message)
+
+
+def _any_completes(exchanges: Sequence[Collective], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not any(exchange.work.is_completed() for exchange in exchanges):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_POLL_S)
+    return True
