@@ -140,6 +140,7 @@ def with_sideband(rank: int, ports: list[int], key: str):
         sideband_heartbeat_ms=10,
         sideband_psk_file=key,
         max_drift_ms=15,
+        overlap=False,  # otherwise each rank holds by itself; see test_stragglers.py
     )
     decisions = []
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1e-2)

@@ -362,7 +362,7 @@ class Aggregator(CollectiveEngine):
             a.flight = flight  # set before sending, so that a started collective is always tracked
             self._fired_step = moment.step
             flight.payload.send(self._ranks)
-            self._choices.note_fire(flight.payload.exchanges[0])
+            self._choices.note_fire(flight.payload)
             if flight.payload.two_phase:
                 self._two_phase.append(flight.payload)
         return flights

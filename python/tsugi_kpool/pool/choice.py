@@ -12,6 +12,7 @@ from torch import Tensor
 
 from ..comm.errors import SyncError, format_ranks
 from ..comm.ranks import Collective, Ranks
+from ..comm.wire import Payload
 from ..handle.base import Adapters
 
 _POLL_S = 1e-3
@@ -78,9 +79,9 @@ class Choices:
         self._pending.append(_Comparison(step, active, digests, exchange))
         self._last_step = step
 
-    def note_fire(self, exchange: Collective) -> None:
+    def note_fire(self, payload: Payload) -> None:
         if self.are_compared and self._first_fire is None:
-            self._first_fire = exchange
+            self._first_fire = payload.exchanges[0]
 
     def check(self, step: int) -> None:
         """Wait for the comparisons up to ``step``, and raise SyncError on a difference. Call before a wait for it."""

@@ -217,6 +217,9 @@ def collect_parameters(layer: LoraLayer, parameters: dict[str, list[nn.Parameter
 class PoolTuner(LoraModel):
     """Base class of :class:`.tuner.KPoolModel` that tracks a PEFT model's pools and their active adapters."""
 
+    #: Whether the caller chose the adapters that compute, instead of a router.
+    is_named = False
+
     def __init__(self, *args: Any, **kwargs: Any):
         #: The list of active adapters that all layers share.
         self.active_members: list[str] = []

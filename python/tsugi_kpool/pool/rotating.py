@@ -21,7 +21,6 @@ from .grad_scaler import leave_unscaled, patch_grad_scaler, unscaled, unscaled_w
 from .members import Members
 from .step import StepChecks
 from .stragglers import use_sideband
-from .watch import allow_partial_eval
 from .whole import check_not_whole, end_evaluation, without_evaluation
 
 _LOGGED_FIELDS = (
@@ -106,12 +105,12 @@ class RotatingPool(Pool):
         self._is_chosen = chosen is not None
         if chosen is None:
             self.checks.check_not_overridden(self._active or self.select(0), active)
-        elif self.members.tuner is not None:
-            allow_partial_eval(self.members.tuner)
         # A leftover gradient, even a zero one, would make the optimizer update an inactive adapter.
         self.drop_gradients(set(self._active) - set(active))
         self._aggregator.before_step(step, active)
         self.members.activate_in(self._model(), active)
+        if self.members.tuner is not None:
+            self.members.tuner.is_named = self._is_chosen
         self._watch_ddp((p for own in self._adapters for p in own), rotates=True)
         self._open_step, self._active = step, active
         self.checks.begin(step, active)

@@ -128,8 +128,9 @@ class StepChecks:
 
     def _report_no_gradient(self) -> None:
         names = self._members.names
-        trained = [name for i, name in enumerate(names) if any(p.grad is not None for p in self.parameters([i]))]
-        if trained and self.had_backward:
+        candidates = range(len(names) if self.had_backward else 0)
+        trained = [names[i] for i in candidates if any(p.grad is not None for p in self.parameters([i]))]
+        if trained:
             self.refuse(
                 "other adapters",
                 f"pool.step: step {self._step} is for {[names[i] for i in self.active]}, but the gradients went to "

@@ -27,7 +27,7 @@ from .named import patch_set_adapter
 from .rebuild import replacing_pool, unwrap_base_model
 from .targets import translate_fused_experts, warn_of_unmatched
 from .tying import tie_heads, untie_bases
-from .watch import UNATTACHED, LookForUnattached, allow_partial_eval, trained_unattached, warn_if_held
+from .watch import UNATTACHED, LookForUnattached, trained_unattached, warn_if_held
 from .whole import whole_pool
 
 __all__ = ["KPoolLoraConfig", "KPoolModel"]
@@ -237,10 +237,9 @@ class KPoolModel(PoolTuner):
             if owner not in pools:
                 pools.append(owner)
             active += [name] if name != owner else self._resolve_members(owner, inference_mode)
-        if inference_mode or not set(names) <= set(self.peft_config):
+        self.is_named = not set(names) <= set(self.peft_config)
+        if inference_mode or self.is_named:
             self.leave_whole()
-        if not set(names) <= set(self.peft_config):
-            allow_partial_eval(self)
         self._check_reference(pools, inference_mode)
         flags = {pool: [p.requires_grad for p in self._parameters_of(pool)] for pool in self._training}
         _set_auxiliary_adapter(self.model, pools[0] if len(pools) == 1 else pools, inference_mode=inference_mode)
@@ -270,15 +269,17 @@ class KPoolModel(PoolTuner):
     @contextlib.contextmanager
     def _answering_alone(self, hooks: contextlib.AbstractContextManager[None]) -> Iterator[None]:
         """Enter PEFT's hooks for ``adapter_names``. An adapter that has a sample to itself is not scaled by K / N."""
-        allow_partial_eval(self)
         scaled = self.pools if self.before_whole is not None else self.active_adapters if self.whole else []
         factors = {member: 1 / self.peft_config[pool].share for pool in scaled for member in self.members(pool)}
         before = Before("", [])
         before.scale(self._layers() if factors else [], factors)
+        was_named = self.is_named
+        self.is_named = True
         try:
             with hooks:
                 yield
         finally:
+            self.is_named = was_named
             before.restore_scaling()
 
     def _parameters_of(self, pool: str) -> list[nn.Parameter]:

@@ -223,7 +223,8 @@ def _warn_if_partial_eval(tuner: PoolTuner) -> None:
     if (pool is not None and pool.is_open) or tuner.before_whole is not None or len(tuner.active_adapters) != 1:
         return
     active, n = tuner.active_members, tuner.peft_config[tuner.active_pool].n_adapters
-    if active != tuner.chosen.get(tuner.active_pool) or len(active) == n or tuner._layers()[0].disable_adapters:
+    is_routed = not tuner.is_named and active == tuner.chosen.get(tuner.active_pool)
+    if not is_routed or len(active) == n or tuner._layers()[0].disable_adapters:
         return  # the user selected or disabled adapters explicitly
     allow_partial_eval(tuner)
     warn_user(
