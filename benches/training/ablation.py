@@ -28,7 +28,7 @@ from tqdm import tqdm
 from benches.measure import append_run, load_runs
 from benches.training import small_gpt
 from benches.training.small_gpt import every, noise_scale
-from tsugi_kpool.sync.collective import CollectiveSync
+from tsugi_kpool.comm.background import Transfer
 
 BASE = Path("target/small_gpt_ablation.pt")
 WIRES = ("float32", "int8", "int4")
@@ -64,7 +64,7 @@ def train(
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=ranks)
     learner = partial(small_gpt.learner, size, BASE)
-    with mock.patch.object(CollectiveSync, "_plan_interval"):  # one sync per step, whatever the load of the host
+    with mock.patch.object(Transfer, "has_ended", return_value=True):  # one sync per step, whatever the load
         result = small_gpt.run(rank, ranks, size, learner, fields, lr, seed, decay=True, beta1=beta1)
     dist.destroy_process_group()
     return {name: result[name] for name in ("loss", "fires", "holds", "megabytes", "windows")}

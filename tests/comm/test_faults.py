@@ -30,7 +30,8 @@ CASES = [
     Case("Ctrl-C, peer stopped", "synchronous", 2, plain=True),
     Case("Ctrl-C, peer stopped", "variance stepwise", 4),
 ]
-CASES = sampling.sample(CASES, 5, "faults")
+AHEAD = [Case(name, LOCAL_SGD, 4) for name, fault in LOCAL_SGD_FAULTS.items() if fault.ahead]
+CASES = sampling.sample(CASES, 5, "faults") + sampling.sample(AHEAD, 3, "faults of a rank that is ahead")
 
 
 @pytest.fixture(scope="module")

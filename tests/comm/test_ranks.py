@@ -17,7 +17,16 @@ import torch.distributed as dist
 from support.sync_worker import Toy, advance, config, launch, round_robin, together
 from tsugi_kpool.comm import ranks as ranks_
 from tsugi_kpool.comm.errors import SyncError
-from tsugi_kpool.comm.liveness import Departure, Failure, PeerMonitor, PingReply, reason_of
+from tsugi_kpool.comm.liveness import (
+    BACKGROUND,
+    Closing,
+    Departure,
+    Failure,
+    PeerMonitor,
+    PingReply,
+    Position,
+    reason_of,
+)
 from tsugi_kpool.comm.ranks import LABEL_BYTES, Ranks, _notify_exit
 from tsugi_kpool.comm.rendezvous import RendezvousError
 from tsugi_kpool.sync import Aggregator
@@ -357,40 +366,42 @@ def wait_until(condition, seconds=10.0):
 
 def ranks_on(lines):
     ranks = Ranks(None, 3.0)
-    ranks._lines, ranks._process, ranks._in_flight = lines, os.getpid(), set()
+    ranks._lines, ranks._process, ranks._in_flight = lines, os.getpid(), {}
     return ranks
 
 
-def test_sequence_numbers_start_at_one():
-    lines = SimpleNamespace(launched=0, departures={}, closing={})
+def test_sequence_numbers_start_at_one_in_each_lane(lines_of):
+    (lines,) = lines_of(1)
     ranks = ranks_on(lines)
-    assert [ranks._next_sequence_number(what) for what in ("compare", "reduce")] == [1, 2] and lines.doing == "reduce"
+    assert [ranks._next_position(what).number for what in ("compare", "reduce")] == [1, 2] and lines.doing == "reduce"
+    assert ranks._next_position("sync", BACKGROUND) == Position(1, BACKGROUND)
 
 
 @pytest.mark.parametrize(("number", "seconds_ago", "ended"), [(6, 0, 1), (5, 0, 0), (4, 0, 0), (4, 2, 1), (3, 9, 0)])
 def test_started_collective_has_grace_period(number, seconds_ago, ended):
     why = Failure(1, "left")
-    gone = Departure(why, launched=5, finished=3, noticed=time.monotonic() - seconds_ago)
+    gone = Departure(why, launched=(5, 0), finished=(3, 0), noticed=time.monotonic() - seconds_ago)
     ranks = ranks_on(SimpleNamespace(departures={1: gone}, closing={}))
-    assert ranks._blocking_failure(number) == (why if ended else None)
+    assert ranks._blocking_failure(Position(number)) == (why if ended else None)
 
 
 def test_collective_after_peer_close_fails():
     why = Failure(1, "closed its pool")
-    lines = SimpleNamespace(departures={}, closing={1: Departure(why, launched=5, finished=5)})
+    lines = SimpleNamespace(departures={}, closing={1: Closing(why, launched=(5, 0))})
     ranks = ranks_on(lines)
-    assert (ranks._blocking_failure(5), ranks._blocking_failure(6)) == (None, why)
-    lines.closing[0] = Departure(Failure(0, "closed its pool"), launched=5, finished=5)
-    assert ranks._blocking_failure(6) is None, "both ranks are closing"
+    assert (ranks._blocking_failure(Position(5)), ranks._blocking_failure(Position(6))) == (None, why)
+    assert ranks._blocking_failure(Position(6, BACKGROUND)) is None, "it still answers syncs"
+    lines.closing[0] = Closing(Failure(0, "closed its pool"), launched=(5, 0))
+    assert ranks._blocking_failure(Position(6)) is None, "both ranks are closing"
 
 
 @pytest.mark.parametrize(
     ("broken", "in_flight", "error", "said", "destroyed"),
     [
-        (None, set(), None, None, 2),
-        (SyncError("gone"), set(), None, "left: SyncError: gone", 0),
-        (None, {3}, None, "closed its pool", 0),
-        (None, set(), KeyError("user code"), "left: KeyError: 'user code'", 2),
+        (None, {}, None, None, 2),
+        (SyncError("gone"), {}, None, "left: SyncError: gone", 0),
+        (None, {Position(3): SimpleNamespace(is_completed=False)}, None, "closed its pool", 0),
+        (None, {}, KeyError("user code"), "left: KeyError: 'user code'", 2),
     ],
     ids=["orderly", "after a failure", "with a pending collective", "after an error"],
 )
@@ -437,9 +448,9 @@ def test_detected_failure_is_forwarded(lines_of):
 def test_roll_call_reports_progress():
     (to_b, to_a), (to_nobody, silent_end) = socket.socketpair(), socket.socketpair()
     a, b = PeerMonitor(0, {1: to_b, 2: to_nobody}), PeerMonitor(1, {0: to_a})
-    b.launched, b.doing = 7, "reduce a gradient"
+    b.launched, b.doing = [7, 2], "reduce a gradient"
     for _ in range(2):
-        assert a.ping(1.0) == ({1: PingReply(7, "reduce a gradient")}, (2,))
+        assert a.ping(1.0) == ({1: PingReply((7, 2), "reduce a gradient")}, (2,))
     silent_end.close()
     for lines in (a, b):
         lines.close("closed its pool", orderly=True)
@@ -454,13 +465,13 @@ def test_error_reports_all_peer_states(lines_of):
     wait_until(lambda: a.first)
     c._sockets[0].shutdown(socket.SHUT_RDWR)
     wait_until(lambda: 2 in a.departures)
-    error = ranks._failure("reduce a gradient", 1, RuntimeError(" reset by peer\nat 0x1234"))
+    error = ranks._failure("reduce a gradient", Position(1), RuntimeError(" reset by peer\nat 0x1234"))
     assert (error.first, error.missing, error.left) == (1, (2,), {1: "was interrupted (Ctrl-C)"})
     assert str(error).startswith(
         "rank 0 could not reduce a gradient (timeout 3 s): rank 1 was interrupted (Ctrl-C); rank 2 "
     )
     assert str(error).endswith("Original error: reset by peer")
-    assert str(ranks._failure("meet", 1, TimeoutError())).endswith("Original error: TimeoutError")
+    assert str(ranks._failure("meet", Position(1), TimeoutError())).endswith("Original error: TimeoutError")
     for lines in (a, b, c, d):
         lines.close("closed its pool", orderly=True)
 
@@ -488,12 +499,12 @@ def test_unreported_failure_triggers_ping(lines_of, monkeypatch, others, said, f
         if answer is None:
             lines._handle_message = lambda rank, message: None
         else:
-            lines.launched, lines.doing = answer
+            lines.launched[0], lines.doing = answer
     monkeypatch.setattr(ranks_, "_PING_TIMEOUT_S", 0.2 if None in others else 5.0)
-    error = ranks._failure(HERE, 5, TimeoutError())
+    error = ranks._failure(HERE, Position(5), TimeoutError())
     assert (error.first, error.missing, error.left) == (first, missing, {})
     assert f"(timeout 3 s): {said}; accumulated gradients are kept" in str(error)
-    later = ranks._failure(HERE, 5, TimeoutError())  # does not ping again
+    later = ranks._failure(HERE, Position(5), TimeoutError())  # does not ping again
     assert (later.first, later.missing) == (first, missing[:1])
     for lines in (own, *rest):
         vars(lines).pop("_handle_message", None)
@@ -507,7 +518,7 @@ def test_error_names_cleanly_closed_rank(lines_of):
     b.close("closed its pool", orderly=True)
     wait_until(lambda: a.departures)
     assert a.first is None
-    error = ranks._failure(HERE, 1, TimeoutError())
+    error = ranks._failure(HERE, Position(1), TimeoutError())
     assert (error.first, error.left) == (1, {1: "closed its pool"}) and "): rank 1 closed its pool; accumulated" in str(
         error
     )
@@ -520,7 +531,7 @@ def test_blamed_rank_is_informed(lines_of):
     b.record_failure(Failure(0, "did not respond for 2 s", silent=True))
     b.announce_exit("gave up")
     wait_until(lambda: a.first)
-    error = ranks._failure(HERE, 1, TimeoutError())
+    error = ranks._failure(HERE, Position(1), TimeoutError())
     assert "the other ranks stopped waiting because rank 0 did not respond for 2 s" in str(error)
 
 
@@ -609,7 +620,7 @@ def test_first_exit_message_wins(lines_of):
     assert b.departures[0].why == Failure(0, "first") == b.first
     b._sockets[0].shutdown(socket.SHUT_RDWR)
     wait_until(lambda: 1 in a.departures)
-    assert a.departures[1].launched > 1 << 60 and a.departures[1].finished < 0
+    assert min(a.departures[1].launched) > 1 << 60 and max(a.departures[1].finished) < 0
 
 
 @pytest.mark.parametrize("noise", [b"\xff\xfe\n", b"[]\n", b"{}x\n", b'{"left": 1}\n', b"9" * 200_000])

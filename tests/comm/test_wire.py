@@ -19,6 +19,9 @@ class Together:
         self.everyone, self.rank, self.sent = everyone, len(everyone), []
         everyone.append(self)
 
+    def staged(self, tensor):
+        return tensor
+
     def _begin(self, kind, memory, rows):
         sent = ring_bytes(memory.nbytes, len(self.everyone)) if kind == "reduce" else rows[1:].nbytes
         self.sent.append(SimpleNamespace(kind=kind, memory=memory.clone(), rows=rows, bytes=sent, done=False))

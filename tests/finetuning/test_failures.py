@@ -287,6 +287,29 @@ def test_local_sgd_repeats_only_the_steps_that_had_not_arrived(command):
         assert 0 < resumed_step(run.resume_as_told(job.output)) < 35
 
 
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("event", ["nothing", "Ctrl-C", "NaN gradient", "killed rank"])
+@pytest.mark.parametrize("plan", ["local SGD", "local SGD of two ranks per host"])
+def test_a_host_of_local_sgd_runs_ahead_of_a_stalled_one(plan, event, command, undisturbed):
+    """It passes logs, evaluations and exchanges of the speeds, or it would never come to its own pause."""
+    run = Run(plan, command)
+    late, nan_steps = len(run.plan.row_s) - 1, [20] * (event == "NaN gradient")
+    with run.start(victim=0, pause_step=35, nan_steps=nan_steps, holds=[late, 12]) as job:
+        with job.paused(late), job.paused(0):
+            if event == "Ctrl-C":
+                job.signal_rank(late, signal.SIGINT)
+            elif event == "killed rank":
+                job.signal_rank(late, signal.SIGKILL)
+        has_failed, output = any(job.wait()), job.output
+
+    if event == "killed rank":
+        assert has_failed and resumed_step(run.resume_as_told(output)) < 12, "the rows of the late rank are trained"
+    elif has_failed:  # unless the leading rank was at its last step by then
+        assert event == "Ctrl-C" and resumed_step(run.resume_as_told(output)) >= 35, output
+    assert results(run.out)["nonfinite_steps"] == len(nan_steps) and len(results(run.out)["held_out_loss"]) > 2
+    assert fall_in_loss(run.out) > 0.95 * undisturbed
+
+
 @pytest.mark.exhaustive
 def test_a_restart_by_torchrun_does_not_overwrite(command):
     run = Run("DDP on one host", [*command, "--overwrite"], forks=False)

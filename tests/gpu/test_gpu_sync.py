@@ -60,7 +60,7 @@ def synced_weights(devices, config):
                 optimizer.step()
         return trained(model)
 
-    return run_ranks(2, train)
+    return run_ranks(len(devices), train)
 
 
 @pytest.mark.sample(1)
@@ -70,3 +70,13 @@ def test_syncs_of_two_ranks(trigger, kernels, has_kernels):
     first, second = synced_weights(["cuda"] * 2, config)
     assert worst_error(first, second) == 0 and has_called(kernels) == has_kernels
     assert worst_error(first, synced_weights(["cpu"] * 2, config)[0]) < 1e-6
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(("trigger", "ranks"), [("round_robin", 3), ("variance", 5)])
+def test_overlapped_syncs_pass_through_the_host(trigger, ranks):
+    """With so many ranks, a sync has a second phase, which is computed there."""
+    config = tsugi_kpool.SyncConfig(trigger=trigger)
+    first, *others = synced_weights(["cuda"] * ranks, config)
+    assert all(worst_error(first, other) == 0 for other in others)
+    assert worst_error(first, synced_weights(["cpu"] * ranks, config)[0]) < 1e-3

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from support.stalls import reach, stall_until
 from tsugi_kpool.comm.consistency import LOCAL_FIELDS
 from tsugi_kpool.comm.ranks import Ranks
 
@@ -46,6 +47,7 @@ class Fault:
     steps: The length of the run, which must outlast a signal.
     equal: The run must finish with bitwise equal weights on all ranks.
     warned: The run may finish with equal weights and a warning that names the culprit.
+    ahead: Who is ahead when the fault comes, because a rank has stalled: the "culprit" or the "others".
     """
 
     signal: str = ""  # "kill", "stop 1", "stop 20", "int"
@@ -54,6 +56,7 @@ class Fault:
     warned: bool = False
     peer_stops: bool = False  # another rank is stopped when the signal comes
     dies: bool = False  # the culprit kills itself
+    ahead: str = ""
 
 
 FAULTS: dict[str, Fault] = {
@@ -75,6 +78,15 @@ LOCAL_SGD_FAULTS: dict[str, Fault] = {
     "kill between collectives": Fault(steps=2000, dies=True),
     "optimizer raises": Fault(),
     "optimizer raises, caught": Fault(equal=True),
+    "close early": Fault(equal=True),  # which is a run with unequal numbers of steps
+    "ahead, close early": Fault(equal=True, ahead="culprit"),
+    "ahead, checkpoint": Fault(equal=True, ahead="culprit"),
+    "ahead, NaN once": Fault(equal=True, warned=True, ahead="culprit"),
+    "ahead, Ctrl-C": Fault("int", steps=2000, ahead="culprit"),
+    "ahead, kill": Fault("kill", steps=2000, ahead="culprit"),
+    "behind, close early": Fault(equal=True, ahead="others"),
+    "behind, Ctrl-C": Fault("int", steps=2000, ahead="others"),
+    "behind, kill": Fault("kill", steps=2000, ahead="others"),
 }
 DIFFERENT = "differ in "  # the fault "differ in seed", and so on
 #: Settings outside the configuration, and their names in an error.
@@ -112,7 +124,7 @@ class Case:
 
     @property
     def kind(self) -> Fault:
-        return (FAULTS | LOCAL_SGD_FAULTS).get(self.fault, Fault())
+        return (FAULTS | LOCAL_SGD_FAULTS if self.mode == LOCAL_SGD else FAULTS).get(self.fault, Fault())
 
     @property
     def is_different(self) -> bool:
@@ -274,13 +286,13 @@ class _Run:
         )
         try:
             for step in range(case.kind.steps):
+                self._keep_apart(step)
                 if self._fault_before(step):
                     return
                 with self.pool.step():
                     x = torch.randn(8, 16, generator=torch.Generator().manual_seed(1000 * step + self.rank))
                     loss = (self.model(x) - 1).pow(2).mean()
-                    if self.is_culprit and case.fault == "NaN" and step >= FAULT_STEP:
-                        loss = loss * float("nan")
+                    loss = loss * self._factor_of_loss(step)
                     loss.backward()
                     self._fault_inside(step)
                 self._step_optimizer(optimizer, step)
@@ -290,6 +302,25 @@ class _Run:
             if case.fault == "raise, close in finally":
                 self.pool.close()
         self.pool.close()
+
+    def _keep_apart(self, step: int) -> None:
+        """Stall one rank until another is ahead of it. In a checkpoint, the ranks meet again."""
+        case, reached = self.case, {"culprit": FAULT_STEP, "others": 2 * FAULT_STEP}.get(self.case.kind.ahead)
+        if reached is None:
+            return
+        early, late = (case.culprit, case.stopped) if case.kind.ahead == "culprit" else (case.stopped, case.culprit)
+        if step == reached:
+            reach(self.folder, self.rank, step)
+        if (self.rank, step) == (late, reached - 12 if case.kind.ahead == "culprit" else FAULT_STEP):
+            stall_until(self.folder, [early], reached, and_s=0.3)
+        if case.fault.endswith("checkpoint") and step == FAULT_STEP:
+            self.pool.save(self.folder)
+            self.pool.gather(None)  # until all ranks have saved
+            self.pool.load(self.folder)
+
+    def _factor_of_loss(self, step: int) -> float:
+        is_bad = {"NaN": step >= FAULT_STEP, "ahead, NaN once": step == FAULT_STEP}.get(self.case.fault)
+        return float("nan") if self.is_culprit and is_bad else 1.0
 
     def _step_optimizer(self, optimizer: torch.optim.Optimizer, step: int) -> None:
         if not (self.is_culprit and step == FAULT_STEP and self.case.fault.startswith("optimizer raises")):
@@ -347,9 +378,9 @@ class _Run:
         self._mark()
         if self.case.kind.dies:  # when its reduce-scatter has ended, and the all-gather is to begin
             Ranks.all_gather = self._die
-        if self.case.fault == "close early":
+        if self.case.fault.endswith("close early"):
             self.pool.close()
-        return self.case.fault in ("exit early", "close early")
+        return self.case.fault.endswith(("exit early", "close early"))
 
     def _fault_inside(self, step: int) -> None:
         if not self.is_culprit or step != FAULT_STEP:

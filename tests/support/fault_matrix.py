@@ -217,7 +217,7 @@ def all_cases(quick: bool) -> list[Case]:
         different = [DIFFERENT + name for name in (*OUTSIDE_CONFIG, *other_settings(mode))]
         if mode == LOCAL_SGD:  # where the user clips
             different.remove(DIFFERENT + "max_grad_norm")
-        for fault in (*FAULTS, *(LOCAL_SGD_FAULTS if mode == LOCAL_SGD else ()), *different):
+        for fault in (*(FAULTS | LOCAL_SGD_FAULTS if mode == LOCAL_SGD else FAULTS), *different):
             for ranks in (3, 4) if fault == "kill between collectives" else (2, 4):
                 place = hash_of(fault, mode, ranks)
                 plain = fault.startswith("Ctrl-C") and mode in ("synchronous", "variance stepwise")

@@ -16,6 +16,7 @@ import signal
 import time
 import traceback
 from datetime import timedelta
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -23,6 +24,7 @@ from torch import nn
 
 from tsugi_kpool import KPoolLoraConfig
 from tsugi_kpool.comm import wire
+from tsugi_kpool.comm.background import Transfer
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.pool.buffers import AdapterBuffer
 from tsugi_kpool.pool.windows import rule_of
@@ -326,6 +328,11 @@ def _wait_until_connected(store, rank, size):
     """Gloo fails on a rank that is still connecting if another one already closes its group or exits."""
     store.set(f"connected/{rank}", "")
     store.wait([f"connected/{other}" for other in range(size)])
+
+
+def without_lead():
+    """Return a patch with which every sync takes exactly one step, so that results do not depend on the host's load."""
+    return mock.patch.object(Transfer, "has_ended", return_value=True)
 
 
 def each(rank, calls):

@@ -76,11 +76,15 @@ class Job:
                     rank.kill()
 
 
-def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=()):
-    """``row_s`` has the seconds of a row on each rank. The rank ``victim`` pauses, or gets NaN gradients."""
+def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), holds=None):
+    """``row_s`` has the seconds of a row on each rank. The rank ``victim`` pauses, or gets NaN gradients.
+
+    ``holds`` has another rank that pauses, and its step. With it, the ranks always measure equal speeds.
+    """
     from tsugi_kpool.__main__ import main
     from tsugi_kpool.comm import waiting
     from tsugi_kpool.finetuning.training import report, signals, sync_method, trainer
+    from tsugi_kpool.sync import division
 
     rank, ranks_per_host = int(os.environ["RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
     Path(f"rank{rank}.pid").write_text(str(os.getpid()))
@@ -95,16 +99,17 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=()):
 
     def training_step(self, *arguments, plain=trainer.AdapterTrainer.training_step):
         step = self.state.global_step + 1
-        if step == pause_step and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        if [rank, step] in ([victim, pause_step], holds) and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
             (marker := Path(f"rank{rank}.paused")).touch()
             while marker.exists():
                 time.sleep(0.02)
-        factor = float("nan") if step in nan_steps else 1.0
+        factor = float("nan") if rank == victim and step in nan_steps else 1.0
         with trainer.trained_parameters(self.model)[1].register_hook(lambda gradient: gradient * factor):
             return plain(self, *arguments)
 
-    if rank == victim:
-        trainer.AdapterTrainer.training_step = training_step
+    trainer.AdapterTrainer.training_step = training_step
+    if holds:
+        division.RankDivision._own_rate = lambda self: (1.0, self.growth.least_share, False)
     # Every rank of a worker gets rows, however busy this machine is.
     trainer.ExactSteps._own_slowdown = lambda self: [1 / self._group.size] * self._group.size
     if status := main(sys.argv[2:]):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from unittest import mock
 
 import pytest
 import torch
@@ -12,9 +11,8 @@ from peft import PeftModel
 
 from support.pool_models import pool_model, two_linears
 from support.sines import STEPS, adamw, batch, loss_of, train, trained
-from support.sync_worker import launch, together
+from support.sync_worker import launch, together, without_lead
 from tsugi_kpool import KPoolLoraConfig, NonFiniteError, SyncError, attach, export, whole_pool
-from tsugi_kpool.sync.collective import CollectiveSync
 
 pytestmark = pytest.mark.long("starts ranks")
 
@@ -137,7 +135,7 @@ def one_to_three(rank: int) -> float:
 def run(rank, settings, weights):
     model = model_of(lr_scaling="none", **settings)
     optimizer = adamw(model)
-    with attach(model, optimizer=optimizer) as pool:
+    with attach(model, optimizer=optimizer) as pool, without_lead():
         train(pool, model, optimizer, STEPS, rank, weight=lambda _: weights(rank))
         assert sum(pool.held) > 0
         pool.flush()
@@ -187,8 +185,8 @@ def with_momentum(rank, momentum):
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1.0, momentum=momentum)
     with (
         attach(model, optimizer=optimizer) as pool,
-        mock.patch.object(CollectiveSync, "_plan_interval"),
-    ):  # a sync takes one step
+        without_lead(),
+    ):
         watched = pool.adapter_params[0][0].view(-1)
         start, moved = watched[0].item(), []
         for _ in range(8):
@@ -213,7 +211,7 @@ def test_extrapolation_is_sent_and_later_corrected(by_ranks, momentum, ahead):
 def diverges(rank):
     model = model_of(nonfinite_limit=None)
     optimizer = adamw(model)
-    with attach(model, optimizer=optimizer) as pool:
+    with attach(model, optimizer=optimizer) as pool, without_lead():
 
         def poison(step):
             if step == 6 and rank == 1:
@@ -244,7 +242,8 @@ def never_finite(rank):
             pool.adapter_params[2][0].fill_(float("inf"))
 
     try:
-        train(pool, model, optimizer, STEPS, rank, before=poison)
+        with without_lead():
+            train(pool, model, optimizer, STEPS, rank, before=poison)
     except NonFiniteError as error:
         return str(error)
     finally:
@@ -323,7 +322,8 @@ def killed(rank, folder):
             os.kill(os.getpid(), signal.SIGKILL)
 
     try:
-        train(pool, model, optimizer, STEPS, rank, before=die)
+        with without_lead():
+            train(pool, model, optimizer, STEPS, rank, before=die)
     except SyncError as error:
         pool.save(folder)
         model.save_pretrained(folder)

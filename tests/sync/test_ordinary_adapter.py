@@ -8,7 +8,7 @@ from peft import IA3Config, LoHaConfig, LoraConfig, PeftModel, get_peft_model
 
 from support.pool_models import two_linears
 from support.sines import STEPS, adamw, batch, loss_of, train, trained
-from support.sync_worker import launch, together
+from support.sync_worker import launch, together, without_lead
 from tsugi_kpool import KPoolLoraConfig, SyncConfig, attach, get_runtime, use_backend
 
 LIMIT = 300.0
@@ -100,7 +100,7 @@ def run(rank, kind, settings, folder):
     start = trained(model)
     optimizer = adamw(model)
     config = None if settings is None else SyncConfig(**settings)
-    with attach(model, optimizer=optimizer, config=config) as sync:
+    with attach(model, optimizer=optimizer, config=config) as sync, without_lead():
         train(sync, model, optimizer, STEPS, rank)
     if rank == 0:
         model.save_pretrained(folder)

@@ -14,14 +14,14 @@ import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from support.sync_worker import together
+from support.sync_worker import together, without_lead
 from tsugi_kpool import NonFiniteError, SyncConfig, attach
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.comm import wire
+from tsugi_kpool.comm.background import Transfer
 from tsugi_kpool.comm.sparse_wire import sent_bytes
 from tsugi_kpool.sync.budget import Budget
-from tsugi_kpool.sync.collective import PendingCollective
-from tsugi_kpool.sync.variance import VarianceSync, follow_link, plan_for
+from tsugi_kpool.sync.variance import VarianceSync, plan_for
 
 pytestmark = pytest.mark.long("three ranks run 17 scenarios")
 
@@ -77,7 +77,7 @@ def averaged(rank, few_ranks, fields):
     with mock.patch.object(wire, "FEW_RANKS", few_ranks):
         sync, model, local = attached(torch.optim.Adam, **fields)
         initial, scale = weights(model), sync._engine.lr_scaler
-        with sync:
+        with sync, without_lead():
             for _ in range(90):
                 train(sync, model, local, 1, lambda step: gradient(rank, step), lambda step: 1.0 + rank)
                 optimizer.param_groups[0]["lr"] = 1e-3 * scale.factor
@@ -131,7 +131,8 @@ def with_nan(rank, few_ranks, is_bad):
     with mock.patch.object(wire, "FEW_RANKS", few_ranks), mock.patch("warnings.warn_explicit") as warn:
         sync, model, optimizer = attached(torch.optim.Adam, overlap=True, nonfinite_limit=20)
         try:
-            train(sync, model, optimizer, 60, gradient_at)
+            with without_lead():
+                train(sync, model, optimizer, 60, gradient_at)
         except NonFiniteError as error:
             sync.close(flush=False)
             return str(error)
@@ -162,12 +163,16 @@ def in_bfloat16(rank):
 def on_a_link(rank, bytes_per_step, fields):
     """Return the messages of the log, and the bytes per step at the end. A sync takes as long as the link needs."""
 
-    def poll(sync, step):
-        sync.duration = math.ceil(sum(each.payload.bytes for each in engine._pending) / bytes_per_step)
+    def has_ended(transfer):
+        transfer.wait()
+        steps = sum(each.payload.bytes for each in engine._pending) / bytes_per_step
+        transfer.seconds = 0.01 * steps
+        return engine.step + 1 >= engine._pending[0].step + steps
 
     with (
-        mock.patch.object(PendingCollective, "poll", poll),
-        mock.patch.object(VarianceSync, "_time_barrier", return_value=0.0),
+        mock.patch.object(Transfer, "has_ended", has_ended),
+        mock.patch("tsugi_kpool.comm.bandwidth.BandwidthLimit.step_s", 0.01),
+        mock.patch.object(VarianceSync, "_measure_latency", return_value=0.0),
         mock.patch.object(logging.getLogger("tsugi_kpool.sync.budget"), "warning") as log,
     ):
         sync, model, optimizer = attached(**{"trigger": "auto", "compression": None, "overlap": True, **fields})
@@ -324,11 +329,6 @@ def test_plans_stay_within_any_budget(ranks, blocks):
         plan = plan_for(rate, 8 * blocks * ranks, ranks)
         assert plan.nbytes >= 20 and sent_bytes(plan.nbytes, ranks) <= 1.0001 * rate * plan.interval
         assert 1 <= plan.interval <= plan.hold
-
-
-def test_one_slow_sync_at_most_halves_the_budget():
-    assert follow_link(math.inf, 1000, 2, 2) == math.inf
-    assert follow_link(500, 1000, 2, 3) == 425 and follow_link(500, 1000, 2, 900) == 250
 
 
 @pytest.mark.parametrize(

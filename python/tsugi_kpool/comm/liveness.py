@@ -8,19 +8,37 @@ the root cause. Gradient correctness does not depend on this module, and every w
 import contextlib
 import hmac
 import json
+import math
 import os
 import selectors
 import socket
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import astuple, dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 KILLED = "was killed or crashed (connection lost)"
 _MAX_MESSAGE_BYTES = 1 << 16
 _EXIT_TIMEOUT_S = 1.0
+#: A rank that needs longer than this to reply was not running.
+_REPLY_S = 1.0
+
+#: Collectives are numbered within their lane. All ranks start those of one lane in the same order. The background
+#: lane has the syncs of overlapped local SGD, which each rank starts at a different point of its program.
+FOREGROUND, BACKGROUND = 0, 1
+Counts = tuple[int, ...]  # of collectives, by lane
+
+
+class Position(NamedTuple):
+    """The place of a collective in its lane, starting at 1."""
+
+    number: int
+    lane: int = FOREGROUND
+
+    def is_after(self, counts: Counts) -> bool:
+        return self.number > counts[self.lane]
 
 
 @dataclass(frozen=True)
@@ -40,9 +58,22 @@ class Departure:
     """A rank's exit, with its counts of started and completed collectives. None after ``launched`` can complete."""
 
     why: Failure
-    launched: int
-    finished: int
+    launched: Counts
+    finished: Counts
+    steps: int = 0  # of local SGD that it had completed, unless an error is the reason
     noticed: float = field(default_factory=time.monotonic, compare=False)
+
+
+@dataclass(frozen=True)
+class Closing:
+    """A rank that is in ``close()``. It starts no more collectives in the foreground, but still answers syncs."""
+
+    why: Failure
+    launched: Counts
+    #: The step in which it failed, if an error is the reason.
+    failed_step: int | None = None
+    #: Whether it has nothing to send, and so starts a sync only if another rank does.
+    is_idle: bool = False
 
 
 def reason_of(error: BaseException | None) -> str:
@@ -60,7 +91,7 @@ def reason_of(error: BaseException | None) -> str:
 class PingReply:
     """A reply to a ping: the number of collectives started, and a description of the last one."""
 
-    launched: int
+    launched: Counts
     doing: str
 
 
@@ -71,13 +102,19 @@ class PeerMonitor:
         self.rank = rank
         self.departures: dict[int, Departure] = {}
         self.first: Failure | None = None  # first known failure
-        self.closing: dict[int, Departure] = {}  # rank -> its progress when it began to close
-        self.launched = self.finished = 0  # this rank's collectives
+        self.closing: dict[int, Closing] = {}
+        self.launched, self.finished = [0, 0], [0, 0]  # this rank's collectives, by lane
+        self.steps = 0  # of local SGD that this rank has completed
         self.doing = ""  # description of the last collective
         self.old_error = 0  # id of the last uncaught exception before that collective started
+        #: Is called in the reader thread with the sender and the values of each :meth:`send_message`.
+        self.on_message: Callable[[int, list[int]], None] | None = None
         self._sockets = dict(sockets)
         self._unread = {r: b"" for r in sockets}
         self._answers: dict[int, PingReply] = {}  # replies to the last ping
+        self._watchers: dict[int, Position] = {}  # rank -> the collective whose start it wants to be told of
+        self._watched, self._watched_at = Position(0), 0.0  # the collective that this rank waits for
+        self._joined_at: dict[int, float] = {}  # rank -> when it started that one: -inf if in time, inf if not yet
         self._acked: set[int] = set()  # ranks that acknowledged this rank's exit
         self._changed = threading.Condition()
         self._ended = self._exit_announced = False
@@ -103,12 +140,50 @@ class PeerMonitor:
     def _unresponsive(self) -> set[int]:
         return set(self._sockets) - set(self._answers) - set(self.departures)
 
-    def announce_close(self, reason: str) -> None:
-        """Announce that this rank's next collectives belong to ``close()``."""
-        self.closing[self.rank] = Departure(Failure(self.rank, reason), self.launched, self.launched)
-        self._send_all({"closing": reason[:1000], "launched": self.launched})
+    @property
+    def peers(self) -> set[int]:
+        """The ranks to which a connection was opened."""
+        return set(self._sockets)
 
-    def announce_exit(self, reason: str, orderly: bool = False) -> None:
+    def send_message(self, values: list[int]) -> None:
+        self._send_all({"message": values})
+
+    def launch(self, position: Position, what: str) -> None:
+        """Count a collective of this rank, and tell the ranks that wait for it."""
+        with self._changed:
+            self.launched[position.lane] = position.number
+            self.doing = what
+            waiting = [rank for rank, watched in self._watchers.items() if watched == position]
+        for rank in waiting:
+            self._send(rank, {"joined": position, "late": True})
+
+    def watch(self, position: Position) -> None:
+        """Ask all ranks to report when they start this collective, for :meth:`last_to_join`."""
+        with self._changed:
+            self._watched, self._watched_at, self._joined_at = position, time.monotonic(), {}
+        self._send_all({"watch": position})
+
+    def last_to_join(self) -> tuple[int, float] | None:
+        """Return the rank that started the watched collective last and the time of that, unless all were in time."""
+        with self._changed:
+            now = time.monotonic()
+            unanswered = now if now - self._watched_at > _REPLY_S else -math.inf
+            times = {rank: self._joined_at.get(rank, unanswered) for rank in self._sockets}
+        last = max(times, key=times.__getitem__, default=None)
+        return None if last is None or times[last] == -math.inf else (last, min(times[last], now))
+
+    def announce_close(self, reason: str, failed_step: int | None = None, is_idle: bool = False) -> None:
+        """Announce that this rank's next collectives belong to ``close()``. See :class:`Closing`."""
+        self.closing[self.rank] = Closing(Failure(self.rank, reason), tuple(self.launched), failed_step, is_idle)
+        self._send_all({"closing": reason[:1000], "launched": self.launched, "step": failed_step, "idle": is_idle})
+
+    def has_active_peers(self) -> bool:
+        """Return whether another rank may still start a sync by itself."""
+        own = self.launched[BACKGROUND]
+        idle = {rank for rank, each in self.closing.copy().items() if each.is_idle and each.launched[BACKGROUND] == own}
+        return bool(set(self._sockets) - idle - set(self.departures))
+
+    def announce_exit(self, reason: str, orderly: bool = False, has_failed: bool = True) -> None:
         """Announce this rank's exit. Only the first call has an effect, since it carries the root cause.
 
         ``orderly`` means that all its collectives completed, so the exit is a failure only once a peer needs this rank.
@@ -119,7 +194,7 @@ class PeerMonitor:
         first = self.first
         if first is None and not orderly:
             first = Failure(self.rank, reason[:1000])
-        progress = {"launched": self.launched, "finished": self.finished}
+        progress = {"launched": self.launched, "finished": self.finished, "steps": 0 if has_failed else self.steps}
         self._send_all({"left": reason[:1000], **progress, "first": None if first is None else astuple(first)})
 
     def record_failure(self, failure: Failure) -> None:
@@ -127,12 +202,12 @@ class PeerMonitor:
         with self._changed:
             self.first = self.first or failure
 
-    def close(self, reason: str, orderly: bool = False) -> None:
+    def close(self, reason: str, orderly: bool = False, has_failed: bool = True) -> None:
         """Announce the exit, wait briefly for acknowledgments, and stop the thread."""
         if self._ended:
             return
         try:
-            self.announce_exit(reason, orderly)
+            self.announce_exit(reason, orderly, has_failed)
             if threading.current_thread() is not self._thread:  # the garbage collector may run in any thread
                 with self._changed:
                     self._changed.wait_for(self._all_acked, _EXIT_TIMEOUT_S)
@@ -178,7 +253,7 @@ class PeerMonitor:
         for message in messages:
             try:
                 self._handle_message(rank, json.loads(message))
-            except (ValueError, TypeError, KeyError, AttributeError):
+            except (ValueError, TypeError, LookupError, AttributeError):
                 return self._on_disconnect(rank)  # malformed message
         if len(self._unread[rank]) > _MAX_MESSAGE_BYTES:
             self._on_disconnect(rank)
@@ -188,32 +263,66 @@ class PeerMonitor:
         with self._changed:
             if rank not in self.departures:
                 why = Failure(rank, KILLED, silent=True)
-                self.departures[rank] = Departure(why, launched=1 << 62, finished=-1)  # its progress is unknown
+                self.departures[rank] = Departure(why, (1 << 62, 1 << 62), (-1, -1))  # its progress is unknown
                 self.first = self.first or why
             self._changed.notify_all()
 
     def _handle_message(self, rank: int, message: Any) -> None:
         if not isinstance(message, dict):
             raise TypeError(f"message is {message!r:.40}, expected a JSON object")
-        if "ask" in message:
-            self._send(rank, {"here": self.launched, "doing": self.doing})
+        self._handle_request(rank, message)
         with self._changed:
             if "here" in message:
-                self._answers[rank] = PingReply(int(message["here"]), str(message["doing"]))
+                self._answers[rank] = PingReply(_pair(message["here"]), str(message["doing"]))
             if "closing" in message:
-                launched = int(message["launched"])
-                self.closing[rank] = Departure(Failure(rank, str(message["closing"])), launched, launched)
+                why = Failure(rank, str(message["closing"]))
+                step = None if message["step"] is None else int(message["step"])
+                self.closing[rank] = Closing(why, _pair(message["launched"]), step, bool(message["idle"]))
             if "noted" in message:
                 self._acked.add(rank)
             if "left" in message:
                 why = Failure(rank, str(message["left"]))
-                self.departures[rank] = Departure(why, int(message["launched"]), int(message["finished"]))
+                counts = _pair(message["launched"]), _pair(message["finished"])
+                self.departures[rank] = Departure(why, *counts, int(message["steps"]))
                 if message["first"] is not None:
                     culprit, reason, silent = message["first"]
                     self.first = self.first or Failure(int(culprit), str(reason), bool(silent))
             self._changed.notify_all()
         if "left" in message:
             self._send(rank, {"noted": None})
+
+    def _handle_request(self, rank: int, message: dict[str, Any]) -> None:
+        if "ask" in message:
+            self._send(rank, {"here": self.launched, "doing": self.doing})
+        if "message" in message and self.on_message is not None:
+            self.on_message(rank, [int(value) for value in message["message"]])
+        if "watch" in message:
+            self._answer_watcher(rank, Position(*_pair(message["watch"])))
+        if "joined" in message:
+            self._note_join(rank, Position(*_pair(message["joined"])), message["late"])
+
+    def _answer_watcher(self, rank: int, position: Position) -> None:
+        """Reply with ``late`` False if this rank has started the collective, and with None if it has not yet."""
+        with self._changed:
+            self._watchers[rank] = position
+            self._send(rank, {"joined": position, "late": None if position.is_after(tuple(self.launched)) else False})
+
+    def _note_join(self, rank: int, position: Position, is_late: bool | None) -> None:
+        with self._changed:
+            now = time.monotonic()
+            if position != self._watched:
+                return
+            if is_late is None:
+                self._joined_at[rank] = math.inf
+            elif is_late or now - self._watched_at > _REPLY_S:
+                self._joined_at[rank] = now
+            else:
+                self._joined_at[rank] = -math.inf
+
+
+def _pair(values: list[int]) -> tuple[int, int]:
+    first, second = values
+    return int(first), int(second)
 
 
 _open_lines: weakref.WeakSet[PeerMonitor] = weakref.WeakSet()

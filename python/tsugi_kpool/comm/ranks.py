@@ -8,6 +8,7 @@ import math
 import os
 import pickle
 import secrets
+import socket
 import sys
 import threading
 import time
@@ -25,7 +26,7 @@ from torch import Tensor
 from ..util.warn import warn_user
 from .errors import SyncError
 from .interfaces import is_loopback, reachable_from, reachable_gloo
-from .liveness import Failure, PeerMonitor, connect_all, listen, reason_of
+from .liveness import BACKGROUND, FOREGROUND, Failure, PeerMonitor, Position, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
 from .waiting import WaitNotice
 
@@ -44,7 +45,7 @@ LABEL_BYTES = 48
 
 @dataclass
 class Collective:
-    """An asynchronous collective. ``number`` is this rank's sequence number, starting at 1."""
+    """An asynchronous collective. ``number`` is this rank's sequence number in the lane, starting at 1."""
 
     number: int
     what: str
@@ -52,6 +53,15 @@ class Collective:
     polled: bool = False  # the backend has no timed wait
     labels: Tensor | None = None  # each rank's label for a control message, int64 [ranks, 6]
     bytes: int = 0  # sent by this rank
+    lane: int = FOREGROUND
+
+    @property
+    def position(self) -> Position:
+        return Position(self.number, self.lane)
+
+    @property
+    def is_completed(self) -> bool:
+        return self.work is None or self.work.is_completed()
 
 
 class Ranks:
@@ -63,6 +73,9 @@ class Ranks:
         members: The global ranks that take part, if not all of ``group`` do.
     """
 
+    #: The lane of the data group's collectives.
+    _data_lane = FOREGROUND
+
     def __init__(self, group: Any, timeout_s: float, device: torch.device | None = None, members: Sequence[int] = ()):
         self.size, self.rank, self.names, self._timeout_s = 1, 0, [0], min(timeout_s, _MAX_TIMEOUT_S)
         #: Maximum record length in elements. All ranks must change it at the same collective, after comparing settings.
@@ -70,6 +83,9 @@ class Ranks:
         self.broken: SyncError | None = None
         self.control_bytes = self.payload_bytes = 0  # sent by this rank
         self.waited_s = 0.0
+        #: The seconds that this rank has waited for each other one, by its :meth:`label`. Short waits are not included.
+        self.waited_for: dict[str, float] = {}
+        self._hosts: dict[int, str] = {}
         self._lines: PeerMonitor | None = None
         self._last_wait_s: dict[str, float] = {}  # by the description of a collective
         if len(members) == 1 or not (dist.is_available() and dist.is_initialized()):
@@ -85,7 +101,7 @@ class Ranks:
             return
         self._process = os.getpid()
         self._sent: list[Any] = []  # pending sends to ranks that have not joined yet
-        self._in_flight: set[int] = set()  # sequence numbers of collectives not yet waited for
+        self._in_flight: dict[Position, Collective] = {}  # not yet waited for
         deadline = time.monotonic() + self._timeout_s
         name = f"{_rendezvous_prefix(self.names)}/{self._token()}"
         self._address = own_address(dist.distributed_c10d._get_default_store())
@@ -103,6 +119,14 @@ class Ranks:
     def me(self) -> int:
         """This process's global rank, as used in error messages."""
         return self.names[self.rank]
+
+    def label(self, rank: int) -> str:
+        """Return a global rank with the name of its host."""
+        return f"rank {rank} on {self._hosts[rank]}" if rank in self._hosts else f"rank {rank}"
+
+    def staged(self, tensor: Tensor) -> Tensor:
+        """Return ``tensor`` on a device that the data group can send from."""
+        return tensor
 
     def _token(self) -> int:
         """Return a random token from the lowest rank, to keep store keys unique when torchrun restarts the job.
@@ -135,20 +159,21 @@ class Ranks:
         token = secrets.token_hex(16)
         me = self.me
         with listen(self._address) as server:
-            value = json.dumps([*server.getsockname()[:2], token])
+            value = json.dumps([*server.getsockname()[:2], token, socket.gethostname()])
             try:
                 came = Rendezvous(store, name, self.names, me, _has_exited).hold(value, seconds)
             except RendezvousError as absence:
                 raise self._rendezvous_error(absence) from None
             others = {r: json.loads(v) for r, v in came.items()}
-            addresses = {r: (host, port) for r, (host, port, _) in others.items()}
+            addresses = {r: (host, port) for r, (host, port, _, _) in others.items()}
+            self._hosts = {r: hostname for r, (_, _, _, hostname) in others.items()}
 
             remote = [host for host, _ in addresses.values() if not is_loopback(host)]
             if may_repeat and 0 < len(remote) < self.size:
                 self._address = reachable_from(remote, self._address)
                 return self._rendezvous(f"{name}/again", seconds, may_repeat=False)
 
-            tokens = {r: t for r, (_, _, t) in others.items()}
+            tokens = {r: t for r, (_, _, t, _) in others.items()}
             sockets, without = connect_all(me, addresses, server, tokens, min(_CONNECT_TIMEOUT_S, self._timeout_s))
         if without:
             warn_user(
@@ -177,6 +202,8 @@ class Ranks:
     def _make_groups(self, group: Any, name: str, on: torch.device) -> None:
         part = self.size < dist.get_world_size()  # only the members create a subgroup
         backend = _backend_of(group, on) or ("gloo" if on.type == "cpu" else dist.get_backend(group))
+        if self._data_lane == BACKGROUND:
+            backend = "gloo"
         device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
         def new_group(backend: str, use: str) -> Any:
@@ -184,8 +211,13 @@ class Ranks:
                 torch.cuda.set_device(device)
             options: dict[str, Any] = dict(use_local_synchronization=part, group_desc=f"tsugi_kpool_{use}")
             # torch's timeout is a backstop: ours expires first and names the missing rank. NCCL aborts the process on
-            # timeout, which must not happen while the script is still saving.
-            limit = timedelta(seconds=self._timeout_s + _PING_TIMEOUT_S) if backend == "gloo" else timedelta(days=1)
+            # timeout, which must not happen while the script is still saving. A collective in the background stays
+            # pending for as long as another rank does something else, such as an evaluation.
+            limit = timedelta(seconds=self._timeout_s + _PING_TIMEOUT_S)
+            if backend != "gloo":
+                limit = timedelta(days=1)
+            elif use == "data" and self._data_lane == BACKGROUND:
+                limit += timedelta(days=1)
             _named.name = f"{name}/{use}"  # this thread ends after the call
             created = dist.new_group(self.names, limit, backend, **options)
             _keep_alive(created)
@@ -203,11 +235,11 @@ class Ranks:
 
     def _background(self, what: str, function: Callable[[], Any]) -> Any:
         """Run a blocking torch call in a thread, counting it as a collective."""
-        number = self._next_sequence_number(what)
-        notice = self._notice(what, number)
-        with self._guarded(what, number):
-            result = in_background(function, self._timeout_s, lambda: bool(self._blocking_failure(number)), notice)
-        self._open_lines.finished = number
+        position = self._next_position(what)
+        notice = self._notice(what, position)
+        with self._guarded(what, position):
+            result = in_background(function, self._timeout_s, lambda: bool(self._blocking_failure(position)), notice)
+        self._open_lines.finished[FOREGROUND] = position.number
         return result
 
     @property
@@ -219,7 +251,7 @@ class Ranks:
     @property
     def progress(self) -> tuple[int, float]:
         """Sequence numbers of the last started collective and the last completed one (started by all ranks)."""
-        return (0, math.inf) if self._lines is None else (self._lines.launched, self._lines.finished)
+        return (0, math.inf) if self._lines is None else (sum(self._lines.launched), sum(self._lines.finished))
 
     def gather_objects(self, what: str, value: Any) -> list[Any]:
         """All-gather a picklable ``value`` of any size, in rank order. Raises like :meth:`wait`."""
@@ -239,7 +271,7 @@ class Ranks:
         if self.size == 1:
             return
         for tensor in tensors:
-            whole = tensor.detach().contiguous()
+            whole = self.staged(tensor.detach().contiguous())
             self.wait(self._launch(what, dist.broadcast, whole, src=self.names[source], group=self._data))
             if whole.data_ptr() != tensor.data_ptr():
                 with torch.no_grad():
@@ -265,19 +297,21 @@ class Ranks:
         return rows[:, len(label) : len(label) + record.numel()], exchange
 
     def all_reduce(self, payload: Tensor) -> Collective:
-        """Start an in-place all-reduce (sum) of ``payload``."""
+        """Start an in-place all-reduce (sum) of ``payload``, which must be :meth:`staged`."""
         if self.size == 1:
             return Collective(0, _GRADIENT, None)
         return self._send(ring_bytes(payload.nbytes, self.size), dist.all_reduce, payload)
 
     def all_gather(self, row: Tensor) -> tuple[Tensor, Collective]:
         """Start an all-gather of ``row`` [n]. The [size, n] output is valid after :meth:`wait`."""
+        row = self.staged(row)
         rows = row.new_empty(self.size * row.numel())
         exchange = self._send(row.nbytes * (self.size - 1), dist.all_gather_into_tensor, rows, row)
         return rows.view(self.size, -1), exchange
 
     def all_to_all(self, parts: Tensor) -> tuple[Tensor, Collective]:
         """Start an all-to-all of ``parts`` [size * n]. The [size, n] output is valid after :meth:`wait`."""
+        parts = self.staged(parts)
         rows = torch.empty_like(parts)
         exchange = self._send(parts.nbytes // self.size * (self.size - 1), dist.all_to_all_single, rows, parts)
         return rows.view(self.size, -1), exchange
@@ -295,21 +329,24 @@ class Ranks:
         self.control_bytes += exchange.bytes
         self.wait(exchange)
 
-    def wait(self, exchange: Collective) -> None:
+    def wait(self, exchange: Collective, overdue_s: float = 0.0) -> None:
         """Wait for a collective to complete.
+
+        Args:
+            overdue_s: How long this rank has trained without it. That counts toward the timeout, up to half of it.
 
         Raises:
             SyncError: If it times out, a rank has left, or the ranks called different collectives.
         """
         if exchange.work is None:
             return
-        started = time.perf_counter()
-        with self._guarded(exchange.what, exchange.number):
-            self._wait(exchange)
-        self.waited_s += time.perf_counter() - started
-        self._in_flight.discard(exchange.number)
-        lines = self._open_lines
-        lines.finished = max(lines.finished, exchange.number)
+        with self._guarded(exchange.what, exchange.position):
+            if not exchange.is_completed:
+                self._wait(exchange, max(self._timeout_s - overdue_s, self._timeout_s / 2))
+            exchange.work.wait()
+        self._in_flight.pop(exchange.position, None)
+        finished = self._open_lines.finished
+        finished[exchange.lane] = max(finished[exchange.lane], exchange.number)
         if exchange.labels is not None and bool((exchange.labels != exchange.labels[0]).any()):
             said = [row.numpy().tobytes().rstrip(b"\0").decode(errors="replace") for row in exchange.labels]
             each = ", ".join(f"rank {name} tried to {what}" for name, what in zip(self.names, said))
@@ -321,14 +358,16 @@ class Ranks:
             self.refuse(message)
 
     def _launch(self, what: str, collective: Callable, *arguments: Any, **keywords: Any) -> Collective:
-        number = self._next_sequence_number(what)
-        with self._guarded(what, number):
+        is_data = keywords["group"] is self._data
+        position = self._next_position(what, self._data_lane if is_data else FOREGROUND)
+        with self._guarded(what, position):
             work = collective(*arguments, async_op=True, **keywords)
-        self._in_flight.add(number)
-        return Collective(number, what, work, self._polled and keywords["group"] is self._data)
+        exchange = Collective(position.number, what, work, self._polled and is_data, lane=position.lane)
+        self._in_flight[position] = exchange
+        return exchange
 
-    def _next_sequence_number(self, what: str) -> int:
-        """Return the sequence number for a new collective, or raise if it cannot complete."""
+    def _next_position(self, what: str, lane: int = FOREGROUND) -> Position:
+        """Count a new collective, or raise if it cannot complete."""
         if self._lines is None:
             raise RuntimeError(f"could not {what}: this pool is closed")
         if os.getpid() != self._process:
@@ -336,39 +375,47 @@ class Ranks:
                 f"this pool was created in process {self._process} and cannot be used in the forked process "
                 f"{os.getpid()}: forked children, such as DataLoader workers, must not train"
             )
-        number = self._lines.launched + 1
-        if self._blocking_failure(number) is not None:
-            with self._guarded(what, number):
+        position = Position(self._lines.launched[lane] + 1, lane)
+        if lane == FOREGROUND and self._blocking_failure(position) is not None:  # otherwise, its wait decides
+            with self._guarded(what, position):
                 raise TimeoutError("not started because it cannot complete")
-        self._lines.launched, self._lines.doing = number, what
+        self._lines.launch(position, what)
         self._lines.old_error = _last_error_id()
-        return number
+        return position
 
-    def _wait(self, exchange: Collective) -> None:
-        work, pause = exchange.work, 2e-5
+    def _wait(self, exchange: Collective, timeout_s: float) -> None:
+        """Block until the collective has ended, and count the time."""
+        lines, position = self._open_lines, exchange.position
+        started, pause, is_watched = time.monotonic(), 2e-5, False
 
         def is_done() -> bool:
-            nonlocal pause
-            if not work.is_completed():
-                if exchange.polled:
-                    time.sleep(pause)
-                    pause = min(pause * 1.5, 1e-3)
-                else:
-                    with suppress(RuntimeError):  # timed out, or failed, which the final wait raises
-                        work.wait(_WAIT_INTERVAL)
-            return work.is_completed()
+            nonlocal pause, is_watched
+            if not is_watched and time.monotonic() - started >= _WAIT_INTERVAL.total_seconds():
+                is_watched = True
+                lines.watch(position)
+            if exchange.polled:
+                time.sleep(pause)
+                pause = min(pause * 1.5, 1e-3)
+            else:
+                wait_briefly(exchange)
+            return exchange.is_completed
 
-        notice = self._notice(exchange.what, exchange.number)
-        wait_until(is_done, self._timeout_s, lambda: self._blocking_failure(exchange.number) is not None, notice)
+        notice = self._notice(exchange.what, position)
+        wait_until(is_done, timeout_s, lambda: self._blocking_failure(position) is not None, notice)
         self._last_wait_s[exchange.what] = notice.seconds
-        work.wait()
+        self.waited_s += time.monotonic() - started
 
-    def _notice(self, what: str, number: int) -> WaitNotice:
-        def late_ranks() -> list[int]:
-            answers, silent = self._open_lines.ping(_PING_TIMEOUT_S)
-            return list(silent) or sorted(rank for rank, answer in answers.items() if answer.launched < number)
+        if is_watched and (last := lines.last_to_join()) is not None:
+            label = self.label(last[0])
+            self.waited_for[label] = self.waited_for.get(label, 0.0) + last[1] - started
 
-        return WaitNotice(self.me, what, late_ranks, self._last_wait_s.get(what, 0.0))
+    def _notice(self, what: str, position: Position) -> WaitNotice:
+        return WaitNotice(self.me, what, lambda: self.late_ranks(position), self._last_wait_s.get(what, 0.0))
+
+    def late_ranks(self, position: Position) -> list[int]:
+        """Return the ranks that do not respond, or else those that have not started this collective."""
+        answers, silent = self._open_lines.ping(_PING_TIMEOUT_S)
+        return list(silent) or sorted(rank for rank, answer in answers.items() if position.is_after(answer.launched))
 
     def check_usable(self) -> None:
         if (error := self.broken) is not None:
@@ -381,13 +428,13 @@ class Ranks:
         raise self.broken
 
     @contextmanager
-    def _guarded(self, what: str, number: int) -> Iterator[None]:
+    def _guarded(self, what: str, position: Position) -> Iterator[None]:
         """Convert errors in the block to a SyncError that names the failed rank, and notify the other ranks."""
         try:
             try:
                 yield
             except (RuntimeError, TimeoutError) as error:
-                self.broken = self._failure(what, number, error)
+                self.broken = self._failure(what, position, error)
                 raise self.broken from error
         except SyncError:
             raise
@@ -396,25 +443,26 @@ class Ranks:
             self.leave(error)
             raise
 
-    def _blocking_failure(self, number: int) -> Failure | None:
-        """Return the failure that prevents collective ``number`` from completing, if any."""
+    def _blocking_failure(self, position: Position) -> Failure | None:
+        """Return the failure that prevents a collective from completing, if any."""
         lines = self._open_lines
         if not (lines.departures or lines.closing):  # fast path
             return None
         now = time.monotonic()
         for departed in lines.departures.copy().values():
-            if number > departed.launched or (number > departed.finished and now - departed.noticed > _GRACE_S):
+            is_overdue = position.is_after(departed.finished) and now - departed.noticed > _GRACE_S
+            if position.is_after(departed.launched) or is_overdue:
                 return departed.why
-        if self.me not in lines.closing:
+        if self.me not in lines.closing and position.lane == FOREGROUND:
             for closing in lines.closing.copy().values():
-                if number > closing.launched:
+                if position.is_after(closing.launched):
                     return closing.why
         return None
 
-    def _failure(self, what: str, number: int, error: BaseException) -> SyncError:
-        """Build the error for collective ``number`` and notify the other ranks."""
+    def _failure(self, what: str, position: Position, error: BaseException) -> SyncError:
+        """Build the error for a collective and notify the other ranks."""
         lines = self._open_lines
-        missing, elsewhere = self._find_first(number)
+        missing, elsewhere = self._find_first(position)
         first, departed = lines.first, lines.departures.copy().values()
         missing |= {departure.why.rank for departure in departed if departure.why.silent}
         left = {departure.why.rank: departure.why.reason for departure in departed if not departure.why.silent}
@@ -432,19 +480,19 @@ class Ranks:
         failure._cause = None if first is None else str(first)
         return failure
 
-    def _find_first(self, number: int) -> tuple[set[int], dict[int, str]]:
+    def _find_first(self, position: Position) -> tuple[set[int], dict[int, str]]:
         """Set ``lines.first`` to the first failure, pinging the other ranks if it is unknown.
 
         Returns:
             The unresponsive ranks, and rank -> operation for ranks in a different collective. Empty without a ping.
         """
         lines = self._open_lines
-        if lines.first is None and (culprit := self._blocking_failure(number)) is not None:
+        if lines.first is None and (culprit := self._blocking_failure(position)) is not None:
             lines.record_failure(culprit)
         if lines.first is not None:
             return set(), {}
         answers, silent = lines.ping(_PING_TIMEOUT_S)
-        late = sorted(r for r, answer in answers.items() if answer.launched < number)
+        late = sorted(r for r, answer in answers.items() if position.is_after(answer.launched))
         if silent:
             lines.record_failure(Failure(silent[0], f"did not respond for {_PING_TIMEOUT_S:g} s", silent=True))
         elif late:
@@ -462,12 +510,18 @@ class Ranks:
         others = ", ".join(map(str, sorted(missing - {first.rank, self.me})))
         return f"{who}; rank {others} is also unresponsive" if others else who
 
-    def closing(self) -> None:
-        """Announce that the next collectives belong to ``close()``, so that peers do not match them with a step."""
+    def closing(self, step: int = 0, is_idle: bool = False) -> None:
+        """Announce that the next collectives belong to ``close()``, so that peers do not match them with a step.
+
+        Args:
+            step: The first step that this rank has not completed.
+            is_idle: Whether it has nothing to send.
+        """
         if self._lines is not None:
             error = sys.exc_info()[1]  # set if close() runs in a finally clause
             why = "" if error is None else f" (it {reason_of(error)})"
-            self._lines.announce_close(f"closed its pool while other ranks are still training{why}")
+            reason = f"closed its pool while other ranks are still training{why}"
+            self._lines.announce_close(reason, None if error is None else step, is_idle)
 
     def leave(self, error: BaseException | None) -> None:
         """Notify the other ranks that this rank is leaving, and why. Does not block."""
@@ -480,9 +534,10 @@ class Ranks:
             return
         lines, self._lines = self._lines, None
         error = error or self.broken
+        self._in_flight = {at: each for at, each in self._in_flight.copy().items() if not each.is_completed}
         orderly = error is None and not self._in_flight
         try:
-            lines.close("closed its pool" if error is None else reason_of(error), orderly)
+            lines.close("closed its pool" if error is None else reason_of(error), orderly, has_failed=error is not None)
         finally:
             self._finalizer.cancel()
             # A group's destructor waits for pending collectives, which may never complete.
@@ -497,6 +552,12 @@ class Ranks:
 
 #: Tag for messages on the default group; high enough to avoid the application's tags.
 _TAG = 0x54_53_00_00
+
+
+def wait_briefly(exchange: Collective) -> None:
+    """Wait for a collective of Gloo for up to 20 ms. Its errors are left to :meth:`Ranks.wait`."""
+    with suppress(RuntimeError):
+        exchange.work.wait(_WAIT_INTERVAL)
 
 
 def process_group(group: Any) -> Any:
@@ -537,7 +598,8 @@ def _notify_exit(lines: PeerMonitor) -> None:
     """Notify peers when a pool is finalized without ``close()``."""
     # In a notebook, sys.last_value may be stale: ignore it if a collective has started since.
     error = getattr(sys, "last_value", None) if _last_error_id() != lines.old_error else None
-    lines.close(reason_of(error or sys.exc_info()[1]))
+    error = error or sys.exc_info()[1]
+    lines.close(reason_of(error), has_failed=error is not None)
 
 
 def _last_error_id() -> int:
@@ -607,6 +669,11 @@ class CollectiveEngine:
     def payload_bytes(self) -> int:
         """Total bytes of FIRE payloads sent by this rank."""
         return self._ranks.payload_bytes
+
+    @property
+    def waited_for(self) -> dict[str, float]:
+        """See :attr:`Ranks.waited_for`."""
+        return self._ranks.waited_for
 
     def gather_objects(self, what: str, value: Any) -> list[Any]:
         """All-gather ``value`` in rank order. Call on all ranks; raises SyncError if one does not respond."""

@@ -35,7 +35,8 @@ class SparsePayload:
 
     Args:
         nbytes: The length of each message.
-        carried: What this rank kept of earlier sums of its part, divided by their weight. Updated in place.
+        carried: What this rank kept of earlier sums of its part, divided by their weight. It must be staged for the
+            ranks, and is updated in place.
     """
 
     def __init__(self, values: Tensor, span: slice, nbytes: int, ranks: int, carried: Tensor | None):
@@ -74,15 +75,15 @@ class SparsePayload:
         self._carried.copy_(torch.where((weight > 0) & statistics[1].isfinite(), total / weight, self._carried))
 
     def receive(self, to: Ranks) -> Tensor:
-        """Wait, and return the records of all ranks on the CPU, float64 [ranks, RECORD_LENGTH]."""
+        """Wait, and return the records of all ranks on the CPU, uint8 [ranks, RECORD_BYTES]."""
         self.start_second_phase(to)
         to.wait(self.exchanges[-1])
-        return self._records().cpu().view(torch.float64)
+        return self._records().cpu()
 
     def add_sum(self, flat: Tensor, factor: float) -> None:
         """Add what was received, times ``factor``. The result is bitwise equal on all ranks."""
         parts = split(flat[self._span], self._parts)
-        for rank, message in enumerate(self._messages):
+        for rank, message in enumerate(self._messages.to(flat.device)):
             ops.sparse_add_(parts[rank % self._parts], message, factor)
 
     def add_own(self, flat: Tensor, factor: float) -> None:

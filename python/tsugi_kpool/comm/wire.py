@@ -68,7 +68,8 @@ class Payload:
         The caller owns the reduced tensor. Safe to call again after an interruption.
         """
         to.wait(self.exchanges[-1])
-        return _records(self.rows), ops.wire_unpack(self.rows, self.numel, self.wire.bits)
+        rows = self.rows.to(self.memory.device)
+        return _records(rows), ops.wire_unpack(rows, self.numel, self.wire.bits)
 
 
 class Wire:
@@ -125,13 +126,15 @@ class _AllReduce(Payload):
         self.memory[start : start + RECORD_BYTES] = record.view(torch.uint8).to(self.memory.dtype)
 
     def send(self, to: Ranks) -> None:
-        self.exchanges.append(to.all_reduce(self.memory))
+        self.sums = to.staged(self.memory)
+        self.exchanges.append(to.all_reduce(self.sums))
 
     def receive(self, to: Ranks) -> tuple[Tensor, Tensor]:
         for exchange in self.exchanges:  # empty if a single rank was interrupted before sending
             to.wait(exchange)
-        records = self.memory[self.wire.longest :].round().to(torch.uint8)
-        return records, self.memory[: self.numel].to(torch.float32, copy=True)
+        sums = self.sums.to(self.memory.device) if self.exchanges else self.memory
+        records = sums[self.wire.longest :].round().to(torch.uint8)
+        return records, sums[: self.numel].to(torch.float32, copy=True)
 
 
 class QuantizedWire(Wire):
@@ -205,8 +208,7 @@ class ReduceScatterWire(QuantizedWire):
         codes, residual = ops.wire_pack(share, torch.zeros_like(share) if before is None else before, self.bits)
         length = message_bytes(self.part, self.bits)
         rows = pad(codes, (0, self.ranks * length - codes.numel())).view(self.ranks, length)
-        carried = share.new_zeros(self.part) if self.carried is None else self.carried
-        return _Relay(self, share.numel(), pad(rows, (0, RECORD_BYTES)), residual, carried)
+        return _Relay(self, share.numel(), pad(rows, (0, RECORD_BYTES)), residual, self.carried)
 
 
 class _Relay(Payload):
@@ -220,15 +222,17 @@ class _Relay(Payload):
         to.wait(self.exchanges[0])
         weight = _records(self.rows).view(torch.float64)[HEADER_LENGTH::RECORD_LENGTH].sum().float()
         total = ops.wire_unpack(self.rows, self.wire.part, self.wire.bits)
-        codes, left = ops.wire_pack(total, self.carried * weight, self.wire.bits)
+        carried = torch.zeros_like(total) if self.carried is None else self.carried
+        codes, left = ops.wire_pack(total, carried * weight, self.wire.bits)
         self.sums, exchange = to.all_gather(codes)
         self.exchanges.append(exchange)
-        self.carried = torch.where(weight > 0, left / weight, self.carried)
+        self.carried = torch.where(weight > 0, left / weight, carried)
 
     def receive(self, to: Ranks) -> tuple[Tensor, Tensor]:
         self.start_second_phase(to)
         to.wait(self.exchanges[-1])
-        return _records(self.rows), ops.wire_unpack(self.sums.view(1, -1), self.numel, self.wire.bits)
+        sums = self.sums.to(self.memory.device)
+        return _records(self.rows).to(sums.device), ops.wire_unpack(sums.view(1, -1), self.numel, self.wire.bits)
 
 
 def _records(rows: Tensor) -> Tensor:

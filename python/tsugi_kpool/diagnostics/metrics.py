@@ -11,7 +11,8 @@ share of values sent, and m the mean hold. Some lines have layers: name -> [valu
 
 ``steps-rank<rank>.jsonl`` has a ``run`` line with the settings for each start, then one line per step: step, time (Unix
 time at its end), loss (this rank's), drift_ms and bound_ms (largest drift to a node, and its error bound), bytes and
-waited_ms (cumulative). Lines are written one step late, so that reading the loss does not block on the device.
+waited_ms (cumulative), and waited_for (cumulative seconds by late rank and host, whenever they have changed). Lines are
+written one step late, so that reading the loss does not block on the device.
 
 Unknown values are null. See ``journal.py`` for write errors and the size limit. ``tsugi-kpool report`` plots both.
 """
@@ -46,6 +47,9 @@ class Diagnostics:
         #: If set, added to every decision as ``sender``.
         self.sender_id: str | None = None
         self._last_step: tuple[dict[str, Any], _AsyncScalar] | None = None  # its row and pending loss
+        #: The seconds waited for each late rank. The handle replaces it with the dict that its engine updates.
+        self.waited_for: dict[str, float] = {}
+        self._written_waits: dict[str, float] = {}
         self._counts: Counter[str] = Counter()
         self._sums: dict[str, float] = dict(_SUMS)
         self._ratios: dict[int, float] = {}  # adapter -> latest statistic / threshold
@@ -67,7 +71,9 @@ class Diagnostics:
     def _write_last_step(self, of_run: bool = False) -> None:
         if self._last_step is not None:
             (row, loss), self._last_step = self._last_step, None
-            sums = {name: self._sums[name] for name in ("bytes", "waited_ms")}
+            sums: dict[str, object] = {name: self._sums[name] for name in ("bytes", "waited_ms")}
+            if self.waited_for != self._written_waits:
+                sums["waited_for"] = self._written_waits = dict(self.waited_for)
             self.steps.write({**row, "loss": loss.read(), **sums}, always=of_run)
 
     def write(self, row: Mapping[str, Any]) -> None:
@@ -103,10 +109,16 @@ class Diagnostics:
             scalars["kpool/dropped_lines"] = float(self.decisions.dropped + self.steps.dropped)
         return scalars
 
+    def longest_waits(self) -> str:
+        """Describe the three ranks that were waited for longest, or return "" if no wait is worth a line."""
+        longest = Counter(self.waited_for).most_common(3)
+        return ", ".join(f"{rank}: {seconds:,.1f} s" for rank, seconds in longest if seconds >= 0.1)
+
     def state_dict(self) -> dict[str, float]:
         """Return the running totals for :meth:`load_state_dict`."""
         compared = {f"compared.{adapter}": ratio for adapter, ratio in self._ratios.items()}
-        return {**self._sums, **{f"counts.{kind}": count for kind, count in self._counts.items()}, **compared}
+        waits = {f"waited_for.{rank}": seconds for rank, seconds in self.waited_for.items()}
+        return {**self._sums, **{f"counts.{kind}": count for kind, count in self._counts.items()}, **compared, **waits}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the running totals, ignoring keys added by later versions."""
@@ -114,6 +126,7 @@ class Diagnostics:
         entries = [(*key.split(".", 1), value) for key, value in state.items() if "." in key]
         self._counts = Counter({kind: int(count) for prefix, kind, count in entries if prefix == "counts"})
         self._ratios = {int(adapter): float(ratio) for prefix, adapter, ratio in entries if prefix == "compared"}
+        self.waited_for.update({rank: float(seconds) for prefix, rank, seconds in entries if prefix == "waited_for"})
 
     def close(self) -> None:
         if self.writes:

@@ -51,6 +51,7 @@ class Pool(ABC):
 
     For an ordinary adapter, "adapter" below means one of its fragments, and all of them are always active. With
     ``torch.distributed``, all ranks must call ``step``, ``flush``, ``finish``, ``save``, ``load`` and ``close`` alike.
+    Only in overlapped local SGD may a rank take fewer steps than the others, or close before them.
 
     Examples:
         >>> with tsugi_kpool.attach(model, optimizer=opt) as sync:
@@ -106,6 +107,8 @@ class Pool(ABC):
     def _register(self, model: nn.Module, settings: dict[str, Any]) -> None:
         """Finish the construction. ``settings`` are written to the diagnostics."""
         sizes = {"world_size": self.world_size, "n_adapters": len(self._adapters)}
+        self._engine.waited_for.clear()  # the ranks call attach at different times
+        self.diagnostics.waited_for = self._engine.waited_for
         self.diagnostics.begin({"version": __version__, **sizes, "wire_dtype": self._engine.wire_dtype, **settings})
         registry.register(model, self)
         if self.world_size > 1 or self.diagnostics.writes:
@@ -199,7 +202,10 @@ class Pool(ABC):
         """
 
     def finish(self) -> None:
-        """Apply the syncs that are in flight, without starting new ones. A pool may step the optimizer."""
+        """Wait for the other ranks, and leave no sync in flight. Unlike a flush, this may leave steps unsent.
+
+        A pool may step the optimizer.
+        """
         self._check_not_closed("finish")
         self._engine.finish()
 
@@ -317,7 +323,7 @@ class Pool(ABC):
         return scalars if (drift_ms := self._drift_ms()) is None else scalars | {"kpool/drift_ms": drift_ms}
 
     def summary(self) -> str:
-        """Return a short table of steps, layer calls and network traffic, to print after training."""
+        """Return a short table of steps, layer calls, traffic and the hosts waited for, to print after training."""
         return "\n".join(["tsugi-kpool", *(f"  {name:<12} {text}" for name, text in self._summary_rows())])
 
     def _summary_rows(self) -> list[tuple[str, str]]:
@@ -334,7 +340,10 @@ class Pool(ABC):
         if self.world_size > 1:
             sent, saved, waited = (self.scalars()[f"kpool/{key}"] for key in ("bytes_sent", "bytes_saved", "waited_ms"))
             traffic = f"{sent / 1e6:,.1f} MB sent by each process, {saved / 1e6:,.1f} MB saved"
-            rows.append(("network", f"{traffic}, {waited / 1e3:,.1f} s waited"))
+            waited_s = max(waited / 1e3, sum(self.diagnostics.waited_for.values()))
+            rows.append(("network", f"{traffic}, {waited_s:,.1f} s waited"))
+            if longest := self.diagnostics.longest_waits():
+                rows.append(("waited for", longest))
         return rows
 
     def state_dict(self, *, finish: bool = True, all_ranks: bool = False) -> dict[str, Any]:

@@ -16,9 +16,11 @@ from ..attachment import Coordinator, attach_with, find_coordinator, is_config, 
 from ..checkpoints.state import State, read_candidates
 from ..handle.base import Pool, loss_in
 from ..handle.registry import find_pool
+from ..sync.collective import CollectiveSync
 from ..sync.handle import Sync
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
+from .local_steps import LocalSteps, calling_trainer, hint_of_waiting, steering_callback
 from .states import checkpoint_folder, has_state, read_states
 
 if TYPE_CHECKING:
@@ -40,6 +42,9 @@ class SyncCallback(TrainerCallback):
     The callback flushes before checkpoints, evaluations and the end of training, and saves its state in each checkpoint.
     For a K-of-N pool, ``args.max_grad_norm`` clips each adapter's aggregated gradient, and ``model.eval()`` activates the
     whole pool, so that evaluations match the exported adapter.
+
+    Between flushes, a rank does not wait for the others. It normalizes the loss by its own tokens, and logs the mean of
+    the losses that have reached it.
 
     With a coordinator, the workers divide the data and follow one schedule to one end: ``max_steps`` counts the steps of
     the run, and an epoch counts the samples of all workers.
@@ -74,6 +79,7 @@ class SyncCallback(TrainerCallback):
     experiment: Mapping[str, Any] | None = None
     balance_batches = global_batch = overwrite = False
     _rotation: Rotation | None = None
+    _local_steps: LocalSteps | None = None
     _hooks: tuple[Any, ...] = ()
     _losses: tuple[Tensor, ...] = ()
     _flushed_at: int | None = None
@@ -147,12 +153,25 @@ class SyncCallback(TrainerCallback):
                 sizing = "global" if self.global_batch else "balanced" if self.balance_batches else "fixed"
                 self.shared_run = SharedRun(pool, plan, args, state, kwargs, sizing)
                 self._hooks += (self.shared_run,)
+            self._stop_waiting(pool, model, kwargs["train_dataloader"])
         except BaseException as error:
             self.abort(error)
             raise
         self._needs_loss = rotates and pool.config.routing_strategy == "loss_aware"
         if self._needs_loss or pool.diagnostics.writes:
             self._hooks += (model.register_forward_hook(self._collect_loss, with_kwargs=True),)
+
+    def _stop_waiting(self, pool: Pool, model: nn.Module, loader: Any) -> None:
+        """Remove the collectives from the steps, if the handle lets a rank run ahead."""
+        engine = pool.engine if isinstance(pool, Sync) else None
+        losses = engine.losses if isinstance(engine, CollectiveSync) and engine.runs_ahead else None
+        if not (losses or _holds_for_stragglers(pool, model)) or (trainer := calling_trainer()) is None:
+            return
+        if (name := steering_callback(trainer.callback_handler.callbacks)) is not None:
+            hint_of_waiting(pool.rank, f"{name} may act on the logs, which all ranks must then share")
+            return
+        self._local_steps = LocalSteps(trainer, loader, pool, losses)
+        self._hooks += (self._local_steps,)
 
     def _intent(
         self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
@@ -194,7 +213,11 @@ class SyncCallback(TrainerCallback):
     def on_pre_optimizer_step(self, args: TrainingArguments, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self._record_loss(self.pool, args)
-            weight, samples = (1.0, None) if self.shared_run is None else self.shared_run.trained()
+            weight, samples = 1.0, None
+            if self._local_steps is not None and (tokens := self._local_steps.end_step()) is not None:
+                weight = self.pool.weight_of(tokens) if isinstance(self.pool, Sync) else tokens
+            if self.shared_run is not None:
+                weight, samples = self.shared_run.trained()
             self.pool.record_samples(samples)
             self.pool.end(self.pool.current_step, self.pool.active, weight)
             if self._rotation is not None:
@@ -270,6 +293,10 @@ class SyncCallback(TrainerCallback):
         elif self._flushed_at != pool.current_step:
             pool.flush()
             self._flushed_at = pool.current_step
+        else:
+            return
+        if self._local_steps is not None:
+            self._local_steps.correct_counts()
 
     def _flush_at_end(self, args: TrainingArguments, state: TrainerState) -> None:
         if self.pool is not None and not (args.load_best_model_at_end and state.best_model_checkpoint is not None):
@@ -280,6 +307,7 @@ class SyncCallback(TrainerCallback):
         for hook in self._hooks:
             hook.remove()
         pool, self.pool, self._rotation, self.shared_run, self._hooks = self.pool, None, None, None, ()
+        self._local_steps = None
         if pool is not None:
             _detach(pool, is_finished)
 
@@ -336,6 +364,14 @@ KPoolCallback = SyncCallback
 def _detach(pool: Pool, is_finished: bool) -> None:
     """Close without flushing. Unless training has finished, an elastic run stays open to be continued."""
     pool.abort(None if is_finished or pool.run_samples is None else InterruptedError())
+
+
+def _holds_for_stragglers(pool: Pool, model: nn.Module) -> bool:
+    """Return whether this is a pool with a sideband, and DDP has no other parameters to average in each step."""
+    if isinstance(pool, Sync) or pool.sideband is None or pool.world_size == 1:
+        return False
+    pooled = {p for own in pool.adapter_params.values() for p in own}
+    return all(p in pooled for p in model.parameters() if p.requires_grad)
 
 
 def _as_json(experiment: Mapping[str, Any] | None) -> dict[str, Any] | None:

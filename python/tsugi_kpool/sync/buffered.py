@@ -43,10 +43,16 @@ class BufferedSync(LocalSGD):
 
     @outside_autograd
     def before_step(self, step: int) -> None:
+        self._collect()
+        super().before_step(step)
+        self._publish()
+
+    def _collect(self) -> None:
         if self._buffer is not None:
             with uninterrupted():
                 self._buffer.collect()
-        super().before_step(step)
+
+    def _publish(self) -> None:
         if self._buffer is not None:
             with uninterrupted():
                 self._buffer.publish(local_share(self.lr_scaler.factor))

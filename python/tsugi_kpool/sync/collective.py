@@ -10,34 +10,41 @@ continues. For one fragment, where n is the weight of a rank's steps since its l
 
 ``global`` is bitwise identical on all ranks. Quantization error stays in ``local`` and is sent later (error feedback).
 The term 2 d extrapolates along the momentum to offset staleness, and the next sync corrects it. It is smaller after
-fewer than four steps, and absent without momentum or overlap. The next fragments are sent when the previous ones have
-been applied; the ranks agree on that interval from the transfer times that they report with each sync.
+fewer than four steps, and absent without momentum or overlap.
+
+All ranks take part in the same sequence of syncs, but each at its own step. A rank applies a sync when it has arrived,
+and then starts the next. It waits only beyond the lead that ``pacing.py`` allows, or in order to meet the others, as for
+a flush. While its training stalls, a thread takes part in its place, with a weight of 0. Without overlap, every sync is
+applied in the step that starts it.
 
 The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_scale.py`` for learning-rate scaling,
 and ``variance.py`` for the trigger that replaces round-robin on slow links.
 """
 
+import contextlib
 import functools
+import logging
 import math
-import statistics
-from collections import deque
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from ..checkpoints.checks import validate_across_ranks
 from ..comm import records
+from ..comm.background import BackgroundRanks, Transfer
 from ..comm.consistency import broadcast_from_first, check_ranks_match
-from ..comm.errors import NonFiniteError, format_ranks
-from ..comm.fingerprint import adapter_fingerprint, as_record_field, fingerprint
+from ..comm.errors import NonFiniteError, SyncError, format_ranks
+from ..comm.fingerprint import adapter_fingerprint
 from ..comm.ranks import CollectiveEngine, Ranks, ring_bytes
-from ..comm.records import HEADER_LENGTH, Header, StepInfo
-from ..comm.wire import Payload, make_delta_wire
+from ..comm.records import Header, StepInfo
+from ..comm.waiting import WaitNotice
+from ..comm.wire import Payload, Wire, make_delta_wire
 from ..handle.router import make_router
-from ..util.rollback import atomic, backup_tensors
+from ..util.rollback import atomic, backup_tensors, uninterrupted
 from ..util.tensors import all_finite, outside_autograd
 from ..util.warn import warn_user
 from .budget import Budget
@@ -46,35 +53,20 @@ from .engine import Groups, LocalSGD, PendingSync, with_extra
 from .fragments import Fragment
 from .lr_scale import MixingWeights
 from .optimizers import average_z, is_schedule_free, momentum_of
+from .pacing import MAX_SURPLUS, Pacing
+from .reports import Report, SharedLoss, Status, pack_record, unpack_records
+from .stand_in import StandIn
 
-HISTORY = 5  # syncs whose median duration sets the interval, so that one outlier has no effect
+_log = logging.getLogger(__name__)
 _MAX_LOOKAHEAD = 2.0  # steps
-
-
-class Report(NamedTuple):
-    """What a rank sends with each delta, after the record's header."""
-
-    weight: float  # of the steps in the delta; 0 if there are none
-    fingerprint: float  # of the global weights
-    nonfinite: float  # 1 if the local weights are not finite, and were not sent
-    duration: float  # steps that the previous sync took on this rank
-    min_interval: float  # steps that max_mbit_s requires; NaN without a limit or a known step time
-
-
-RECORD_END = HEADER_LENGTH + len(Report._fields)
+_NAN_CHECK_STEPS = 8  # while a sync is late
+_LEAD_NOTICE_S = 300.0  # between two messages that this rank has reached its lead
 
 
 @dataclass(kw_only=True)
 class PendingCollective(PendingSync):
     payload: Any
-    duration: int | None = None  # in steps, once it has completed
-
-    def poll(self, step: int) -> None:
-        """Record the duration if it has completed by the beginning of ``step``."""
-        launched = self.payload.exchanges
-        all_launched = len(launched) == (2 if self.payload.two_phase else 1)
-        if self.duration is None and all_launched and all(each.work.is_completed() for each in launched):
-            self.duration = step - self.step
+    is_undone: bool = False  # whether a rollback has removed its delta from the local weights
 
 
 @dataclass(kw_only=True)
@@ -106,7 +98,10 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         user_config: Any = None,
     ):
         self._schedule = schedule or make_router("round_robin", len(fragments), config.fragments_per_sync, 0)
-        self._ranks = ranks = Ranks(group, float(config.sync_timeout_s), fragments[0][0].device)
+        self.timeout_s = float(config.sync_timeout_s)
+        background = BackgroundRanks(group, self.timeout_s) if config.overlap else None
+        self._ranks = ranks = background or Ranks(group, self.timeout_s, fragments[0][0].device)
+        self._background = background if ranks.size > 1 else None
         self.world_size, self.rank = ranks.size, ranks.rank
         groups, settings = with_extra(fragments, extra), {"the router's choice": self._schedule.digest(0)}
         compared = user_config or config
@@ -115,162 +110,362 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         )
         super().__init__(fragments, extra, config, optimizer, diagnostics)
         self._extrapolates = config.overlap and momentum_of(optimizer) >= _MAX_LOOKAHEAD / (_MAX_LOOKAHEAD + 1)
+
         sizes = [f.global_params.numel() for f in self._fragments]
         cycle_bytes = sum(make_delta_wire(self.wire_dtype, numel, ranks.size, 0).bytes for numel in sizes)
-        rounds = math.ceil(len(fragments) / config.fragments_per_sync) + bool(extra)
+        self._cycle = math.ceil(len(fragments) / config.fragments_per_sync) + bool(extra)  # in rounds
         ddp_bytes = ring_bytes(4 * sum(sizes), ranks.size)
-        self._budget = Budget(config, ddp_bytes=ddp_bytes, dense_bytes=cycle_bytes / rounds)
+        self._budget = Budget(config, ddp_bytes=ddp_bytes, dense_bytes=cycle_bytes / self._cycle)
+        self._pacing = Pacing(self.timeout_s)
         self._restart()
-        self._interval = 1  # steps between syncs
-        self._last_duration = 1  # of the last sync on this rank, in steps
-        self._durations: deque[int] = deque(maxlen=HISTORY)  # as agreed by all ranks
-        self._unflushed = 0.0  # total weight of the steps since the last flush
+
+        #: The losses that travel with the syncs.
+        self.losses = SharedLoss()
+        #: The steps that all ranks have taken and sent, as far as this rank has received them.
+        self.synchronized_steps = 0
+        self._transfer: Transfer | None = None  # of the pending syncs, with overlap
+        self._cost, self._surplus = 1.0, 0  # of the last sync, in steps of the budget
+        self._last_link = math.nan  # of the last sync on this rank, in bytes per step
+        self._reports: list[Report] = []  # of the last sync
+        self._status = Status.TRAINING
+        self._has_steps = False  # since the last flush
+        self._unflushed = 0.0  # their total weight
         self._nonfinite_steps = [[0] * ranks.size for _ in self._fragments]  # consecutive, per fragment and rank
+        self._noticed_at = -math.inf
+        self._is_alone = False
+
+        #: Whether the stand-in is at work. It must leave the model and the optimizer alone, and defers such changes.
+        self._is_absent = False
+        self._deferred: list[Callable[[], None]] = []
+        self._stand_in = StandIn(self._answer, self.device)
+        if self.runs_ahead:
+            self._stand_in.start()
 
     def _restart(self) -> None:
         """Make the schedule a function of the step, so that a resumed run continues like one that was only flushed."""
         self._round = self.step + 1  # selects the fragments of the next sync
-        self._next_sync = self.step + 2  # it starts at the beginning of this step
-        self._due = self._next_sync  # when the pending sync is applied; earlier only if compression delays the next
-        self._credit = 0.0  # steps whose budget has not been spent
+        self._pacing.restart(self.step + 1)
+
+    @property
+    def runs_ahead(self) -> bool:
+        """Whether the ranks may be at different steps."""
+        return self._background is not None
+
+    @property
+    def ranks(self) -> Ranks:
+        """For collectives on the control group, which all ranks must start at the same step."""
+        return self._ranks
 
     @property
     def held(self) -> list[int]:
-        return super().held if self.world_size > 1 else [0] * len(self._fragments)
+        if self.world_size == 1:
+            return [0] * len(self._fragments)
+        return [max(steps, self._has_steps) for steps in self._unsent_steps()]  # a sync leaves a residual
+
+    def _unsent_steps(self) -> list[int]:
+        return super().held
+
+    # ---- Steps -------------------------------------------------------------------------------------------------------
 
     @outside_autograd
     def before_step(self, step: int) -> None:
-        """If a sync is due, apply the pending one and start the next. After an error, the local weights are intact."""
-        self._ranks.check_usable()
-        if self.world_size == 1:
-            return
-        for sync in self._pending:
-            sync.poll(step)
-        if step >= self._due:
-            self._apply_pending(step)
-        if step >= self._next_sync:
+        """Apply the sync that has arrived, and start the next if it is due. After an error, the weights are intact."""
+        with self._present():
+            if self.world_size > 1:
+                self._sync_before(step)
+            self._stand_in.begin_step()
+
+    def _sync_before(self, step: int) -> None:
+        if self._background is not None:
+            has_arrived = self._transfer is not None and self._transfer.has_ended()
+            if ended := self._background.ended_after(step):  # which also ends the transfer, so ask in this order
+                return self._warn_of_training_alone(ended)
+            self._keep_up(step, has_arrived)
+            self._background.check_failed_before(step)
+
+        if not self._pending and self._pacing.is_due(step):
             self._start_round(step)
-            if not self._config.overlap:
-                self._apply_pending(step)
-        if self._extrapolates and step + 1 == self._next_sync:
-            self._keep_for_lookahead(self._scheduled())
+        if self._background is None:
+            self._apply_pending(step)
+        elif self._extrapolates:
+            self._prepare_lookahead(step)
 
     @outside_autograd
     def after_step(self, step: int, weight: float = 1.0) -> None:
-        """Count the step. Halfway through the interval, follow a reduce-scatter with its all-gather."""
-        self._ranks.check_usable()
-        super().after_step(step, weight)
+        with self._stand_in.excluded():
+            self._ranks.check_usable()
+            super().after_step(step, weight)
+        self._has_steps = True
+        if self._background is not None:
+            self._background.count_steps(step + 1)
+        if self.world_size == 1:
+            self.synchronized_steps = step + 1
         self._unflushed += weight
+
+    def _warn_of_training_alone(self, ended: Sequence[int]) -> None:
+        if not self._is_alone:
+            self._is_alone = True
+            warn_user(
+                f"{format_ranks(ended)} ended without a flush, so rank {self._ranks.me} takes its remaining steps "
+                "without syncs. Call close() on all ranks after the last step"
+            )
+
+    def _keep_up(self, step: int, has_arrived: bool) -> None:
+        """Apply the pending sync if it has arrived, and as many as this rank needs in order to begin ``step``."""
+        if math.isnan(self._limit.step_s):
+            self._limit.arrived(self._ranks.waited_s)
+        if has_arrived:
+            self._apply_pending(step)
+
+        while step > self._pacing.last_step:
+            if not self._pending:
+                self._start_round(step)
+            self._notice_lead(step)
+            self._apply_pending(step)
+
+        if self._pending and (step - self._pending[0].step) % _NAN_CHECK_STEPS == _NAN_CHECK_STEPS - 1:
+            self._undo_if_nonfinite()
+
+    def _notice_lead(self, step: int) -> None:
+        if self._transfer is None or time.monotonic() < self._noticed_at + _LEAD_NOTICE_S:
+            return
+        self._noticed_at = time.monotonic()
+        slowest, late = self._pacing.slowest_step, []
+        if self._reports and slowest < self._reports[self.rank].step - self._pacing.span:
+            late = [name for name, report in zip(self._ranks.names, self._reports) if report.step == slowest]
+        late = late or self._transfer.late_ranks()
+        whom = ", ".join(map(self._ranks.label, late)) or "the network"
+        _log.warning("rank %d is %d steps ahead, and waits for %s", self._ranks.me, step - slowest, whom)
+
+    def _undo_if_nonfinite(self) -> None:
+        """Roll back without waiting for a late sync, because all steps until then would be lost."""
+        if not all_finite(self._fragments[0].values()):
+            self._roll_back()
+
+    def _roll_back(self) -> None:
         for sync in self._pending:
-            if 2 * (step + 1 - sync.step) >= self._due - sync.step:
-                sync.payload.start_second_phase(self._ranks)
-            sync.poll(step + 1)
+            sync.is_undone = True
+        for f in self._fragments:
+            f.owed = None
+        self._recover_from_nan(f"rank {self._ranks.me}")
+
+    def _prepare_lookahead(self, step: int) -> None:
+        for f in self._fragments:
+            f.previous = None
+        if self._pacing.is_due(step + 1):
+            may_be_larger = self._surplus or any(sync.step < step for sync in self._pending)
+            self._keep_for_lookahead(self._fragments if may_be_larger else self._scheduled(self._round))
+
+    # ---- While training stalls ---------------------------------------------------------------------------------------
+
+    @outside_autograd
+    def _answer(self) -> bool:
+        """Apply a sync and start an empty one, in the stand-in's thread. Return False once no rank has new steps."""
+        if self._background is None or self._ranks.broken is not None or not self._has_steps:
+            return False
+        if self._transfer is not None and not self._transfer.has_ended():
+            return True
+        if self._background.has_departures:  # which the training thread must judge
+            return False
+
+        self._is_absent = True
+        try:
+            self._apply_pending(self.step + 1)
+            is_wanted = any(report.steps and report.status == Status.TRAINING for report in self._reports)
+            if not (is_wanted and self._can_start_absent()):
+                return False
+            self._start_round(self.step + 1)
+            return True
+        finally:
+            self._is_absent = False
+
+    def _can_start_absent(self) -> bool:
+        return True
+
+    def _when_present(self, change: Callable[[], None]) -> None:
+        if self._is_absent:
+            self._deferred.append(change)
+        else:
+            change()
+
+    @contextlib.contextmanager
+    def _present(self) -> Iterator[None]:
+        """Take over from the stand-in until the next step, and make the changes that it has deferred."""
+        with self._stand_in.excluded():
+            self._stand_in.rest()
+            self._make_deferred_changes()
+            self._ranks.check_usable()
+            yield
+
+    def _make_deferred_changes(self) -> None:
+        while self._deferred:
+            with uninterrupted():
+                self._deferred.pop(0)()
+
+    def _log(self, sync: PendingSync, **fields: Any) -> None:
+        summary = PendingSync(sync.fragment, sync.step, sync.steps)  # without the payload's memory
+        self._when_present(functools.partial(super()._log, summary, **fields))
+
+    # ---- Starting a sync ---------------------------------------------------------------------------------------------
 
     def _start_round(self, step: int) -> None:
-        """Start the next sync and schedule the one after it."""
-        self._start_sync(self._scheduled(), step, self.wire_dtype)
-        cost = sum(sync.payload.wire.bytes for sync in self._pending) / self._budget.per_step() - self._credit
-        self._credit = math.ceil(cost) - cost
-        self._round, self._due = self._round + 1, step + self._interval
-        self._next_sync = max(self._due, step + math.ceil(cost))
+        """Start the next sync. After a late one, it sends the fragments of several rounds."""
+        dense_bytes = self._budget.dense_bytes
+        interval = max(math.ceil(dense_bytes / self._pacing.allowed), 1)
+        steps = max(dense_bytes / self._budget.per_step(), interval)
+        extra = self._pacing.extra_steps(dense_bytes / steps, math.ceil(steps))
+        count = min(1 + int(extra / steps), self._cycle)
+        scheduled = {f.index: f for ahead in range(count) for f in self._scheduled(self._round + ahead)}
+        sent = sum(self._wire(f, self.wire_dtype).bytes for f in scheduled.values())
+        cost = max(sent / self._budget.per_step(), count * interval)
 
-    def _header(self, fragments: Sequence[Fragment], step: int, *more: Any) -> Header:
-        indices, digest = tuple(f.index for f in fragments), self._schedule.digest(self._round)
-        return records.header_at(StepInfo(self._epoch, step, indices, digest, math.nan, math.nan), *more)
+        with uninterrupted(), atomic(self._pacing):
+            self._spend(step, cost, cost / count)
+            self._start_sync(list(scheduled.values()), step, self.wire_dtype)
+            self._round += count
 
-    def _scheduled(self) -> list[Fragment]:
-        """Return the fragments of the next round. The extra ones get a round of their own after each cycle."""
+    def _wire(self, f: Fragment, dtype: str) -> Wire:
+        return make_delta_wire(dtype, f.global_params.numel(), self.world_size, self.rank, f.carried)
+
+    def _scheduled(self, number: int) -> list[Fragment]:
+        """Return the fragments of a round. The extra ones get a round of their own after each cycle."""
         extra = self._fragments[self._num_fragments :]
         rounds = math.ceil(self._num_fragments / len(self._schedule.select(0)))
-        cycle, position = divmod(self._round, rounds + bool(extra))
+        cycle, position = divmod(number, rounds + bool(extra))
         selected = self._schedule.select(cycle * rounds + position)
         return extra if position == rounds else [self._fragments[i] for i in selected]
 
     def _start_sync(self, fragments: Sequence[Fragment], step: int, dtype: str) -> None:
         """Quantize the fragments' deltas and launch their collectives."""
-        wires = [
-            make_delta_wire(dtype, f.global_params.numel(), self.world_size, self.rank, f.carried) for f in fragments
-        ]
+        emptied = () if self._is_absent else fragments
+        unsent = max((f.steps for f in self._fragments if not any(f is each for each in emptied)), default=0)
         header = self._header(fragments, step)
-        min_interval = self._limit.link_s(sum(wire.bytes for wire in wires)) / self._limit.step_s
-        for f, wire in zip(fragments, wires):
-            delta = f.values() if f.previous is None else f.values().lerp_(f.previous, -lookahead_steps(f.steps))
-            finite = all_finite(delta.sub_(f.global_params).mul_(f.weight))
+
+        syncs = []
+        for f in fragments:
+            weight, steps = (0.0, 0) if self._is_absent else (f.weight, f.steps)
+            delta = torch.zeros_like(f.global_params) if self._is_absent else delta_of(f).mul_(weight)
+            finite = all_finite(delta)
             delta.nan_to_num_().mul_(finite.float())
-            payload = wire.pack(delta, None)
-            report = Report(f.weight, 0.0, 1.0, self._last_duration, min_interval)
+            payload = self._wire(f, dtype).pack(delta, None)
+            report = self._report(weight, step, steps, unsent)
             payload.attach_record(pack_record(header, report, finite, f.global_params))
             if payload.residual is not None:
                 delta -= payload.residual
-            with atomic(self, f):  # before sending, so that a launched collective is never forgotten
-                sync = PendingFragment(f, step, f.steps, payload=payload, sent=delta.div_(f.weight or 1.0))
-                self._pending = [*self._pending, sync]
+            syncs.append(PendingFragment(f, step, steps, payload=payload, sent=delta.div_(weight or 1.0)))
+
+        with uninterrupted():
+            self._pending = syncs
+            for f in emptied:
+                f.last_weight = f.weight or f.last_weight
                 f.weight, f.steps, f.previous = 0.0, 0, None
-            payload.send(self._ranks)
+            for sync in syncs:
+                sync.payload.send(self._ranks)
+            self._begin_transfer()
+
+    def _spend(self, step: int, cost: float, usual: float) -> None:
+        self._cost = cost
+        if not self._is_absent:
+            self._surplus = self._pacing.spend(step, cost, usual)
+
+    def _header(self, fragments: Sequence[Fragment], step: int, *more: Any) -> Header:
+        indices, digest = tuple(f.index for f in fragments), self._schedule.digest(self._round)
+        moment = StepInfo(self._epoch, self._round if self.runs_ahead else step, indices, digest, math.nan, math.nan)
+        return self.losses.write(records.header_at(moment, *more))
+
+    def _report(self, weight: float, step: int, steps: int, unsent: int) -> Report:
+        """Return this rank's report, without the fields that :func:`pack_record` computes."""
+        step_s = self._limit.step_s
+        timing = self._last_link, step_s / self._limit.link_s(1), step_s
+        surplus = MAX_SURPLUS if self._is_absent else self._surplus
+        return Report(weight, 0.0, 0.0, step, steps, unsent, *timing, surplus, self._status)
+
+    def _begin_transfer(self) -> None:
+        if self._background is not None:
+            self._transfer = self._background.transfer([sync.payload for sync in self._pending])
+            if self._status == Status.TRAINING:
+                self._transfer.follow()
+
+    # ---- Applying a sync ---------------------------------------------------------------------------------------------
 
     def _apply_pending(self, step: int, plan: bool = True) -> None:
-        """Wait for the pending syncs, apply them, and update the interval."""
-        reports = [self._apply_sync(sync, step) for sync in self._pending]
-        if any(by_rank[self.rank].nonfinite for by_rank in reports):
-            self._recover_from_nan(f"rank {self._ranks.me}")
-        if reports and plan:
-            self._plan_interval([report for by_rank in reports for report in by_rank])
+        """Wait for the pending syncs, apply them, and update the schedule from their reports."""
+        if not (syncs := self._pending):
+            return
+        waited_s = self._wait_for_pending(step)
+        with uninterrupted():
+            sent = sum(sync.payload.bytes for sync in syncs)
+            if self._transfer is not None and self._transfer.seconds:
+                self._last_link = sent * self._limit.step_s / self._transfer.seconds
+
+            reports = [self._apply_sync(sync, waited_s / len(syncs)) for sync in syncs]
+            self._transfer, self._reports = None, reports[0]
+            synchronized = min(report.step - report.unsent for report in self._reports)
+            self._when_present(lambda: setattr(self, "synchronized_steps", synchronized))
+            if plan:
+                self._pacing.update(self._reports, sent, self._cost)
+
+        if not syncs[0].is_undone and any(by_rank[self.rank].nonfinite for by_rank in reports):
+            self._when_present(self._roll_back)
         self._check_nonfinite_limit()
 
-    def _apply_sync(self, sync: PendingFragment, step: int) -> list[Report]:
+    def _wait_for_pending(self, step: int) -> float:
+        """Return the seconds that this rank was blocked."""
+        waited_before = self._ranks.waited_s
+        if self._transfer is not None:
+            overdue_s = (step - self._pending[0].step) * self._limit.step_s
+            self._transfer.wait(overdue_s if overdue_s > 0 else 0.0)
+        else:
+            for sync in self._pending:
+                sync.payload.start_second_phase(self._ranks)
+            for sync in self._pending:
+                self._ranks.wait(sync.payload.exchanges[-1])
+        if not self._is_absent:
+            self._limit.arrived(self._ranks.waited_s)
+        return self._ranks.waited_s - waited_before
+
+    def _apply_sync(self, sync: PendingFragment, waited_s: float) -> list[Report]:
         """Add the mean delta to the global weights, and replace this rank's own delta by it in the local weights."""
-        (packed, total), waited_s = self._wait_for(sync, step)
-        rows, finite = records.read_records(packed, total)
-        f, reports = sync.fragment, self._read_reports(sync, rows)
+        packed, total = sync.payload.receive(self._ranks)
+        received = torch.cat((packed, all_finite(total).to(torch.uint8).reshape(1))).cpu()  # in one device sync
+        f, finite, reports = sync.fragment, bool(received[-1]), self._read_reports(sync, received[:-1])
         weight = math.fsum(report.weight for report in reports)
         mean = total.div_(weight) if weight > 0 and finite else total.zero_()
-        streak = self._streak(f.index, sync, reports)
-        with atomic(self, f, undo=[backup_tensors(f.params, self)]):
+        streak = self._streak(f.index, reports)
+        with atomic(self, f):
             f.global_params = f.global_params + mean
-            f.add_(mean - sync.sent)
+            f.owe(mean if sync.is_undone else mean - sync.sent)
             f.carried = sync.payload.carried if finite else None
             self._nonfinite_steps = [streak if i == f.index else each for i, each in enumerate(self._nonfinite_steps)]
             self._pending = [each for each in self._pending if each is not sync]
-            self._last_duration = max(sync.duration or 0, 1)
-        if weight > 0 and finite:
-            shares = [report.weight / weight for report in reports]
-            own, noise = shares[self.rank], sum(share**2 for share in shares)
-            self._update_lr_factor(sync, sync.sent, mean, MixingWeights(own, 1 - own, noise))
+        self._when_present(f.settle)
+        if weight > 0 and finite and sync.steps:
+            weights = mixing_weights(reports, self.rank)
+            self._when_present(lambda: self._update_lr_factor(sync, sync.sent, mean, weights))
         nonfinite = int(sum(report.nonfinite for report in reports))
-        self._log(sync, planned=self._interval, nonfinite=nonfinite, bytes=sync.payload.bytes, waited_ms=waited_s * 1e3)
+        planned = math.ceil(self._cost)
+        self._log(sync, planned=planned, nonfinite=nonfinite, bytes=sync.payload.bytes, waited_ms=waited_s * 1e3)
         return reports
 
-    def _wait_for(self, sync: PendingCollective, step: int) -> tuple[Any, float]:
-        """Set the sync's duration, and return what its payload received and the seconds spent waiting."""
-        waited_before = self._ranks.waited_s
-        sync.poll(step)
-        received = sync.payload.receive(self._ranks)
-        waited_s = self._ranks.waited_s - waited_before
-        if sync.duration is None:
-            late = waited_s / self._limit.step_s - 0.05  # waiting for 5% of a step is tolerated
-            sync.duration = step - sync.step + (math.ceil(late) if math.isfinite(late) else 0)
-        self._limit.arrived(self._ranks.waited_s)
-        return received, waited_s
-
-    def _streak(self, fragment: int, sync: PendingSync, reports: Sequence[Report]) -> list[int]:
-        """Return each rank's consecutive steps with non-finite weights."""
-        streaks = zip(self._nonfinite_steps[fragment], reports)
-        return [0 if report.weight > 0 else n + sync.steps * bool(report.nonfinite) for n, report in streaks]
-
-    def _read_reports(self, sync: PendingCollective, rows: list[list[float]]) -> list[Report]:
+    def _read_reports(self, sync: PendingCollective, received: Tensor) -> list[Report]:
         """Return the reports in all ranks' records. Raises SyncError if the ranks disagree."""
-        headers = [Header(*row[:HEADER_LENGTH]) for row in rows]
-        reports = [Report(*row[HEADER_LENGTH:RECORD_END]) for row in rows]
+        headers, reports = unpack_records(received)
         fingerprints = [report.fingerprint for report in reports]
         records.check_sync(self._ranks, headers, fingerprints, sync.fragment.index, sync.step)
+        if sync is self._pending[-1]:  # the fragments of a sync have the same header
+            self.losses.read(headers[: self.rank] + headers[self.rank + 1 :])
         return reports
 
-    def _plan_interval(self, reports: Sequence[Report]) -> None:
-        # A rank that arrived early waited for the others and not for the network, so the shortest duration is the link's.
-        self._durations.append(int(min(report.duration for report in reports)))
-        min_interval = records.largest(report.min_interval for report in reports) or 0.0
-        needed = statistics.median_low(self._durations) if self._config.overlap else 1
-        self._interval = max(needed, math.ceil(min_interval))
+    def _streak(self, fragment: int, reports: Sequence[Report]) -> list[int]:
+        """Return each rank's consecutive steps with non-finite weights.
+
+        One late sync must not reach the limit, because only its last step is known to be one of them.
+        """
+        most = math.ceil(self._config.nonfinite_limit / 2) if self._config.nonfinite_limit else 0
+        return [
+            0 if report.weight > 0 else steps + min(report.steps, most) * bool(report.nonfinite)
+            for steps, report in zip(self._nonfinite_steps[fragment], reports)
+        ]
 
     def _check_nonfinite_limit(self) -> None:
         limit = self._config.nonfinite_limit or math.inf
@@ -281,44 +476,117 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
                     f"(nonfinite_limit is {limit}). Check the data and the learning rate there"
                 )
 
-    @outside_autograd
-    def flush(self) -> list[int]:
-        """Give all ranks the same weights, and return the fragments that changed. Call after the same step on all."""
-        self._ranks.check_usable()
-        stale = [f for f, steps in zip(self._fragments, self.held) if steps]
-        if not stale:
-            return []
-        self._apply_pending(self.step + 1)
-        self._ranks.barrier("flush")
-        self._begin_flush()
-        weights = [f.weight for f in stale]
-        for _ in range(2):  # the second pass sends the quantization error of the first
-            for f, weight in zip(stale, weights):
-                f.weight, f.previous = weight, None
-            self._start_sync(stale, self.step + 1, "int8")
-            self._apply_pending(self.step + 1, plan=False)
-        for f in stale:
-            f.carried = None  # negligible by now, and not stored in a checkpoint
-        for f in self._fragments if is_schedule_free(self._optimizer) else ():
-            average_z(self._ranks, self._optimizer, f.params, self._unflushed)
-        self._unflushed = 0.0
-        for f in stale:
-            with atomic(undo=[backup_tensors(f.params, self)]):
-                f.reset()
-        return [f.index for f in stale]
+    # ---- Waiting for the other ranks ---------------------------------------------------------------------------------
 
-    def _begin_flush(self) -> None:
-        if self._config.compression is not None or self._budget.fires_by_variance():
-            self._restart()
+    def _meet(self, status: Status, what: str) -> None:
+        """Answer syncs until all ranks have at least this status. None is pending afterwards.
+
+        Args:
+            what: Completes "in order to ...".
+        """
+        least = min(status, Status.FLUSHING)  # a rank that closes takes part in the flushes of the others
+
+        def late_ranks() -> list[int]:
+            return [name for name, report in zip(self._ranks.names, self._reports) if report.status < least]
+
+        step, notice = self.step + 1, WaitNotice(self._ranks.me, what, late_ranks)
+        for f in self._fragments:
+            f.previous = None  # no further step would correct an extrapolation
+        self._status = status
+        try:
+            self._apply_pending(step)
+            while True:
+                self._start_round(step)
+                self._apply_pending(step)
+                if not late_ranks():
+                    return
+                notice.log_if_due()
+        finally:
+            self._status = Status.TRAINING
+
+    def idle_seconds(self, step_s: float) -> float:
+        """Return how long a step without data should take, so that this rank stays near those that have some.
+
+        Args:
+            step_s: The expected time of their steps.
+        """
+        lead = self.step - self._pacing.leading_step
+        seconds = self._pacing.step_s if self._pacing.step_s > 0 else step_s
+        return 0.0 if lead < 0 or not self.runs_ahead else seconds * (1 if lead < self._pacing.span else 2)
 
     @outside_autograd
     def finish(self) -> None:
-        self._ranks.check_usable()
-        self._apply_pending(self.step + 1)
+        with self._present():
+            if self.runs_ahead and self._has_steps:
+                self._meet(Status.FINISHING, "finish the syncs")
+
+    @outside_autograd
+    def flush(self) -> list[int]:
+        """Give all ranks the same weights and step, and return the fragments that changed. Call it on all ranks."""
+        with self._present():
+            if self.world_size == 1 or not self._has_steps:
+                return []
+            if self.runs_ahead:
+                self._meet(Status.FLUSHING, "flush")
+            else:
+                self._ranks.barrier("flush")
+            self._send_everything()
+        return [f.index for f in self._fragments]
+
+    def _send_everything(self) -> None:
+        """Set the local weights to the weighted mean of all ranks. No sync may be pending on any."""
+        if self.runs_ahead:  # a rank with fewer steps counts as having had no data in the others
+            self.step = max(report.step for report in self._reports) - 1
+        self._begin_flush()
+        self._status = Status.FLUSHING
+        try:
+            for is_second in (False, True):  # the second pass sends the quantization error of each rank's last delta
+                for f in self._fragments:
+                    f.weight, f.previous = f.last_weight if is_second else f.weight, None
+                self._start_sync(self._fragments, self.step + 1, "int8")
+                self._apply_pending(self.step + 1, plan=False)
+        finally:
+            self._status = Status.TRAINING
+
+        for f in self._fragments:
+            f.carried, f.last_weight = None, 0.0  # what is carried is negligible by now, and is not in a checkpoint
+        for f in self._fragments if is_schedule_free(self._optimizer) else ():
+            average_z(self._ranks, self._optimizer, f.params, self._unflushed)
+        self._has_steps, self._unflushed = False, 0.0
+        for f in self._fragments:
+            with atomic(undo=[backup_tensors(f.params, self)]):
+                f.reset()
+
+    def _begin_flush(self) -> None:
+        if self.runs_ahead or self._config.compression is not None or self._budget.fires_by_variance():
+            self._restart()
+
+    @outside_autograd
+    def flush_and_close(self) -> None:
+        """Answer the other ranks' syncs and flushes until all of them have ended, and close with their weights."""
+        if (ranks := self._background) is None:
+            return super().flush_and_close()
+        try:
+            with self._present():
+                ranks.closing(self.step + 1, is_idle=not self._has_steps)
+                while self._has_steps or self._pending or ranks.others_train_on():
+                    self._meet(Status.CLOSING, "close")
+                    is_last = all(report.status == Status.CLOSING for report in self._reports)
+                    self._send_everything()
+                    if is_last:
+                        break
+                    ranks.closing(self.step + 1, is_idle=True)
+        except BaseException as error:
+            self.close(error)
+            raise
+        self.close()
 
     def close(self, error: BaseException | None = None) -> None:
+        self._stand_in.close()
         self.lr_scaler.close()
         super().close(error)
+
+    # ---- Resuming ----------------------------------------------------------------------------------------------------
 
     def prepare(self, read: Callable[[], list[dict[str, Any]]]) -> dict[str, Any]:
         return validate_across_ranks(self._ranks, functools.partial(super().prepare, read))
@@ -326,9 +594,15 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
     @outside_autograd
     def resume(self, state: dict[str, Any]) -> None:
         """Continue at a state's step, with the model's current weights as the global ones."""
+        with contextlib.suppress(NonFiniteError, SyncError), self._stand_in.excluded():
+            self._stand_in.rest()
+        self._deferred = []
+        if self.runs_ahead and self._has_steps and self._ranks.broken is None:
+            self._drop_syncs()
         self._ranks.broken = None
         self._epoch, self.step = state["epoch"] + 1, state["step"]
-        self._pending = []
+        self._pending, self._transfer, self._reports = [], None, []
+        self._has_steps, self.synchronized_steps = False, self.step + 1
         self._restart()
         self.lr_scaler.close()
         if state["world_size"] == self.world_size:
@@ -342,18 +616,35 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             broadcast_from_first(self._ranks, differing)
         self._fragments = [Fragment(f.index, f.params, f.values()) for f in self._fragments]
 
+    def _drop_syncs(self) -> None:
+        """Complete the syncs that any rank has started, without changing the weights that were loaded."""
+        restore = backup_tensors([p for f in self._fragments for p in f.params], self)
+        for sync in self._pending:
+            sync.is_undone = True
+        self._nonfinite_steps = [[0] * self.world_size for _ in self._fragments]
+        try:
+            self._meet(Status.FINISHING, "load a state")
+        finally:
+            restore()
+
+
+def delta_of(f: Fragment) -> Tensor:
+    """Return how far the local weights are from the global ones, with the extrapolation."""
+    local = f.values() if f.previous is None else f.values().lerp_(f.previous, -lookahead_steps(f.steps))
+    return local.sub_(f.global_params)
+
 
 def lookahead_steps(steps: int) -> float:
     """Return how far to extrapolate after ``steps`` local steps. More than half of them makes the ranks oscillate."""
     return min(_MAX_LOOKAHEAD, steps / 2)
 
 
-def pack_record(header: Header, report: Report, finite: Tensor, global_params: Tensor) -> Tensor:
-    """Return the record, with the fields that are computed on the device filled in without a device sync."""
-    padding = [0.0] * (records.RECORD_LENGTH - RECORD_END)
-    record = torch.tensor([*header, *report, *padding], dtype=torch.float64).to(finite.device)
-    weight, weights_fingerprint, nonfinite = record[HEADER_LENGTH : HEADER_LENGTH + 3]
-    weight.mul_(finite)
-    weights_fingerprint.copy_(as_record_field(fingerprint(global_params)))
-    nonfinite.mul_(~finite)
-    return record
+def mixing_weights(reports: Sequence[Report], rank: int) -> MixingWeights:
+    """Return the weights in the mean of the deltas. The others' count in proportion to the steps that they span."""
+    total = math.fsum(report.weight for report in reports)
+    shares = [report.weight / total for report in reports]
+    others = [report for index, report in enumerate(reports) if index != rank]
+    spanned = math.fsum(report.weight * report.steps for report in others)
+    if_equal = math.fsum(report.weight for report in others) * reports[rank].steps
+    ratio = spanned / if_equal if if_equal else 1.0
+    return MixingWeights(shares[rank], (1 - shares[rank]) * ratio, sum(share**2 for share in shares))

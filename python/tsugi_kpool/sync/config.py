@@ -43,7 +43,8 @@ class SyncConfig:
         num_fragments: The number of fragments that the adapter is split into; small adapters get fewer.
         fragments_per_sync: The number of fragments sent at a time. More costs bandwidth and stays closer to DDP.
         wire_dtype: The format of round-robin deltas. Quantization error is carried into the next sync.
-        overlap: Synchronize in the background. False waits for each sync, which makes runs bitwise reproducible.
+        overlap: Synchronize in the background, and train on while a sync is late. False waits for each sync, which
+            makes runs bitwise reproducible.
         max_mbit_s: A limit on this worker's mean upload rate, in Mbit/s. The slowest rank sets the budget of all.
         lr_scaling: ``"adam"`` raises the learning rate of Adam-like optimizers during their step, so that the averaged
             update is as large as under DDP. ``"none"`` leaves it unchanged.

@@ -7,19 +7,34 @@ import itertools
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Mapping, Sequence
-from statistics import median_low
-from typing import Generic, TypeVar
+from statistics import median_high, median_low
+from typing import Generic, NamedTuple, TypeVar
 
+import torch
+from torch import Tensor
+
+from ..comm.ranks import Collective
 from ..runlog.experiment import Experiment
 from ..runlog.rows import ENDLESS, RowSet
 from .batch_sizer import BatchSizer, Pace, StepTimer
 from .collective import CollectiveSync
 from .engine import LocalSGD
 from .growth import Growth
+from .lead import lead_steps
 
 #: The ranks exchange their speeds after these steps, and then at this interval.
 _FIRST_EXCHANGES, _INTERVAL = (3, 8), 10
+#: A division counts as settled if an exchange improves it by less than this factor.
+_SETTLED = 1.15
+#: A step that takes this many times as long as the median has stalled, and says nothing about the next.
+_STALLED = 3.0
 E = TypeVar("E", bound=LocalSGD)
+
+
+class _Exchange(NamedTuple):
+    due: int  # the step from which all ranks use it
+    rows: Tensor
+    collective: Collective
 
 
 def shares_of(rows: int, throughputs: Sequence[float]) -> list[int]:
@@ -93,6 +108,9 @@ class Division(ABC, Generic[E]):
 class RankDivision(Division[CollectiveSync]):
     """All ranks draw the same global batch, and each takes a slice in proportion to its throughput.
 
+    The ranks wait for each other's speeds only until the division has settled. From then on they use them so many steps
+    later that a rank can keep its lead.
+
     Args:
         sizing: ``"global"`` divides the batch of ``plan``. ``"balanced"`` takes ``largest`` as this rank's batch, and shrinks
             it until its steps take as long as the fastest rank's. ``"fixed"`` gives all ranks equal slices.
@@ -110,8 +128,11 @@ class RankDivision(Division[CollectiveSync]):
         #: The ranks that get rows.
         self.training_ranks = list(range(engine.world_size))
         self._paces, self._peers = deque[Pace](maxlen=2 * _INTERVAL), list[Pace]()
+        self._exchanges: deque[_Exchange] = deque()
+        self._delay = 0  # in steps
+        engine.ranks.longest_record = 4
         if self._sizing == "balanced":
-            self._exchange_sizes()
+            self._exchange(starts=True)
 
     @property
     def trained(self) -> RowSet:
@@ -150,32 +171,75 @@ class RankDivision(Division[CollectiveSync]):
 
     def begin_step(self) -> None:
         is_due = self._steps in _FIRST_EXCHANGES or self._steps % _INTERVAL == _FIRST_EXCHANGES[0]
-        if is_due and self._sizing != "fixed":
-            self._exchange_rates() if self._sizing == "global" else self._exchange_sizes()
+        if self._sizing != "fixed":
+            self._exchange(starts=is_due)
         if self._sizing == "global":
             self.growth.follow(self._rows * self._batches)
         self._timer.start()
 
-    def _exchange_rates(self) -> None:
-        rows, seconds = (sum(column) for column in zip(Pace(0, 0), *self._paces))
-        own = rows / seconds if rows and seconds else 0.0, self.growth.least_share, self.growth.needs_probes
-        rates, smallest, need_probes = zip(*self.engine.gather_objects("compare the speeds", own))
+    def _exchange(self, starts: bool) -> None:
+        """Send this rank's speed if ``starts``, and follow the latest exchange that is due."""
+        ranks, is_global = self.engine.ranks, self._sizing == "global"
+        if starts:
+            ranks.check_usable()
+            step_s = median_low([pace.seconds for pace in self._paces] or [0.0])
+            own = torch.tensor([step_s, *(self._own_rate() if is_global else self._own_size())], dtype=torch.float64)
+            self._exchanges.append(_Exchange(self._steps + self._delay, *ranks.gather(own, "compare the speeds")))
+
+        latest = None
+        while any(each.due <= self._steps for each in self._exchanges):
+            latest = self._exchanges.popleft()
+            ranks.wait(latest.collective)
+        if latest is None:
+            return
+
+        times, *columns = latest.rows.T.tolist()
+        is_settled = self._follow_rates(*columns) if is_global else self._follow_sizes(*columns)
+        may_lag = is_settled and self.engine.runs_ahead and self._steps >= _FIRST_EXCHANGES[-1]
+        self._delay = lead_steps(max(times), self.engine.timeout_s) if may_lag else 0
+
+    def _own_rate(self) -> tuple[float, float, float]:
+        paces = [pace for pace in self._paces if pace.samples and pace.seconds]
+        slowest = median_high([pace.throughput for pace in paces] or [0.0]) / _STALLED
+        usual = [pace for pace in paces if pace.throughput >= slowest]
+        rows, seconds = (sum(column) for column in zip(Pace(0, 0), *usual))
+        return rows / seconds if usual else 0.0, self.growth.least_share, self.growth.needs_probes
+
+    def _follow_rates(self, rates: list[float], smallest: list[float], need_probes: list[float]) -> bool:
+        """Divide the batch by these rates, and return whether that has changed little."""
         if any(need_probes):
             self.growth.start_probes()
 
+        rates_before, total_before = self._rates, self._total
         if all(rates[rank] for rank in self.training_ranks):
-            self._rates = list(rates)
+            self._rates = rates
 
         planned, fastest = self.plan.batch_size, max(self.training_ranks, key=self._rates.__getitem__)
         rate = sum(self._rates[rank] for rank in self.training_ranks)
         wanted = min(smallest[fastest], planned) * rate / self._rates[fastest]
         self._total = round(min(max(wanted, planned), planned * self.growth.limit) / self._batches)
 
-    def _exchange_sizes(self) -> None:
+        gain = self._seconds_if_divided_by(rates_before) / self._seconds_if_divided_by(self._rates)
+        growth = max(self._total, total_before) / max(min(self._total, total_before), 1)
+        return self._rates is rates and not any(need_probes) and max(gain, growth) < _SETTLED
+
+    def _seconds_if_divided_by(self, rates: Sequence[float]) -> float:
+        shares = shares_of(self._rows, [rates[rank] for rank in self.training_ranks])
+        return max(share / self._rates[rank] for share, rank in zip(shares, self.training_ranks))
+
+    def _own_size(self) -> tuple[float, float, float]:
         latest = median_low([pace for pace in self._paces if pace.samples == self._paces[-1].samples] or [Pace(0, 0)])
-        sizes, paces = zip(*self.engine.gather_objects("compare the batch sizes", (self._sizer.size, latest)))
+        return self._sizer.size, latest.samples, latest.seconds
+
+    def _follow_sizes(self, sizes: list[float], samples: list[float], seconds: list[float]) -> bool:
+        """Use these batch sizes, and return whether they are unchanged and give steps of about the same time."""
+        paces = [Pace(*each) for each in zip(samples, seconds)]
         self._peers = [pace for rank, pace in enumerate(paces) if rank != self.engine.rank]
-        self._rates, self._total = list(sizes), sum(sizes)
+        is_unchanged = sizes == self._rates
+        self._rates, self._total = sizes, round(sum(sizes))
+
+        longest = max((each for each, size in zip(seconds, sizes) if size > 1), default=0.0)
+        return is_unchanged and longest < _SETTLED**2 * min(seconds)
 
     def _add(self, rows: RowSet, samples: int, tokens: float) -> None:
         self._trained, self._steps = self._trained | rows, self._steps + 1

@@ -19,8 +19,10 @@ class Fragment:
     global_params: Tensor  # the last synchronized weights
     weight: float = 0.0  # total weight of the steps since it was last sent
     steps: int = 0  # number of those steps
+    last_weight: float = 0.0  # of the last delta that had steps, whose quantization error a flush must send
     previous: Tensor | None = None  # the weights before the last step, if the next sync extrapolates
     carried: Tensor | None = None  # requantization error of the last sync; see ReduceScatterWire
+    owed: Tensor | None = None  # what syncs have yet to add to the local weights
 
     def values(self) -> Tensor:
         """Return a flat copy of the local weights."""
@@ -30,6 +32,15 @@ class Fragment:
         torch._foreach_add_(list(self.params), unflatten(delta, self.params))
         if self.previous is not None:
             self.previous = self.previous + delta
+
+    def owe(self, delta: Tensor) -> None:
+        """Note a change of the local weights for :meth:`settle`, without touching them."""
+        self.owed = delta if self.owed is None else self.owed + delta
+
+    def settle(self) -> None:
+        if self.owed is not None:
+            owed, self.owed = self.owed, None
+            self.add_(owed)
 
     def reset(self) -> None:
         """Overwrite the local weights with the global ones."""

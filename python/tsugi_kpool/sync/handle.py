@@ -101,6 +101,11 @@ class Sync(Pool):
             self.diagnostics.close()
             raise
         self.sideband = start_sideband(config, group, self.engine, self._is_distributed)
+        if self.sideband is not None and self.sideband.hosts == 1 and self.world_size > 1:
+            warn_user(
+                "attach: sideband_enabled is True, but all ranks share one host, so it has no drift to measure. Local SGD "
+                "does not need it for ranks that stall; see 'Stragglers' in docs/distributed.md"
+            )
         self._around_flush: Callable[[], Any] = contextlib.nullcontext
         adalora = next((module for module in model.modules() if "rankallocator" in vars(module)), None)
         if adalora is not None and self._is_distributed:

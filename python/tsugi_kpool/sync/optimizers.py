@@ -62,7 +62,7 @@ def average_z(ranks: Ranks, optimizer: Any, params: Sequence[nn.Parameter], weig
     own = [state_of(optimizer).get(p, {}).get("z") for p in params]
     weights = torch.tensor([0.0 if z is None else weight for z in own], device=params[0].device)
     terms = [torch.zeros_like(p) if z is None else z.float() * weight for p, z in zip(params, own)]
-    total = flatten([weights, *terms]).float()
+    total = ranks.staged(flatten([weights, *terms]).float())
     ranks.wait(ranks.all_reduce(total))
     weights, *sums = unflatten(total, [weights, *params])
     for z, z_sum, z_weight in zip(own, sums, weights.tolist()):

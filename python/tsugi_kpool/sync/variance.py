@@ -8,7 +8,7 @@ Each sync looks at the whole adapter. Blocks of 8 values FIRE if their drift exc
     buffer -= sent / n
 
 Here n is the weight of the steps in the buffer and d is the last step. ``buffer.py`` relates the buffer to
-the local weights. All ranks derive the size of the messages and their interval from the same reports.
+the local weights. All ranks derive the size of the messages from the same reports.
 """
 
 from __future__ import annotations
@@ -22,21 +22,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..comm.records import RECORD_LENGTH
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
 from ..util.rollback import uninterrupted
 from .buffered import BufferedSync
-from .collective import HISTORY, RECORD_END, CollectiveSync, PendingCollective, Report, pack_record
+from .collective import CollectiveSync, PendingCollective
 from .lr_scale import SKETCH, MixingWeights
+from .reports import REPORT_END, Report, Status, pack_record
 
 if TYPE_CHECKING:
     from .buffer import Add, DriftBuffer
 
 _SYNCS_PER_HOLD = 8  # more frequent syncs cost time and gain nothing
 _LAYERS_EVERY = 32  # syncs between the diagnostics' views of the layers
-#: After the report, a record has the link's latency in steps, and the sketch in bfloat16.
-_LATENCY, _SKETCH = RECORD_END, slice(RECORD_LENGTH - SKETCH // 4, RECORD_LENGTH)
+_LINK_SHARE = 0.9  # so that a sync usually arrives before the next is due
+#: The bytes of a record that hold the sketch, in bfloat16.
+_SKETCH = slice(REPORT_END, REPORT_END + 2 * SKETCH)
 
 
 class Plan(NamedTuple):
@@ -58,17 +59,6 @@ def plan_for(rate: float, numel: int, ranks: int, min_interval: int = 1) -> Plan
     return Plan(nbytes, interval, interval * whole / nbytes)
 
 
-def follow_link(link: float, sent: int, allowed: int, duration: int) -> float:
-    """Update the estimated bytes per step of the link, after a sync of ``sent`` bytes took ``duration`` steps.
-
-    A sync that outlasts the ``allowed`` steps blocks training, so the estimate grows slowly and falls at once. It falls by at most
-    half, because a single slow sync may be an outlier.
-    """
-    if duration <= allowed:
-        return max(link, 1.05 * sent / duration)
-    return min(link, max(0.85 * sent / (duration - 1), 0.5 * sent / allowed))
-
-
 @dataclass(kw_only=True)
 class PendingSparse(PendingCollective):
     payload: SparsePayload
@@ -84,9 +74,7 @@ class VarianceSync(BufferedSync, CollectiveSync):
         model = kwargs.get("model")
         self._names = {} if model is None else {p: _layer_of(name) for name, p in model.named_parameters()}
         self._parts = parts_of(self.world_size)
-        self._link = self._allowed = math.inf  # bytes per step: measured, and by max_mbit_s
-        self._latency_s: float | None = None
-        self._min_interval = 1  # that the latency requires
+        self._latency_s = self._measure_latency() if self.runs_ahead else 0.0
 
     @property
     def in_flight(self) -> list[int]:
@@ -94,99 +82,124 @@ class VarianceSync(BufferedSync, CollectiveSync):
             return super().in_flight
         return [f.index for f in self._fragments]
 
-    @property
-    def held(self) -> list[int]:
-        return super().held if self._buffer is None else [f.steps for f in self._fragments]
+    def _unsent_steps(self) -> list[int]:
+        return super()._unsent_steps() if self._buffer is None else [f.steps for f in self._fragments]
+
+    def _measure_latency(self) -> float:
+        """Return the seconds of a small collective, the same on all ranks. Later, the ranks are no longer in step."""
+        times = []
+        for _ in range(3):
+            began = time.perf_counter()
+            self._ranks.barrier("measure the latency")
+            times.append(time.perf_counter() - began)
+        latencies, exchange = self._ranks.gather(torch.tensor([min(times)], dtype=torch.float64), "share the latency")
+        self._ranks.wait(exchange)
+        return latencies.max().item()
 
     def _switch_to_buffer(self, step: int) -> DriftBuffer:
-        if self._latency_s is None:
-            self._latency_s = min(self._time_barrier() for _ in range(3)) if self._config.overlap else 0.0
         buffer = self._open_buffer(self._parts)
         numel = len(buffer.drift) // self._parts
-        self._carried = buffer.drift.new_zeros(numel) if self._parts > 1 else None  # see SparsePayload
-        self._last_sent: tuple[int, int] | None = None  # bytes of the last applied sync, and the steps allowed for it
+        # See SparsePayload.
+        self._carried = self._ranks.staged(buffer.drift.new_zeros(numel)) if self._parts > 1 else None
         self._last_step = step - max(f.steps for f in self._fragments)  # of the last sync
         self._sweep_began = self._last_step
         self._max_weight, self._applied = 0.0, 0
         return buffer
 
-    def _time_barrier(self) -> float:
-        began = time.perf_counter()
-        self._ranks.barrier("measure the latency")
-        return time.perf_counter() - began
-
-    def _start_round(self, step: int) -> None:
-        if not self._budget.fires_by_variance(self._link):
-            return super()._start_round(step)
-        buffer = self._buffer or self._switch_to_buffer(step)
-        rate = self._budget.per_step(min(self._link, self._allowed))
+    def _plans(self, numel: int) -> tuple[Plan, Plan]:
+        """Return the usual plan, and that of the next sync, which is larger after a late one."""
+        pacing = self._pacing
+        rate = self._budget.per_step(min(_LINK_SHARE * pacing.link, pacing.allowed))
         if self._config.compression is None:
             rate = min(rate, self._budget.dense_bytes)
-        plan = plan_for(rate, len(buffer.drift), self.world_size, self._min_interval)
-        steps, weight = step - self._last_step, max(f.weight for f in self._fragments)
-        self._max_weight = max(self._max_weight, weight)
-        if weight < 1e-6 * self._max_weight:  # this rank has had no data for long, and its buffer is drained
-            weight = 0.0
-        transfer = max(math.ceil(sent_bytes(plan.nbytes, self.world_size) / self._link), self._min_interval)
+
+        latency = self._latency_s / pacing.step_s if pacing.step_s > 0 else 0.0
+        phases = min(self._parts, 2)
+        usual = plan_for(rate, numel, self.world_size, max(math.ceil(2 * latency * phases), 1))
+        interval = min(usual.interval + pacing.extra_steps(rate, usual.interval), math.ceil(usual.hold))
+        return usual, plan_for(rate, numel, self.world_size, interval)
+
+    def before_step(self, step: int) -> None:
+        with self._stand_in.excluded():  # also while the buffer is collected and published
+            super().before_step(step)
+
+    def _fires_by_variance(self) -> bool:
+        return self._budget.fires_by_variance(min(self._pacing.settled_link, self._pacing.allowed))
+
+    def _can_start_absent(self) -> bool:
+        return self._buffer is not None or not self._fires_by_variance()  # a new buffer reads the weights
+
+    def _start_round(self, step: int) -> None:
+        if not self._fires_by_variance():
+            return super()._start_round(step)
+        buffer = self._buffer or self._switch_to_buffer(step)
+        usual, plan = self._plans(len(buffer.drift))
         with uninterrupted():
             span, ends_sweep = buffer.next_span(plan.nbytes)
             nbytes = min(plan.nbytes, sparse_bytes((span.stop - span.start) // self._parts))
-            values = buffer.outgoing(self._lookahead(plan.hold / 2), weight)
+            steps, weight = (0, 0.0) if self._is_absent else self._take_steps(buffer, step, plan, ends_sweep)
+            lookahead = self._lookahead(plan.hold / 2) if self._status == Status.TRAINING else 0.0
+            values = torch.zeros_like(buffer.drift) if self._is_absent else buffer.outgoing(lookahead, weight)
             payload = SparsePayload(values, span, nbytes, self.world_size, self._carried)
-            for f in self._fragments:
-                f.weight = weight * (1 - plan.interval / plan.hold / 2)  # a FIRE sends about half of a block's variance
-                f.steps = min(f.steps, step - self._sweep_began) if ends_sweep else f.steps
-            self._last_step, self._sweep_began = step, step if ends_sweep else self._sweep_began
-            self._due, self._next_sync = step + min(transfer, plan.interval), step + plan.interval
+            self._spend(step, plan.interval, usual.interval)
             self._pending = [PendingSparse(self._fragments[0], step, steps, payload=payload, plan=plan, weight=weight)]
-            min_interval = self._limit.link_s(sent_bytes(nbytes, self.world_size)) / self._limit.step_s
-            report = Report(weight, 0.0, 1.0, self._last_duration, min_interval)
+
+            report = self._report(weight, step, steps, max(f.steps for f in self._fragments))
             header = self._header(self._fragments, step, nbytes, span)
             record = pack_record(header, report, payload.statistics[1].isfinite(), buffer.global_params)
-            record[_LATENCY].fill_((self._latency_s or 0.0) / self._limit.step_s)
-            record[_SKETCH].view(torch.bfloat16).copy_(buffer.take_summary().sketch)
+            if not self._is_absent:
+                record.view(torch.uint8)[_SKETCH].view(torch.bfloat16).copy_(buffer.take_summary().sketch)
             payload.send(self._ranks, record)
+            self._begin_transfer()
 
-    def _apply_sync(self, sync: Any, step: int) -> list[Report]:
+    def _take_steps(self, buffer: DriftBuffer, step: int, plan: Plan, ends_sweep: bool) -> tuple[int, float]:
+        """Count a sync that starts at ``step``. Return the steps since the last one, and the weight of the buffer."""
+        steps, weight = step - self._last_step, max(f.weight for f in self._fragments)
+        if not steps:  # the last sync has used up the last step
+            buffer.collect()
+        self._max_weight = max(self._max_weight, weight)
+        if weight < 1e-6 * self._max_weight:  # this rank has had no data for long, and its buffer is drained
+            weight = 0.0
+
+        for f in self._fragments:
+            f.weight = weight * (1 - plan.interval / plan.hold / 2)  # a FIRE sends about half of a block's variance
+            f.steps = min(f.steps, step - self._sweep_began) if ends_sweep else f.steps
+        self._last_step, self._sweep_began = step, step if ends_sweep else self._sweep_began
+        return steps, weight
+
+    def _apply_sync(self, sync: Any, waited_s: float) -> list[Report]:
         if self._buffer is None:
-            return super()._apply_sync(sync, step)
-        records, waited_s = self._wait_for(sync, step)
-        reports = self._read_reports(sync, records.tolist())
+            return super()._apply_sync(sync, waited_s)
+        records = sync.payload.receive(self._ranks)
+        reports = self._read_reports(sync, records)
         total, own = math.fsum(report.weight for report in reports), reports[self.rank].weight
 
         def add_sent(flat: Tensor, factor: float) -> None:
             sync.payload.add_own(flat, factor / own if own else 0.0)
 
-        with uninterrupted():
-            sync.payload.add_sum(self._buffer.global_params, 1 / total if total else 0.0)
+        sync.payload.add_sum(self._buffer.global_params, 1 / total if total else 0.0)
+        if not sync.is_undone:
             add_sent(self._buffer.drift, -1.0)
-            self._nonfinite_steps = [self._streak(f.index, sync, reports) for f in self._fragments]
-            self._pending, self._last_duration = [], max(sync.duration, 1)
-        if total:
-            self._read_sketches(records[:, _SKETCH], [report.weight / total for report in reports], sync.steps)
-        self._plan_next(sync, reports, records[:, _LATENCY].nan_to_num(0.0).max().item())
+        self._nonfinite_steps = [self._streak(f.index, reports) for f in self._fragments]
+        self._pending = []
+        if total and sync.steps:
+            self._when_present(lambda: self._read_sketches(records[:, _SKETCH], reports, total))
         self._log_sparse(sync, self._buffer, add_sent, reports, waited_s)
         return reports
 
-    def _read_sketches(self, sketches: Tensor, shares: list[float], steps: int) -> None:
+    def _read_sketches(self, sketches: Tensor, reports: Sequence[Report], total: float) -> None:
         sketches = sketches.contiguous().view(torch.bfloat16).float().nan_to_num(0.0, 0.0, 0.0)
+        shares = [report.weight / total for report in reports]
+        steps = reports[self.rank].steps
+        # The estimate joins several syncs, so each rank's sketch is scaled to this rank's steps.
+        scaled = [share * (steps / report.steps) if report.steps else 0.0 for share, report in zip(shares, reports)]
         weights = MixingWeights(shares[self.rank], 1 - shares[self.rank], sum(share**2 for share in shares))
-        self._scale_lr(sketches[self.rank], torch.tensor(shares) @ sketches, weights, steps)
+        self._scale_lr(sketches[self.rank], torch.tensor(scaled) @ sketches, weights, steps)
 
-    def _plan_interval(self, reports: Sequence[Report]) -> None:
-        if self._buffer is None:
-            super()._plan_interval(reports)
-            if len(self._durations) == HISTORY and not self._budget.fires_by_variance():
-                self._link = self._budget.dense_bytes / self._interval
-
-    def _plan_next(self, sync: PendingSparse, reports: Sequence[Report], latency: float) -> None:
-        """Update the budget. The reports hold the duration of the sync before this one."""
-        if needed := [report.min_interval for report in reports if report.min_interval > 0]:
-            self._allowed = sync.payload.bytes / max(needed)
-        if self._config.overlap and self._last_sent is not None:
-            self._link = follow_link(self._link, *self._last_sent, int(min(report.duration for report in reports)))
-        self._last_sent = sent_bytes(sync.plan.nbytes, self.world_size), self._due - sync.step
-        self._min_interval = max(math.ceil(2 * latency * len(sync.payload.exchanges)), 1)
+    def _meet(self, status: Status, what: str) -> None:
+        self._collect()
+        super()._meet(status, what)
+        self._publish()
 
     def _begin_flush(self) -> None:
         """Put everything that is held into the weights, which the flush then sends densely."""
@@ -199,13 +212,13 @@ class VarianceSync(BufferedSync, CollectiveSync):
             self._ranks.wait(exchange)
         with uninterrupted():
             for part, values in zip(split(self._buffer.global_params, self._parts), carried):
-                part += values.view_as(part)
+                part += values.view_as(part).to(part.device)
             self._buffer.release()
             self._buffer = None
 
     def resume(self, state: dict[str, Any]) -> None:
-        self._buffer = None
         super().resume(state)
+        self._buffer = None
 
     def _log_sparse(
         self, sync: PendingSparse, buffer: DriftBuffer, add_sent: Add, reports: Sequence[Report], waited_s: float

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -227,9 +228,13 @@ def _ranks(run: Run) -> str:
     if len(run.ranks) < 2 and not any(last.bytes for last in run.ranks.values()):
         return ""
     _, sent = _axes((last.seconds, last.bytes) for last in run.ranks.values())
-    rows = [(f"rank {rank}", sent.show(last.bytes), _waited(last)) for rank, last in run.ranks.items()]
-    caption = "Bytes sent by each rank, and the time it was blocked on communication."
-    return figure("Traffic and wait time", caption, table(["", "sent", "waited"], rows))
+    rows = [[f"rank {rank}", sent.show(last.bytes), _waited(last)] for rank, last in run.ranks.items()]
+    headers, caption = ["", "sent", "waited"], "Bytes sent by each rank, and the time it was blocked on communication."
+    if any(run.waits.values()):
+        headers.append("longest for")
+        for row, waits in zip(rows, run.waits.values()):
+            row.append(", ".join(f"{late}: {number(seconds)} s" for late, seconds in Counter(waits).most_common(2)))
+    return figure("Traffic and wait time", caption, table(headers, rows))
 
 
 def _benchmark(benchmark: Benchmark) -> str:

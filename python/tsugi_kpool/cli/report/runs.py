@@ -26,6 +26,7 @@ class Step:
     waited_s: float
     drift_ms: float | None
     bound_ms: float | None
+    waited_for: Mapping[str, float] | None = None  # cumulative seconds, if they have changed
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,7 @@ class Run:
     steps: list[Step] = field(default_factory=list)
     decisions: list[Decision] = field(default_factory=list)
     ranks: dict[int, Step] = field(default_factory=dict)  # the last step of each rank
+    waits: dict[int, dict[str, float]] = field(default_factory=dict)  # each rank's seconds, by the rank that was late
     notes: list[str] = field(default_factory=list)
     corrupt: int = 0  # lines that were skipped
 
@@ -159,6 +161,7 @@ def _run(folder: Path, name: str) -> Run | None:
         settings, steps = _steps(_rows(path, run), run.notes if not run.steps else [])
         if steps:
             run.ranks[rank] = steps[-1]
+            run.waits[rank] = next((dict(step.waited_for) for step in reversed(steps) if step.waited_for), {})
             if not run.steps:
                 run.settings, run.steps = settings, steps
     for _, path in sorted(files["decisions"].items()):
@@ -203,8 +206,15 @@ def _steps(rows: Iterator[dict[str, Any]], notes: list[str]) -> tuple[Mapping[st
         began = at if began is None else began
         last = max(before + at - began, steps[-1].seconds if steps else 0.0)
         loss, sent, waited, *drift = _numbers(row, "loss", "bytes", "waited_ms", "drift_ms", "bound_ms")
-        steps.append(Step(step, last, loss, sent or 0.0, (waited or 0.0) / 1e3, *drift))
+        drift_ms, bound_ms = drift
+        waits = _waits(row.get("waited_for"))
+        steps.append(Step(step, last, loss, sent or 0.0, (waited or 0.0) / 1e3, drift_ms, bound_ms, waits))
     return settings, steps
+
+
+def _waits(waits: Any) -> dict[str, float]:
+    entries = waits.items() if isinstance(waits, dict) else ()
+    return {rank: seconds for rank, value in entries if (seconds := _number(value)) is not None}
 
 
 def _decisions(rows: Iterator[dict[str, Any]], last: int | None) -> list[Decision]:

@@ -13,6 +13,7 @@ import torch
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from ...comm.ballot import Ballots
 from ...comm.job import all_ranks
 from ...comm.ranks import Collective
 from ...data.rows.report import counted
@@ -105,10 +106,15 @@ class HeldOutSchedule(TrainerCallback):
     is_watched: bool  # by callbacks that expect the last evaluation, which otherwise waits until the adapter is saved
     run_step: Callable[[], int]
     is_slow: Callable[[], bool]  # on a slow worker, an evaluation would take too many steps' time
+    #: If set, it evaluates without waiting for the other ranks, except at the end.
+    in_background: Callable[[], None] | None = None
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         step, at_end = self.run_step(), self.saves or self.is_watched
         is_due = state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps
+        if is_due and self.in_background is not None:
+            self.in_background()
+            is_due = False
         control.should_evaluate = (is_due and not self.is_slow()) or (at_end and step >= state.max_steps)
         control.should_save |= control.should_evaluate and self.saves
 
@@ -140,6 +146,10 @@ class Checkpoints(TrainerCallback):
         self.has_stopped = False
         #: The steps between two votes of the ranks.
         self.vote_steps = 1
+        #: If set, it replaces the votes, so that the ranks need not stay in step.
+        self.ballots: Ballots | None = None
+        #: Returns whether this rank has something to tell the others, as they do before a checkpoint.
+        self.has_news: Callable[[], bool] = lambda: False
         self._signals = signals
         self._ranks = all_ranks()
         self._saved_at = self._stepped_at = time.monotonic()
@@ -148,18 +158,18 @@ class Checkpoints(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._stepped_at = time.monotonic()
-        if state.global_step % self.vote_steps:
+        if self.ballots is None and state.global_step % self.vote_steps:
             return
 
         interval_s = max(_SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S))
         wish = _Wish.CONTINUE
         if self._signals.received:
             wish = _Wish.STOP
-        elif time.monotonic() - self._saved_at > interval_s:
+        elif time.monotonic() - self._saved_at > interval_s or self.has_news():
             self._saved_at = time.monotonic()
             wish = _Wish.SAVE
 
-        agreed = self._agree(wish)
+        agreed = self.ballots.decide(state.global_step, wish) if self.ballots else self._agree(wish)
         self.has_stopped |= agreed == _Wish.STOP
         control.should_save |= agreed >= _Wish.SAVE
         control.should_training_stop |= self.has_stopped

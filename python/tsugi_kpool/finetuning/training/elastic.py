@@ -18,6 +18,7 @@ from ...runlog.calibration import StoredCalibration
 from ...runlog.joining import Intent
 from ...runlog.ledger import Ledger
 from ...runlog.reader import experiments_at, store_calibration
+from ...sync.collective import CollectiveSync
 from ...sync.config import SyncConfig
 from ...sync.coordinator.leases import LeaseDivision
 from ...sync.coordinator.worker import CoordinatorSync
@@ -124,6 +125,7 @@ class Synchronized(SyncCallback):
         #: The state after the last step that all workers have received, and those after it.
         self._states: deque[TrainerState] = deque()
         self._synchronized_step = 0
+        self._step_offset = 0  # of the state's steps from the handle's
         #: The ledger of an elastic run, once its store holds the result.
         self._result: Ledger | None = None
 
@@ -140,12 +142,20 @@ class Synchronized(SyncCallback):
         return dataclasses.replace(state, log_history=history)
 
     def _remember(self, state: TrainerState) -> None:
-        if self.pool is None or self.worker is not None:  # an elastic run has its log
-            return
-        self._states.append(dataclasses.replace(state, stateful_callbacks=dict(state.stateful_callbacks)))
-        self._synchronized_step = state.global_step - max(self.pool.held)
+        if self.pool is not None and self.worker is None:  # an elastic run has its log
+            self._states.append(dataclasses.replace(state, stateful_callbacks=dict(state.stateful_callbacks)))
+            self._step_offset = state.global_step - self.pool.current_step
+            self._forget_synchronized()
+
+    def _forget_synchronized(self) -> None:
+        if isinstance(self.pool, Sync) and isinstance(engine := self.pool.engine, CollectiveSync):
+            self._synchronized_step = engine.synchronized_steps + self._step_offset
         while len(self._states) > 1 and self._states[1].global_step <= self._synchronized_step:
             self._states.popleft()
+
+    def abort(self, error: BaseException) -> None:
+        self._forget_synchronized()  # a rank that was ahead has received syncs since its last step
+        super().abort(error)
 
     @property
     def _division(self) -> Division | None:
@@ -180,6 +190,9 @@ class Synchronized(SyncCallback):
         """Whether another worker is so much faster that this one should not spend its time on evaluations."""
         division = self._division
         return isinstance(division, LeaseDivision) and division.engine.world_size == 1 and division.is_slow
+
+    def _stop_waiting(self, *_: object) -> None:
+        """The steps of ``AdapterTrainer`` have none of ``Trainer``'s collectives. See ``ahead.py`` for their own."""
 
     def _intent(
         self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None

@@ -137,6 +137,14 @@ class NonFiniteGuard(TrainerCallback):
             if len(self._were_bad) > 1 or not self._first_step:
                 self._fail()
 
+    @property
+    def has_failed(self) -> bool:
+        return bool(self._steps.failure)
+
+    def forget_losses(self) -> None:
+        """Drop the losses, which were logged without :meth:`take_steps`."""
+        self._steps.finite_losses.clear()
+
     def take_steps(self) -> Steps:
         steps = self._steps
         self._steps = Steps(good_step=steps.good_step)

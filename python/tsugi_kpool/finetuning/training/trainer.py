@@ -13,13 +13,14 @@ from accelerate.data_loader import prepare_data_loader
 from peft import load_peft_weights, set_peft_model_state_dict
 from torch import Tensor
 from torch.utils.data import DataLoader
-from transformers import PrinterCallback, Trainer, TrainerState, TrainingArguments
+from transformers import PrinterCallback, Trainer, TrainerCallback, TrainerState, TrainingArguments
 
 from ...comm.errors import SyncError
 from ...comm.job import all_ranks, from_all_ranks
 from ...data.rows.report import counted
 from ...data.tokens.encoder import Tokens
 from ...data.tokens.store import TokenStore
+from ...hf_trainer.local_steps import hint_of_waiting, steering_callback
 from ...hf_trainer.shared_run import has_shared_progress, run_step_of, skipped_steps_of
 from ...hf_trainer.states import checkpoint_folder
 from ..config import FinetuneConfig
@@ -33,6 +34,7 @@ from ..planning.budget import HELD_OUT, Budget
 from ..planning.plan import Plan
 from ..planning.steps import steps_per_epoch
 from ..tasks.base import Calibration, Variation
+from .ahead import RunningAhead
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows
 from .checkpoints import delete_old_checkpoints, write_checkpoint
 from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
@@ -42,7 +44,7 @@ from .measured import Measured
 from .nonfinite import Diverged, NonFiniteGuard, nonfinite_steps_of
 from .signals import Signals
 from .sync_method import Method, describe, measure_job, required_method, takes_exact_steps
-from .sync_plan import choose_plan, steps_per_exchange, throughput_of
+from .sync_plan import Job, SyncPlan, choose_plan, steps_per_exchange, throughput_of
 from .throughput import Speed
 from .timing import PassTimer
 
@@ -106,11 +108,13 @@ class AdapterTrainer(Trainer):
         #: The ranks whose optimizers step. The others stand by, or compute gradients for one of these.
         self._stepping_ranks = [0]
         self._exact_steps: ExactSteps | None = None
+        #: Is set if the ranks need not stay at the same step.
+        self._ahead: RunningAhead | None = None
         self._speed, self._is_in_worker = Speed(1.0), True
         if args.world_size > 1:
             check_base_models(model, config)
             broadcast_adapter(model)
-            self._plan_ranks(config, required_method(method, checkpoint), sync)
+            self._plan_ranks(config, required_method(method, checkpoint), sync, callbacks)
         is_shared = self.is_elastic or (args.world_size > 1 and not self.is_exact)
         is_needed = is_shared or has_shared_progress(self.state) or sync.config.diagnostics_dir is not None
         self.sync = sync if is_needed and not self.is_exact else None
@@ -125,22 +129,31 @@ class AdapterTrainer(Trainer):
         self.callback_handler.callbacks.insert(0, self.signals)
         if self.is_exact and not self._is_global:
             self.callback_handler.callbacks.insert(0, RecordRows(len(data.train), self._step_size))
-        schedule = self._held_out_schedule(config.keep_best, bool(callbacks)) if data.held_out else None
+        schedule = self._held_out_schedule(config.keep_best, callbacks) if data.held_out else None
         for callback in filter(None, (self.sync, self.progress, self.checkpoints, schedule, self.guard)):
             self.add_callback(callback)
 
     def _workers(self) -> int:
         return self.sync.workers if self.sync else len(self._stepping_ranks)
 
-    def _held_out_schedule(self, keeps_best: bool, is_watched: bool) -> HeldOutSchedule:
+    def _held_out_schedule(self, keeps_best: bool, callbacks: list[Any]) -> HeldOutSchedule:
         """An evaluation costs as much as training on a third of its examples, so these take under 4% of the time."""
         least = 1 if keeps_best else math.ceil(10 * len(self.eval_dataset) / self.args.train_batch_size)
         interval = max(self.total_steps // 8, least)
-        return HeldOutSchedule(
-            interval, keeps_best, is_watched, self.run_step, lambda: bool(self.sync and self.sync.is_slow)
+        schedule = HeldOutSchedule(
+            interval, keeps_best, bool(callbacks), self.run_step, lambda: bool(self.sync and self.sync.is_slow)
         )
 
-    def _plan_ranks(self, config: FinetuneConfig, method: Method | None, sync: Synchronized) -> None:
+        default = TrainerCallback.on_evaluate
+        is_awaited = keeps_best or any(getattr(type(each), "on_evaluate", None) is not default for each in callbacks)
+        if (ahead := self._ahead) is not None and not is_awaited:
+            sums_of = functools.partial(self._loss_sums, self.eval_dataset)
+            schedule.in_background = lambda: ahead.start_evaluation(self.run_step(), len(self.eval_dataset), sums_of)
+        return schedule
+
+    def _plan_ranks(
+        self, config: FinetuneConfig, method: Method | None, sync: Synchronized, callbacks: list[Any]
+    ) -> None:
         timed_rows = max(self._step_size // self.args.world_size, min(self._step_size, 4), 2)
         is_one_host = os.environ.get("LOCAL_WORLD_SIZE") == str(self.args.world_size)
         self._speed = self._timer.speed(timed_rows, is_relative=is_one_host or method is not None)
@@ -162,6 +175,23 @@ class AdapterTrainer(Trainer):
         else:
             self._stepping_ranks = [worker[0] for worker in plan.workers]
             sync.use_workers({worker[0]: throughput_of(job, worker) for worker in plan.workers})
+            if sync.config.overlap and not self.is_elastic:
+                self._ahead = self._running_ahead(sync, job, plan, callbacks)
+
+    def _running_ahead(self, sync: Synchronized, job: Job, plan: SyncPlan, callbacks: list[Any]) -> RunningAhead | None:
+        training = {rank for worker in plan.workers for rank in worker}
+        throughputs = [(rank in training) / speed.seconds(job.rows) for rank, speed in enumerate(job.speeds)]
+        ahead = RunningAhead(sync, throughputs, plan.seconds)
+
+        if name := next(filter(None, from_all_ranks("compare the callbacks", steering_callback(callbacks))), None):
+            hint_of_waiting(self.args.process_index, f"{name} may act on the logs, which all ranks must then share")
+            return None
+        if not ahead.ballots.is_possible:
+            return None
+
+        self.checkpoints.ballots = ahead.ballots
+        self.checkpoints.has_news = lambda: self.guard.has_failed
+        return ahead
 
     @property
     def throughput(self) -> float:
@@ -216,6 +246,8 @@ class AdapterTrainer(Trainer):
         indexes, shared_run = inputs["indexes"], self.sync and self.sync.shared_run
         if self._exact_steps and not self.is_exact:
             indexes = self._exact_steps.of_first(indexes)
+        if self._ahead and not self._is_in_worker:
+            self._ahead.stand_by()
         if not (indexes and self._is_in_worker):
             return self._skip_step()
 
@@ -239,6 +271,8 @@ class AdapterTrainer(Trainer):
         self.progress.tokens += tokens
         if self.sync and self.sync.pool:  # the model's own losses are those of micro-batches of unequal size
             self.sync.pool.record_loss(total)
+        if self._ahead:
+            self._ahead.losses.add(float(total))
         return total
 
     def _with_weights_of_worker(self) -> contextlib.AbstractContextManager[None]:
@@ -275,10 +309,24 @@ class AdapterTrainer(Trainer):
 
     def _maybe_log_save_evaluate(self, loss: Tensor, grad_norm: Tensor | None, *args: Any, **kwargs: Any) -> None:
         """Log in place of ``Trainer``, whose mean would include the skipped steps and the ranks without rows."""
-        if self.control.should_log and self.state.global_step > self._globalstep_last_logged:
+        control = self.control
+        have_met = control.should_save or control.should_evaluate or control.should_training_stop
+        if control.should_log and self.state.global_step > self._globalstep_last_logged:
             self._globalstep_last_logged: int = self.state.global_step
-            self._log_steps(float(grad_norm or 0.0), kwargs.get("learning_rate") or 0.0)
+            figures = float(grad_norm or 0.0), kwargs.get("learning_rate") or 0.0
+            if self._ahead and not have_met:
+                self._log_own_steps(self._ahead, *figures)
+            else:
+                self._log_steps(*figures)
+        for logs in self._ahead.evaluations(waits=have_met) if self._ahead else ():
+            self.log(logs)
         super()._maybe_log_save_evaluate(loss, grad_norm, *args, **kwargs)
+
+    def _log_own_steps(self, ahead: RunningAhead, grad_norm: float, learning_rate: float) -> None:
+        """Log without a collective. Skipped steps and failures are left to :meth:`_log_steps`."""
+        loss = ahead.losses.take_mean()
+        self.guard.forget_losses()
+        self.log(({} if loss is None else {"loss": loss}) | {"grad_norm": grad_norm, "learning_rate": learning_rate})
 
     def _log_steps(self, grad_norm: float, learning_rate: float) -> None:
         """Log the steps since the last call, or raise ``Diverged``. All ranks must call it."""
@@ -289,6 +337,8 @@ class AdapterTrainer(Trainer):
             progress.tokens, progress.seconds, grad_norm = figures[self._stepping_ranks[0]]
 
         logs = self.guard.summarize(steps)
+        if self._ahead:
+            self._ahead.losses.take_mean()  # it belongs to the steps that are logged now
         if self.args.world_size == 1 and self.sync and self.sync.stands_by:  # it has waited since those steps
             logs.pop("loss", None)
         self.log(logs | {"grad_norm": grad_norm, "learning_rate": learning_rate})
@@ -327,18 +377,21 @@ class AdapterTrainer(Trainer):
 
     def mean_loss(self, examples: TokenStore) -> float:
         """Return the loss per trained token. All ranks must call it, because they divide the examples."""
-
-        def sums(part: range) -> tuple[float, int]:
-            total, count = 0.0, 0
-            with self.console.phase("scoring", "rows", len(part)), self.accelerator.autocast():
-                for start in range(0, len(part), 64):
-                    batch = [examples[index] for index in part[start : start + 64]]
-                    total, count = total + self.collator.predict(batch)[0], count + count_trained(batch)
-            return total, count
-
-        with self._with_weights_of_worker():  # those of the ranks outside of all workers may be outdated
-            totals, counts = zip(*map_parts(sums, len(examples), self.throughput * self._is_in_worker))
+        sums_of = functools.partial(self._loss_sums, examples)
+        totals, counts = zip(*map_parts(sums_of, len(examples), self.throughput * self._is_in_worker))
         return sum(totals) / sum(counts)
+
+    def _loss_sums(self, examples: TokenStore, part: range) -> tuple[float, int]:
+        """Return the loss and the trained tokens of these examples. All ranks of a worker must call it."""
+        total, count = 0.0, 0
+        # The weights of the ranks outside of all workers may be outdated.
+        with self._with_weights_of_worker(), self.console.phase("scoring", "rows", len(part)):
+            for start in range(0, len(part), 64):
+                batch = [examples[index] for index in part[start : start + 64]]
+                with self.accelerator.autocast():
+                    total += self.collator.predict(batch)[0]
+                count += count_trained(batch)
+        return total, count
 
     def _save_checkpoint(self, *_: Any) -> None:
         """In each output folder, the first rank that trains writes the checkpoint. All ranks must call it."""

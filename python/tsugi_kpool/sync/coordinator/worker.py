@@ -105,6 +105,7 @@ class CoordinatorSync(LocalSGD):
         self._join("attach", own)
         self._own = None if self._intent.binding else self._own  # the same experiment has the same origin
         self.activity = Activity(model, self.clock)
+        self.waited_for: dict[str, float] = {}  # a worker waits for no other
 
     def _as_state(self, ledger: Ledger) -> RunState:
         return RunState(ledger, tuple(f.values().cpu() for f in self._fragments))
