@@ -43,6 +43,8 @@ PYTHON = {
     "link": "training.link",
     "ablation": "training.ablation",
     "trigger": "training.trigger",
+    "stragglers": "training.stragglers",
+    "straggler-loss": "training.straggler_loss",
     "elastic-loss": "training.elastic_loss",
     "elastic-schedules": "training.elastic_schedules",
     "elastic-actions": "training.elastic_actions",

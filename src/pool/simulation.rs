@@ -67,6 +67,10 @@ pub enum Method {
     /// active if `hidden` (overlapped), or else before the next step. Window lengths are taken from `windows`.
     #[cfg_attr(feature = "extension", pyo3(from_item_all))]
     Together { windows: Vec<u32>, hidden: bool },
+    /// Local SGD: a node waits only if it is `lead` steps ahead of the slowest one, and in the flush after `steps` steps. It
+    /// sends the active adapters in each step, or as much as its link carries.
+    #[cfg_attr(feature = "extension", pyo3(from_item_all))]
+    Ahead { lead: u32, steps: u32 },
     /// Asynchronous: each node sends its adapters every `every` steps. Updates are merged `grace_s` after a fraction `share` of
     /// the nodes has sent. Late updates join the next merge.
     #[cfg_attr(feature = "extension", pyo3(from_item_all))]
@@ -104,6 +108,18 @@ pub fn simulate<E: From<Error>>(
         Method::Together { windows, hidden } => {
             let pace = together(fleet, pool, windows, *hidden, &mut sampler, &mut poll)?;
             let bytes = pool.active as f64 * fleet.reduced(pool.bytes) / mean(windows);
+            (pace, bytes, 1.0, available_together(fleet, &mut sampler))
+        }
+        Method::Ahead { lead, steps } => {
+            let pace = ahead(
+                fleet,
+                *lead as usize,
+                *steps as usize,
+                &mut sampler,
+                &mut poll,
+            )?;
+            let wanted = pool.active as f64 * fleet.reduced(pool.bytes);
+            let bytes = wanted.min(fleet.bytes_per_s * fleet.step_s);
             (pace, bytes, 1.0, available_together(fleet, &mut sampler))
         }
         Method::Quorum {
@@ -182,6 +198,11 @@ fn check(fleet: &Fleet, pool: &Pool, method: &Method) -> Result<()> {
         Method::Together { windows, .. } => {
             let shortest = windows.iter().min().copied().unwrap_or(0);
             checks.push(positive("the shortest window", f64::from(shortest)));
+        }
+        Method::Ahead { lead, steps } => {
+            checks.push(positive("lead", f64::from(*lead)));
+            let good = (1..=LONGEST).contains(steps);
+            checks.push(("steps", f64::from(*steps), good, "from 1 to 1000000"));
         }
         Method::Quorum {
             every,
@@ -321,6 +342,40 @@ fn together<E>(
         }
     }
     Ok(steps as f64 * fleet.step_s / last.max(needed))
+}
+
+/// Simulates the pace of local SGD, as the mean of as many runs as the budget allows.
+fn ahead<E>(
+    fleet: &Fleet,
+    lead: usize,
+    steps: usize,
+    sampler: &mut Sampler,
+    poll: &mut impl FnMut() -> std::result::Result<(), E>,
+) -> std::result::Result<f64, E> {
+    let affordable = NODE_STEPS / fleet.nodes;
+    let steps = steps.min(100 * affordable);
+    let runs = (affordable.min(MOST_STEPS * 10) / steps).max(1);
+
+    let mut seconds = 0.0;
+    for _ in 0..runs {
+        let mut clocks = vec![0.0_f64; fleet.nodes];
+        let mut ends: Vec<f64> = Vec::with_capacity(steps); // when the last node completed each step
+        for step in 0..steps {
+            if step % 16 == 0 {
+                poll()?;
+            }
+            let awaited = step.checked_sub(lead).and_then(|at| ends.get(at));
+            let needed = awaited.map_or(0.0, |end| end + fleet.reduce_s(0.0));
+            let mut last = 0.0_f64;
+            for clock in &mut clocks {
+                *clock = clock.max(needed) + sampler.step(fleet);
+                last = last.max(*clock);
+            }
+            ends.push(last);
+        }
+        seconds += ends.last().copied().unwrap_or(0.0);
+    }
+    Ok((runs * steps) as f64 * fleet.step_s / seconds)
 }
 
 /// Returns (pace, fraction of nodes per merge) for the asynchronous method.
@@ -495,6 +550,23 @@ mod tests {
             let outcome = run(FLEET, &method);
             assert_eq!((outcome.goodput, outcome.merged), (1.0, 1.0), "{method:?}");
         }
+    }
+
+    #[test]
+    fn a_lead_turns_the_sum_of_the_longest_steps_into_the_longest_sum() {
+        let fleet = Fleet {
+            slow_steps: 0.1,
+            slowdown: 11.0,
+            ..FLEET
+        };
+        let pace = |lead, steps| run(fleet, &Method::Ahead { lead, steps }).pace;
+
+        let in_step = 1.0 / (1.0 + 10.0 * (1.0 - 0.9_f64.powi(8)));
+        close(pace(1, 1000), in_step, 0.01);
+        close(pace(256, 1), in_step, 0.01);
+        // A step has a mean of 2 and a deviation of 3, and the largest of 8 normal values has a mean of 1.4236.
+        close(pace(400, 400), 1.0 / (2.0 + 1.4236 * 3.0 / 20.0), 0.01);
+        assert!(in_step < pace(8, 400) && pace(8, 400) < pace(64, 400));
     }
 
     #[test]

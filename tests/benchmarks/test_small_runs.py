@@ -27,6 +27,8 @@ class Run(NamedTuple):
 
 TRL = "--contenders 'trl float32' 'trl bfloat16 + tsugi'"
 RUNS = [
+    Run("stragglers --stalls frequent --hosts 2 --steps 20 --plot {folder}/loss.png", r"without sideband \| \d"),
+    Run("straggler-loss --stalls frequent --steps 3 --seeds 0", r"variance trigger \| frequent \| 0 \| \d"),
     Run("builds --rounds 1", r"case TRL, speedup \d"),
     Run("elastic-actions --schedules 2", "2 of 2 schedules passed"),
     Run("elastic-faults --schedules 1", "seaweedfs: 1 of 1 schedules passed"),

@@ -18,7 +18,7 @@ spec.loader.exec_module(imports)
 DISTRIBUTED = {"handle", "checkpoints", "diagnostics", "comm"}
 #: What each package or module may import, besides its own files and UTILITIES.
 BELOW = {
-    "cli": {"finetuning", "data", "attachment", "pool", "runlog", "comm", "adapters", "backend", "ops"},
+    "cli": {"finetuning", "data", "attachment", "pool", "sync", "runlog", "comm", "adapters", "backend", "ops"},
     "finetuning": {"data", "hf_trainer", "attachment", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
     "hf_trainer": {"attachment", "pool", "sync", "runlog", *DISTRIBUTED},
     "compat": {"attachment", "handle"},

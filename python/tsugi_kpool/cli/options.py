@@ -500,9 +500,9 @@ def add_export(parser: argparse.ArgumentParser) -> None:
 
 @command(
     "simulate",
-    summary="estimate the utilization of 10 to 100,000 nodes that train a pool",
+    summary="estimate the utilization of 10 to 100,000 nodes that train together",
     description="Simulate a pool on nodes with stragglers, failures and slow links. Compare synchronization on every "
-    "step (blocking or overlapped), at a fixed interval, on the pool's trigger, and with a quorum. "
+    "step (blocking or overlapped), at a fixed interval, on the pool's trigger, by local SGD, and with a quorum. "
     "It assumes a dedicated link per node, 2 log2(n) latencies per sync, and step times with an exponential tail.",
     examples=["--run runs/kpool --mbit 100 --latency-ms 10", "--nodes 64 --lifetime-days 30 --json > fleet.json"],
     usage="%(prog)s [options]",
@@ -518,6 +518,7 @@ def add_simulate(parser: argparse.ArgumentParser) -> None:
     job = parser.add_argument_group("workload", "Defaults come from --run, or else are the values in parentheses.")
     job.add_argument("--step-s", type=amount, metavar="S", help="seconds per step (1)")
     job.add_argument("--spread", type=share, help="standard deviation of the step time, relative to its mean (0.05)")
+    job.add_argument("--steps", type=positive, default=1000, help="steps between two flushes of local SGD")
     job.add_argument("--adapters", type=positive, metavar="N", help="adapters in the pool (8)")
     job.add_argument("--active", type=positive, metavar="K", help="active adapters per step (2)")
     job.add_argument("--megabytes", type=from_zero, metavar="MB", help="size of one adapter's gradients as sent (20)")

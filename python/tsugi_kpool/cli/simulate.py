@@ -1,4 +1,4 @@
-"""``tsugi-kpool simulate``: estimate the goodput of a pool on many nodes, for several synchronization methods.
+"""``tsugi-kpool simulate``: estimate the goodput of a pool or of local SGD on many nodes, for several synchronization methods.
 
 The simulator is native code. This module builds its arguments from the options and from a run's diagnostics.
 """
@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from .. import ops
+from ..sync.config import SyncConfig
+from ..sync.lead import lead_steps
 from .common import CommandError
 from .report.runs import Run, read
 
@@ -54,13 +56,13 @@ def main(options: argparse.Namespace) -> int:
         "checkpoint_s": options.checkpoint_s,
     }
     pool = {"adapters": job.adapters, "active": job.active, "bytes": job.megabytes * 1e6}
-    table = methods(job, options.every, options.quorum, options.grace_s)
+    table = methods(job, options.every, options.quorum, options.grace_s, options.steps)
     if not options.json:
         print("Goodput in % of the throughput without waiting, stragglers or failures\n")
         print(f"{'nodes':>9}  " + "  ".join(f"{name:>{_width(name)}}" for name in table))
     rows = []
     speeds = options.speeds or [1.0]
-    # Synchronous methods run at the speed of the slowest node.
+    # With equal numbers of steps, a method runs at the speed of the slowest node.
     slowest = min(speeds) * len(speeds) / sum(speeds)
     for nodes in [len(speeds)] if options.speeds else options.nodes:
         outcomes = {}
@@ -69,7 +71,7 @@ def main(options: argparse.Namespace) -> int:
                 found = ops.native.simulate({"nodes": nodes, **fleet}, pool, method, options.seed)
             except ValueError as error:
                 raise CommandError(str(error)) from None
-            if "windows" in method:
+            if "share" not in method:
                 found = found._replace(goodput=found.goodput * slowest, pace=found.pace * slowest)
             outcomes[name] = found
             rows.append({"method": name, "nodes": nodes, **found._asdict()})
@@ -77,7 +79,7 @@ def main(options: argparse.Namespace) -> int:
             cells = (f"{100 * found.goodput:{_width(name)}.1f}" for name, found in outcomes.items())
             print(f"{nodes:>9,}  " + "  ".join(cells), flush=True)
     if options.json:
-        settings = {**fleet, **pool, "every": options.every, "seed": options.seed}
+        settings = {**fleet, **pool, "every": options.every, "steps": options.steps, "seed": options.seed}
         finite = {name: value if value != float("inf") else None for name, value in settings.items()}
         print(json.dumps({"settings": finite, "simulated": rows}))
         return 0
@@ -90,7 +92,7 @@ def _width(name: str) -> int:
     return max(len(name), 6)
 
 
-def methods(job: Job, every: int, quorum: float, grace_s: float) -> dict[str, dict[str, Any]]:
+def methods(job: Job, every: int, quorum: float, grace_s: float, steps: int) -> dict[str, dict[str, Any]]:
     """Return the simulator's arguments for each method, by its name in the output. "hidden" means overlapped."""
     period = job.adapters / job.active  # steps between two activations of an adapter
     return {
@@ -98,6 +100,7 @@ def methods(job: Job, every: int, quorum: float, grace_s: float) -> dict[str, di
         "hidden": {"windows": [1], "hidden": True},
         f"every {every}": {"windows": [every], "hidden": True},
         "trigger": {"windows": list(job.windows), "hidden": True},
+        "local SGD": {"lead": lead_steps(job.step_s, SyncConfig.sync_timeout_s), "steps": steps},
         "quorum": {"every": math.ceil(every * period), "share": quorum, "grace_s": grace_s},
     }
 
