@@ -30,7 +30,10 @@ def pays_off(x: Tensor) -> bool:
 
 
 def recomputed(function: Callable[..., Tensor], inputs: tuple[Tensor, ...], kernels: Kernels | None) -> Tensor:
-    """Return ``function(*inputs)``, which must be deterministic. ``kernels`` compute it and its gradient."""
+    """Return ``function(*inputs)``, which must be deterministic. ``kernels`` compute it and its gradient.
+
+    The backward pass calls the function again, so it must not read a module that may change until then.
+    """
     if autograd.wants_grad(*inputs):
         return _apply(function, kernels, *inputs)
     return (function if kernels is None else kernels[0])(*inputs)
@@ -55,6 +58,8 @@ class _Recomputed(torch.autograd.Function):
         if result is None or ctx.kernels is not None:
             inputs, result = _differentiable_call(ctx, inputs)
         wanted = [x for x in inputs if x.requires_grad]
+        if not wanted:  # a weight was frozen after the forward pass
+            return (None,) * (2 + len(inputs))
         grads = iter(torch.autograd.grad(result, wanted, grad, create_graph=torch.is_grad_enabled()))
         return None, None, *(next(grads) if x.requires_grad else None for x in inputs)
 

@@ -1,7 +1,7 @@
 """The output layer and the loss in chunks, for trained tokens only, so that the logits never exist at once.
 
 A model may scale or cap its logits in its own way. So each chunk goes through the model's forward again, with a decoder
-that only returns that chunk of its hidden states.
+that only returns that chunk of its hidden states (``snapshot.py``).
 """
 
 import functools
@@ -26,6 +26,7 @@ from ..probing.probe import Mismatch, agree, noise
 from ..probing.twin import TwinBuilder
 from . import loss, screening
 from .chunks import SCALE, ByChunks, Chunk, PerRow, chunk_rows
+from .snapshot import HeadSnapshot, with_hidden
 
 
 class Split:
@@ -55,6 +56,8 @@ class Split:
         self._targets = targets_of(inputs).contiguous().cpu()
         self._inputs = {name: value for name, value in inputs.items() if name not in ("labels", "shift_labels")}
 
+        self._loss_function = model.loss_function
+        self._head: HeadSnapshot | None = None
         self.decoded: ModelOutput | None = None
         with self._intercepting(self._decode):
             self.output = (call or self._forward)(**self._inputs)
@@ -65,11 +68,8 @@ class Split:
 
     def _decode(self, run: Callable[[], ModelOutput]) -> ModelOutput:
         self.decoded = run()
-        return self._with_hidden(self.decoded.last_hidden_state[0, :0].detach())
-
-    def _with_hidden(self, hidden: Tensor) -> ModelOutput:
-        assert self.decoded is not None
-        return type(self.decoded)(**{**self.decoded, "last_hidden_state": hidden[None]})
+        self._head = HeadSnapshot(self._model, self._inputs, self.decoded)  # inside any wrapper that sets autocast
+        return with_hidden(self.decoded, self.decoded.last_hidden_state[0, :0].detach())
 
     def trained(self) -> tuple[Tensor, Tensor]:
         """Return the hidden states [n, width] and the targets [n] of the trained positions."""
@@ -79,10 +79,9 @@ class Split:
         return states.index_select(0, upload(rows, states.device)), upload(targets[rows], states.device)
 
     def logits_of(self, hidden: Tensor) -> Tensor:
-        if self.decoded is None:
+        if self._head is None:
             return hidden
-        with self._intercepting(lambda _: self._with_hidden(hidden)):
-            return self._forward(**self._inputs).logits[0]
+        return self._head.logits_of(hidden).to(self.output.logits)  # a wrapper may cast or move them
 
     def refuse(self) -> Refusal | None:
         """Return why the loss may depend on more than the hidden states of the trained positions, or None."""
@@ -128,6 +127,8 @@ class Split:
             else:
                 per_row = screened or (self._by_kernel if is_fused else self._by_torch)
                 each, *_ = ByChunks.apply(hidden, targets, size, per_row, recomputing)
+            if self._head is not None:
+                self._head.detach_parameters()
             total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)
         return type(self.output)(**{**self.output, "loss": total, "logits": None})
 
@@ -144,13 +145,11 @@ class Split:
 
     def _loss(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> Tensor:
         logits, targets = self.logits_of(hidden), targets.contiguous()
-        return self._model.loss_function(
-            logits, targets, logits.shape[-1], num_items_in_batch=divisor, shift_labels=targets
-        )
+        return self._loss_function(logits, targets, logits.shape[-1], num_items_in_batch=divisor, shift_labels=targets)
 
     def _by_kernel(self, hidden: Tensor, targets: Tensor) -> Chunk:
         logits = self.logits_of(hidden)
-        loss.count_kernel(self._model.loss_function)
+        loss.count_kernel(self._loss_function)
         gradient, statistics = loss.softmax_gradient(logits, targets.to(logits.device), SCALE)
         return Chunk(logits, gradient, [statistics[:, 0]])
 

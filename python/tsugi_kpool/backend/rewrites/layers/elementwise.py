@@ -17,6 +17,7 @@ from ...core.refusal import Refusal
 from ...frozen.dense import SLOW_DTYPES, fast
 from ..base.grants import only_input, refuse_size
 from ..base.rewrite import NOT_NEEDED, Forward, Rewrite, no_kernel
+from ..probing.copies import shallow_copy
 from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise
 from ..probing.provenance import foreign_function
@@ -55,7 +56,7 @@ def decline_gelu(kind: int, module: nn.Module, x: Tensor) -> Refusal | None:
 
 
 def gelu(kind: int, module: nn.Module, x: Tensor) -> Tensor:
-    own_code = functools.partial(original_class(module).forward, module)
+    own_code = functools.partial(original_class(module).forward, shallow_copy(module))
 
     def forward(x: Tensor) -> Tensor:
         return below_autograd(overload("_activation"), x, kind)

@@ -85,7 +85,7 @@ def _input_and_gate(
 
 def _compute(formula: Formula | None, module: nn.Module, weight: Tensor, x: Tensor, gate: Tensor) -> Tensor:
     kernels = None if formula is None else _kernels(formula)
-    return recomputed(functools.partial(norm.own_code, module), (x, weight, gate), kernels)
+    return recomputed(norm.present_code(module), (x, weight, gate), kernels)
 
 
 def _kernels(formula: Formula) -> Kernels:

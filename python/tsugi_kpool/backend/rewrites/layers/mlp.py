@@ -19,6 +19,7 @@ from ...core.refusal import Refusal
 from ...lora.projections import SharedInput
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
+from ..probing.copies import shallow_copy
 from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise
 from ..probing.twin import TwinBuilder
@@ -111,7 +112,7 @@ def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
     children = cast(dict[str, nn.Module], module._modules)
     parts = gated.parts
     to_gate, to_up, down = children[parts.gate], children[parts.up], children[parts.down]
-    activation = children[parts.activation].forward if parts.activation else F.silu
+    activation = shallow_copy(children[parts.activation]).forward if parts.activation else F.silu
     if parts.gate == parts.up:
         gate, up = to_gate(x).chunk(2, -1)
     else:

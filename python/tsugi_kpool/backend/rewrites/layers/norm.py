@@ -6,6 +6,7 @@ CPU, and torch's elsewhere.
 
 import functools
 import itertools
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -19,6 +20,7 @@ from ...core.recompute import Kernels, pays_off, recomputed
 from ...core.refusal import Refusal
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
+from ..probing.copies import shallow_copy
 from ..probing.evidence import Candidate
 from ..probing.probe import Mismatch, functions_agree, noise
 from ..probing.twin import TwinBuilder
@@ -96,6 +98,11 @@ def own_code(module: nn.Module, x: Tensor, weight: Tensor, *others: Tensor) -> T
     return plain.forward(proxy, x, *others)
 
 
+def present_code(module: nn.Module) -> Callable[..., Tensor]:
+    """Return :func:`own_code` with the module's present settings, for the backward pass."""
+    return functools.partial(own_code, shallow_copy(module))
+
+
 def weight_of(module: nn.Module) -> Tensor | None:
     """Return the weight, unless hooks may offload or shard it before the result is needed again."""
     may_move = has_hooks(module) or getattr(module.__dict__.get("_hf_hook"), "offload", False)
@@ -122,14 +129,14 @@ def compute(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
     assert formula is not None and weight is not None
     if not x.is_cpu:  # torch's kernel saves only its input too
         return _by_torch(formula, x, weight)
-    return recomputed(functools.partial(own_code, module), (x, weight), kernels_of(formula))
+    return recomputed(present_code(module), (x, weight), kernels_of(formula))
 
 
 def without_kernel(formula: Formula | None, module: nn.Module, x: Tensor) -> Tensor:
     if (weight := weight_of(module)) is None:
         return original_class(module).forward(module, x)
 
-    function = functools.partial(own_code, module)
+    function = present_code(module)
     if formula and weight.shape == x.shape[-1:] and weight.dtype is x.dtype:
         function = functools.partial(_by_torch, formula)
     return recomputed(function, (x, weight), None) if pays_off(x) else function(x, weight)

@@ -46,14 +46,14 @@ def can_replace(root: nn.Module, path: Path) -> bool:
 def replacing(root: M, replacements: Replacements) -> Iterator[M]:
     """Yield the copy. The attributes that its code sets in this context are then set on the model."""
     pairs: dict[Path, tuple[nn.Module, nn.Module]] = {}
-    copy = _shallow_copy(root)
+    copy = shallow_copy(root)
     pairs[()] = root, copy
     for path, replace in replacements.items():
         for depth in range(1, len(path)):
             if path[:depth] not in pairs:
                 parent, copied_parent = pairs[path[: depth - 1]]
                 child = getattr(parent, path[depth - 1])
-                pairs[path[:depth]] = child, _shallow_copy(child)
+                pairs[path[:depth]] = child, shallow_copy(child)
                 _set_part(copied_parent, path[depth - 1], pairs[path[:depth]][1])
 
         parent, copied_parent = pairs[path[:-1]]
@@ -77,7 +77,8 @@ def _set_part(copy: nn.Module, name: str, part: object) -> None:
         own[name] = part
 
 
-def _shallow_copy(module: M) -> M:
+def shallow_copy(module: M) -> M:
+    """Return a module with the same parts, which keeps the present mode and settings."""
     copy = object.__new__(type(module))
     own = vars(copy)
     own.update(vars(module))
