@@ -115,7 +115,7 @@ test-latest: ready
 	test -x build/latest/bin/python || sh tools/python -m venv build/latest
 	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --upgrade --upgrade-strategy eager $(LATEST)
 	@build/latest/bin/python -m pip freeze | grep -E '^(torch|transformers|peft|trl)=='
-	build/latest/bin/python -m pytest -q $(patsubst %,tests/backend/test_%.py,recipes replay trainers trl every_architecture)
+	build/latest/bin/python -m pytest -q $(patsubst %,tests/backend/test_%.py,recipes replay trainers unknown_callers trl every_architecture)
 	build/latest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps $(OLDEST_TRL)
 	build/latest/bin/python -m pytest -q tests/backend/test_recipes.py tests/backend/test_trl.py -k trl
 

@@ -116,6 +116,8 @@ def text_data() -> dict[str, object]:
         "tokenizer": letter_tokenizer(),
         "texts": Dataset.from_list([{"text": "the cat sat on the mat."}] * 8),
         "pairs": Dataset.from_list([{"prompt": "the cat ", "chosen": "sat.", "rejected": "ran."}] * 8),
+        "prompts": Dataset.from_list([{"prompt": "the cat "}] * 8),
+        "teacher": tiny_llama(),
     }
 
 
@@ -149,8 +151,8 @@ def offline(tmp_path, monkeypatch, request, precision):
     if "frameworks.md" in request.node.name:
         trl = pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
         # TRL imports lazily, so import the trainers before their argument classes are replaced.
-        assert trl.SFTTrainer and trl.DPOTrainer
-        for name in ("SFTConfig", "DPOConfig"):
+        assert trl.SFTTrainer and trl.DPOTrainer and trl.DistillationTrainer
+        for name in ("SFTConfig", "DPOConfig", "DistillationConfig"):
             kinds.append((trl, name, getattr(trl, name)))
     for module, name, kind in kinds:
         monkeypatch.setattr(module, name, functools.partial(few, kind))
@@ -180,7 +182,8 @@ def test_code_block_runs(name, offline, request):
     if "use_backend(trainer.model" in block or "packing=True" in block:
         report = tsugi_kpool.use_backend(names["trainer"].model if "trainer" in names else names["model"])
         assert report.packed_share < 1 and report.fast_calls and {*report.fallback_calls} <= IDLE, report
-        assert "not packed" not in str(report) and "with all logits" not in str(report), report
+        assert {*report.rewrite_calls["packing"].fallback_calls} <= {"the pass generates with a cache"}, report
+        assert "with all logits" not in str(report), report
 
 
 def test_code_blocks_are_found():

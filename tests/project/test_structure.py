@@ -42,7 +42,7 @@ PARTS = {
     "planning training export prediction run api",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
     "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
-    "passes hint int8_forward model installation",
+    "other_models passes hint int8_forward model installation",
     "data.": "rows files tokens examples",
     "ops::": "scratch arguments activations lora layers head decode sync",
 }

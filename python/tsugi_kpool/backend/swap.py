@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from torch import Tensor, nn
-from transformers import GenerationMixin
+from transformers import GenerationMixin, PreTrainedModel
 
 from .. import ops
 from ..ops.selftest import dtype_name
@@ -55,7 +55,7 @@ def use_backend(
     ``torch.set_float32_matmul_precision("high")`` for int16, and ``"medium"`` for int8.
 
     Args:
-        model: A module with PEFT LoRA layers, or a merged model. Layers and adapters added later are covered too.
+        model: A module with PEFT LoRA layers, or a merged or frozen model. Layers and adapters added later are covered too.
             If None, sets the default for every LoRA layer that PEFT creates from now on in this process.
         backend: ``"auto"`` falls back to PEFT where necessary and warns once per reason. ``"tsugi"`` raises instead.
             ``"peft"`` restores the original layers. Other PEFT methods (IA3, trainable tokens, ...) are never changed.
@@ -120,13 +120,14 @@ def use_backend(
         swap_layer(module, calls)
     injection.set_mark(model, backend)
     may_be_merged = not tuner_layers and isinstance(model, GenerationMixin)
-    if not (layers or merged.is_merged(model)):
+    is_teacher = not tuner_layers and _is_frozen_model(model)
+    if not (layers or is_teacher or merged.is_merged(model)):
         warn_user(_no_lora_warning(model, tuner_layers, may_be_merged))
     for message in () if ops.is_pure_python() else _describe(unsupported):
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if fault := _unexpected_fault(accelerated):
         warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
-    if layers or may_be_merged or options or prepack or setting:
+    if layers or may_be_merged or is_teacher or options or prepack or setting:
         injection.swap_other_layers(model)
     if options:
         _set_options(model, options)
@@ -139,6 +140,12 @@ def use_backend(
         warn_user(slow)
     warned.update(unsupported)
     return BackendReport(model, backend, inspect_model, undo)
+
+
+def _is_frozen_model(model: nn.Module) -> bool:
+    """Return whether this is a model of transformers that is not trained, such as a teacher or a reward model."""
+    has_transformer = any(isinstance(module, PreTrainedModel) for module in model.modules())
+    return has_transformer and not any(parameter.requires_grad for parameter in model.parameters())
 
 
 def _read_int8(value: object) -> str | None:

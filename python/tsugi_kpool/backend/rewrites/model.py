@@ -33,7 +33,7 @@ from .hint import suggest_options
 from .packing.batch import tokens_of
 from .passes import count_pass
 from .probing.provenance import hooks_of, wraps_class_forward
-from .probing.trainers import TrainerStep, is_step_of_sft
+from .probing.trainers import TrainerStep, is_step_of_sft, refuse_caller
 from .table import CHUNKED_HEAD, SCREENING, TRL_HEAD
 
 
@@ -64,6 +64,8 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
                 return plain.forward(self, *args, **kwargs)
 
         step = reading.training_step(self)
+        if step is None:
+            _count_unknown_trainer(self, calls, inputs)
         if (output := _without_logits(self, calls, inputs, step)) is not None:
             return output
         return _with_logits(self, calls, inputs, step, functools.partial(plain.forward, self, *args, **kwargs))
@@ -225,6 +227,14 @@ def _without_logits(
         return split.finish_with_logits(inputs)
     CHUNKED_HEAD.count(model.base_model)
     return split.finish_without_logits(inputs.get("num_items_in_batch"), SCREENING)
+
+
+def _count_unknown_trainer(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> None:
+    """Let the report say why a trainer does not imply ``logits=False``."""
+    is_open = calls.logits is None and has_labels(inputs) and torch.is_grad_enabled()
+    if is_open and not _refuse_mode(model) and (cause := refuse_caller()):
+        remedy = "pass logits=False to use_backend, if training needs only the loss"
+        CHUNKED_HEAD.count(model.base_model, Refusal(f"the caller may read the logits: {cause}", remedy))
 
 
 def _refuse_mode(model: PreTrainedModel) -> Refusal | None:

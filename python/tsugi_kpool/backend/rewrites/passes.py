@@ -9,7 +9,6 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from ...ops.autograd import must_be_composed
 from ..core.calls import CALLS, DecoderCalls
 from ..core.plan import is_capturing, original_class
 from ..core.recompute import dropping_results
@@ -20,12 +19,14 @@ from .base import small_passes
 from .base.arguments import Inputs, parameters_of
 from .base.boundaries import has_boundaries
 from .base.callers import Caller, caller_of, calling
-from .base.layout import Layout, upload
+from .base.layout import Layout
 from .base.outer_call import note_backbone
 from .base.rewrite import NOT_NEEDED, REPLICA, TOO_SMALL, Rewrite
 from .decisions import decide_backbone, latest_decisions
 from .generation import step
 from .layers import attention
+from .other_models import suggest_other_models
+from .packing import skipped
 from .packing.batch import GENERATES, INPUTS, for_packing, on_device, option, tokens_of
 from .planning import NO_PADDING, TOO_LITTLE, Planner
 from .reading import caller_without_head
@@ -67,6 +68,8 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
     decisions = decide_backbone(backbone, device)
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)
+    suggest_other_models(backbone, calls)
+
     planner = Planner(backbone, decisions, inputs, caller, device)
     plan = planner.plan()
     count_pass(backbone, plan if isinstance(plan, Refusal) else plan.layout, positions)
@@ -80,12 +83,22 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
         if isinstance(plan, Refusal):
             _warn_of_new_arguments(PACKING, backbone, inputs)
             return forward(**on_device(inputs, device))
-        _warn_of_read_padding(calls)
-        output = plan.packing.run(backbone, for_packing(inputs, decodes), plan.layout, planner.narrowing(plan))
+        skipped.warn_of_read_padding(calls)
+        narrowing = planner.narrowing(plan)
+        output = plan.packing.run(backbone, for_packing(inputs, decodes), plan.layout, narrowing)
 
-    if not (caller and caller.hides_the_rest):
-        _watch_padding(output.last_hidden_state, plan.layout, calls)
+    _watch_skipped(output, planner.skipped(plan, is_narrowed=bool(narrowing)), calls, caller)
     return output if option(backbone, inputs, "return_dict") else output.to_tuple()
+
+
+def _watch_skipped(output: ModelOutput, is_skipped: np.ndarray, calls: DecoderCalls, caller: Caller | None) -> None:
+    if not (caller and caller.hides_the_rest):
+        skipped.warn_of_gradients(output.last_hidden_state, is_skipped, calls)
+    elif caller.is_guess:
+        output["last_hidden_state"] = skipped.with_ones(output.last_hidden_state, is_skipped)
+        skipped.forbid_gradients(output.last_hidden_state, is_skipped)
+    elif output.last_hidden_state.is_cpu:  # where the check waits for nothing
+        skipped.forbid_gradients(output.last_hidden_state, is_skipped)
 
 
 def _generate(decoder: PreTrainedModel, inputs: Inputs) -> ModelOutput | None:
@@ -144,30 +157,3 @@ def count_pass(backbone: nn.Module, outcome: Layout | Refusal, positions: int) -
     calls.computed += positions
     PACKING.count(backbone, outcome)
     note_backbone(calls, None if outcome in _HARMLESS else outcome)
-
-
-def _watch_padding(hidden: Tensor, layout: Layout, calls: DecoderCalls) -> None:
-    """Warn if a loss that the model does not know of sends a gradient to padding that was not computed."""
-    skipped = np.flatnonzero(layout.source == len(layout.kept))
-    if not (len(skipped) and hidden.requires_grad and hidden.shape[:2] == layout.source.shape):
-        return
-
-    def check(grad: Tensor | None) -> None:
-        if grad is None or must_be_composed(grad, None):
-            return
-        at_padding = grad.flatten(0, 1).index_select(0, upload(skipped, grad.device))
-        calls.reads_padding = at_padding.nan_to_num_(0, 0, 0).any()
-        if grad.is_cpu:
-            _warn_of_read_padding(calls)
-
-    hidden.register_hook(check)
-
-
-def _warn_of_read_padding(calls: DecoderCalls) -> None:
-    """A GPU's answer is read before the next pass, so that the backward pass does not wait for it."""
-    is_read, calls.reads_padding = calls.reads_padding, None
-    if is_read:
-        calls.warn(
-            "use_backend: the loss reads padded positions, whose hidden states are zero with packing=True, so it "
-            "differs from PEFT's. Mask those positions, or leave out packing=True."
-        )

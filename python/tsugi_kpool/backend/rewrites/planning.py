@@ -33,6 +33,7 @@ from .packing.batch import (
 from .packing.forms import CallForm
 from .packing.verification import Packing
 from .probing.copies import Replacements, can_replace
+from .probing.trainers import refuse_caller
 from .table import LAST_LAYER, PACKED_ROW, PACKING, last_block_of
 
 NO_PADDING = Refusal("the batch has no padding")
@@ -108,6 +109,11 @@ class Planner:
         LAST_LAYER.count(self._backbone, reason)
         return {} if reason else last_layer.narrowing(block, plan.layout, read)
 
+    def skipped(self, plan: Plan, is_narrowed: bool) -> np.ndarray:
+        """Return the positions [rows, length] whose outputs are not the model's own."""
+        read = self._only_read() if is_narrowed else None
+        return plan.layout.source == len(plan.layout.kept) if read is None else last_layer.skipped(plan.layout, read)
+
     def first_tokens(self, plan: Plan | Refusal) -> Iterator[np.ndarray]:
         """Yield which tokens begin a sequence: in the padded batch, the packed one, and its part that is read."""
         if not marks_padding(self._inputs):
@@ -161,7 +167,7 @@ class Planner:
         if not padding.any() or (is_hidden and not self._form.is_decoder):
             return nothing
         if not (self._calls.packing or is_hidden):
-            return Refusal("the caller may read the outputs of padding", "pass packing=True to use_backend")
+            return self._refuse_caller()
 
         if caller is None or not self._form.is_decoder:  # no labels tell which positions are read
             if reason := refuse_masked_tokens(self._backbone, self._inputs, padding, self._form.is_decoder):
@@ -173,6 +179,12 @@ class Planner:
             return Refusal("the model's head may read the outputs of padding")
         read = padding & caller.read.cpu().numpy()
         return Refusal("a label or a pooler reads right padding") if (read & ~batch.leading).any() else read
+
+    def _refuse_caller(self) -> Refusal:
+        reason = "the caller may read the outputs of padding"
+        if self._backbone.training and torch.is_grad_enabled() and (cause := refuse_caller()):
+            reason = f"{reason}: {cause}"
+        return Refusal(reason, "pass packing=True to use_backend")
 
     def _in_row(self, batch: Batch, isolated: np.ndarray) -> Plan | Refusal:
         decisions, device = self._decisions, self._device

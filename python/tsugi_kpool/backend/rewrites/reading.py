@@ -61,7 +61,7 @@ def caller_without_head(backbone: PreTrainedModel, inputs: Inputs) -> Caller | N
 def _is_read_by_masked_attention(backbone: PreTrainedModel) -> bool:
     if family_of(backbone) not in MASKED_CROSS_ATTENTION:
         return False
-    step = trainers.step_of_trainer([type(backbone).__module__])
+    step = trainers.step_of_trainer((f"{type(backbone).__module__}.forward",))
     models = [each for each in step.callers if isinstance(each, PreTrainedModel)] if step else []
     if not models or not (models[-1].config.is_encoder_decoder and models[-1].can_generate()):
         return False

@@ -32,10 +32,12 @@ class Caller:
     fused_head: nn.Module | None = None
     #: Whether a cache would reach nobody either.
     hides_the_cache: bool = False
+    #: Whether all this was concluded from the call stack.
+    is_guess: bool = False
 
     @classmethod
     def under_trainer(cls, decoder: nn.Module, read: Tensor | None) -> "Caller":
-        return cls(decoder, read, hides_the_rest=True, hides_the_cache=True)
+        return cls(decoder, read, hides_the_rest=True, hides_the_cache=True, is_guess=True)
 
 
 current: ContextVar[Caller | None] = ContextVar("caller", default=None)

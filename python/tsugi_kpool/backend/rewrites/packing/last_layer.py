@@ -39,6 +39,11 @@ def decline(layout: Layout, read: np.ndarray) -> Refusal | None:
     return None if 0 < len(tokens) <= _MAX_SHARE * total and tokens[-1] < total else NOT_NEEDED
 
 
+def skipped(layout: Layout, read: np.ndarray) -> np.ndarray:
+    """Return the positions [rows, length] that have no right output. A common prefix has one if any row reads it."""
+    return ~np.isin(layout.source, layout.source[read])
+
+
 def narrowing(block: Path, layout: Layout, read: np.ndarray, fill: float = 0.0) -> Replacements:
     selection = Selection(torch.from_numpy(np.unique(layout.source[read])), len(layout.kept), fill)
     return {block: lambda original: _on_selection(original, selection)}

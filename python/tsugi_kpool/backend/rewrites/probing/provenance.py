@@ -162,6 +162,18 @@ def foreign_hook(module: nn.Module) -> str | None:
     return None
 
 
+def foreign_accelerate_hook(module: nn.Module) -> str | None:
+    """Return the class name of a ``ModelHook`` on this instance that is not accelerate's own, or None."""
+    pending = [vars(module).get("_hf_hook")]
+    while pending:
+        if (hook := pending.pop()) is None:
+            continue
+        if type(hook).__module__ != "accelerate.hooks":
+            return type(hook).__name__
+        pending += getattr(hook, "hooks", ())
+    return None
+
+
 def adds_noise(module: nn.Module) -> bool:
     """Return whether NEFTune is active on these embeddings."""
     if not (isinstance(module, nn.Embedding) and module.training):
@@ -212,8 +224,8 @@ def _has_usual_forward(module: nn.Module) -> bool:
     """Return whether the instance's forward is its class's, the Hub's or Liger's. accelerate or TRL may wrap it."""
     own = vars(module)
     forward = own["forward"]
-    if (hook := own.get("_hf_hook")) is not None:
-        if any(type(each).__module__ != "accelerate.hooks" for each in (hook, *getattr(hook, "hooks", ()))):
+    if own.get("_hf_hook") is not None:
+        if foreign_accelerate_hook(module):
             return False
         if type(forward) is functools.partial and _origin_of(forward.func) == "accelerate.hooks":
             forward = own["_old_forward"]
