@@ -18,6 +18,7 @@ from ..util.warn import warn_user
 from . import merged
 from .core import replay
 from .core.calls import CALLS, Calls, DecoderCalls, warned
+from .core.options import NOT_GIVEN, Options
 from .core.refusal import Refusal
 from .frozen.dense import frozen_layers
 from .frozen.prepacking import set_prepacked
@@ -140,11 +141,11 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
 
     def swap(layer: nn.Module, calls: Calls) -> None:
         if CALLS not in layer.__dict__ or (layer.__dict__[CALLS].shared and default is None):
-            if int8 and not calls.shared:
-                calls.int8 = int8
+            if not calls.shared:
+                calls.options = inherited
             swap_layer(layer, calls)
 
-    int8 = int8_of(model)  # for the layers that are new
+    inherited = Options(int8=options_of(model).int8)  # the other options were given for a certain backbone
     _warn_of_missing_kernels()
     replay.install()
     _with_frozen_layers.update(_marked_modules(model))
@@ -166,9 +167,10 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
         swap(module, default.frozen_calls[0] if default else Calls())
 
 
-def int8_of(model: nn.Module) -> str | None:
-    """Return the ``int8`` that ``use_backend`` was given for this model."""
-    return next(filter(None, (vars(layer)[CALLS].int8 for layer in swapped_layers(model))), None)
+def options_of(model: nn.Module) -> Options:
+    """Return the options that ``use_backend`` was given for this model, or else for its first part that has them."""
+    distinct = dict.fromkeys(vars(layer)[CALLS].options for layer in swapped_layers(model))
+    return functools.reduce(Options.over, distinct, NOT_GIVEN)
 
 
 def _heads(model: Any) -> set[nn.Module]:
@@ -213,11 +215,11 @@ def _accelerate_merged(model: nn.Module) -> Callable[[], None] | None:
     return functools.partial(_restore_frozen_layers, model)
 
 
-def set_default(backend: str, decoder_calls: DecoderCalls) -> BackendReport:
+def set_default(backend: str, options: Options) -> BackendReport:
     global _default
     calls = Calls(strict=backend == "tsugi", shared=True)
-    int8 = decoder_calls.int8
-    frozen_calls = Calls(shared=True, int8=int8), Calls(shared=True, is_head=True, int8=int8)
+    frozen_calls = Calls(shared=True, options=options), Calls(shared=True, is_head=True, options=options)
+    decoder_calls = DecoderCalls(options, shared=True)
     if backend == "peft":
         for layer in list(default_layers):
             if layer.__dict__.get(CALLS) is not None and layer.__dict__[CALLS].shared:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from .core.calls import CALLS, Calls
 from .core.plan import LINEAR, Plan, class_name, original_class
+from .core.refusal import Refusal
 from .frozen.dense import experts_forward, is_experts, linear_forward
 from .lora import projections
 from .lora.kinds import KINDS, SUBCLASSES, Kind
@@ -27,11 +28,11 @@ default_layers: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 _is_compiling = torch.compiler.is_compiling
 
 
-def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Tensor], Callable[..., Plan | str]]:
+def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Tensor], Callable[..., Plan | Refusal]]:
     """Return the forward of a layer, and a function that plans a call without extra arguments."""
     read, known = kind.read, peft_class.forward
 
-    def read_plan(self: Any) -> Plan | str:
+    def read_plan(self: Any) -> Plan | Refusal:
         return read(self, (), {}) if peft_class.forward is known else replaced_reason(peft_class)
 
     def forward(self: Any, x: Tensor, *args: Any, **kwargs: Any) -> Tensor:
@@ -44,7 +45,7 @@ def _accelerated_methods(peft_class: Any, kind: Kind) -> tuple[Callable[..., Ten
                 return output
 
         plan: Any = read(self, args, kwargs) if peft_class.forward is known else replaced_reason(peft_class)
-        reason = plan if isinstance(plan, str) else plan.refuse(self, x)
+        reason = plan if isinstance(plan, Refusal) else plan.refuse(self, x)
         if reason is None:
             # Count first: activation checkpointing raises out of the call once it has recomputed enough.
             if not _is_compiling():

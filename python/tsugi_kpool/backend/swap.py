@@ -3,7 +3,7 @@
 import weakref
 from collections import Counter
 from collections.abc import Callable
-from typing import Literal
+from typing import Literal, cast
 
 from torch import Tensor, nn
 from transformers import GenerationMixin, PreTrainedModel
@@ -14,7 +14,9 @@ from ..ops.selftest_cases import NO_CODE
 from ..util.warn import warn_user
 from . import injection, merged
 from .core.calls import CALLS, Calls, DecoderCalls, warned
-from .core.plan import IDLE
+from .core.options import NOT_GIVEN, Int8, Options
+from .core.plan import is_idle
+from .core.refusal import Refusal
 from .frozen import precision
 from .frozen.dense import frozen_layers, frozen_weights, is_slow_in_torch
 from .frozen.prepacking import is_prepacked, set_prepacked
@@ -25,7 +27,6 @@ from .rewrites.backbones import find_backbones, is_decoder
 from .rewrites.model import find_heads
 from .subclasses import restore_layer, swap_layer, swapped_layers
 
-Int8 = Literal["auto", "off", "backward", "all"]
 BACKENDS = ("auto", "tsugi", "peft")
 
 
@@ -87,15 +88,14 @@ def use_backend(
     """
     if backend not in BACKENDS:
         raise ValueError(f"use_backend: backend is {backend!r}, expected one of {', '.join(map(repr, BACKENDS))}")
-    options = {name: value for name, value in dict(packing=packing, logits=logits).items() if value is not None}
-    for name, value in (*options.items(), ("prepack", prepack)):
+    for name, value in dict(packing=packing, logits=logits, prepack=prepack).items():
         if not isinstance(value, bool | None):
             raise TypeError(f"use_backend: {name} is {value!r}, expected True, False or None")
-    setting = _read_int8(int8)
+    options = Options(packing, logits, _read_int8(int8))
     if model is None and prepack:
         raise ValueError("use_backend: prepack is True, which needs a model")
     if model is None:
-        return injection.set_default(backend, DecoderCalls(**options, shared=True, int8=setting))
+        return injection.set_default(backend, options)
     if not isinstance(model, nn.Module):
         hint = f"; write use_backend(model, {model!r})" if model in BACKENDS else ""
         raise TypeError(f"use_backend: model is a {type(model).__name__}, expected a torch.nn.Module{hint}")
@@ -127,12 +127,10 @@ def use_backend(
         warn_user(f"tsugi_kpool leaves LoRA layers to PEFT: {message}")
     if fault := _unexpected_fault(accelerated):
         warn_user(f"tsugi_kpool computes LoRA layers with torch's matmuls: {fault}")
-    if layers or may_be_merged or is_teacher or options or prepack or setting:
+    if layers or may_be_merged or is_teacher or prepack or options != NOT_GIVEN:
         injection.swap_other_layers(model)
-    if options:
+    if options != NOT_GIVEN:
         _set_options(model, options)
-    for module in swapped_layers(model) if setting else ():
-        vars(module)[CALLS].int8 = setting
     if prepack is not None:
         set_prepacked(model, prepack)
     if accelerated and (slow := _slow_training_warning(model)) is not None and slow not in warned:
@@ -148,11 +146,11 @@ def _is_frozen_model(model: nn.Module) -> bool:
     return has_transformer and not any(parameter.requires_grad for parameter in model.parameters())
 
 
-def _read_int8(value: object) -> str | None:
+def _read_int8(value: object) -> Int8 | None:
     if isinstance(value, bool):
         return "backward" if value else "off"
     if value is None or (isinstance(value, str) and value in precision.SETTINGS):
-        return value
+        return cast("Int8 | None", value)
     expected = ", ".join(map(repr, precision.SETTINGS))
     raise ValueError(f"use_backend: int8 is {value!r}, expected one of {expected}, True, False or None")
 
@@ -165,7 +163,7 @@ def _select(layers: list[TunerLayer], backend: str) -> tuple[list[nn.Module], di
         reason = unsupported_reason(layer.module, layer.inside_attention)
         if reason is None and backend == "tsugi":
             plan = inspection.read_plan(layer.module)[1]
-            reason = plan if isinstance(plan, str) and plan not in IDLE else None
+            reason = str(plan) if isinstance(plan, Refusal) and not is_idle(plan) else None
         if reason is None:
             accelerated.append(layer.module)
         else:
@@ -189,18 +187,20 @@ def _unexpected_fault(layers: list[nn.Module]) -> str | None:
     return next((fault for fault in faults if NO_CODE not in fault), None)
 
 
-def _set_options(model: nn.Module, options: dict[str, bool]) -> None:
+def _set_options(model: nn.Module, options: Options) -> None:
     backbones = [backbone for backbone in find_backbones(model) if CALLS in backbone.__dict__]
-    for backbone in backbones:
-        before = backbone.__dict__[CALLS]
-        swap_layer(
-            backbone, DecoderCalls(**dict(packing=before.packing, logits=before.logits, int8=before.int8) | options)
-        )
+    if options.packing is not None or options.logits is not None:
+        for backbone in backbones:  # which counts its passes, and warns, anew
+            swap_layer(backbone, DecoderCalls(vars(backbone)[CALLS].options))
+    for layer in swapped_layers(model):
+        calls = vars(layer)[CALLS]
+        if not calls.shared:
+            calls.options = options.over(calls.options)
 
     name = type(model).__name__
-    if options.get("packing") and not backbones:
+    if options.packing and not backbones:
         warn_user(f"use_backend: packing=True has no effect: this {name} has no decoder or encoder of transformers")
-    if options.get("logits") is False and not find_heads(model, [*filter(is_decoder, backbones)]):
+    if options.logits is False and not find_heads(model, [*filter(is_decoder, backbones)]):
         warn_user(f"use_backend: logits=False has no effect: this {name} has no causal LM with a known decoder")
 
 
@@ -226,10 +226,10 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
     """Return a function that restores the current backend of every layer."""
     reference, mark_before = weakref.ref(model), injection.get_mark(model)
     was_prepacked = is_prepacked(model)
-    before: weakref.WeakKeyDictionary[nn.Module, tuple[Calls, bool, str | None]] = weakref.WeakKeyDictionary()
+    before: weakref.WeakKeyDictionary[nn.Module, tuple[Calls, bool, Options]] = weakref.WeakKeyDictionary()
     for layer in swapped_layers(model):
         calls = layer.__dict__[CALLS]
-        before[layer] = calls, calls.strict, calls.int8
+        before[layer] = calls, calls.strict, calls.options
 
     def undo() -> None:
         model = reference()
@@ -238,9 +238,9 @@ def _make_undo(model: nn.Module) -> Callable[[], None]:
         for layer in swapped_layers(model):
             if layer not in before:
                 restore_layer(layer)
-        for layer, (calls, strict, int8) in before.items():
+        for layer, (calls, strict, options) in before.items():
             calls.strict = strict
-            calls.int8 = int8
+            calls.options = options
             swap_layer(layer, calls)
         injection.set_mark(model, mark_before)
         if is_prepacked(model) != was_prepacked:

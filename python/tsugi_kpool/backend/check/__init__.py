@@ -5,17 +5,16 @@ import dataclasses
 import functools
 import math
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from peft.tuners.lora import LoraLayer
 from torch import Tensor, nn
 
-from ..core.calls import CALLS, DecoderCalls
 from ..frozen.prepacking import is_prepacked
-from ..injection import int8_of
+from ..injection import options_of
 from ..rewrites.base.callers import has_labels
 from ..rewrites.head import trl_head
-from ..swap import Int8, use_backend
+from ..swap import use_backend
 from . import setups
 from .comparisons import compare
 from .result import TRAINERS_STEP, BackendCheck, Comparison
@@ -80,15 +79,14 @@ def check_backend(
     if not any(isinstance(module, LoraLayer) for module in model.modules()):
         raise ValueError(f"check_backend: model is a {type(model).__name__} without LoRA layers")
 
-    found = (vars(module).get(CALLS) for module in model.modules())
-    options = next((calls for calls in found if isinstance(calls, DecoderCalls)), DecoderCalls())
+    options = options_of(model)
     accelerate = functools.partial(
         use_backend,
         model,
         packing=options.packing,
         logits=options.logits,
         prepack=is_prepacked(model),
-        int8=cast("Int8 | None", int8_of(model)),
+        int8=options.int8,
     )
 
     # SFTTrainer only adds this flag to its batch.

@@ -7,6 +7,7 @@ from typing import Any
 from torch import Tensor
 
 from ...util.warn import warn_user
+from .options import NOT_GIVEN, Options
 from .plan import IDLE
 from .refusal import Refusal
 
@@ -25,14 +26,13 @@ class Calls:
     multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
     """
 
-    __slots__ = ("strict", "shared", "is_head", "int8", "fast", "fallback", "rewrites")
+    __slots__ = ("strict", "shared", "is_head", "options", "fast", "fallback", "rewrites")
 
-    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False, int8: str | None = None):
+    def __init__(self, strict: bool = False, shared: bool = False, is_head: bool = False, options: Options = NOT_GIVEN):
         self.strict = strict
         self.shared = shared
         self.is_head = is_head
-        #: The ``int8`` of ``use_backend``, if it was given.
-        self.int8 = int8
+        self.options = options
         self.fast = 0
         self.fallback: Counter[str] = Counter()
         #: The calls of each rewrite, by its name and the reason for falling back, which is None if it ran.
@@ -40,10 +40,11 @@ class Calls:
 
     def __deepcopy__(self, memo: dict) -> "Calls":
         # A copied layer gets its own counters.
-        return self if self.shared else Calls(self.strict, is_head=self.is_head, int8=self.int8)
+        return self if self.shared else Calls(self.strict, is_head=self.is_head, options=self.options)
 
-    def record_fallback(self, layer: Any, reason: str) -> None:
+    def record_fallback(self, layer: Any, refusal: Refusal) -> None:
         """Count a fallback call. Raise if strict; otherwise warn once per reason."""
+        reason = str(refusal)
         self.fallback[reason] += 1
         if reason in IDLE:
             return
@@ -59,16 +60,13 @@ class Calls:
 
 
 class DecoderCalls(Calls):
-    """A decoder's options of ``use_backend``, and how many positions its passes had and computed.
+    """How many positions a decoder's passes had and computed.
 
-    ``is_quiet`` drops the warnings about these options, for callers that have chosen them in the user's place.
+    ``is_quiet`` drops the warnings about the options, for callers that have chosen them in the user's place.
     """
 
-    def __init__(
-        self, packing: bool | None = None, logits: bool | None = None, shared: bool = False, int8: str | None = None
-    ):
-        super().__init__(shared=shared, int8=int8)
-        self.packing, self.logits = packing, logits
+    def __init__(self, options: Options = NOT_GIVEN, shared: bool = False):
+        super().__init__(shared=shared, options=options)
         self.is_quiet = False
         self.positions = self.computed = 0
         self.passes_weighed = 0  # for the hint about the options
@@ -79,7 +77,7 @@ class DecoderCalls(Calls):
         self._warned: set[str] = set()
 
     def __deepcopy__(self, memo: dict) -> Calls:
-        return self if self.shared else DecoderCalls(self.packing, self.logits, int8=self.int8)
+        return self if self.shared else DecoderCalls(self.options)
 
     def total(self, name: str) -> int:
         """Return the number of calls that were counted for a rewrite."""

@@ -1,6 +1,6 @@
 """Checks that decide whether the operators can compute a call of a LoRA layer.
 
-They run on every call, so they read plain attributes and return the first fallback reason, a string for the user.
+They run on every call, so they read plain attributes and return the first :class:`Refusal`.
 """
 
 from typing import Any, TypeGuard
@@ -14,6 +14,7 @@ from torch.nn.parameter import Parameter
 from ... import ops
 from ...ops import autograd, selftest
 from ...ops.selftest import dtype_name
+from .refusal import Refusal
 from .replay import repeated
 
 
@@ -27,7 +28,7 @@ class Plan:
     #: The operator's name for the report. Cleared if the call falls back while it is being computed.
     op = ""
 
-    def refuse(self, layer: Any, x: Any) -> str | None:
+    def refuse(self, layer: Any, x: Any) -> Refusal | None:
         """Return why this input falls back to PEFT, or None."""
         raise NotImplementedError
 
@@ -39,22 +40,23 @@ class Plan:
         return cls.op
 
     @classmethod
-    def refuse_layer(cls, layer: Any) -> str | None:
+    def refuse_layer(cls, layer: Any) -> Refusal | None:
         return None
 
 
 # Fallback reasons that are not errors: there is no adapter to compute.
 DISABLED = "adapters are disabled"
-MERGED = "adapters are merged into the base weight"
-INACTIVE = "no active adapter on this layer"
-BY_TORCH = "a layer without LoRA, whose product is torch's"
-IDLE = frozenset({DISABLED, MERGED, INACTIVE, BY_TORCH})
+MERGED = Refusal("adapters are merged into the base weight")
+INACTIVE = Refusal("no active adapter on this layer")
+BY_TORCH = Refusal("a layer without LoRA, whose product is torch's")
+IDLE = frozenset({DISABLED, MERGED.reason, INACTIVE.reason, BY_TORCH.reason})
 
-PARAMETER = "an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)"
+PARAMETER = Refusal("an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)")
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
-DTYPES = "the active adapters differ in dtype"
-UNCOMMON = "an adapter that needs a closer look"  # not a fallback: backend/lora/adapters.py reads the layer instead
-_TRACE = "inside torch.jit tracing or torch.export"
+DTYPES = Refusal("the active adapters differ in dtype")
+#: Not a fallback: backend/lora/adapters.py reads the layer instead.
+UNCOMMON = Refusal("an adapter that needs a closer look")
+_TRACE = Refusal("inside torch.jit tracing or torch.export")
 
 ADAPTER_DTYPES = {
     torch.float32: (torch.float32,),
@@ -69,6 +71,11 @@ Adapters = tuple[list[Tensor], list[Tensor], list[float], float]
 LINEAR = "torch.nn.modules.linear.Linear"
 # GPT-2's linear layer, which stores W^T.
 CONV1D = "transformers.pytorch_utils.Conv1D"
+
+
+def is_idle(plan: object) -> bool:
+    """Return whether this is a refusal only because there is no adapter to compute."""
+    return isinstance(plan, Refusal) and plan.reason in IDLE
 
 
 def class_name(cls: type) -> str:
@@ -119,13 +126,13 @@ def is_hooked(module: nn.Module) -> bool:
     return repeated(module, is_replaced or _hooks(own))
 
 
-def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters | str:
+def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters | Refusal:
     """Return (A, B, scaling, dropout_p) of the active adapters, or a fallback reason.
 
     Returns ``UNCOMMON`` if an adapter needs ``adapters.py``. ``only`` selects adapters by name and ignores variants.
     """
     if layer._disable_adapters:
-        return DISABLED
+        return Refusal(DISABLED)
     if layer.merged_adapters:
         return MERGED
     active = layer._active_adapter if only is None else only
@@ -184,12 +191,12 @@ def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters |
     return A, B, scaling, p
 
 
-def refuse_state(layer: Any, has_arguments: bool) -> str | None:
+def refuse_state(layer: Any, has_arguments: bool) -> Refusal | None:
     """Return a fallback reason for extra call arguments or for disabled or merged adapters, or None."""
     if has_arguments:
-        return "called with more than the input (adapter_names, alora_offsets or others)"
+        return Refusal("called with more than the input (adapter_names, alora_offsets or others)")
     if layer._disable_adapters:
-        return DISABLED
+        return Refusal(DISABLED)
     return MERGED if layer.merged_adapters else None
 
 
@@ -262,11 +269,12 @@ def compute_dtype(x: Tensor) -> torch.dtype:
     return torch.get_autocast_dtype(device_type(x)) if is_cast else x.dtype
 
 
-def refuse_hooks() -> str | None:
+def refuse_hooks() -> Refusal | None:
     """Return a fallback reason if global module hooks (``FlopCounterMode``, ...) expect calls that we would skip."""
     forward = _nn_module._global_forward_hooks or _nn_module._global_forward_pre_hooks
     backward = _nn_module._global_backward_hooks or _nn_module._global_backward_pre_hooks
-    return "global module hooks are registered" if repeated("global hooks", bool(forward or backward)) else None
+    is_watched = repeated("global hooks", bool(forward or backward))
+    return Refusal("global module hooks are registered") if is_watched else None
 
 
 def is_ordinary_call() -> bool:
@@ -283,33 +291,35 @@ def is_capturing() -> bool:
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
-def refuse_call(x: Any) -> str | None:
+def refuse_call(x: Any) -> Refusal | None:
     """Return why this input in the current execution context must be left to the libraries, on any device, or None."""
     if (type(x) is not Tensor and type(x) is not Parameter) or x.layout is not _strided or x.is_nested:
-        return "the input is not a plain strided tensor"
+        return Refusal("the input is not a plain strided tensor")
     if _is_compiling():
         # An exported program must run where this package is not installed.
         return _TRACE if _is_exporting() else None
     if forward_ad._current_level >= 0 or _interpreter_stack() is not None:
-        return "inside a torch.func transform or forward-mode differentiation"
+        return Refusal("inside a torch.func transform or forward-mode differentiation")
     return _TRACE if _tracing_state() is not None else None
 
 
-def refuse_device(x: Tensor, family: str = selftest.LORA) -> str | None:
+def refuse_device(x: Tensor, family: str = selftest.LORA) -> Refusal | None:
     """Return why a family of kernels cannot run on this tensor's device, or None. The CPU has one verdict for all."""
     device = device_type(x)
     if device not in DEVICE_TYPES:
-        return f"no kernel for device type {device!r}"
+        return Refusal(f"no kernel for device type {device!r}")
     family = selftest.LORA if device == "cpu" else family
     if _is_compiling():
         # The first call on a device, which triggers the self-test, may be compiled.
-        return selftest.fault_when_compiled(device, x.device.index, family)
-    if family == selftest.LORA:  # LinearPlan asks for its slower paths, because they depend on the adapters
-        return selftest.fault("cpu" if device == "cpu" else x.device)
-    return selftest.fault(x.device, family) or selftest.slowness(x.device, family, x.dtype)
+        fault = selftest.fault_when_compiled(device, x.device.index, family)
+    elif family == selftest.LORA:  # LinearPlan asks for its slower paths, because they depend on the adapters
+        fault = selftest.fault("cpu" if device == "cpu" else x.device)
+    else:
+        fault = selftest.fault(x.device, family) or selftest.slowness(x.device, family, x.dtype)
+    return None if fault is None else Refusal(fault)
 
 
-def refuse_context(x: Any) -> str | None:
+def refuse_context(x: Any) -> Refusal | None:
     """Return why the LoRA operators cannot take this input in the current execution context, or None."""
     return refuse_call(x) or refuse_device(x)
 
@@ -327,16 +337,16 @@ def has_cpu_kernels(*tensors: Tensor) -> bool:
     return tensors[0].is_cpu and has_kernels(selftest.LORA, *tensors)
 
 
-def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> str | None:
+def refuse_input(layer: nn.Module, x: Any, a: Tensor) -> Refusal | None:
     """Return why the operators cannot take this input with adapters of ``a``'s dtype and device, or None."""
     return refuse_hooks() or refuse_context(x) or refuse_operands(layer, x, a)
 
 
-def refuse_operands(layer: nn.Module, x: Tensor, a: Tensor) -> str | None:
+def refuse_operands(layer: nn.Module, x: Tensor, a: Tensor) -> Refusal | None:
     """Return why this input does not go with adapters of ``a``'s dtype and device, or None."""
     x_dtype, dtype = x.dtype, a.dtype
     if a.device != x.device:
-        return "the adapters are on another device than the input"
+        return Refusal("the adapters are on another device than the input")
     if is_autocast(x):
         # The operators cast like F.linear. PEFT first casts the input to the adapters' dtype, which rounds once more if
         # that is the other 16-bit type.
@@ -345,5 +355,5 @@ def refuse_operands(layer: nn.Module, x: Tensor, a: Tensor) -> str | None:
     elif dtype in ADAPTER_DTYPES.get(x_dtype, ()):
         if x_dtype is dtype or getattr(layer, "cast_input_dtype_enabled", True):
             return None
-        return "casting the input is turned off (disable_input_dtype_casting)"
-    return f"{dtype_name(dtype)} adapters on {dtype_name(x_dtype)} input"
+        return Refusal("casting the input is turned off (disable_input_dtype_casting)")
+    return Refusal(f"{dtype_name(dtype)} adapters on {dtype_name(x_dtype)} input")

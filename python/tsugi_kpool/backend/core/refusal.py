@@ -1,4 +1,4 @@
-"""Why a rewrite leaves a model or a call to the library's own code."""
+"""Why a LoRA layer or a rewrite leaves a model or a call to the library's own code."""
 
 from dataclasses import dataclass
 

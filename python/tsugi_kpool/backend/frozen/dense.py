@@ -40,6 +40,7 @@ from ..core.plan import (
     refuse_operands,
     weight_of,
 )
+from ..core.refusal import Refusal
 from . import sparse_head, widened
 from .gguf_weight import GgufWeight
 from .quantized import (
@@ -102,7 +103,7 @@ def gains_now(weight: Tensor) -> bool:
     return is_slow_in_torch(weight) or (can_gain(weight) and (uses_int16(weight.dtype) or uses_amx(weight.dtype)))
 
 
-def refuse_product(x: Tensor) -> str | None:
+def refuse_product(x: Tensor) -> Refusal | None:
     """Return why this input must be multiplied as torch does it, or None."""
     if ops.available():
         return refuse_context(x)
@@ -147,7 +148,7 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     """Name the kernel for a base layer's matmul in a model of this dtype. Empty if this module does not cover the layer."""
     if is_quantized(layer):
         plan = read_layout(layer)
-        if isinstance(plan, str):
+        if isinstance(plan, Refusal):
             return f"{'torch' if is_gguf(layer) else 'bitsandbytes'}, because {plan}" if layer.weight.is_cpu else ""
         compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
         kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
@@ -169,13 +170,13 @@ class FrozenPlan(Plan):
     op = "lora_linear"
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> Plan | Refusal:
         if is_gguf(layer):
             return QuantizedPlan.read(layer, args, kwargs)
         frozen = not (args or kwargs) and is_dense(layer, is_called=True) and can_gain(layer._parameters["weight"])
         return cls() if frozen else BY_TORCH
 
-    def refuse(self, layer: nn.Module, x: Any) -> str | None:
+    def refuse(self, layer: nn.Module, x: Any) -> Refusal | None:
         weight = weight_of(layer)
         if refuse_hooks() or refuse_product(x) or refuse_operands(layer, x, weight) or x.shape[-1:] != weight.shape[1:]:
             return BY_TORCH
@@ -214,7 +215,7 @@ def linear_forward(planned: Callable[[nn.Linear, Tensor], Tensor]) -> Callable[[
             return planned(self, input)
 
         if (calls := self.__dict__.get(CALLS)) is not None:
-            calls.fallback[BY_TORCH] += 1
+            calls.fallback[BY_TORCH.reason] += 1
         return nn.Linear.forward(self, input)
 
     return forward
@@ -234,7 +235,7 @@ def _trained_in_float32(layer: nn.Linear, x: Tensor) -> Tensor | None:
     if x.shape[:-1].numel() < widened.MIN_ROWS or refuse_call(x) or not is_dense(layer, is_called=True, may_train=True):
         return None
 
-    layer.__dict__[CALLS].fallback[BY_TORCH] += 1
+    layer.__dict__[CALLS].fallback[BY_TORCH.reason] += 1
     return widened.linear(*(each.to(dtype) for each in tensors))
 
 

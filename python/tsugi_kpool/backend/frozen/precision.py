@@ -14,7 +14,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
 import torch
 from torch import Tensor, nn
@@ -22,8 +22,9 @@ from torch.utils._pytree import tree_leaves
 
 from ...ops import int8
 from ...ops.autograd import must_be_composed
+from ..core.options import Int8
 
-SETTINGS = ("auto", "off", "backward", "all")
+SETTINGS = get_args(Int8)
 #: The classes of each token whose gradients are inspected.
 _INSPECTED = 16
 #: The backward passes whose use is remembered. A program may alternate between several losses.

@@ -16,6 +16,7 @@ from ...ops.int8 import Passes, forward_arguments
 from ...ops.quantized import Sizes, quantized_linear
 from ..core.calls import CALLS, Calls
 from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, is_linear, refuse_context, refuse_hooks
+from ..core.refusal import Refusal
 from .balancing import passes_of
 from .gguf_blocks import FORMATS
 from .gguf_weight import GgufWeight
@@ -39,7 +40,7 @@ def has_instructions(dtype: torch.dtype) -> bool:
 
 
 def int8_setting(calls: Calls | None) -> str:
-    return (calls.int8 if calls is not None else None) or INT8
+    return (calls.options.int8 if calls is not None else None) or INT8
 
 
 def int8_passes(base: nn.Module, x: Tensor) -> Passes:
@@ -75,11 +76,11 @@ class QuantizedPlan(Plan):
     op = "quantized_linear"
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "QuantizedPlan | str":
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "QuantizedPlan | Refusal":
         plan = BY_TORCH if args or kwargs else read_layout(layer)
-        return BY_TORCH if isinstance(plan, str) else plan
+        return BY_TORCH if isinstance(plan, Refusal) else plan
 
-    def refuse(self, layer: nn.Module, x: Any) -> str | None:
+    def refuse(self, layer: nn.Module, x: Any) -> Refusal | None:
         if refuse_hooks() or refuse_context(x) or not x.is_cpu or x.shape[-1:] != (self.sizes[1],):
             return BY_TORCH
         return None if x.dtype is torch.float32 or x.dtype in HALF else BY_TORCH
@@ -112,68 +113,70 @@ def lora_without_grad(
     if not is_accelerated or is_hooked(layer) or is_autocast(x) or not ops.is_eager():
         return None
     plan, bias = read_layout(layer), layer._parameters["bias"]
-    if isinstance(plan, str) or not x.is_cpu or x.dtype is torch.float64 or matmul_dtype(layer, x.dtype) is not x.dtype:
+    if isinstance(plan, Refusal) or not x.is_cpu:
+        return None
+    if x.dtype is torch.float64 or matmul_dtype(layer, x.dtype) is not x.dtype:
         return None
     args = plan.weight, None if bias is None else bias.to(x.dtype), *plan.sizes, False, _computes_in_half(layer)
     return native(overload("_quantized_linear"), x, *args, A, B, scaling, *forward_arguments(int8_passes(layer, x)))
 
 
-def read_layout(layer: Any) -> QuantizedPlan | str:
+def read_layout(layer: Any) -> QuantizedPlan | Refusal:
     """Return the plan for a quantized layer, or the reason why its own code must compute it."""
     weight = layer._parameters.get("weight")
     if type(weight) is GgufWeight:
         return _read_gguf(weight)
     # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
     if weight is None or not (data := weight.data).is_cpu:
-        return "the weight is not on the CPU"
+        return Refusal("the weight is not on the CPU")
     return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
 
 
-def _read_gguf(weight: GgufWeight) -> QuantizedPlan | str:
+def _read_gguf(weight: GgufWeight) -> QuantizedPlan | Refusal:
     if not weight.blocks.is_cpu:
-        return "the weight is not on the CPU"
+        return Refusal("the weight is not on the CPU")
     if weight.format not in FORMATS:
-        return f"there is no kernel for {weight.format}"
-    return (
-        "the weight is trained" if weight.requires_grad else QuantizedPlan([weight.blocks], weight.sizes, weight.format)
-    )
+        return Refusal(f"there is no kernel for {weight.format}")
+    if weight.requires_grad:
+        return Refusal("the weight is trained")
+    return QuantizedPlan([weight.blocks], weight.sizes, weight.format)
 
 
-def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | str:
+def _read_4bit(layer: Any, weight: Any, data: Tensor) -> QuantizedPlan | Refusal:
     state = getattr(weight, "quant_state", None)
     if state is None:
-        return "the weight has no quant_state (it is not quantized yet, or sharded)"
+        return Refusal("the weight has no quant_state (it is not quantized yet, or sharded)")
     if state.quant_type not in ("nf4", "fp4"):
-        return f"quant_type is {state.quant_type!r}"
+        return Refusal(f"quant_type is {state.quant_type!r}")
     if getattr(state, "packing_format_for_cpu", False):
-        return "bitsandbytes has repacked the weight for its AVX-512 kernel"
+        return Refusal("bitsandbytes has repacked the weight for its AVX-512 kernel")
     outputs, inputs = layer.out_features, layer.in_features
     if tuple(state.shape) != (outputs, inputs) or data.numel() * data.element_size() != (outputs * inputs + 1) // 2:
-        return f"the weight was not quantized from a whole [{outputs}, {inputs}] matrix"
+        return Refusal(f"the weight was not quantized from a whole [{outputs}, {inputs}] matrix")
     tensors = [_bytes(data), state.absmax, state.code]
     floats = tensors[1:]
     if state.nested:
         if state.state2.blocksize != 256 or not isinstance(state.offset, Tensor):
-            return f"double quantization has an unknown layout (block size {state.state2.blocksize})"
+            return Refusal(f"double quantization has an unknown layout (block size {state.state2.blocksize})")
         tensors += [state.state2.code, state.state2.absmax, state.offset]
         floats = tensors[2:]
     for tensor in floats:
         if tensor.dtype is not torch.float32:
-            return f"the quantization scales are {tensor.dtype}"
+            return Refusal(f"the quantization scales are {tensor.dtype}")
     return QuantizedPlan(tensors, (outputs, inputs, state.blocksize), state.quant_type.upper())
 
 
-def _read_int8(layer: Any, weight: Any) -> QuantizedPlan | str:
+def _read_int8(layer: Any, weight: Any) -> QuantizedPlan | Refusal:
     # The first call of bitsandbytes' own forward moves the codes and scales from the weight to the layer's state.
     holder = weight if getattr(weight, "CB", None) is not None else layer.state
     codes, scales = holder.CB, holder.SCB
     if layer.state.has_fp16_weights or codes is None or scales is None:
-        return "the weight is not stored in int8 (has_fp16_weights, or not quantized yet)"
+        return Refusal("the weight is not stored in int8 (has_fp16_weights, or not quantized yet)")
     outputs, inputs = layer.out_features, layer.in_features
     if codes.dtype is not torch.int8 or codes.shape != (outputs, inputs) or not codes.is_contiguous():
-        return f"the weight is not a contiguous int8 matrix of [{outputs}, {inputs}]"
+        return Refusal(f"the weight is not a contiguous int8 matrix of [{outputs}, {inputs}]")
     if scales.dtype is not torch.float32:
-        return f"the quantization scales are {scales.dtype}"
+        return Refusal(f"the quantization scales are {scales.dtype}")
     return QuantizedPlan([_bytes(codes), scales], (outputs, inputs, inputs), "int8")
 
 

@@ -5,12 +5,13 @@ factors (BD-LoRA), a tensor as scaling. Autograd differentiates through the deri
 """
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from ..core.plan import DTYPES, INACTIVE, PARAMETER, class_name, is_hooked, is_plain
+from ..core.refusal import Refusal
 
 _VARIANTS = "peft.tuners.lora.variants."
 
@@ -32,39 +33,39 @@ class Adapter:
         return is_plain(self.a) and is_plain(self.b)
 
 
-def read_each(layer: Any, read: Any = None, factors: str = "lora_A") -> list[Adapter] | str:
+def read_each(layer: Any, read: Any = None, factors: str = "lora_A") -> list[Adapter] | Refusal:
     """Return the active adapters in PEFT's order, without DoRA magnitudes, or a fallback reason."""
     adapters = []
     for name in layer.active_adapters:
         if name in getattr(layer, factors):
             adapter = (read or _read)(layer, name)
-            if isinstance(adapter, str):
+            if isinstance(adapter, Refusal):
                 return adapter
             adapters.append(adapter)
     dtypes = {factor.dtype for adapter in adapters for factor in (adapter.a, adapter.b)}
     return DTYPES if len(dtypes) > 1 else adapters or INACTIVE
 
 
-def _read(layer: Any, name: str) -> Adapter | str:
+def _read(layer: Any, name: str) -> Adapter | Refusal:
     modules = layer._modules
     A, B, dropout = (modules[part]._modules[name] for part in ("lora_A", "lora_B", "lora_dropout"))
     if is_hooked(A) or is_hooked(B) or is_hooked(dropout):
-        return "hooks on a submodule of an adapter"
+        return Refusal("hooks on a submodule of an adapter")
     a, b = _weight(A), _weight(B)
-    if isinstance(a, str) or isinstance(b, str):
-        return a if isinstance(a, str) else str(b)
+    if isinstance(a, Refusal) or isinstance(b, Refusal):
+        return a if isinstance(a, Refusal) else cast(Refusal, b)
     if A._parameters.get("bias") is not None:
-        return "an adapter's A has a bias"
+        return Refusal("an adapter's A has a bias")
     variant = layer.lora_variant.get(name)
     if variant is not None and not is_dora(variant):
         changed = _variant_a(layer, name, variant, a)
         if changed is None:
-            return f"LoRA variant {type(variant).__name__}"
+            return Refusal(f"LoRA variant {type(variant).__name__}")
         a = changed
     scaling, p, bias = read_scaling(layer, name), read_dropout(dropout), B._parameters.get("bias")
-    if isinstance(scaling, str):
+    if isinstance(scaling, Refusal):
         return scaling
-    if isinstance(p, str):
+    if isinstance(p, Refusal):
         return p
     if bias is not None:
         bias = bias * scaling
@@ -105,31 +106,31 @@ def is_replicated(tensor: Any) -> bool:
     )
 
 
-def _weight(module: Any) -> Tensor | str:
+def _weight(module: Any) -> Tensor | Refusal:
     cls = type(module)
     if class_name(cls) == f"{_VARIANTS}BlockDiagonalLinear":
         return module.weight_as_blockdiagonal_matrix()
     if cls is not nn.Linear and cls is not nn.Conv2d:
-        return "an adapter's A or B is not a plain nn.Linear"
+        return Refusal("an adapter's A or B is not a plain nn.Linear")
     weight = module._parameters.get("weight")
     if not (is_plain(weight) or (cls is nn.Linear and is_replicated(weight))) or weight.ndim < 2:
         return PARAMETER
     return weight if cls is nn.Linear else weight.flatten(1)
 
 
-def read_scaling(layer: Any, name: str) -> float | Tensor | str:
+def read_scaling(layer: Any, name: str) -> float | Tensor | Refusal:
     scaling = layer.scaling[name]
     if isinstance(scaling, (float, int)):
         return float(scaling)
     # prepare_model_for_compiled_hotswap makes it a tensor, so that a new value does not trigger recompilation.
     is_scalar = isinstance(scaling, Tensor) and scaling.ndim == 0
-    return scaling if is_scalar else "an adapter's scaling is neither a number nor a tensor of one"
+    return scaling if is_scalar else Refusal("an adapter's scaling is neither a number nor a tensor of one")
 
 
-def read_dropout(dropout: nn.Module) -> float | str:
+def read_dropout(dropout: nn.Module) -> float | Refusal:
     """Return the dropout rate in the current mode, or a fallback reason."""
     if type(dropout) is nn.Identity:
         return 0.0
     if type(dropout) is nn.Dropout and dropout.p < 1.0 and not dropout.inplace:
         return float(dropout.p) if dropout.training else 0.0
-    return "lora_dropout is not nn.Dropout with p below 1"
+    return Refusal("lora_dropout is not nn.Dropout with p below 1")

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from ..core.plan import refuse_state
+from ..core.refusal import Refusal
 from .adapters import read_each
 from .linear import LinearPlan
 
@@ -15,24 +16,24 @@ class PointwisePlan(LinearPlan):
     op = "lora_delta"
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "PointwisePlan | str":
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "PointwisePlan | Refusal":
         adapters = refuse_state(layer, bool(args or kwargs)) or read_each(layer)
-        return adapters if isinstance(adapters, str) else cls.of(layer._modules["base_layer"], False, adapters)
+        return adapters if isinstance(adapters, Refusal) else cls.of(layer._modules["base_layer"], False, adapters)
 
     @classmethod
-    def refuse_layer(cls, layer: Any) -> str | None:
+    def refuse_layer(cls, layer: Any) -> Refusal | None:
         base = layer.get_base_layer()
         if type(base) is not nn.Conv2d or base.groups != 1:
-            return "a convolution in groups"
+            return Refusal("a convolution in groups")
         if base.kernel_size != (1, 1) or base.padding not in ((0, 0), "valid", "same"):
-            return "a convolution over more than one pixel, where a low-rank product gains nothing"
+            return Refusal("a convolution over more than one pixel, where a low-rank product gains nothing")
         return None
 
-    def refuse(self, layer: Any, x: Any) -> str | None:
+    def refuse(self, layer: Any, x: Any) -> Refusal | None:
         reason = super().refuse(layer, x)
         if reason is None and (x.ndim != 4 or not x.is_contiguous(memory_format=torch.channels_last)):
             # Converting the input and output would cost more than the operator saves.
-            reason = "the input of a 1x1 convolution is not in torch.channels_last"
+            reason = Refusal("the input of a 1x1 convolution is not in torch.channels_last")
         return reason
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:

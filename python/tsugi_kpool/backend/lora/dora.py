@@ -36,6 +36,7 @@ from ..core.plan import (
     is_plain,
     refuse_input,
 )
+from ..core.refusal import Refusal
 from ..frozen.dense import linear, lora_linear
 from ..frozen.quantized import setting_of_layer
 from .adapters import Adapter, is_dora
@@ -44,7 +45,9 @@ _HALF = (torch.bfloat16, torch.float16)
 # (package, class) of the supported quantized layers.
 _QUANTIZED = {("bitsandbytes", "Linear4bit"), ("bitsandbytes", "Linear8bitLt"), ("hqq", "HQQLinear")}
 
-_BASE = "DoRA on a base layer that is none of nn.Linear, transformers' Conv1D and what bitsandbytes, torchao and HQQ make of them"
+_BASE = Refusal(
+    "DoRA on a base layer that is none of nn.Linear, transformers' Conv1D and what bitsandbytes, torchao and HQQ make of them"
+)
 
 
 @dataclass(slots=True)
@@ -59,8 +62,10 @@ class DoraPlan(Plan):
     def op(self) -> str:  # type: ignore[override]
         return "lora_linear (DoRA)" if self.dense else "lora_delta (DoRA)"
 
-    def refuse(self, layer: nn.Module, x: Any) -> str | None:
-        return refuse_input(layer, x, self.parts[0].a) or ("DoRA on an input without rows" if x.dim() < 2 else None)
+    def refuse(self, layer: nn.Module, x: Any) -> Refusal | None:
+        if reason := refuse_input(layer, x, self.parts[0].a):
+            return reason
+        return Refusal("DoRA on an input without rows") if x.dim() < 2 else None
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
         """Compute the output [..., O] for x [..., I], applying the adapters in sequence as PEFT does."""
@@ -113,23 +118,25 @@ class DoraPlan(Plan):
         return u[:-1].view(*sizes, u.shape[-1]) if probed else u
 
 
-def read_dora(layer: Any, base: Any, widen: bool, adapters: list[Adapter]) -> DoraPlan | str:
+def read_dora(layer: Any, base: Any, widen: bool, adapters: list[Adapter]) -> DoraPlan | Refusal:
     """Return the plan for a layer with an active DoRA adapter, or a fallback reason."""
     weight, dense = base._parameters.get("weight"), is_dense(base)
     if not (dense or _is_known(base)) or layer.fan_in_fan_out != (type(base).__name__ == "Conv1D"):
         return _BASE
     if torch.compiler.is_compiling() and not is_plain(weight):
-        return "DoRA on a quantised base layer inside torch.compile"
+        return Refusal("DoRA on a quantised base layer inside torch.compile")
     for adapter in adapters:
         if adapter.bias is not None:
-            return "an adapter with a bias (lora_bias) beside one with DoRA"
+            return Refusal("an adapter with a bias (lora_bias) beside one with DoRA")
         if not adapter.is_plain():
             return PARAMETER
         if adapter.name in layer.lora_variant and is_dora(layer.lora_variant[adapter.name]):
             adapter.magnitude = _magnitude(layer, adapter.name)
             place = adapter.a if weight is None else weight
             if adapter.magnitude is None or adapter.magnitude.device != place.device:
-                return "DoRA whose magnitude is not a plain nn.Parameter on the base layer's device, or has hooks"
+                return Refusal(
+                    "DoRA whose magnitude is not a plain nn.Parameter on the base layer's device, or has hooks"
+                )
             # PEFT checks the layer's training mode here, not the dropout module's.
             dropout = layer._modules["lora_dropout"]._modules[adapter.name]
             adapter.own_base = layer.training and type(dropout) is not nn.Identity

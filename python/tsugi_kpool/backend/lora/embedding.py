@@ -18,6 +18,7 @@ from ..core.plan import (
     refuse_context,
     refuse_state,
 )
+from ..core.refusal import Refusal
 from .adapters import Adapter, kind_of, read_each, read_scaling
 from .dora import norm
 
@@ -32,25 +33,25 @@ class EmbeddingPlan(Plan):
         self.base, self.adapters, self.factor = base, adapters, factor
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "EmbeddingPlan | str":
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "EmbeddingPlan | Refusal":
         if refused := refuse_state(layer, bool(args or kwargs)):
             return refused
         base = layer.get_base_layer()
         weight = base._parameters.get("weight")
         if not is_plain(weight):
-            return "the embedding's weight is not a plain nn.Parameter"
+            return Refusal("the embedding's weight is not a plain nn.Parameter")
         if base.max_norm is not None or base.scale_grad_by_freq or base.sparse:
-            return "the embedding has max_norm, scale_grad_by_freq or sparse gradients"
+            return Refusal("the embedding has max_norm, scale_grad_by_freq or sparse gradients")
         adapters = read_each(layer, _read, "lora_embedding_A")
-        if isinstance(adapters, str):
+        if isinstance(adapters, Refusal):
             return adapters
         if adapters[0].a.dtype not in ADAPTER_DTYPES.get(weight.dtype, ()):
-            return "the adapters' dtype is not the embedding's, nor a wider one"
+            return Refusal("the adapters' dtype is not the embedding's, nor a wider one")
         return cls(base, adapters, layer._get_embed_scale())
 
-    def refuse(self, layer: Any, x: Any) -> str | None:
+    def refuse(self, layer: Any, x: Any) -> Refusal | None:
         if self.adapters[0].a.device != x.device:
-            return "the adapters are on another device than the input"
+            return Refusal("the adapters are on another device than the input")
         return refuse_context(x)
 
     def compute(self, layer: Any, x: Tensor) -> Tensor:
@@ -73,14 +74,14 @@ class EmbeddingPlan(Plan):
         return _expanded(y, H, B, scaling) if H else y
 
 
-def _read(layer: Any, name: str) -> Adapter | str:
+def _read(layer: Any, name: str) -> Adapter | Refusal:
     a, b, scaling = layer.lora_embedding_A[name], layer.lora_embedding_B[name], read_scaling(layer, name)
     if not all(is_plain(factor) and factor.ndim == 2 for factor in (a, b)):
         return PARAMETER
-    if isinstance(scaling, str):
+    if isinstance(scaling, Refusal):
         return scaling
     if getattr(layer, "input_fns", {}).get(name) is not None:
-        return "the embedding is sharded by tensor parallelism"
+        return Refusal("the embedding is sharded by tensor parallelism")
     variant, magnitude = layer.lora_variant.get(name), None
     kind = None if variant is None else kind_of(variant)
     if kind == "DoraEmbeddingVariant":
@@ -88,9 +89,9 @@ def _read(layer: Any, name: str) -> Adapter | str:
         magnitude = module._parameters.get("weight")
         device = layer.get_base_layer().weight.device
         if type(magnitude) is not Parameter or magnitude.device != device or is_hooked(module):
-            return "DoRA whose magnitude is not a plain nn.Parameter on the embedding's device, or has hooks"
+            return Refusal("DoRA whose magnitude is not a plain nn.Parameter on the embedding's device, or has hooks")
     elif kind not in (None, "MiCAEmbeddingVariant"):
-        return f"LoRA variant {type(variant).__name__}"
+        return Refusal(f"LoRA variant {type(variant).__name__}")
     if isinstance(scaling, Tensor):
         return Adapter(name, a, b * scaling, 1.0, magnitude=magnitude)
     return Adapter(name, a, b, scaling, magnitude=magnitude)

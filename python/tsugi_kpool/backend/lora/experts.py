@@ -24,6 +24,7 @@ from ...ops.selftest import dtype_name
 from ..core.calls import CALLS
 from ..core.plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
 from ..core.recompute import other_hooks
+from ..core.refusal import Refusal
 from ..frozen.dense import FastMatmulMode, fast, gains_now, is_grouped_fallback
 from .shared_input import keeps_float32
 
@@ -46,27 +47,27 @@ class ParameterPlan(Plan):
         self.scaling: list[float] = []
 
     @classmethod
-    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "ParameterPlan | str":
+    def read(cls, layer: Any, args: tuple, kwargs: dict) -> "ParameterPlan | Refusal":
         return refuse_state(layer, "adapter_names" in kwargs) or _read(layer, args, kwargs)
 
     @classmethod
-    def refuse_layer(cls, layer: Any) -> str | None:
+    def refuse_layer(cls, layer: Any) -> Refusal | None:
         """Return why the module that owns this parameter cannot be given a proxy, or None."""
         module = layer.get_base_layer()
         if isinstance(module, nn.RNNBase):
-            return f"{type(module).__name__} hands its weights to torch in a list"
+            return Refusal(f"{type(module).__name__} hands its weights to torch in a list")
         forward = type(module).forward
         if not forward.__module__.startswith(_KNOWN_FORWARDS):
-            return f"the forward of {type(module).__name__} is {forward.__module__}'s own"
+            return Refusal(f"the forward of {type(module).__name__} is {forward.__module__}'s own")
         bound = module.__dict__.get("_old_forward" if "_hf_hook" in module.__dict__ else "forward")
         if bound is not None and getattr(bound, "__func__", None) is not forward:
-            return "the forward of the module that has the parameter was replaced on the instance"
+            return Refusal("the forward of the module that has the parameter was replaced on the instance")
         return None
 
-    def refuse(self, layer: Any, x: Any) -> str | None:
+    def refuse(self, layer: Any, x: Any) -> Refusal | None:
         reason = refuse_hooks() or refuse_context(x)
         if reason is None and self.weight.device != x.device:
-            reason = "the adapters are on another device than the input"
+            reason = Refusal("the adapters are on another device than the input")
         return reason or self.refuse_layer(layer)
 
     def compute(self, layer: Any, x: Tensor) -> Any:
@@ -81,7 +82,7 @@ class ParameterPlan(Plan):
         def refuse(reason: str) -> None:
             self.op = ""
             calls.fast -= 1
-            calls.record_fallback(layer, reason)
+            calls.record_fallback(layer, Refusal(reason))
 
         attributes = self.module.__dict__  # takes precedence over _parameters and is invisible to parameters()
         attributes[self.name] = FactoredWeight(self.weight, self.left, self.right, self.scaling, Use(x, refuse))
@@ -92,36 +93,38 @@ class ParameterPlan(Plan):
             del attributes[self.name]
 
 
-def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
+def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | Refusal:
     lora_A, lora_B = layer._modules["lora_A"]._modules, layer._modules["lora_B"]._modules
     names = [name for name in layer.active_adapters if name in lora_A]
     if not names:
         return INACTIVE
     for name in names:
         if name in layer.lora_variant:
-            return f"LoRA variant {type(layer.lora_variant[name]).__name__}"
+            return Refusal(f"LoRA variant {type(layer.lora_variant[name]).__name__}")
     module = layer._modules["base_layer"]
     while "base_layer" in module._modules:
         module = module._modules["base_layer"]
     weight = module._parameters.get(layer.parameter_name)
     if type(weight) is not Parameter or weight.layout is not torch.strided:
-        return "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
+        return Refusal(
+            "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
+        )
     if weight.dtype not in ADAPTER_DTYPES:
-        return f"the parameter is {dtype_name(weight.dtype)}"
+        return Refusal(f"the parameter is {dtype_name(weight.dtype)}")
     experts = layer.num_experts
     # PEFT treats a 3D weight as [E, in, out] unless it swapped the features for this module.
     transposed = weight.ndim == 3 and not layer._did_swap_in_out_features
     if transposed and experts == 1:
-        return "the one expert of a transposed module, which PEFT adapts in its own way"
+        return Refusal("the one expert of a transposed module, which PEFT adapts in its own way")
     plan = ParameterPlan(module, layer.parameter_name, weight, args, kwargs)
     for name in names:
         a, b = lora_A[name]._parameters.get("weight"), lora_B[name]._parameters.get("weight")
         if type(a) is not Parameter or type(b) is not Parameter:
             return PARAMETER
         if a.device != weight.device or b.device != weight.device:
-            return "the adapters are on another device than the parameter"
+            return Refusal("the adapters are on another device than the parameter")
         if not isinstance(layer.scaling[name], (float, int)):
-            return "scaling is a tensor (prepare_model_for_compiled_hotswap)"
+            return Refusal("scaling is a tensor (prepare_model_for_compiled_hotswap)")
         # PEFT's layout: the expert index varies slowest in A [E r, in] and fastest in B [out, r E].
         a, b = a.reshape(experts, -1, a.shape[1]), b.reshape(b.shape[0], -1, experts).permute(2, 0, 1)
         left, right = (a.mT, b.mT) if transposed else (b, a)
@@ -129,18 +132,18 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | str:
         plan.right.append(right)
         plan.scaling.append(float(layer.scaling[name]))
         if weight.shape != (*(left.shape[:1] if weight.ndim == 3 else ()), left.shape[1], right.shape[2]):
-            return "the adapters do not have the parameter's shape (sharded)"
+            return Refusal("the adapters do not have the parameter's shape (sharded)")
     if len({factor.dtype for factor in [*plan.left, *plan.right]}) > 1:
-        return "the active adapters differ in dtype"
+        return Refusal("the active adapters differ in dtype")
     return _refuse_now(module) or plan
 
 
-def _refuse_now(module: Any) -> str | None:
+def _refuse_now(module: Any) -> Refusal | None:
     """Check what can change between calls: patches of PEFT's proxies and transformers' experts implementation."""
     for name in ("_LoraParameterProxy", "_LoraFactorsProxy"):
         proxy = getattr(peft_layer, name, None)  # PEFT 0.20 has only the first
         if proxy is not None and not proxy.forward.__module__.startswith("peft."):
-            return f"PEFT's {name}.forward was replaced by {proxy.forward.__module__}"
+            return Refusal(f"PEFT's {name}.forward was replaced by {proxy.forward.__module__}")
     if not hasattr(module, "_apply_gate"):
         return None
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
@@ -149,7 +152,7 @@ def _refuse_now(module: Any) -> str | None:
     function = ALL_EXPERTS_FUNCTIONS.get(implementation)
     if function is None or function.__module__ == "transformers.integrations.moe":
         return None
-    return f"the experts implementation is {implementation!r}"
+    return Refusal(f"the experts implementation is {implementation!r}")
 
 
 @dataclass

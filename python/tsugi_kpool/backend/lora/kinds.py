@@ -3,6 +3,7 @@
 from typing import Any, Protocol
 
 from ..core.plan import CONV1D, LINEAR, Plan
+from ..core.refusal import Refusal
 from ..frozen.dense import FrozenPlan
 from ..frozen.quantized import QUANTIZED, QuantizedPlan
 from .convolution import PointwisePlan
@@ -14,13 +15,13 @@ from .linear import LinearKind
 class Kind(Protocol):
     """How to plan the calls of one layer class. A :class:`Plan` subclass may implement this itself."""
 
-    def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
+    def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | Refusal:
         """Return the plan for this call, or a fallback reason. Runs on every call."""
 
     def idle_op(self, layer: Any) -> str:
         """Return the operator to report for a layer that currently has no adapter to compute."""
 
-    def refuse_layer(self, layer: Any) -> str | None:
+    def refuse_layer(self, layer: Any) -> Refusal | None:
         """Return why this layer can never be accelerated, or None."""
 
 

@@ -29,6 +29,7 @@ from ..core.plan import (
     refuse_operands,
     weight_of,
 )
+from ..core.refusal import Refusal
 from ..frozen import dequantized
 from ..frozen.dense import is_widened
 from ..frozen.quantized import int8_passes, lora_without_grad
@@ -46,29 +47,29 @@ class LinearKind:
     base: str = "base_layer"  # the attribute that holds the base layer
     widen: bool = False  # under autocast, the result keeps the promoted dtype instead of the base output's
 
-    def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | str:
+    def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | Refusal:
         gate: Gate | None = None
         if args or kwargs or is_gated(layer):
             if isinstance(found := read_gate(layer, args, kwargs), str):
-                return found
+                return Refusal(found)
             gate = found
         adapters = read_adapters(layer, None if gate is None else gate.adapters)
         base = layer._modules[self.base]
         if adapters is UNCOMMON and gate is None:
             plan = _read_each(layer, base, self.widen)
-            if plan != ARROW:
+            if not (isinstance(plan, Refusal) and plan.reason == ARROW):
                 return plan
             if isinstance(found := read_arrow(layer), str):
-                return found
+                return Refusal(found)
             gate, adapters = found, read_adapters(layer, found.adapters)
-        if isinstance(adapters, str):
-            return MIXED if adapters is UNCOMMON else adapters
+        if isinstance(adapters, Refusal):
+            return Refusal(MIXED) if adapters is UNCOMMON else adapters
         return LinearPlan(base, is_dense(base), self.widen, [adapters], gate, is_one_group=True)
 
     def idle_op(self, layer: Any) -> str:
         return "lora_linear" if is_dense(layer._modules[self.base]) else "lora_delta"
 
-    def refuse_layer(self, layer: Any) -> str | None:
+    def refuse_layer(self, layer: Any) -> Refusal | None:
         return None
 
 
@@ -108,7 +109,7 @@ class LinearPlan(Plan):
         """Whether the one group has all of the layer's adapters, and they apply to every row."""
         return self.is_one_group and self.gate is None
 
-    def refuse(self, layer: nn.Module, x: Any) -> str | None:
+    def refuse(self, layer: nn.Module, x: Any) -> Refusal | None:
         if reason := refuse_hooks() or refuse_call(x):
             return reason
         if reason := refuse_device(x):
@@ -307,9 +308,9 @@ def _onto(result: Tensor, x: Tensor, widen: bool, adapters: Adapters, weights: T
     return (result + add(zeros, x, A, B, scaling, p, rng, weights)).to(dtype)
 
 
-def _read_each(layer: Any, base: Any, widen: bool) -> Plan | str:
+def _read_each(layer: Any, base: Any, widen: bool) -> Plan | Refusal:
     adapters = read_each(layer)
-    if isinstance(adapters, str):
+    if isinstance(adapters, Refusal):
         return adapters
     if any(is_dora(layer.lora_variant.get(adapter.name)) for adapter in adapters):
         return read_dora(layer, base, widen, adapters)

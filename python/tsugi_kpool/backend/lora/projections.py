@@ -12,7 +12,8 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 
 from ..core.calls import CALLS
-from ..core.plan import IDLE, Plan, is_autocast, is_hooked
+from ..core.plan import Plan, is_autocast, is_hooked, is_idle
+from ..core.refusal import Refusal
 from .linear import LinearPlan, compute_together
 
 
@@ -52,7 +53,7 @@ class SharedInput:
     def _take_plans(self, first: nn.Module) -> dict[nn.Module, LinearPlan]:
         layers, self._layers = self._layers[self._layers.index(first) :], []
         found = ((layer, plan_of(layer)) for layer in layers)
-        active = {layer: plan for layer, plan in found if not (isinstance(plan, str) and plan in IDLE)}
+        active = {layer: plan for layer, plan in found if not is_idle(plan)}
         self.candidates = len(active)
 
         plans = {}
@@ -74,7 +75,7 @@ def _state_of(x: Tensor) -> tuple[int, bool, bool]:
     return 0 if x.is_inference() else x._version, torch.is_grad_enabled(), is_autocast(x)
 
 
-def plan_of(layer: nn.Module) -> Plan | str | None:
+def plan_of(layer: nn.Module) -> Plan | Refusal | None:
     """Return an accelerated layer's plan or fallback reason, or None if it cannot be computed without being called.
 
     A hook may be what loads a layer's weights, for example.

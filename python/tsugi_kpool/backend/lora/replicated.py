@@ -6,6 +6,7 @@ from torch import Tensor
 
 from ... import ops
 from ..core.plan import PARAMETER, Plan, refuse_input
+from ..core.refusal import Refusal
 from .adapters import Adapter, is_replicated
 
 
@@ -19,18 +20,18 @@ class ReplicatedPlan(Plan):
         self.base, self.adapters = base, adapters
 
     @classmethod
-    def of(cls, base: Any, adapters: list[Adapter]) -> "ReplicatedPlan | str":
+    def of(cls, base: Any, adapters: list[Adapter]) -> "ReplicatedPlan | Refusal":
         for adapter in adapters:
             if not (is_replicated(adapter.a) and is_replicated(adapter.b)):
                 return PARAMETER
             if adapter.bias is not None or adapter.p:
-                return "replicated adapters with a bias or dropout"
+                return Refusal("replicated adapters with a bias or dropout")
         return cls(base, adapters)
 
-    def refuse(self, layer: Any, x: Any) -> str | None:
+    def refuse(self, layer: Any, x: Any) -> Refusal | None:
         a: Any = self.adapters[0].a
         if not is_replicated(x) or x.device_mesh != a.device_mesh:
-            return "replicated adapters on an input that is not replicated like them"
+            return Refusal("replicated adapters on an input that is not replicated like them")
         return refuse_input(layer, x.to_local(), a.to_local())
 
     def compute(self, layer: Any, x: Any) -> Tensor:

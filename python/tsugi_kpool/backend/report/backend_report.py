@@ -199,7 +199,7 @@ class BackendReport:
         kernels = Counter(seen.layer.kernel for seen in self._snapshots if seen.layer.kernel)
         if kernels.keys() - {"torch"}:
             lines += ["frozen matmuls:", *(f"  {count} x {kernel}" for kernel, count in kernels.most_common())]
-        if any("int8 GEMM" in kernel for kernel in kernels) or any(calls.int8 for calls in self._others):
+        if any("int8 GEMM" in kernel for kernel in kernels) or any(calls.options.int8 for calls in self._others):
             chosen = self._totals.precisions.most_common()
             lines += [f"int8: {int8}, because {reason} (x{count:,})" for (int8, reason), count in chosen]
         fallback = self.fallback_calls

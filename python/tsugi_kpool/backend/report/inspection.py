@@ -11,7 +11,8 @@ from torch import nn
 from ... import ops
 from ...ops import selftest
 from ..core.calls import CALLS
-from ..core.plan import BY_TORCH, DEVICE_TYPES, IDLE, Plan, class_name, original_class, weight_of
+from ..core.plan import BY_TORCH, DEVICE_TYPES, Plan, class_name, is_idle, original_class, weight_of
+from ..core.refusal import Refusal
 from ..frozen.dense import frozen_layers, is_experts, is_widened, kernel_of
 from ..frozen.quantized import is_quantized
 from ..lora import linear
@@ -20,11 +21,11 @@ from ..lora.rows import xlora_of
 from .backend_report import LayerReport, LayerSnapshot
 
 
-def replaced_reason(cls: Any) -> str:
-    return f"{cls.__name__}.forward was replaced by {cls.forward.__module__}"
+def replaced_reason(cls: Any) -> Refusal:
+    return Refusal(f"{cls.__name__}.forward was replaced by {cls.forward.__module__}")
 
 
-def read_plan(layer: nn.Module) -> tuple[Kind, Plan | str]:
+def read_plan(layer: nn.Module) -> tuple[Kind, Plan | Refusal]:
     """Return a supported layer's kind, and its plan or fallback reason for a call without extra arguments."""
     kind = KINDS[class_name(original_class(layer))]
     return kind, kind.read(layer, (), {})
@@ -41,14 +42,14 @@ def unsupported_reason(layer: nn.Module, inside_attention: bool) -> str | None:
     if inside_attention:
         return "lora.MultiheadAttention merges this layer's weight instead of calling it"
     if cls.forward.__module__ != cls.__module__ and not cls.forward.__module__.startswith("peft."):
-        return replaced_reason(cls)
+        return str(replaced_reason(cls))
     if "forward" in layer.__dict__ and xlora_of(layer) is None:
         bound = layer.__dict__.get("_old_forward" if "_hf_hook" in layer.__dict__ else "forward")
         own = (cls.forward, vars(SUBCLASSES[cls])["forward"] if cls in SUBCLASSES else None)
         if getattr(bound, "__self__", None) is not layer or getattr(bound, "__func__", None) not in own:
             return "forward is replaced on the instance (X-LoRA or a patch)"
-    if reason := kind.refuse_layer(layer):
-        return reason
+    if refusal := kind.refuse_layer(layer):
+        return str(refusal)
     fault = kernel_fault(layer)
     return None if _has_matmuls(layer) else fault
 
@@ -124,7 +125,9 @@ def _describe_frozen(name: str, layer: Any, dtype: torch.dtype) -> LayerReport:
         op = op and getattr(read_plan(layer)[1], "op", None)
         outputs, inputs = (layer.out_features, layer.in_features) if is_quantized(layer) else weight_of(layer).shape
     kernel = kernel_of(layer, dtype, is_called=True) if CALLS in layer.__dict__ else ""
-    return LayerReport(name, type(layer).__name__, inputs, outputs, op=op, reason="" if op else BY_TORCH, kernel=kernel)
+    return LayerReport(
+        name, type(layer).__name__, inputs, outputs, op=op, reason="" if op else BY_TORCH.reason, kernel=kernel
+    )
 
 
 def short_name(layer: nn.Module) -> str:
@@ -151,4 +154,4 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
         return "addmm" if by_torch else None, absent
     if isinstance(plan, Plan):
         return plan.op, ""
-    return (kind.idle_op(module) if plan in IDLE else None), plan
+    return (kind.idle_op(module) if is_idle(plan) else None), str(plan)

@@ -85,7 +85,7 @@ class Totals:
         if (
             has_large_logits
             and CHUNKED_HEAD.name not in self.calls
-            and any(each.logits is None for each in self._backbones)
+            and any(each.options.logits is None for each in self._backbones)
         ):
             advice.append("pass logits=False to use_backend, if training needs only the loss")
         return [*dict.fromkeys(advice)]

@@ -18,7 +18,7 @@ _PASSES = 8
 
 
 def suggest_options(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> None:
-    if calls.packing is not None or calls.logits is not None or calls.passes_weighed >= _PASSES:
+    if calls.options.packing is not None or calls.options.logits is not None or calls.passes_weighed >= _PASSES:
         return
     if not (model.training and torch.is_grad_enabled() and model.can_generate() and has_labels(inputs)):
         return

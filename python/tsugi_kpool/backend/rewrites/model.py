@@ -52,7 +52,7 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
     @functools.wraps(plain.forward)
     def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
         if torch.compiler.is_dynamo_compiling() and self.training and CALLS in self.base_model.__dict__:
-            options = self.base_model.__dict__[CALLS]
+            options = self.base_model.__dict__[CALLS].options
             _warn_of_compilation(options.packing, options.logits)
         calls = _calls_of(self)
         inputs = None if calls is None else by_name(plain.forward, args, kwargs)
@@ -60,7 +60,8 @@ def model_methods(plain: type[PreTrainedModel]) -> dict[str, Callable[..., objec
             return plain.forward(self, *args, **kwargs)
 
         if not is_decoder(self.base_model):
-            with calling(reading.caller_of_encoder(self, calls, inputs) if calls.packing is not False else None):
+            may_pack = calls.options.packing is not False
+            with calling(reading.caller_of_encoder(self, calls, inputs) if may_pack else None):
                 return plain.forward(self, *args, **kwargs)
 
         step = reading.training_step(self)
@@ -157,7 +158,7 @@ def _with_replaced_forward(
         if (output := _without_logits(model, calls, inputs, step, call)) is not None:
             return output
     output = _with_logits(model, calls, inputs, step, functools.partial(call, *args, **kwargs))
-    if calls.logits is False and calls.total(CHUNKED_HEAD.name) == passes and torch.is_grad_enabled():
+    if calls.options.logits is False and calls.total(CHUNKED_HEAD.name) == passes and torch.is_grad_enabled():
         _count_logits(model, calls, Refusal("the model's forward is replaced"))
     return output
 
@@ -177,14 +178,15 @@ def _with_head_of_trl(
 def _with_logits(
     model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, step: TrainerStep | None, call: Callable[[], object]
 ) -> object:
-    if step and calls.packing is None and (read := reading.read_by_trainer(model, calls, inputs, step)) is not None:
+    packing = calls.options.packing
+    if step and packing is None and (read := reading.read_by_trainer(model, calls, inputs, step)) is not None:
         with calling(Caller.under_trainer(model.base_model, read)):
             return call()
     if not (step or is_capturing()):
         suggest_options(model, calls, inputs)
 
-    if not calls.packing or is_capturing():  # padding is then computed, whatever the call reads
-        note_backbone(calls, CAPTURED if calls.packing else None)  # also if the model calls its parts by itself
+    if not packing or is_capturing():  # padding is then computed, whatever the call reads
+        note_backbone(calls, CAPTURED if packing else None)  # also if the model calls its parts by itself
         return call()
 
     tokens = tokens_of(inputs)
@@ -208,8 +210,9 @@ def _without_logits(
     call: Callable[..., ModelOutput] | None = None,
 ) -> ModelOutput | None:
     """Return the output under ``logits=False``, which a trainer implies, or None to leave the call to the model."""
-    is_implied = step is not None and calls.logits is None and has_labels(inputs) and CHUNKED_HEAD.matches(model)
-    if not (calls.logits is False or is_implied):
+    logits = calls.options.logits
+    is_implied = step is not None and logits is None and has_labels(inputs) and CHUNKED_HEAD.matches(model)
+    if not (logits is False or is_implied):
         return None
     if not torch.is_grad_enabled() and not (model.training and has_labels(inputs)):  # evaluation or generation
         return None
@@ -231,7 +234,7 @@ def _without_logits(
 
 def _count_unknown_trainer(model: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> None:
     """Let the report say why a trainer does not imply ``logits=False``."""
-    is_open = calls.logits is None and has_labels(inputs) and torch.is_grad_enabled()
+    is_open = calls.options.logits is None and has_labels(inputs) and torch.is_grad_enabled()
     if is_open and not _refuse_mode(model) and (cause := refuse_caller()):
         remedy = "pass logits=False to use_backend, if training needs only the loss"
         CHUNKED_HEAD.count(model.base_model, Refusal(f"the caller may read the logits: {cause}", remedy))
@@ -249,5 +252,5 @@ def _refuse_mode(model: PreTrainedModel) -> Refusal | None:
 
 def _count_logits(model: PreTrainedModel, calls: DecoderCalls, reason: Refusal) -> None:
     CHUNKED_HEAD.count(model.base_model, reason)
-    if calls.logits is False:
+    if calls.options.logits is False:
         calls.warn_of_option("logits=False", reason, has_applied=bool(calls.rewrites[CHUNKED_HEAD.name, None]))

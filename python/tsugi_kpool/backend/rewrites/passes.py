@@ -38,7 +38,7 @@ _HARMLESS = (GENERATES, NO_PADDING, TOO_LITTLE, TOO_SMALL)
 
 def run_backbone(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs) -> ModelOutput:
     caller = caller_of(backbone)
-    if caller is None and calls.packing is None and (caller := caller_without_head(backbone, inputs)):
+    if caller is None and calls.options.packing is None and (caller := caller_without_head(backbone, inputs)):
         with calling(caller):
             return _run(backbone, calls, inputs, caller)
 
@@ -64,7 +64,7 @@ def _run(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, caller:
         return forward(**inputs)
 
     # With packing=True, the batch may stay on the host, where it is packed without waiting for a GPU.
-    device = backbone.device if calls.packing and backbone.device.type != "meta" else tokens.device
+    device = backbone.device if calls.options.packing and backbone.device.type != "meta" else tokens.device
     decisions = decide_backbone(backbone, device)
     if decisions.is_recurrent and torch.is_grad_enabled():
         _warn_of_leaking_state(calls, inputs)

@@ -140,7 +140,7 @@ class Planner:
 
     def _refuse_device(self) -> Refusal | None:
         """Encoders and blocks may be bound by a GPU's launches, to which packing adds."""
-        if self._decisions.on_cpu or self._calls.packing:
+        if self._decisions.on_cpu or self._calls.options.packing:
             return None
         return Refusal(
             "without the CPU's kernels, this pass is packed only on request", "pass packing=True to use_backend"
@@ -166,7 +166,7 @@ class Planner:
         nothing = np.zeros_like(padding)
         if not padding.any() or (is_hidden and not self._form.is_decoder):
             return nothing
-        if not (self._calls.packing or is_hidden):
+        if not (self._calls.options.packing or is_hidden):
             return self._refuse_caller()
 
         if caller is None or not self._form.is_decoder:  # no labels tell which positions are read
@@ -194,7 +194,7 @@ class Planner:
         layout = batch.row_layout(device, not decisions.has_dropout, isolated)
         if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not decisions.on_cpu:
             layout = batch.row_layout(device, False, isolated)
-        if self._form.is_decoder and not (self._calls.packing or _pays_off(layout, bool(self._form.windows))):
+        if self._form.is_decoder and not (self._calls.options.packing or _pays_off(layout, bool(self._form.windows))):
             return TOO_LITTLE
 
         form = self._form

@@ -37,7 +37,7 @@ def read_by_trainer(
         return None
 
     if model.can_generate():
-        has_to_keep_logits = calls.logits or step.smoothed_labels is not None
+        has_to_keep_logits = calls.options.logits or step.smoothed_labels is not None
         is_known = has_to_keep_logits and refuse_head(model, labelled) is None
     else:
         is_generic = getattr(original_class(model).forward, "__qualname__", "") in _GENERIC_HEADS
@@ -104,7 +104,7 @@ def caller_of_encoder(model: PreTrainedModel, calls: DecoderCalls, inputs: Input
     tokens, mask, labels = tokens_of(inputs), inputs.get("attention_mask"), inputs.get("labels")
     if not (type(tokens) is Tensor and tokens.ndim >= 2 and tokens.numel()):
         return Caller(model.base_model)
-    if not tokens.is_cpu and (not calls.packing or tokens.is_meta or is_capturing()):
+    if not tokens.is_cpu and (not calls.options.packing or tokens.is_meta or is_capturing()):
         return Caller(model.base_model)
 
     is_padded = type(mask) is Tensor and not mask.all()

@@ -41,7 +41,7 @@ def run_outer_call(model: nn.Module, call: Callable[[], T]) -> T:
 
     calls, failure = parts[0]
     precision.follow(model, output, int8_setting(calls), _current.forward, calls.precisions)
-    if calls.packing and failure and all(each for _, each in parts):
+    if calls.options.packing and failure and all(each for _, each in parts):
         calls.warn_of_option("packing=True", failure, has_applied=any(each.has_packed for each, _ in parts))
     return output
 

@@ -75,6 +75,5 @@ def no_kernel(family: str, *tensors: Tensor) -> Refusal:
     """Return why a family of kernels does not take these tensors."""
     first = tensors[0]
     dtypes = " with ".join(dict.fromkeys(dtype_name(each.dtype) for each in tensors))
-    return Refusal(
-        refuse_call(first) or refuse_device(first, family) or f"no kernel for {dtypes} on {device_type(first)}"
-    )
+    reason = refuse_call(first) or refuse_device(first, family)
+    return reason or Refusal(f"no kernel for {dtypes} on {device_type(first)}")

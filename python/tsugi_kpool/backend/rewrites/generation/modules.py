@@ -7,7 +7,8 @@ from peft.utils.other import ModulesToSaveWrapper
 from torch import nn
 
 from ...core.calls import CALLS, Calls
-from ...core.plan import IDLE, Adapters, is_dense, is_hooked, weight_of
+from ...core.plan import Adapters, is_dense, is_hooked, is_idle, weight_of
+from ...core.refusal import Refusal
 from ...frozen.quantized import QuantizedPlan, is_quantized, read_layout
 from ...lora.linear import LinearPlan
 from ...lora.projections import plan_of
@@ -65,7 +66,7 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
         if type(plan) is LinearPlan and plan.is_plain:
             adapters = plan.groups[0]
             counters.append(own[CALLS])
-        elif not (isinstance(plan, str) and plan in IDLE):
+        elif not is_idle(plan):
             if is_hooked(linear):
                 raise Unfit(_HOOKED)
             raise Unfit("an adapter is not plain LoRA", "call merge_and_unload()")
@@ -81,8 +82,8 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
 
 def _read_quantized(layer: nn.Module) -> QuantizedPlan:
     plan = read_layout(layer)
-    if isinstance(plan, str):
-        raise Unfit(plan)
+    if isinstance(plan, Refusal):
+        raise Unfit(plan.reason)
     if any(part.data_ptr() % part.itemsize or not part.is_contiguous() for part in plan.weight):
         raise Unfit("a quantized weight is not contiguous and aligned")
     return plan

@@ -82,7 +82,7 @@ def unpack_router_logits(output: ModelOutput, layout: Layout) -> None:
 
 def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_decoder: bool) -> Refusal | None:
     """Return why a call cannot be packed in any way, without reading its tensors."""
-    if calls.packing is False:
+    if calls.options.packing is False:
         return Refusal("packing is False")
     if is_capturing():
         return CAPTURED
@@ -92,7 +92,7 @@ def decline(backbone: PreTrainedModel, calls: DecoderCalls, inputs: Inputs, is_d
 
     # The config asks for a cache by default, which training does not need.
     caller = caller_of(backbone)
-    drops_cache = calls.packing and backbone.training and not inputs.get("use_cache")
+    drops_cache = calls.options.packing and backbone.training and not inputs.get("use_cache")
     drops_cache = drops_cache or (caller is not None and caller.hides_the_cache)
     if is_decoder and option(backbone, inputs, "use_cache") and not drops_cache:
         return Refusal("the pass returns a cache", "pass use_cache=False")

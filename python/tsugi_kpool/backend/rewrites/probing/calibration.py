@@ -19,6 +19,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from ....ops.int8 import Balanced, Passes
 from ....ops.quantized import quantized_linear
 from ...core.plan import is_linear, weight_of
+from ...core.refusal import Refusal
 from ...frozen import dense
 from ...frozen.quantized import INT8_KERNELS, is_quantized, read_layout
 from ...frozen.widened import product_of
@@ -162,7 +163,7 @@ class _Linear(nn.Module):
             return dense.product(x.to(weight.dtype), weight.mT if is_backward else weight, None, int8).float()
 
         plan = read_layout(self.layer)
-        if isinstance(plan, str):
+        if isinstance(plan, Refusal):
             raise Mismatch(plan)
         dtype = torch.float32 if torch.float32 in INT8_KERNELS else torch.float16  # with AMX, only the latter has int8
         return quantized_linear(x.to(dtype), plan.weight, None, plan.sizes, (True, int8), is_backward).float()
