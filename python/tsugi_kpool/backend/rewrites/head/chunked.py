@@ -56,7 +56,6 @@ class Split:
         self._targets = targets_of(inputs).contiguous().cpu()
         self._inputs = {name: value for name, value in inputs.items() if name not in ("labels", "shift_labels")}
 
-        self._loss_function = model.loss_function
         self._head: HeadSnapshot | None = None
         self.decoded: ModelOutput | None = None
         with self._intercepting(self._decode):
@@ -142,6 +141,10 @@ class Split:
             count(head)
             return None
         return functools.partial(screening.screened, head, count)
+
+    @property
+    def _loss_function(self) -> Callable[..., Tensor]:
+        return (self._model if self._head is None else self._head.model).loss_function
 
     def _loss(self, hidden: Tensor, targets: Tensor, divisor: Tensor | int = 1) -> Tensor:
         logits, targets = self.logits_of(hidden), targets.contiguous()

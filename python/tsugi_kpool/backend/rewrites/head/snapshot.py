@@ -30,6 +30,9 @@ class HeadSnapshot:
         model: The causal LM.
         inputs: The arguments of its call, without labels.
         decoded: The output of its decoder.
+
+    Attributes:
+        model: The copy of the causal LM.
     """
 
     def __init__(self, model: PreTrainedModel, inputs: Inputs, decoded: ModelOutput):
@@ -37,7 +40,7 @@ class HeadSnapshot:
         self._decoded = decoded
         self._decoder = shallow_copy(model.base_model)
         self._copies: list[nn.Module] = []
-        self._model = self._copy(model, model.base_model)
+        self.model: PreTrainedModel = self._copy(model, model.base_model)
 
         device = decoded.last_hidden_state.device.type
         self._autocast = device, torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
@@ -46,8 +49,11 @@ class HeadSnapshot:
         """Run the model's forward, with a decoder that only returns these hidden states."""
         output = with_hidden(self._decoded, hidden)
         vars(self._decoder)["forward"] = lambda *args, **kwargs: output
-        with torch.autocast(*self._autocast):
-            return original_class(self._model).forward(self._model, **self._inputs).logits[0]
+        try:
+            with torch.autocast(*self._autocast):
+                return original_class(self.model).forward(self.model, **self._inputs).logits[0]
+        finally:
+            del vars(self._decoder)["forward"]  # accelerate's hooks put a copy into a cycle, which outlives the step
 
     def detach_parameters(self) -> None:
         """Keep the present ``requires_grad`` of each parameter. Later calls add no gradient to the model."""
