@@ -23,8 +23,10 @@ from support.stand_in.launches import waits_in_mid_step
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.frozen import dequantized
 from tsugi_kpool.backend.lora import group, linear
+from tsugi_kpool.backend.rewrites import reading
 from tsugi_kpool.backend.rewrites.head import loss
 from tsugi_kpool.backend.rewrites.layers import attention, norm
+from tsugi_kpool.backend.rewrites.probing.trainers import TrainerStep
 from tsugi_kpool.ops import varlen
 
 WINDOW = dict(sliding_window=24)
@@ -178,6 +180,16 @@ def test_a_loss_that_reads_padding_is_reported_in_the_next_pass():
     model(**batch).logits.float().mean().mul(1024).backward()
     with pytest.warns(match="the loss reads padded positions"):
         model(**batch)
+
+
+@only_as(75)
+def test_a_wrong_guess_about_the_caller_fails_its_own_backward_pass(monkeypatch):
+    (model, _), batch = Step().models(), on_gpu(batch_of())
+    step = TrainerStep(batch.pop("labels"), [])
+    monkeypatch.setattr(reading, "training_step", lambda _: step)
+    use_backend(model)
+    with pytest.raises(RuntimeError, match="packing=False"):
+        model(**batch).logits.float().mean().mul(1024).backward()
 
 
 @only_as(75)
