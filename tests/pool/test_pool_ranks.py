@@ -141,6 +141,7 @@ def with_sideband(rank: int, ports: list[int], key: str):
         sideband_psk_file=key,
         max_drift_ms=15,
         overlap=False,  # otherwise each rank holds by itself; see test_stragglers.py
+        lr_scaling="none",
     )
     decisions = []
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=1e-2)
@@ -148,6 +149,8 @@ def with_sideband(rank: int, ports: list[int], key: str):
         for step in range(40):
             with pool.step():
                 loss_of(model, batch(step, rank)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
             time.sleep(0.03 if rank else 0.0)
             decisions.append([(d.fired, d.reason) for d in pool.decisions])
         snapshot = pool.sideband.snapshot()

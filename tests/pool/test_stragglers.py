@@ -186,6 +186,12 @@ def test_ranks_train_past_a_stall_and_end_equal(results, name):
 
 
 @ranks
+@pytest.mark.parametrize("name", ["recipe", "two phases"])
+def test_residual_of_a_long_window_is_not_amplified(results, name):
+    assert results[name][0]["fall"] > 0.97 * results["float32"][0]["fall"]
+
+
+@ranks
 def test_lead_is_bounded(results):
     most, weights = zip(*results["lead"])
     assert 2 < max(most) <= 4 and all(torch.equal(weights[0], each) for each in weights)

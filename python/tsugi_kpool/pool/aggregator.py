@@ -407,7 +407,7 @@ class Aggregator(CollectiveEngine):
                 window = self._windows.window(arrival.fires, arrival.body if a.sends_sum else None)
                 a.apply(flight.rates, arrival, undo)
                 rest = flight.payload.residual
-                a.rest = None if rest is None else Residual(rest, arrival.parts[self.rank].sent)
+                a.rest = None if rest is None else Residual(rest, self._residual_weight(arrival))
             else:
                 decision = decision._replace(fires=False, reason=skip_reason)
                 window = self._windows.window([], None)
@@ -424,6 +424,10 @@ class Aggregator(CollectiveEngine):
         if a.flat is not before.flat:
             self._spare[a.device, a.shapes] = before
         return decision
+
+    def _residual_weight(self, arrival: FireResult) -> float:
+        """Return this rank's part of a FIRE's weight, by which a flush divides the residuals."""
+        return arrival.parts[self.rank].sent
 
     def _end_step(self, decisions: dict[AdapterBuffer, Decision]) -> list[AggregationDecision]:
         results = [AggregationDecision(a.index, d.fires, a.variance, d.reason) for a, d in decisions.items()]
@@ -493,6 +497,21 @@ class Aggregator(CollectiveEngine):
         for a in self._adapters:
             if a.flight is not None:
                 self._finish(a, a.flight)
+
+    def _end_steps(self) -> None:
+        """Wait for what the steps so far have left open, except for their FIREs."""
+        self._choices.check(self._step)
+
+    @outside_autograd
+    def flush_and_close(self) -> None:
+        # Once a rank has announced its close, a collective that another rank starts in a step is an error.
+        try:
+            self._ranks.check_usable()
+            self._end_steps()
+        except BaseException as error:
+            self.close(error)
+            raise
+        super().flush_and_close()
 
     def close(self, error: BaseException | None = None) -> None:
         self._drop_withheld()

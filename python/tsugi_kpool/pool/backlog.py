@@ -13,10 +13,9 @@ step, so a rank never waits for a FIRE that a rank further ahead has yet to star
 the one ahead is in a collective of the caller.
 """
 
-import contextlib
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -28,14 +27,13 @@ from ..comm.wire import Wire
 from ..handle.base import AggregationDecision
 from ..util.rollback import atomic, uninterrupted
 from ..util.tensors import outside_autograd
-from .buffers import AdapterBuffer, Contribution, Decision, PendingFire, WindowStats
+from .buffers import AdapterBuffer, Contribution, Decision, PendingFire, Residual, WindowStats
 from .records import FireRecord, FireResult
 from .stepping import learning_rates
 from .stepwise import LegacyAggregator
 from .windows import Planned
 
-_POLL_S = 5e-4
-_POLLS_PER_DRIFT = 20  # a snapshot of the sideband costs more than a look at a collective
+_POLL_S = 1e-3
 
 
 @dataclass(frozen=True)
@@ -79,8 +77,12 @@ class BacklogAggregator(LegacyAggregator):
     _awaited: tuple[int, float] = (0, 0.0)  # a collective's number, and until when this rank waits for it
     _waited_s = 0.0  # since the last FIRE was applied
 
-    def use_backlog(self) -> None:
-        """Train past late FIREs. Call on all ranks before the first step, with planned windows and overlap."""
+    def use_backlog(self, hosts_have_reached: Callable[[int], bool]) -> None:
+        """Train past late FIREs. Call on all ranks before the first step, with planned windows and overlap.
+
+        ``hosts_have_reached`` says whether all other hosts have ended a step, and drift by at most ``max_drift_ms``.
+        """
+        self._hosts_have_reached = hosts_have_reached
         self._windows = CatchingUp(self._config, self._optimizer)
         self._unsent = [self._kind(a.index, a.params, a.rule, self.world_size) for a in self._adapters]
         for unsent in self._unsent:
@@ -157,40 +159,38 @@ class BacklogAggregator(LegacyAggregator):
 
     def _apply_fires(self, step: int, active: tuple[int, ...], must_wait: bool) -> bool:
         """Apply the FIREs of these adapters and return True, or return False if one is late."""
-        payloads = [flight.payload for i in active if (flight := self._adapters[i].flight) is not None]
-        needs_second_phase = any(payload.two_phase and len(payload.exchanges) == 1 for payload in payloads)
+        flights = [flight for i in active if (flight := self._adapters[i].flight) is not None]
+        needs_second_phase = any(each.payload.two_phase and len(each.payload.exchanges) == 1 for each in flights)
         if needs_second_phase and not self._start_second_phases_in_time(must_wait):
             return False
 
-        exchanges = [exchange for payload in payloads for exchange in payload.exchanges[-1:]]
-        if not (must_wait or self._arrive_in_time(exchanges)):
+        # Without exchanges, the FIRE was interrupted, which the base class reports.
+        awaited = ((exchange, each.moment.step) for each in flights for exchange in each.payload.exchanges[-1:])
+        if not (must_wait or all(self._arrives_in_time(*each) for each in awaited)):
             return False
         super().before_step(step, active)
         return True
 
     def _start_second_phases_in_time(self, must_wait: bool) -> bool:
-        if not (must_wait or self._arrive_in_time(payload.exchanges[0] for payload in self._two_phase)):
+        first_phases = (payload.exchanges[0] for payload in self._two_phase)
+        if not (must_wait or all(self._arrives_in_time(each, self._fired_step) for each in first_phases)):
             return False
         self._start_second_phases()
         return True
 
-    def _arrive_in_time(self, exchanges: Iterable[Collective]) -> bool:
-        return all(exchange.work.is_completed() or self._wait_briefly(exchange) for exchange in exchanges)
+    def _arrives_in_time(self, exchange: Collective, sent_in: int) -> bool:
+        """Return whether a collective of step ``sent_in`` has completed, after waiting for the network if need be.
 
-    def _wait_briefly(self, exchange: Collective) -> bool:
-        """Wait while the sideband shows no drift, and for at most ``max_drift_ms``. Return whether it completed."""
+        Only the network is worth a wait: for a host that is behind or has a backlog, all ranks would pay its stalls.
+        """
         started = time.monotonic()
-        limit_ms = self._config.max_drift_ms
         if self._awaited[0] != exchange.number:
-            self._awaited = exchange.number, started + min(limit_ms / 1e3, self._config.sync_timeout_s)
+            self._awaited = exchange.number, started + self._config.max_drift_ms / 1e3
 
-        polls = 0
-        while not exchange.work.is_completed() and time.monotonic() < self._awaited[1]:
-            if polls % _POLLS_PER_DRIFT == 0:
-                drift_ms = self._drift_ms()
-                if drift_ms is None or drift_ms > limit_ms:
-                    break
-            polls += 1
+        while not exchange.work.is_completed():
+            has_backlog = self._had_backlog or len(self._backlog) > 1
+            if has_backlog or time.monotonic() > self._awaited[1] or not self._hosts_have_reached(sent_in):
+                break
             time.sleep(_POLL_S)
 
         waited_s = time.monotonic() - started
@@ -221,6 +221,7 @@ class BacklogAggregator(LegacyAggregator):
         if self._unsent:
             with uninterrupted():
                 a.take_over(self._unsent[a.index])
+                _limit_residual(a)
             moment = replace(moment, drift_ms=float(self._behind[a.index]))  # see CatchingUp
         return super()._pack_flight(a, decision, moment, wire)
 
@@ -234,22 +235,19 @@ class BacklogAggregator(LegacyAggregator):
         self._waited_s = 0.0
         return replace(arrival, waited_ms=waited_ms, steps=_mean_steps(arrival))
 
+    def _residual_weight(self, arrival: FireResult) -> float:
+        return arrival.total / self.world_size if self._unsent else super()._residual_weight(arrival)
+
     def _finish_all(self) -> None:
         if self._unsent:
-            self._catch_up(lambda: True)
+            self._end_steps()
             self._start_second_phases()
             self._unreported.clear()
         super()._finish_all()
 
-    @outside_autograd
-    def flush_and_close(self) -> None:
-        # After a rank has announced its close, the others may not start a further FIRE in a step.
-        if self._backlog and self._ranks.broken is None:
-            with contextlib.ExitStack() as on_error:
-                on_error.push(lambda _, error, __: self.close(error))
-                self._catch_up(lambda: True)
-                on_error.pop_all()
-        super().flush_and_close()
+    def _end_steps(self) -> None:
+        super()._end_steps()
+        self._catch_up(lambda: True)
 
     def state_dict(self, *, finish: bool = True) -> State:
         state = super().state_dict(finish=finish)
@@ -269,8 +267,18 @@ class BacklogAggregator(LegacyAggregator):
     def resume(self, state: State) -> None:
         if self._unsent:
             self._backlog = ()
-            self.use_backlog()
+            self.use_backlog(self._hosts_have_reached)
         super().resume(state)
+
+
+def _limit_residual(a: AdapterBuffer) -> None:
+    """Scale the quantization residual down if this FIRE has less weight than the one that left it.
+
+    A FIRE is divided by its weight. After a long stall, one with a single step would amplify the residual of hundreds.
+    """
+    if a.held and a.rest is not None and a.rest.weight > 0:
+        factor = (a.sent_weight / a.rest.weight).clamp(max=1.0)
+        a.rest = Residual(a.rest.flat * factor.float(), a.rest.weight)
 
 
 def _mean_steps(arrival: FireResult) -> int:

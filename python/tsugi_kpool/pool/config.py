@@ -101,7 +101,7 @@ class KPoolLoraConfig(LoraConfig):
         sync_timeout_s: The timeout of a collective, in seconds.
         nonfinite_limit: Raise ``NonFiniteError`` on all ranks after one had no finite gradient of an adapter for this many
             steps in a row. None never raises.
-        max_drift_ms: Adapters HOLD instead of waiting for a FIRE once the drift between nodes, or the wait, exceeds this.
+        max_drift_ms: Adapters HOLD instead of waiting for a FIRE if the drift between nodes, or the wait, exceeds this.
         sideband_enabled: Measure the drift between nodes, and train past those that stall. Requires
             ``aggregation_mode="buffer_convergence"``.
         sideband_addr: This node's listening address, ``tcp://host:port``, with IPv6 in brackets.

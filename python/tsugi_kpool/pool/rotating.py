@@ -84,7 +84,7 @@ class RotatingPool(Pool):
         if self.sideband is None or self.world_size == 1:
             return False
         try:
-            return use_sideband(self._aggregator, self.config, self.sideband.hosts, self._optimizer is not None)
+            return use_sideband(self.sideband, self._aggregator, self.config, self._optimizer is not None)
         except BaseException as error:
             self.sideband.stop()
             self._aggregator.close(error)
