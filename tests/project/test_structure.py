@@ -51,8 +51,8 @@ UTILITIES = {"util", "_version"}
 FORWARDING = {"compat.moved", "compat.decode_layer", "compat.linears", "compat.lora_parts"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
-#: Members of named tuples and of torch, whose names begin with an underscore too.
-FOREIGN = {"_asdict", "_fields", "_is_any_autocast_enabled", "_replace", "_version"}
+#: Members of named tuples, torch and PEFT, whose names begin with an underscore too.
+FOREIGN = {"_asdict", "_enable_peft_forward_hooks", "_fields", "_is_any_autocast_enabled", "_replace", "_version"}
 
 
 def violations(graph: dict[str, set[str]]) -> list[str]:
