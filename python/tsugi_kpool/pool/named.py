@@ -21,4 +21,4 @@ def patch_set_adapter() -> None:
         set_pool(self, pool, *args, **kwargs)
         tuner.set_adapter(adapter_name, *args, **kwargs)
 
-    PeftModel.set_adapter = set_adapter  # type: ignore[method-assign,assignment]
+    PeftModel.set_adapter = set_adapter
