@@ -1,16 +1,10 @@
-"""Collectives that each rank starts when it is ready, and that complete while it trains.
-
-They use Gloo and host memory on every device. NCCL could deadlock, because the ranks start them at different points
-among the program's own collectives, and its kernel would occupy the GPU for as long as another rank is late.
-"""
+"""Collectives that each rank starts when it is ready, and that complete while it trains."""
 
 import contextlib
 import threading
 import time
 from collections.abc import Sequence
 from typing import Protocol
-
-from torch import Tensor
 
 from .errors import SyncError
 from .liveness import BACKGROUND, Position
@@ -31,13 +25,20 @@ class Phased(Protocol):
     def start_second_phase(self, to: Ranks) -> None: ...
 
 
-class BackgroundRanks(Ranks):
+class HostRanks(Ranks):
+    """Ranks whose data group uses Gloo and host memory on every device.
+
+    NCCL could deadlock if the ranks start their collectives at different points among those of the program, and its
+    kernel would occupy the GPU for as long as another rank is late.
+    """
+
+    _is_on_host = True
+
+
+class BackgroundRanks(HostRanks):
     """Ranks whose data group has an order of its own, independent of the control group and of the program."""
 
     _data_lane = BACKGROUND
-
-    def staged(self, tensor: Tensor) -> Tensor:
-        return tensor.cpu()
 
     def transfer(self, payloads: Sequence[Phased]) -> "Transfer":
         return Transfer(self, payloads)

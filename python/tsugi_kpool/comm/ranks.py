@@ -26,7 +26,7 @@ from torch import Tensor
 from ..util.warn import warn_user
 from .errors import SyncError
 from .interfaces import is_loopback, reachable_from, reachable_gloo
-from .liveness import BACKGROUND, FOREGROUND, Failure, PeerMonitor, Position, connect_all, listen, reason_of
+from .liveness import FOREGROUND, Failure, PeerMonitor, Position, connect_all, listen, reason_of
 from .rendezvous import ENDED, Rendezvous, RendezvousError, in_background, own_address, restarts, wait_until
 from .waiting import WaitNotice
 
@@ -75,6 +75,8 @@ class Ranks:
 
     #: The lane of the data group's collectives.
     _data_lane = FOREGROUND
+    #: Whether the data group uses Gloo and host memory on every device; see :class:`.background.HostRanks`.
+    _is_on_host = False
 
     def __init__(self, group: Any, timeout_s: float, device: torch.device | None = None, members: Sequence[int] = ()):
         self.size, self.rank, self.names, self._timeout_s = 1, 0, [0], min(timeout_s, _MAX_TIMEOUT_S)
@@ -126,7 +128,7 @@ class Ranks:
 
     def staged(self, tensor: Tensor) -> Tensor:
         """Return ``tensor`` on a device that the data group can send from."""
-        return tensor
+        return tensor.cpu() if self._is_on_host else tensor
 
     def _token(self) -> int:
         """Return a random token from the lowest rank, to keep store keys unique when torchrun restarts the job.
@@ -202,7 +204,7 @@ class Ranks:
     def _make_groups(self, group: Any, name: str, on: torch.device) -> None:
         part = self.size < dist.get_world_size()  # only the members create a subgroup
         backend = _backend_of(group, on) or ("gloo" if on.type == "cpu" else dist.get_backend(group))
-        if self._data_lane == BACKGROUND:
+        if self._is_on_host:
             backend = "gloo"
         device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
 
@@ -211,12 +213,12 @@ class Ranks:
                 torch.cuda.set_device(device)
             options: dict[str, Any] = dict(use_local_synchronization=part, group_desc=f"tsugi_kpool_{use}")
             # torch's timeout is a backstop: ours expires first and names the missing rank. NCCL aborts the process on
-            # timeout, which must not happen while the script is still saving. A collective in the background stays
-            # pending for as long as another rank does something else, such as an evaluation.
+            # timeout, which must not happen while the script is still saving. If ranks start a collective at different
+            # steps, it stays pending for as long as one does something else, such as an evaluation.
             limit = timedelta(seconds=self._timeout_s + _PING_TIMEOUT_S)
             if backend != "gloo":
                 limit = timedelta(days=1)
-            elif use == "data" and self._data_lane == BACKGROUND:
+            elif use == "data" and self._is_on_host:
                 limit += timedelta(days=1)
             _named.name = f"{name}/{use}"  # this thread ends after the call
             created = dist.new_group(self.names, limit, backend, **options)

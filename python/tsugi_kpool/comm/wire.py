@@ -176,7 +176,7 @@ class _ReduceScatter(Payload):
             return
         to.wait(self.exchanges[0])
         part = self.wire.part
-        total = ops.wire_unpack(self.rows, part, self.wire.bits)
+        total = ops.wire_unpack(self.rows.to(self.memory.device), part, self.wire.bits)
         codes, left = ops.wire_pack(total, torch.zeros_like(total), _BITS_OF_SUMS)
         # The rank that reduced a chunk keeps its requantization error.
         own = self.residual[self.wire.rank * part :][:part]
@@ -187,8 +187,9 @@ class _ReduceScatter(Payload):
     def receive(self, to: Ranks) -> tuple[Tensor, Tensor]:
         self.start_second_phase(to)
         to.wait(self.exchanges[-1])
-        parts = [ops.wire_unpack(row, self.wire.part, _BITS_OF_SUMS) for row in self.rows.split(1)]
-        return _records(self.rows), torch.cat(parts)[: self.numel]
+        rows = self.rows.to(self.memory.device)
+        parts = [ops.wire_unpack(row, self.wire.part, _BITS_OF_SUMS) for row in rows.split(1)]
+        return _records(rows), torch.cat(parts)[: self.numel]
 
 
 class ReduceScatterWire(QuantizedWire):

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from .. import ops
 from ..checkpoints import state as state_
 from ..checkpoints.checks import validate_across_ranks
+from ..comm.background import HostRanks
 from ..comm.bandwidth import BandwidthLimit
 from ..comm.consistency import check_ranks_match
 from ..comm.errors import SyncError
@@ -107,7 +108,8 @@ class Aggregator(CollectiveEngine):
         ops.require_native("a K-of-N pool")
         self._config, self._optimizer, self._max_grad_norm = config, optimizer, max_grad_norm
         self._router_digest, self._drift_ms, self._diagnostics = router_digest, drift_ms, diagnostics
-        self._ranks = ranks = Ranks(
+        may_run_ahead = config.overlap and getattr(config, "sideband_enabled", False)
+        self._ranks = ranks = (HostRanks if may_run_ahead else Ranks)(
             group, float(config.sync_timeout_s), adapters[0][0].device if adapters and adapters[0] else None
         )
         self.world_size, self.rank = ranks.size, ranks.rank

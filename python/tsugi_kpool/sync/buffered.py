@@ -44,8 +44,10 @@ class BufferedSync(LocalSGD):
     @outside_autograd
     def before_step(self, step: int) -> None:
         self._collect()
-        super().before_step(step)
-        self._publish()
+        try:
+            super().before_step(step)
+        finally:  # a rank that saves after an error must have the syncs that it has applied
+            self._publish()
 
     def _collect(self) -> None:
         if self._buffer is not None:

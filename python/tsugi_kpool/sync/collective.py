@@ -173,7 +173,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         with self._present():
             if self.world_size > 1:
                 self._sync_before(step)
-            self._stand_in.begin_step()
+            if self.runs_ahead:
+                self._stand_in.begin_step()
 
     def _sync_before(self, step: int) -> None:
         if self._background is not None:

@@ -198,8 +198,10 @@ class VarianceSync(BufferedSync, CollectiveSync):
 
     def _meet(self, status: Status, what: str) -> None:
         self._collect()
-        super()._meet(status, what)
-        self._publish()
+        try:
+            super()._meet(status, what)
+        finally:
+            self._publish()
 
     def _begin_flush(self) -> None:
         """Put everything that is held into the weights, which the flush then sends densely."""
