@@ -165,8 +165,7 @@ def host_main(rank: int, name: str, durations: stalls.Durations, folder: str, co
     socket.gethostname = lambda: f"host{rank}"  # the sideband runs once per host
     os.environ |= {"RANK": str(rank), "WORLD_SIZE": str(hosts), "LOCAL_RANK": "0", "GLOO_SOCKET_IFNAME": "lo"}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
-    store = dist.FileStore(f"{folder}/store", hosts)
-    dist.init_process_group("gloo", store=store, rank=rank, world_size=hosts, timeout=timedelta(minutes=10))
+    dist.init_process_group("gloo", f"file://{folder}/store", timedelta(minutes=10), hosts, rank)
 
     mode = MODES[name]
     config = LoraConfig(r=8, target_modules=["layer"])
