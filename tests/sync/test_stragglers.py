@@ -114,7 +114,7 @@ def weighted(rank):
 
 def bounded(rank, folder):
     """The last rank stalls until the others wait. Return how far they had come, and what they said."""
-    log = logging.getLogger("tsugi_kpool.sync.collective")
+    log = logging.getLogger("tsugi_kpool.sync.ahead")
     with (
         mock.patch.multiple(lead, MAX_LEAD_STEPS=20, _FIRST_LEAD_STEPS=20),
         mock.patch.object(log, "warning", side_effect=lambda *_: reach(folder, rank, 1000)) as said,

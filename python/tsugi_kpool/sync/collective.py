@@ -12,21 +12,16 @@ continues. For one fragment, where n is the weight of a rank's steps since its l
 The term 2 d extrapolates along the momentum to offset staleness, and the next sync corrects it. It is smaller after
 fewer than four steps, and absent without momentum or overlap.
 
-All ranks take part in the same sequence of syncs, but each at its own step. A rank applies a sync when it has arrived,
-and then starts the next. It waits only beyond the lead that ``pacing.py`` allows, or in order to meet the others, as for
-a flush. While its training stalls, a thread takes part in its place, with a weight of 0. Without overlap, every sync is
-applied in the step that starts it.
+All ranks take part in the same sequence of syncs. Here, each is applied in the step that starts it. With overlap,
+``ahead.py`` lets every rank do so at its own step.
 
 The schedule resembles Streaming DiLoCo, without an outer optimizer. See ``lr_scale.py`` for learning-rate scaling,
 and ``variance.py`` for the trigger that replaces round-robin on slow links.
 """
 
-import contextlib
 import functools
-import logging
 import math
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,11 +32,10 @@ from ..checkpoints.checks import validate_across_ranks
 from ..comm import records
 from ..comm.background import BackgroundRanks, Transfer
 from ..comm.consistency import broadcast_from_first, check_ranks_match
-from ..comm.errors import NonFiniteError, SyncError, format_ranks
+from ..comm.errors import NonFiniteError, format_ranks
 from ..comm.fingerprint import adapter_fingerprint
 from ..comm.ranks import CollectiveEngine, Ranks, ring_bytes
 from ..comm.records import Header, StepInfo
-from ..comm.waiting import WaitNotice
 from ..comm.wire import Payload, Wire, make_delta_wire
 from ..handle.router import make_router
 from ..util.rollback import atomic, backup_tensors, uninterrupted
@@ -55,12 +49,8 @@ from .lr_scale import MixingWeights
 from .optimizers import average_z, is_schedule_free, momentum_of
 from .pacing import MAX_SURPLUS, Pacing
 from .reports import Report, SharedLoss, Status, pack_record, unpack_records
-from .stand_in import StandIn
 
-_log = logging.getLogger(__name__)
 _MAX_LOOKAHEAD = 2.0  # steps
-_NAN_CHECK_STEPS = 8  # while a sync is late
-_LEAD_NOTICE_S = 300.0  # between two messages that this rank has reached its lead
 
 
 @dataclass(kw_only=True)
@@ -131,15 +121,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._has_steps = False  # since the last flush
         self._unflushed = 0.0  # their total weight
         self._nonfinite_steps = [[0] * ranks.size for _ in self._fragments]  # consecutive, per fragment and rank
-        self._noticed_at = -math.inf
-        self._is_alone = False
-
-        #: Whether the stand-in is at work. It must leave the model and the optimizer alone, and defers such changes.
+        #: Whether a thread takes part for this rank. It sends empty deltas, and must not touch the model.
         self._is_absent = False
-        self._deferred: list[Callable[[], None]] = []
-        self._stand_in = StandIn(self._answer, self.device)
-        if self.runs_ahead:
-            self._stand_in.start()
 
     def _restart(self) -> None:
         """Make the schedule a function of the step, so that a resumed run continues like one that was only flushed."""
@@ -169,79 +152,24 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
 
     @outside_autograd
     def before_step(self, step: int) -> None:
-        """Apply the sync that has arrived, and start the next if it is due. After an error, the weights are intact."""
-        with self._present():
-            if self.world_size > 1:
-                self._sync_before(step)
-            if self.runs_ahead:
-                self._stand_in.begin_step()
-
-    def _sync_before(self, step: int) -> None:
-        if self._background is not None:
-            has_arrived = self._transfer is not None and self._transfer.has_ended()
-            if ended := self._background.ended_after(step):  # which also ends the transfer, so ask in this order
-                return self._warn_of_training_alone(ended)
-            self._keep_up(step, has_arrived)
-            self._background.check_failed_before(step)
-
-        if not self._pending and self._pacing.is_due(step):
+        """Start the sync that is due, and apply it. After an error, the local weights are intact."""
+        self._ranks.check_usable()
+        if self.world_size > 1 and not self._pending and self._pacing.is_due(step):
             self._start_round(step)
-        if self._background is None:
-            self._apply_pending(step)
-        elif self._extrapolates:
-            self._prepare_lookahead(step)
+        self._apply_pending(step)
 
     @outside_autograd
     def after_step(self, step: int, weight: float = 1.0) -> None:
-        with self._stand_in.excluded():
-            self._ranks.check_usable()
-            super().after_step(step, weight)
+        self._ranks.check_usable()
+        super().after_step(step, weight)
         self._has_steps = True
-        if self._background is not None:
-            self._background.count_steps(step + 1)
+        self._unflushed += weight
         if self.world_size == 1:
             self.synchronized_steps = step + 1
-        self._unflushed += weight
 
-    def _warn_of_training_alone(self, ended: Sequence[int]) -> None:
-        if not self._is_alone:
-            self._is_alone = True
-            warn_user(
-                f"{format_ranks(ended)} ended without a flush, so rank {self._ranks.me} takes its remaining steps "
-                "without syncs. Call close() on all ranks after the last step"
-            )
-
-    def _keep_up(self, step: int, has_arrived: bool) -> None:
-        """Apply the pending sync if it has arrived, and as many as this rank needs in order to begin ``step``."""
-        if math.isnan(self._limit.step_s):
-            self._limit.arrived(self._ranks.waited_s)
-        if has_arrived:
-            self._apply_pending(step)
-
-        while step > self._pacing.last_step:
-            if not self._pending:
-                self._start_round(step)
-            self._notice_lead(step)
-            self._apply_pending(step)
-
-        if self._pending and (step - self._pending[0].step) % _NAN_CHECK_STEPS == _NAN_CHECK_STEPS - 1:
-            self._undo_if_nonfinite()
-
-    def _notice_lead(self, step: int) -> None:
-        if self._transfer is None or time.monotonic() < self._noticed_at + _LEAD_NOTICE_S:
-            return
-        self._noticed_at = time.monotonic()
-        slowest, late = self._pacing.slowest_step, []
-        if self._reports and slowest < self._reports[self.rank].step - self._pacing.span:
-            late = [name for name, report in zip(self._ranks.names, self._reports) if report.step == slowest]
-        late = late or self._transfer.late_ranks()
-        whom = ", ".join(map(self._ranks.label, late)) or "the network"
-        _log.warning("rank %d is %d steps ahead, and waits for %s", self._ranks.me, step - slowest, whom)
-
-    def _undo_if_nonfinite(self) -> None:
-        """Roll back without waiting for a late sync, because all steps until then would be lost."""
-        if not all_finite(self._fragments[0].values()):
-            self._roll_back()
+    def _when_present(self, change: Callable[[], None]) -> None:
+        """Make a change that touches the model, the optimizer or the diagnostics."""
+        change()
 
     def _roll_back(self) -> None:
         for sync in self._pending:
@@ -249,63 +177,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         for f in self._fragments:
             f.owed = None
         self._recover_from_nan(f"rank {self._ranks.me}")
-
-    def _prepare_lookahead(self, step: int) -> None:
-        for f in self._fragments:
-            f.previous = None
-        if self._pacing.is_due(step + 1):
-            may_be_larger = self._surplus or any(sync.step < step for sync in self._pending)
-            self._keep_for_lookahead(self._fragments if may_be_larger else self._scheduled(self._round))
-
-    # ---- While training stalls ---------------------------------------------------------------------------------------
-
-    @outside_autograd
-    def _answer(self) -> bool:
-        """Apply a sync and start an empty one, in the stand-in's thread. Return False once no rank has new steps."""
-        if self._background is None or self._ranks.broken is not None or not self._has_steps:
-            return False
-        if self._transfer is not None and not self._transfer.has_ended():
-            return True
-        if self._background.has_departures:  # which the training thread must judge
-            return False
-
-        self._is_absent = True
-        try:
-            self._apply_pending(self.step + 1)
-            is_wanted = any(report.steps and report.status == Status.TRAINING for report in self._reports)
-            if not (is_wanted and self._can_start_absent()):
-                return False
-            self._start_round(self.step + 1)
-            return True
-        finally:
-            self._is_absent = False
-
-    def _can_start_absent(self) -> bool:
-        return True
-
-    def _when_present(self, change: Callable[[], None]) -> None:
-        if self._is_absent:
-            self._deferred.append(change)
-        else:
-            change()
-
-    @contextlib.contextmanager
-    def _present(self) -> Iterator[None]:
-        """Take over from the stand-in until the next step, and make the changes that it has deferred."""
-        with self._stand_in.excluded():
-            self._stand_in.rest()
-            self._make_deferred_changes()
-            self._ranks.check_usable()
-            yield
-
-    def _make_deferred_changes(self) -> None:
-        while self._deferred:
-            with uninterrupted():
-                self._deferred.pop(0)()
-
-    def _log(self, sync: PendingSync, **fields: Any) -> None:
-        summary = PendingSync(sync.fragment, sync.step, sync.steps)  # without the payload's memory
-        self._when_present(functools.partial(super()._log, summary, **fields))
 
     # ---- Starting a sync ---------------------------------------------------------------------------------------------
 
@@ -477,67 +348,26 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
                     f"(nonfinite_limit is {limit}). Check the data and the learning rate there"
                 )
 
-    # ---- Waiting for the other ranks ---------------------------------------------------------------------------------
+    # ---- Flushing ----------------------------------------------------------------------------------------------------
 
-    def _meet(self, status: Status, what: str) -> None:
-        """Answer syncs until all ranks have at least this status. None is pending afterwards.
-
-        Args:
-            what: Completes "in order to ...".
-        """
-        least = min(status, Status.FLUSHING)  # a rank that closes takes part in the flushes of the others
-
-        def late_ranks() -> list[int]:
-            return [name for name, report in zip(self._ranks.names, self._reports) if report.status < least]
-
-        step, notice = self.step + 1, WaitNotice(self._ranks.me, what, late_ranks)
-        for f in self._fragments:
-            f.previous = None  # no further step would correct an extrapolation
-        self._status = status
-        try:
-            self._apply_pending(step)
-            while True:
-                self._start_round(step)
-                self._apply_pending(step)
-                if not late_ranks():
-                    return
-                notice.log_if_due()
-        finally:
-            self._status = Status.TRAINING
-
-    def idle_seconds(self, step_s: float) -> float:
-        """Return how long a step without data should take, so that this rank stays near those that have some.
-
-        Args:
-            step_s: The expected time of their steps.
-        """
-        lead = self.step - self._pacing.leading_step
-        seconds = self._pacing.step_s if self._pacing.step_s > 0 else step_s
-        return 0.0 if lead < 0 or not self.runs_ahead else seconds * (1 if lead < self._pacing.span else 2)
-
-    @outside_autograd
     def finish(self) -> None:
-        with self._present():
-            if self.runs_ahead and self._has_steps:
-                self._meet(Status.FINISHING, "finish the syncs")
+        self._ranks.check_usable()
 
     @outside_autograd
     def flush(self) -> list[int]:
-        """Give all ranks the same weights and step, and return the fragments that changed. Call it on all ranks."""
-        with self._present():
-            if self.world_size == 1 or not self._has_steps:
-                return []
-            if self.runs_ahead:
-                self._meet(Status.FLUSHING, "flush")
-            else:
-                self._ranks.barrier("flush")
-            self._send_everything()
+        """Give all ranks the same weights, and return the fragments that changed. Call it on all ranks."""
+        self._ranks.check_usable()
+        if self.world_size == 1 or not self._has_steps:
+            return []
+        self._await_flush()
+        self._send_everything()
         return [f.index for f in self._fragments]
+
+    def _await_flush(self) -> None:
+        self._ranks.barrier("flush")
 
     def _send_everything(self) -> None:
         """Set the local weights to the weighted mean of all ranks. No sync may be pending on any."""
-        if self.runs_ahead:  # a rank with fewer steps counts as having had no data in the others
-            self.step = max(report.step for report in self._reports) - 1
         self._begin_flush()
         self._status = Status.FLUSHING
         try:
@@ -562,28 +392,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         if self.runs_ahead or self._config.compression is not None or self._budget.fires_by_variance():
             self._restart()
 
-    @outside_autograd
-    def flush_and_close(self) -> None:
-        """Answer the other ranks' syncs and flushes until all of them have ended, and close with their weights."""
-        if (ranks := self._background) is None:
-            return super().flush_and_close()
-        try:
-            with self._present():
-                ranks.closing(self.step + 1, is_idle=not self._has_steps)
-                while self._has_steps or self._pending or ranks.others_train_on():
-                    self._meet(Status.CLOSING, "close")
-                    is_last = all(report.status == Status.CLOSING for report in self._reports)
-                    self._send_everything()
-                    if is_last:
-                        break
-                    ranks.closing(self.step + 1, is_idle=True)
-        except BaseException as error:
-            self.close(error)
-            raise
-        self.close()
-
     def close(self, error: BaseException | None = None) -> None:
-        self._stand_in.close()
         self.lr_scaler.close()
         super().close(error)
 
@@ -595,11 +404,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
     @outside_autograd
     def resume(self, state: dict[str, Any]) -> None:
         """Continue at a state's step, with the model's current weights as the global ones."""
-        with contextlib.suppress(NonFiniteError, SyncError), self._stand_in.excluded():
-            self._stand_in.rest()
-        self._deferred = []
-        if self.runs_ahead and self._has_steps and self._ranks.broken is None:
-            self._drop_syncs()
         self._ranks.broken = None
         self._epoch, self.step = state["epoch"] + 1, state["step"]
         self._pending, self._transfer, self._reports = [], None, []
@@ -616,17 +420,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
             )
             broadcast_from_first(self._ranks, differing)
         self._fragments = [Fragment(f.index, f.params, f.values()) for f in self._fragments]
-
-    def _drop_syncs(self) -> None:
-        """Complete the syncs that any rank has started, without changing the weights that were loaded."""
-        restore = backup_tensors([p for f in self._fragments for p in f.params], self)
-        for sync in self._pending:
-            sync.is_undone = True
-        self._nonfinite_steps = [[0] * self.world_size for _ in self._fragments]
-        try:
-            self._meet(Status.FINISHING, "load a state")
-        finally:
-            restore()
 
 
 def delta_of(f: Fragment) -> Tensor:

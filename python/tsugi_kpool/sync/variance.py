@@ -25,8 +25,9 @@ from torch import Tensor
 from ..comm.sparse_wire import SparsePayload, parts_of, sent_bytes, split
 from ..ops.messages import SPARSE_BLOCK, SPARSE_HEADER, sparse_bytes
 from ..util.rollback import uninterrupted
+from .ahead import AheadSync
 from .buffered import BufferedSync
-from .collective import CollectiveSync, PendingCollective
+from .collective import PendingCollective
 from .lr_scale import SKETCH, MixingWeights
 from .reports import REPORT_END, Report, Status, pack_record
 
@@ -66,7 +67,7 @@ class PendingSparse(PendingCollective):
     weight: float
 
 
-class VarianceSync(BufferedSync, CollectiveSync):
+class VarianceSync(BufferedSync, AheadSync):
     """Synchronizes by the variance trigger once the budget has chosen it, and round-robin until then."""
 
     def __init__(self, *args: Any, **kwargs: Any):

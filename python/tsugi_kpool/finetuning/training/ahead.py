@@ -12,7 +12,7 @@ from torch import Tensor
 from ...comm.ballot import Ballots
 from ...comm.job import all_ranks
 from ...comm.ranks import Collective
-from ...sync.collective import CollectiveSync
+from ...sync.ahead import AheadSync
 from ...sync.handle import Sync
 from ...sync.reports import SharedLoss
 from .elastic import Synchronized
@@ -41,9 +41,9 @@ class RunningAhead:
         self.ballots = Ballots(self._ranks)
 
     @property
-    def _engine(self) -> CollectiveSync:
+    def _engine(self) -> AheadSync:
         handle = self._sync.pool
-        if not (isinstance(handle, Sync) and isinstance(handle.engine, CollectiveSync)):
+        if not (isinstance(handle, Sync) and isinstance(handle.engine, AheadSync)):
             raise RuntimeError("the ranks are not training")
         return handle.engine
 
