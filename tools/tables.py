@@ -313,6 +313,33 @@ def link_table() -> str:
     return table(["Link and method", "Time computing", "MB sent", "Held-out loss"], rows)
 
 
+def stragglers_table() -> str:
+    runs = {(run[0], run[1], run[4]): run[-1] for run in read_lines("sync/stragglers-zen3.jsonl")}
+    settings = [(pattern, hosts) for pattern in ("rare", "frequent", "pause") for hosts in (4, 8)]
+    ddp = [runs[pattern, hosts, "DDP"] for pattern, hosts in settings]
+
+    rows = [["DDP's seconds", *(f"{each['seconds']:.0f}" for each in ddp)]]
+    rows.append(["the limit's seconds", *(f"{each['limit']:.0f}" for each in ddp)])
+    for mode in dict.fromkeys(mode for *_, mode in runs if mode != "DDP"):
+        saved = (
+            each["seconds"] - runs[pattern, hosts, mode]["seconds"] for each, (pattern, hosts) in zip(ddp, settings)
+        )
+        rows.append([mode, *(f"{s / (each['seconds'] - each['limit']):.0%}" for s, each in zip(saved, ddp))])
+    return table(["Lost time recovered", *(f"{pattern}, {hosts}" for pattern, hosts in settings)], rows)
+
+
+def straggler_loss_table() -> str:
+    runs = read_lines("sync/straggler-loss-zen3.jsonl")
+    ddp = {run[4]: run[-1] for run in runs if run[0] == "DDP"}
+    shares: dict[str, list[str]] = {}
+    for method, pattern, _, _, seed, result in sorted(runs, key=lambda run: run[4]):
+        first = ddp[seed]["first_loss"]
+        if method != "DDP":
+            share = (first - result["loss"]) / (first - ddp[seed]["loss"])
+            shares.setdefault(f"{method}, {pattern}", []).append(f"{share:.1%}")
+    return table(["Share of DDP's fall in loss", "Seed 0", "Seed 1"], [[name, *each] for name, each in shares.items()])
+
+
 def step_cost_table() -> str:
     runs = json.loads((RESULTS / "layers" / "step-cost.json").read_text())["rows"]
     times_ms = {(run["workload"], gpu, run["contender"]): ms for run in runs for gpu, ms in run["device_ms"].items()}
@@ -339,7 +366,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "benchmark.md", trainer_table()
     yield ROOT / "docs" / "benchmark.md", variants_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
-    of_sync = workers_table, plans_table, trigger_table, link_table
+    of_sync = workers_table, plans_table, trigger_table, link_table, stragglers_table, straggler_loss_table
     for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from support.pool_models import pool_model
 from support.sines import trained
-from support.sync_worker import together
+from support.sync_worker import together, without_lead
 from tsugi_kpool import attach
 from tsugi_kpool.sync.lr_scale import LRScaler, MixingWeights, estimate_factor, gradients_in
 
@@ -140,7 +140,7 @@ def displacement(gradients, **settings):
     model = pool_model(n=4, k=1, all_learn=True, sync_timeout_s=60.0, **settings)
     start, parameters = trained(model), [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(parameters, lr=1e-3, weight_decay=0.0)
-    with attach(model, optimizer=optimizer) as pool:
+    with attach(model, optimizer=optimizer) as pool, without_lead():
         for step in range(STEPS):
             with pool.step():
                 for p, part in zip(parameters, gradients(step, len(start)).split([p.numel() for p in parameters])):

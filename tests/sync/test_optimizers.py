@@ -12,7 +12,7 @@ from torch import nn
 
 from support.pool_models import two_linears
 from support.sines import batch, loss_of, trained
-from support.sync_worker import together
+from support.sync_worker import together, without_lead
 from tsugi_kpool import attach
 from tsugi_kpool.sync.lr_scale import LRScaler
 from tsugi_kpool.sync.optimizers import momentum_of
@@ -74,7 +74,7 @@ def run(rank, name, attached=True, eval_first=False):
     to_train, to_eval = (getattr(optimizer, mode, lambda: None) for mode in ("train", "eval"))
     for start in (0, 10):
         to_train()
-        with attach(model, optimizer=optimizer) if attached else contextlib.nullcontext() as sync:
+        with attach(model, optimizer=optimizer) if attached else contextlib.nullcontext() as sync, without_lead():
             for step in range(start, start + 10):
                 with sync.step() if attached else contextlib.nullcontext():
                     loss_of(model, batch(step, rank)).backward()

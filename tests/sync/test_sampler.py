@@ -167,9 +167,9 @@ def unequal_ranks(rank):
         clock.now += samples * (1 + 3 * rank)
 
     with attach(model, optimizer=optimizer, config=SyncConfig(sync_timeout_s=60.0)) as sync:
-        end, gather = sync.end, mock.Mock(wraps=sync._engine.gather_objects)
+        end, gather = sync.end, mock.Mock(wraps=sync.engine.ranks.gather)
         sync.end = lambda step, active, weight: (weights.append(weight), end(step, active, weight))
-        sync._engine.gather_objects = gather
+        sync.engine.ranks.gather = gather
         sampler = BalancedBatchSampler(range(960), 16, sync)
         with mock.patch.object(batch_sizer, "time", SimpleNamespace(perf_counter=lambda: clock.now)):
             batches = train_epoch(sampler, model, optimizer, spend, 960)

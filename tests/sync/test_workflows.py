@@ -19,7 +19,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from support.peft_models import tiny_llama
 from support.pool_models import pool_model, two_linears
 from support.sines import adamw, batch, loss_of, train, trained
-from support.sync_worker import together
+from support.sync_worker import together, without_lead
 from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
 from tsugi_kpool.runlog.server import Server
 
@@ -213,7 +213,7 @@ def resumed_without_state(rank, folder):
     plain = trainer_of(folder, [], **settings)
     plain.train()
     trainer = trainer_of(folder, [SyncCallback()], **settings)
-    with pytest.warns(UserWarning, match="no synchronization state of step 3"):
+    with pytest.warns(UserWarning, match="no synchronization state of step 3"), without_lead():
         trainer.train(str(folder / "checkpoint-3"))
     assert torch.load(folder / "checkpoint-6" / f"kpool_state_rank{rank}.pt")["step"] == 6
     return trained(trainer.model), trained(plain.model)
