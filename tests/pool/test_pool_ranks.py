@@ -140,7 +140,7 @@ def with_sideband(rank: int, ports: list[int], key: str):
         sideband_heartbeat_ms=10,
         sideband_psk_file=key,
         max_drift_ms=15,
-        overlap=False,  # otherwise each rank holds by itself; see test_stragglers.py
+        overlap=False,  # otherwise each rank holds by itself; see test_pool_stragglers.py
         lr_scaling="none",
     )
     decisions = []
