@@ -573,14 +573,15 @@ def test_exit_reports_uncaught_exception(monkeypatch, old, now, reason):
     """A stale exception, as in a notebook, is ignored."""
     error, said = KeyError("user code"), []
     monkeypatch.setattr(sys, "last_value", error, raising=False)
-    lines = SimpleNamespace(old_error=id(error) if old else 0, close=said.append)
+    lines = SimpleNamespace(old_error=id(error) if old else 0)
+    lines.close = lambda why, has_failed: said.append((why, has_failed))
     try:
         if now is not None:
             raise now
         _notify_exit(lines)
     except ValueError:
         _notify_exit(lines)
-    assert said == [reason]
+    assert said == [(reason, reason.startswith("left"))]
 
 
 def test_broken_connection_fails_but_clean_exit_does_not(lines_of):
