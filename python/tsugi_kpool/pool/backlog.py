@@ -151,7 +151,7 @@ class BacklogAggregator(LegacyAggregator):
             waits = must_wait()
             if not self._apply_fires(trained.moment.step, trained.moment.active, waits):
                 return
-            # Each second phase takes a round trip to the slowest rank, so start them together while any rank is late.
+            # Each second phase waits for the slowest rank, so start them together while any rank is late.
             if not (self._had_backlog or self._start_second_phases_in_time(waits)):
                 return
             with uninterrupted():
@@ -187,7 +187,7 @@ class BacklogAggregator(LegacyAggregator):
         if self._awaited[0] != exchange.number:
             self._awaited = exchange.number, started + self._config.max_drift_ms / 1e3
 
-        while not exchange.work.is_completed():
+        while not exchange.is_completed:
             has_backlog = self._had_backlog or len(self._backlog) > 1
             if has_backlog or time.monotonic() > self._awaited[1] or not self._hosts_have_reached(sent_in):
                 break
@@ -196,7 +196,7 @@ class BacklogAggregator(LegacyAggregator):
         waited_s = time.monotonic() - started
         self._waited_s += waited_s
         self._ranks.waited_s += waited_s
-        return bool(exchange.work.is_completed())
+        return exchange.is_completed
 
     def _decide_step(self, trained: TrainedStep) -> None:
         """Run the triggers of the backlog's first step, and start its FIREs."""

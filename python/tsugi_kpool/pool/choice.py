@@ -67,7 +67,7 @@ class Choices:
     def send(self, step: int, active: tuple[int, ...], is_chosen: bool) -> None:
         """Start the comparison of a step, without waiting for any rank."""
         self.are_compared |= is_chosen and self._ranks.size > 1
-        while self._pending and self._pending[0].exchange.work.is_completed():
+        while self._pending and self._pending[0].exchange.is_completed:
             self._check_oldest()
         if not self.are_compared or step == self._last_step:  # a step may be retried
             return
@@ -119,7 +119,7 @@ class Choices:
 
 def _any_completes(exchanges: Sequence[Collective], seconds: float) -> bool:
     deadline = time.monotonic() + seconds
-    while not any(exchange.work.is_completed() for exchange in exchanges):
+    while not any(exchange.is_completed for exchange in exchanges):
         if time.monotonic() > deadline:
             return False
         time.sleep(_POLL_S)
