@@ -109,7 +109,7 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._pacing = Pacing(self.timeout_s)
         self._restart()
 
-        #: The losses that travel with the syncs.
+        #: The losses that are sent with each sync.
         self.losses = SharedLoss()
         #: The steps that all ranks have taken and sent, as far as this rank has received them.
         self.synchronized_steps = 0

@@ -58,7 +58,7 @@ OF_SENTENCES = frozenset(
 _READERS = frozenset({TRAINER, SFT, DISTILLATION, *SENTENCE_STEPS})
 KNOWN = _READERS | WRAPPERS | OF_DISTILLATION | OF_SENTENCES
 _KNOWN_MODULES = frozenset(name.rpartition(".")[0] for name in KNOWN)
-#: The methods that show a trainer, whoever has written them.
+#: The method names that identify a trainer, in any package.
 _STEPS = ("compute_loss", "training_step")
 #: What lies between a model and its backbone. The probes are responsible for it.
 _MODEL_CODE = ("transformers.models.", "transformers.modeling_layers")
