@@ -21,7 +21,7 @@ from benches.training import small_gpt
 from benches.training.elastic_loss import SIZE, Learner, prepare
 from support.simulated import Process, World
 from tsugi_kpool import SyncConfig
-from tsugi_kpool.finetuning.training.elastic import TO_GENERALIZE
+from tsugi_kpool.finetuning.training.parallel.elastic import TO_GENERALIZE
 from tsugi_kpool.runlog.experiment import Experiment
 from tsugi_kpool.runlog.joining import Intent
 from tsugi_kpool.runlog.rows import RowSet

@@ -34,8 +34,8 @@ from support.namespaces import sent_bytes, unavailable
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.data.tokens.encoder import Tokens
 from tsugi_kpool.finetuning.models.batches import Collator
-from tsugi_kpool.finetuning.training.sync_plan import Job, Link, Worker, choose_plan, throughput_of
-from tsugi_kpool.finetuning.training.throughput import Speed, divide
+from tsugi_kpool.finetuning.training.parallel.sync_plan import Job, Link, Worker, choose_plan, throughput_of
+from tsugi_kpool.finetuning.training.parallel.throughput import Speed, divide
 
 _LOOPBACK_MBIT = 20_000
 

@@ -27,7 +27,8 @@ import contextlib, os, signal, sys, time
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import run
 from tsugi_kpool.finetuning.scoring import unrelated
-from tsugi_kpool.finetuning.training import callbacks, report, sync_method, trainer
+from tsugi_kpool.finetuning.training import callbacks, report, trainer
+from tsugi_kpool.finetuning.training.parallel import sync_method
 unrelated.is_pretrained = lambda _: True
 report.plot_loss, run.fast_matmuls = lambda *_: None, contextlib.nullcontext
 def at_step(step, action):
@@ -167,7 +168,7 @@ def test_exact_steps_and_evaluations_follow_the_throughput(llama):
     """The clock says that rank 1 takes 3 times as long until step 4, and then a third."""
     patch = """
 from tsugi_kpool.finetuning.models.batches import Collator
-from tsugi_kpool.finetuning.training.data_parallel import StepTimer
+from tsugi_kpool.finetuning.training.parallel.data_parallel import StepTimer
 row_s = iter([1] * 12 if os.environ["RANK"] == "0" else [3] * 4 + [1 / 3] * 8)
 StepTimer.stop = lambda self, samples, rows: [(samples, rows, rows * next(row_s))]
 for name in "losses", "predict":

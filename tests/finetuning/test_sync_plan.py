@@ -4,9 +4,9 @@ import dataclasses
 
 import pytest
 
-from tsugi_kpool.finetuning.training.sync_method import describe
-from tsugi_kpool.finetuning.training.sync_plan import Job, Link, choose_plan, steps_per_exchange
-from tsugi_kpool.finetuning.training.throughput import Speed, Throughput, divide
+from tsugi_kpool.finetuning.training.parallel.sync_method import describe
+from tsugi_kpool.finetuning.training.parallel.sync_plan import Job, Link, choose_plan, steps_per_exchange
+from tsugi_kpool.finetuning.training.parallel.throughput import Speed, Throughput, divide
 
 
 def job(row_s, link_s, per_host=1, fixed_s=0.0, **options):

@@ -29,7 +29,7 @@ from support.simulated import Process, World
 from tsugi_kpool import FinetuneConfig, FinetuneError, FinetuneResult, attachment, finetune
 from tsugi_kpool.finetuning import console, folder, run
 from tsugi_kpool.finetuning.training import loop
-from tsugi_kpool.finetuning.training.timing import PassTimer
+from tsugi_kpool.finetuning.training.parallel.timing import PassTimer
 from tsugi_kpool.finetuning.training.trainer import AdapterTrainer
 from tsugi_kpool.hf_trainer.shared_run import run_step_of
 from tsugi_kpool.sync.coordinator import worker

@@ -83,7 +83,8 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), ho
     """
     from tsugi_kpool.__main__ import main
     from tsugi_kpool.comm import waiting
-    from tsugi_kpool.finetuning.training import report, signals, sync_method, trainer
+    from tsugi_kpool.finetuning.training import report, signals, trainer
+    from tsugi_kpool.finetuning.training.parallel import sync_method
     from tsugi_kpool.sync import division
 
     rank, ranks_per_host = int(os.environ["RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])

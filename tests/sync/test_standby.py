@@ -8,7 +8,7 @@ import pytest
 from support.elastic_actions import simulated
 from support.simulated import status
 from tsugi_kpool.finetuning.console import Console
-from tsugi_kpool.finetuning.training import elastic
+from tsugi_kpool.finetuning.training.parallel import elastic
 from tsugi_kpool.runlog import aggregator
 
 pytestmark = pytest.mark.long("Trainer runs of several workers")

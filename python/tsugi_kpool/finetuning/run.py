@@ -26,15 +26,15 @@ from .reading import can_read_again, read_data
 from .result import FinetuneResult
 from .tasks import writes_text
 from .training.arguments import build_arguments, trackers
-from .training.data_parallel import broadcast_adapter
-from .training.elastic import earlier_classifier_format, sync_config
 from .training.failures import explaining_failures, how_to_resume
 from .training.folders import OutputFolders
 from .training.loading import load, with_common_dtype
 from .training.loop import build_trainer, train
 from .training.nonfinite import Overflow
+from .training.parallel.data_parallel import broadcast_adapter
+from .training.parallel.elastic import earlier_classifier_format, sync_config
+from .training.parallel.sync_method import requested_method
 from .training.report import Reporter
-from .training.sync_method import requested_method
 
 
 def run(

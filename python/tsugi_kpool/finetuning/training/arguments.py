@@ -13,7 +13,7 @@ from ..folder import checkpoints_in
 from ..models.model import choose_dtype, find_device
 from ..planning.plan import Plan
 from ..planning.steps import batch_size, steps_per_epoch
-from .elastic import is_elastic
+from .parallel.elastic import is_elastic
 
 
 def build_arguments(plan: Plan, saves_results: bool) -> TrainingArguments:

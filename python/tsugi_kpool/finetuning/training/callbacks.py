@@ -20,8 +20,8 @@ from ...data.rows.report import counted
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
 from ..console import SILENT_S, Console
+from .parallel.sync_method import DDP_RANKS
 from .signals import Signals
-from .sync_method import DDP_RANKS
 
 _SAVE_INTERVAL_S = 300
 #: Ranks flush over their link before a checkpoint, so they train for this many times as long as the last one took.

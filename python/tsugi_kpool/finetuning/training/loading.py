@@ -17,7 +17,7 @@ from ..models.memory import longest_example
 from ..models.model import accelerate, choose_dtype, dtype_for, find_device, load_adapter
 from ..planning.plan import Plan
 from ..tasks import writes_text
-from .elastic import is_elastic
+from .parallel.elastic import is_elastic
 
 
 def with_common_dtype(plan: Plan, console: Console) -> Plan:

@@ -15,13 +15,13 @@ from ..folder import CONFIG, note_success, write_config
 from ..models.placement import devices_of, visible_gpus
 from ..planning.plan import Plan
 from .arguments import build_arguments
-from .elastic import Synchronized
 from .failures import save_and_explain
 from .folders import OutputFolders
+from .parallel.elastic import Synchronized
+from .parallel.sync_method import Method
 from .rehearsal import rehearsal_for
 from .report import Reporter
 from .saving import inference_files, load_best, save_adapter
-from .sync_method import Method
 from .trainer import AdapterTrainer
 
 #: Settings in which the workers of a run may differ.

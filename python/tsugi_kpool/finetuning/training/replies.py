@@ -9,7 +9,7 @@ from ...data.tokens.encoder import Tokens
 from ..planning import budget
 from ..scoring import unrelated
 from ..scoring.answers import Examiner
-from .data_parallel import map_parts
+from .parallel.data_parallel import map_parts
 from .trainer import AdapterTrainer
 
 #: The tokens of a question and its reply, and the position at which the reply begins.

@@ -29,8 +29,8 @@ from ..tasks import task_for
 from ..tasks.base import Model, Row
 from ..tasks.language_modeling import LanguageModeling
 from . import advice
-from .data_parallel import map_parts
 from .nonfinite import nonfinite_steps_of
+from .parallel.data_parallel import map_parts
 from .plot import curve, plot_loss
 from .replies import FOR_DRIFT, base_replies
 from .trainer import AdapterTrainer

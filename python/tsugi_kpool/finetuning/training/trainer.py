@@ -34,19 +34,19 @@ from ..planning.budget import HELD_OUT, Budget
 from ..planning.plan import Plan
 from ..planning.steps import steps_per_epoch
 from ..tasks.base import Calibration, Variation
-from .ahead import RunningAhead
 from .callbacks import Checkpoints, HeldOutSchedule, Progress, RecordRows
 from .checkpoints import delete_old_checkpoints, write_checkpoint
-from .data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
-from .elastic import Complete, Synchronized
 from .folders import OutputFolders
 from .measured import Measured
 from .nonfinite import Diverged, NonFiniteGuard, nonfinite_steps_of
+from .parallel.ahead import RunningAhead
+from .parallel.data_parallel import ExactSteps, broadcast_adapter, check_base_models, map_parts, trained_parameters
+from .parallel.elastic import Complete, Synchronized
+from .parallel.sync_method import Method, describe, measure_job, required_method, takes_exact_steps
+from .parallel.sync_plan import Job, SyncPlan, choose_plan, steps_per_exchange, throughput_of
+from .parallel.throughput import Speed
+from .parallel.timing import PassTimer
 from .signals import Signals
-from .sync_method import Method, describe, measure_job, required_method, takes_exact_steps
-from .sync_plan import Job, SyncPlan, choose_plan, steps_per_exchange, throughput_of
-from .throughput import Speed
-from .timing import PassTimer
 
 #: How long a finished worker waits for a store that is down, in order to send its result.
 _DELIVERY_S = 15.0

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import torch
 from accelerate import Accelerator
 
-from ...data.tokens.encoder import Tokens
-from ...data.tokens.store import TokenStore
-from ..models.batches import Collator
-from ..scoring.score import sample_rows
+from ....data.tokens.encoder import Tokens
+from ....data.tokens.store import TokenStore
+from ...models.batches import Collator
+from ...scoring.score import sample_rows
 from .data_parallel import seconds_of
 from .throughput import Speed
 

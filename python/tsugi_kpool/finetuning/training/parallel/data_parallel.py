@@ -15,17 +15,17 @@ import torch
 from peft import PeftModel
 from torch import Tensor, nn
 
-from ...backend.rewrites.base.layout import upload
-from ...comm.base_model import describe_base
-from ...comm.consistency import base_model_difference, describe_values
-from ...comm.frozen_weights import differing
-from ...comm.job import RankGroup, all_ranks, from_all_ranks
-from ...data.tokens.encoder import Tokens
-from ...ops.selftest import dtype_name
-from ...sync.batch_sizer import StepTimer
-from ...util.tensors import flatten, unflatten
-from ..config import FinetuneConfig
-from ..errors import FinetuneError
+from ....backend.rewrites.base.layout import upload
+from ....comm.base_model import describe_base
+from ....comm.consistency import base_model_difference, describe_values
+from ....comm.frozen_weights import differing
+from ....comm.job import RankGroup, all_ranks, from_all_ranks
+from ....data.tokens.encoder import Tokens
+from ....ops.selftest import dtype_name
+from ....sync.batch_sizer import StepTimer
+from ....util.tensors import flatten, unflatten
+from ...config import FinetuneConfig
+from ...errors import FinetuneError
 from .throughput import Speed, Throughput, divide
 
 T = TypeVar("T")

@@ -9,12 +9,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ...comm.ballot import Ballots
-from ...comm.job import all_ranks
-from ...comm.ranks import Collective
-from ...sync.ahead import AheadSync
-from ...sync.handle import Sync
-from ...sync.reports import SharedLoss
+from ....comm.ballot import Ballots
+from ....comm.job import all_ranks
+from ....comm.ranks import Collective
+from ....sync.ahead import AheadSync
+from ....sync.handle import Sync
+from ....sync.reports import SharedLoss
 from .elastic import Synchronized
 
 

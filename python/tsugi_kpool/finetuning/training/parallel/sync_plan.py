@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from ...sync.division import shares_of
+from ....sync.division import shares_of
 from .throughput import Speed, divide
 
 Worker = tuple[int, ...]

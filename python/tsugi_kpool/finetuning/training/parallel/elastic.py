@@ -9,28 +9,28 @@ from typing import Any
 
 from transformers import TrainerControl, TrainerState, TrainingArguments
 
-from ...attachment import Coordinator, find_coordinator
-from ...comm.errors import SyncError
-from ...data import DataError
-from ...hf_trainer.callback import SyncCallback
-from ...runlog.address import parse_address
-from ...runlog.calibration import StoredCalibration
-from ...runlog.joining import Intent
-from ...runlog.ledger import Ledger
-from ...runlog.reader import experiments_at, store_calibration
-from ...sync.collective import CollectiveSync
-from ...sync.config import SyncConfig
-from ...sync.coordinator.leases import LeaseDivision
-from ...sync.coordinator.worker import CoordinatorSync
-from ...sync.division import Division, RankDivision
-from ...sync.growth import Limits
-from ...sync.handle import Sync
-from ..config import FinetuneConfig
-from ..console import Console
-from ..dataset import Examples
-from ..errors import FinetuneError
-from ..folder import note_run, noted_run
-from ..planning.plan import Plan
+from ....attachment import Coordinator, find_coordinator
+from ....comm.errors import SyncError
+from ....data import DataError
+from ....hf_trainer.callback import SyncCallback
+from ....runlog.address import parse_address
+from ....runlog.calibration import StoredCalibration
+from ....runlog.joining import Intent
+from ....runlog.ledger import Ledger
+from ....runlog.reader import experiments_at, store_calibration
+from ....sync.collective import CollectiveSync
+from ....sync.config import SyncConfig
+from ....sync.coordinator.leases import LeaseDivision
+from ....sync.coordinator.worker import CoordinatorSync
+from ....sync.division import Division, RankDivision
+from ....sync.growth import Limits
+from ....sync.handle import Sync
+from ...config import FinetuneConfig
+from ...console import Console
+from ...dataset import Examples
+from ...errors import FinetuneError
+from ...folder import note_run, noted_run
+from ...planning.plan import Plan
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)

@@ -10,13 +10,13 @@ import torch.distributed as dist
 from peft import PeftModel
 from transformers import TrainerState
 
-from ...checkpoints.state import file_of
-from ...comm.job import all_ranks, from_all_ranks
-from ...data.rows.report import counted
-from ...hf_trainer.shared_run import has_shared_progress
-from ...sync.config import SyncConfig
-from ..config import FinetuneConfig
-from ..errors import FinetuneError
+from ....checkpoints.state import file_of
+from ....comm.job import all_ranks, from_all_ranks
+from ....data.rows.report import counted
+from ....hf_trainer.shared_run import has_shared_progress
+from ....sync.config import SyncConfig
+from ...config import FinetuneConfig
+from ...errors import FinetuneError
 from .data_parallel import all_reduce_seconds, time_all_reduce
 from .elastic import is_elastic, limits_of
 from .sync_plan import Job, Link, MethodName, SyncPlan, Worker, better_batch, speedup
