@@ -129,7 +129,8 @@ def test_workers_recognize_another_file():
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["ddp", "local-sgd"])
 def test_ranks_train_on_a_file(method):
-    Path("facts.json").write_text(json.dumps(FACTS))
+    """With one row per rank, the result would depend on whether the ranks happen to stay at the same step."""
+    Path("facts.json").write_text(json.dumps(FACTS * 4))
     command = "-m", "tsugi_kpool", "train", save_gguf("smollm2", "Q8_0", **WIDE), "facts.json", "--out", "faq"
     for rank in forked.run_ranks(2, *command, "--max-steps", "60", "--sync-method", method, "--merge"):
         assert rank.returncode == 0, rank.stderr
