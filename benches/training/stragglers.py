@@ -219,7 +219,7 @@ def simulated_seconds(pattern: str, hosts: int, steps: int) -> dict[str, float]:
     options = {"nodes": hosts, "steps": steps, "step-s": stalls.STEP_S, "spread": 0, "slow-steps": given.share}
     options |= {"slowdown": 1 + given.seconds / stalls.STEP_S, "megabytes": 0, "latency-ms": 0.1, "lifetime-days": 0}
     with contextlib.redirect_stdout(io.StringIO()) as printed:
-        command(["simulate", "--json", *(f"--{name}={value}" for name, value in options.items())])
+        command(["simulate", "--json", "--quantized", *(f"--{name}={value}" for name, value in options.items())])
     rows = json.loads(printed.getvalue())["simulated"]
     return {row["method"]: steps * stalls.STEP_S / row["goodput"] for row in rows}
 

@@ -23,6 +23,8 @@ const FAILURES: usize = 4_000;
 const ROUNDS: usize = 20;
 const SAMPLE: usize = 1_000;
 const LONGEST: u32 = 1_000_000;
+/// Above this many nodes, a quantized sync takes two collectives. See `FEW_RANKS` in comm/wire.py.
+const FEW_NODES: usize = 4;
 
 /// A homogeneous cluster and its network. Times are in seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -58,6 +60,9 @@ pub struct Pool {
     pub active: usize,
     /// Serialized size of one adapter's gradients.
     pub bytes: f64,
+    /// Whether they are sent in 4 or 8 bits.
+    #[cfg_attr(feature = "extension", pyo3(default))]
+    pub quantized: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -283,6 +288,9 @@ struct Adapter {
 }
 
 /// Simulates pace with all-reduces, which run one at a time.
+///
+/// If a sync takes two collectives, a node starts the second at the end of its next step, and first waits for the first. It
+/// can therefore lead the slowest node by only one step.
 fn together<E>(
     fleet: &Fleet,
     pool: &Pool,
@@ -305,6 +313,8 @@ fn together<E>(
         .collect();
     let mut clocks = vec![0.0_f64; fleet.nodes];
     let (mut last, mut link_free, mut needed) = (0.0_f64, 0.0_f64, 0.0_f64);
+    let has_two_phases = pool.quantized && fleet.nodes > FEW_NODES;
+    let mut half_sent: Vec<usize> = Vec::new(); // the adapters that await their second collective
     let turns = pool.adapters as f64 / pool.active as f64; // steps until an adapter is active again
     let least = (LEAST_WINDOWS * mean(windows) * turns).ceil() as usize;
     let affordable = NODE_STEPS / fleet.nodes;
@@ -323,6 +333,13 @@ fn together<E>(
             *clock = clock.max(needed) + sampler.step(fleet);
             last = last.max(*clock);
         }
+        let awaited = needed;
+        for i in half_sent.drain(..) {
+            if let Some(adapter) = adapters.get_mut(i).filter(|each| each.arrives > awaited) {
+                needed = needed.max(adapter.arrives - reduce_s / 2.0);
+                adapter.arrives = adapter.arrives.max(last + reduce_s / 2.0);
+            }
+        }
         for i in 0..pool.active {
             let Some(adapter) = adapters.get_mut(turn(i)) else {
                 continue;
@@ -337,6 +354,8 @@ fn together<E>(
                 };
                 if !hidden {
                     needed = needed.max(adapter.arrives);
+                } else if has_two_phases {
+                    half_sent.push(turn(i));
                 }
             }
         }
@@ -511,6 +530,7 @@ mod tests {
         adapters: 4,
         active: 2,
         bytes: 1e6,
+        quantized: false,
     };
 
     fn every(steps: u32, hidden: bool) -> Method {
@@ -567,6 +587,30 @@ mod tests {
         // A step has a mean of 2 and a deviation of 3, and the largest of 8 normal values has a mean of 1.4236.
         close(pace(400, 400), 1.0 / (2.0 + 1.4236 * 3.0 / 20.0), 0.01);
         assert!(in_step < pace(8, 400) && pace(8, 400) < pace(64, 400));
+    }
+
+    #[test]
+    fn a_second_collective_limits_the_lead_to_one_step() {
+        let pace = |nodes, adapters, quantized| {
+            let fleet = Fleet {
+                nodes,
+                slow_steps: 0.2,
+                slowdown: 4.0,
+                ..FLEET
+            };
+            let pool = Pool {
+                adapters,
+                quantized,
+                ..POOL
+            };
+            let outcome = simulate::<Error>(&fleet, &pool, &every(1, true), 1, || Ok(()));
+            outcome.unwrap().pace
+        };
+
+        // With 2 of 4 adapters, a sync is needed after the next step in any case.
+        assert_eq!(pace(8, 8, true), pace(8, 4, false));
+        assert!(pace(8, 8, false) > 1.2 * pace(8, 8, true));
+        assert_eq!(pace(4, 8, true), pace(4, 8, false));
     }
 
     #[test]

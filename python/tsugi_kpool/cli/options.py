@@ -522,6 +522,7 @@ def add_simulate(parser: argparse.ArgumentParser) -> None:
     job.add_argument("--adapters", type=positive, metavar="N", help="adapters in the pool (8)")
     job.add_argument("--active", type=positive, metavar="K", help="active adapters per step (2)")
     job.add_argument("--megabytes", type=from_zero, metavar="MB", help="size of one adapter's gradients as sent (20)")
+    job.add_argument("--quantized", action="store_true", default=None, help="the pool sends them in 4 or 8 bits")
     nodes = parser.add_argument_group("nodes and links")
     nodes.add_argument(
         "--speeds", type=amount, nargs="+", metavar="S", help="relative speed of each node; replaces --nodes"

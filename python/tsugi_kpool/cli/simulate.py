@@ -32,6 +32,7 @@ class Job:
     adapters: int = 8
     active: int = 2
     megabytes: float = 20.0
+    quantized: bool = False
     windows: Sequence[int] = tuple(length for length, times in WINDOWS.items() for _ in range(times))
 
 
@@ -55,7 +56,7 @@ def main(options: argparse.Namespace) -> int:
         "restart_s": options.restart_s,
         "checkpoint_s": options.checkpoint_s,
     }
-    pool = {"adapters": job.adapters, "active": job.active, "bytes": job.megabytes * 1e6}
+    pool = {"adapters": job.adapters, "active": job.active, "bytes": job.megabytes * 1e6, "quantized": job.quantized}
     table = methods(job, options.every, options.quorum, options.grace_s, options.steps)
     if not options.json:
         print("Goodput in % of the throughput without waiting, stragglers or failures\n")
@@ -123,7 +124,7 @@ def measured(folder: Path) -> Job:
     ranks, sent = run.settings.get("world_size"), [decision.bytes for decision in run.decisions if decision.bytes]
     if isinstance(ranks, int) and ranks > 1 and sent:
         # Quantized gradients are all-gathered instead of all-reduced.
-        quantized = str(run.settings.get("wire_dtype")).startswith("int")
+        known["quantized"] = quantized = str(run.settings.get("wire_dtype")).startswith("int")
         known["megabytes"] = statistics.median(sent) / 1e6 / (ranks - 1 if quantized else 2 * (ranks - 1) / ranks)
     for name, setting in (("adapters", "n_adapters"), ("active", "k_active")):
         if isinstance(value := run.settings.get(setting), int) and value > 0:
