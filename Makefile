@@ -23,7 +23,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu stamp wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
@@ -183,14 +183,18 @@ wheel wheel-windows: export CARGO_ENCODED_RUSTFLAGS = --remap-path-prefix=$(or $
 # Precompile for Blackwell, whose driver would otherwise JIT-compile all kernels on first use.
 wheel wheel-windows: export TSUGI_CUDA_DEVICES ?= 100 120
 wheel wheel-windows: export PYO3_PYTHON := $(CURDIR)/build/wheel-environment/bin/python
-wheel:
+wheel: stamp
 	@sh tools/python tools/setup.py --venv build/wheel-environment --for-wheel
 	@echo "wheel: compiling Rust, C++ and the CUDA kernels, which take most of the time: five minutes or more"
 	"$$PYO3_PYTHON" -m maturin build --release --out dist --target-dir target/wheel
 
-wheel-windows:
+wheel-windows: stamp
 	@sh tools/python tools/setup.py --venv build/wheel-environment --for-wheel
 	"$$PYO3_PYTHON" -m tools.windows.wheel
+
+# Puts the commit into the package, for `tsugi-kpool --version`.
+stamp:
+	@sh tools/python tools/backend/tsugi_build.py
 
 wheel-python:
 	sh tools/python -m venv --clear build/python-wheel-environment

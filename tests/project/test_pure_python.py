@@ -55,6 +55,18 @@ def test_wheel_is_the_package_without_its_library(wheel):
     assert not [name for name in packaged if name.endswith((".so", ".pyc"))]
 
 
+@pytest.mark.long("builds a wheel")
+def test_wheel_and_checkout_print_the_commit(pure, tmp_path):
+    head = subprocess.run(["git", "rev-parse", "HEAD"], cwd=ROOT, capture_output=True, text=True).stdout
+    if not head:
+        pytest.skip("this is not a git checkout")
+
+    command = [sys.executable, "-m", "tsugi_kpool", "--version"]
+    for environment in pure, pure | {"PYTHONPATH": str(ROOT / "python")}:
+        printed = subprocess.check_output(command, env=environment, cwd=tmp_path, text=True)
+        assert printed == f"tsugi-kpool {tsugi_kpool.__version__} (commit {head[:8]})\n"
+
+
 @pytest.mark.long("two processes import torch and PEFT")
 @pytest.mark.sample(1, of="processes of the pure Python build")
 def test_commands_work(pure, tmp_path):

@@ -23,7 +23,9 @@ from typing import Any
 from unittest import mock
 
 VARIABLE = "TSUGI_KPOOL_BUILD"
-PINS = Path(__file__).resolve().parents[1] / "requirements-torch.txt"
+ROOT = Path(__file__).resolve().parents[2]
+PINS = ROOT / "tools" / "requirements-torch.txt"
+STAMP = ROOT / "python" / "tsugi_kpool" / "_commit.txt"
 CUDA_HEADERS = "nvidia-cuda-runtime==13.0.96"
 MATURIN = "maturin>=1.13,<2"
 
@@ -35,11 +37,15 @@ def _output(*command: str, source: str = "") -> str:
         return ""
 
 
+def stamp_commit() -> None:
+    """Put the checkout's commit into the package. A source distribution has it already."""
+    if (ROOT / ".git").exists():
+        STAMP.write_text(_output("git", "-C", str(ROOT), "rev-parse", "HEAD").strip(), encoding="utf-8")
+
+
 def missing_compiler() -> str | None:
     """Return which compiler is absent or too old for a native build, or None."""
-    needed = re.findall(r'rust-version = "(\d+)\.(\d+)', (PINS.parents[1] / "Cargo.toml").read_text(encoding="utf-8"))[
-        0
-    ]
+    needed = re.findall(r'rust-version = "(\d+)\.(\d+)', (ROOT / "Cargo.toml").read_text(encoding="utf-8"))[0]
     found = re.findall(r"(\d+)\.(\d+)", _output("cargo", "--version") if shutil.which("cargo") else "")
     if not found or [*map(int, found[0])] < [*map(int, needed)]:
         return f"Rust {'.'.join(needed)} or later"
@@ -123,6 +129,7 @@ def _backend() -> Any:
 
 def _build(hook: str, wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None) -> str:
     build = selected_build()
+    stamp_commit()
     print(f"tsugi-kpool: building with {VARIABLE}={build}", flush=True)
     if build == "python" and not os.environ.get(VARIABLE) and (missing := missing_compiler()):
         print(f"tsugi-kpool: the kernels are left out, because they need Linux and {missing}", flush=True)
@@ -152,6 +159,7 @@ def get_requires_for_build_sdist(config_settings: Any = None) -> list[str]:
 
 
 def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
+    stamp_commit()
     return importlib.import_module("maturin").build_sdist(sdist_directory, config_settings)
 
 
@@ -160,3 +168,7 @@ def __getattr__(name: str) -> Any:
     if name.startswith("prepare_metadata_for_build_"):
         return getattr(_backend(), name)
     raise AttributeError(name)
+
+
+if __name__ == "__main__":  # for the Makefile, which calls maturin itself
+    stamp_commit()

@@ -15,7 +15,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 
 from .. import ops
-from .._version import __version__
+from .._version import version_with_commit
 from ..backend.core.plan import DEVICE_TYPES
 from ..backend.frozen.dense import SLOW_DTYPES
 from ..backend.swap import use_backend
@@ -69,7 +69,7 @@ def report_model(options: argparse.Namespace) -> int:
 
 
 def facts() -> Iterator[tuple[str, str]]:
-    yield "tsugi-kpool", f"{__version__} in {Path(__file__).parent.parent}"
+    yield "tsugi-kpool", f"{version_with_commit()} in {Path(__file__).parent.parent}"
     if ops.available():
         info = ops.native.build_info()
         yield "native", f"loaded, version {info['version']}, using {info['instruction_set']}"

@@ -36,9 +36,9 @@ class VersionAction(argparse.Action):
     """Like argparse's version action, but looks up the version lazily."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from .._version import __version__
+        from .._version import version_with_commit
 
-        print(f"tsugi-kpool {__version__}")
+        print(f"tsugi-kpool {version_with_commit()}")
         parser.exit()
 
 
