@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import dataclasses
 import importlib
+import pickle
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from peft import LoraConfig, get_peft_model
 import tsugi_kpool
 from support.peft_models import TwoLinears
 from tsugi_kpool.cli import doctor
+from tsugi_kpool.finetuning.scoring.metrics import Metrics
 
 PACKAGE = Path(tsugi_kpool.__file__).parent
 #: What ``from module import *`` gave in 340339c, for the modules that are not in its surface.
@@ -54,6 +56,23 @@ def test_static_tools_can_read_every_list_of_exports():
 
     assert len(lists) >= 19
     assert [path for path, value in lists.items() if not isinstance(value, ast.List)] == []
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Metrics("model", 2, 0.5, (0.1, 0.9)),
+        tsugi_kpool.FinetuneResult(Path("out"), tsugi_kpool.FinetuneConfig("model", "data"), 8),
+        tsugi_kpool.LayerReport("layer", "lora.Linear", 4, 4),
+    ],
+)
+def test_pickle_of_an_earlier_release_gets_the_fields_that_it_lacks(value):
+    earlier = object.__new__(type(value))
+    for field in dataclasses.fields(value):
+        if field.default is field.default_factory is dataclasses.MISSING:
+            vars(earlier)[field.name] = getattr(value, field.name)
+
+    assert pickle.loads(pickle.dumps(earlier)) == value
 
 
 def test_doctor_keeps_its_keys():

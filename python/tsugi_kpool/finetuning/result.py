@@ -3,12 +3,13 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ..util.pickles import FillsNewFields
 from .config import FinetuneConfig
 from .scoring.metrics import Metrics
 
 
 @dataclass
-class FinetuneResult:
+class FinetuneResult(FillsNewFields):
     """What :func:`finetune` trained and wrote. Under ``torchrun``, ranks that do not save get only the first three fields."""
 
     #: The folder of the adapter and its tokenizer.

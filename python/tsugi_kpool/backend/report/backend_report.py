@@ -10,12 +10,13 @@ from dataclasses import dataclass, field, replace
 
 from torch import nn
 
+from ...util.pickles import FillsNewFields
 from ..core.calls import CALLS, Calls
 from .rewrite_report import RewriteReport, Totals
 
 
 @dataclass(frozen=True)
-class LayerReport:
+class LayerReport(FillsNewFields):
     """The current backend and the call counts of one layer."""
 
     name: str

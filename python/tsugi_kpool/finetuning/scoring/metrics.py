@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+from ...util.pickles import FillsNewFields
+
 #: A set of labels is spelled as a sorted JSON list.
 Kind = Literal["labels", "label sets", "numbers", "json", "text"]
 _CONFUSIONS = 5
@@ -29,7 +31,7 @@ class LabelMetrics:
 
 
 @dataclass
-class Metrics:
+class Metrics(FillsNewFields):
     """How well a model or a baseline answers some rows. Shares are between 0 and 1."""
 
     name: str
