@@ -93,7 +93,7 @@ def read_column(
     if kind == "numbers":
         return _as_numbers(cells, like)._replace(other=other)
     if kind == "label sets":
-        return _as_sets(cells, like)
+        return _as_sets(cells, like)._replace(other=other)
     return _as_labels(cells)._replace(other=other)
 
 
@@ -102,7 +102,8 @@ def _guess(cells: Counter[TargetCell], name: str) -> tuple[TargetKind, TargetKin
     written = {cell.text for cell in cells if cell.stored is None and cell.text.lower() not in _NO_NUMBER}
     sets = SetForm.of(written, is_chosen=False)
     if any(len(sets.read(text)) != 1 for text in written):
-        return "label sets", None
+        are_lists = any(isinstance(parsed(text), list) for text in written)
+        return "label sets", None if are_lists else "labels"
 
     present = Counter({cell: count for cell, count in cells.items() if cell.stored is not None or cell.text in written})
     numbers = NumberForm.of(written)
@@ -135,12 +136,12 @@ def _labels_or_numbers(
     are_tiers = any(is_currency(each.unit) for each in written) and not hardly_repeat
     if has_fractions and len(values) >= (_MIN_WHOLE_NUMBERS if are_tiers else _MIN_FRACTIONS):
         are_short = all(0 <= value == round(value, 2) for value in values)
-        return "numbers", "labels" if are_short and not (hardly_repeat or has_unit) else None
+        return "numbers", "labels" if (are_short or has_unit) and not hardly_repeat else None
     if len(values) < _MIN_WHOLE_NUMBERS:
         return "labels", "numbers" if len(values) > 3 else None
 
     are_indexes = min(values) in (0, 1) and max(values) <= len(values)
-    if has_unit or (hardly_repeat and not are_indexes):
+    if hardly_repeat and (has_unit or not are_indexes):
         return "numbers", None
     if is_amount or (_looks_measured(values) and not (are_indexes or is_code)):
         return "numbers", "labels"
