@@ -45,11 +45,11 @@ class Plan:
 
 
 # Fallback reasons that are not errors: there is no adapter to compute.
-DISABLED = "adapters are disabled"
+DISABLED = Refusal("adapters are disabled")
 MERGED = Refusal("adapters are merged into the base weight")
 INACTIVE = Refusal("no active adapter on this layer")
 BY_TORCH = Refusal("a layer without LoRA, whose product is torch's")
-IDLE = frozenset({DISABLED, MERGED.reason, INACTIVE.reason, BY_TORCH.reason})
+IDLE = frozenset({DISABLED.reason, MERGED.reason, INACTIVE.reason, BY_TORCH.reason})
 
 PARAMETER = Refusal("an adapter's weight is not a plain nn.Parameter (sharded, replicated or substituted)")
 FLOATS = (torch.float32, torch.bfloat16, torch.float16)
@@ -132,7 +132,7 @@ def read_adapters(layer: Any, only: tuple[str, ...] | None = None) -> Adapters |
     Returns ``UNCOMMON`` if an adapter needs ``adapters.py``. ``only`` selects adapters by name and ignores variants.
     """
     if layer._disable_adapters:
-        return Refusal(DISABLED)
+        return DISABLED
     if layer.merged_adapters:
         return MERGED
     active = layer._active_adapter if only is None else only
@@ -196,7 +196,7 @@ def refuse_state(layer: Any, has_arguments: bool) -> Refusal | None:
     if has_arguments:
         return Refusal("called with more than the input (adapter_names, alora_offsets or others)")
     if layer._disable_adapters:
-        return Refusal(DISABLED)
+        return DISABLED
     return MERGED if layer.merged_adapters else None
 
 

@@ -50,8 +50,8 @@ class LinearKind:
     def read(self, layer: Any, args: tuple, kwargs: dict) -> Plan | Refusal:
         gate: Gate | None = None
         if args or kwargs or is_gated(layer):
-            if isinstance(found := read_gate(layer, args, kwargs), str):
-                return Refusal(found)
+            if isinstance(found := read_gate(layer, args, kwargs), Refusal):
+                return found
             gate = found
         adapters = read_adapters(layer, None if gate is None else gate.adapters)
         base = layer._modules[self.base]
@@ -59,8 +59,8 @@ class LinearKind:
             plan = _read_each(layer, base, self.widen)
             if not (isinstance(plan, Refusal) and plan.reason == ARROW):
                 return plan
-            if isinstance(found := read_arrow(layer), str):
-                return Refusal(found)
+            if isinstance(found := read_arrow(layer), Refusal):
+                return found
             gate, adapters = found, read_adapters(layer, found.adapters)
         if isinstance(adapters, Refusal):
             return Refusal(MIXED) if adapters is UNCOMMON else adapters

@@ -15,9 +15,10 @@ from torch.nn import functional as F
 from ... import ops
 from ...util.warn import warn_user
 from ..core.plan import DISABLED, device_type, in_dispatch_mode
+from ..core.refusal import Refusal
 from .adapters import kind_of
 
-OTHERS = "called with arguments that are the base layer's own"
+OTHERS = Refusal("called with arguments that are the base layer's own")
 #: With per-row adapters, the operators support only A, B and a scalar scaling.
 MIXED = "rows differ in their adapters, and one of these has a bias, hooks, a scaling or a dropout rate of its own"
 
@@ -51,7 +52,7 @@ def _is_alora(layer: Any, name: str) -> bool:
     return kind_of(layer.lora_variant.get(name)) == "ALoraLinearVariant"
 
 
-def read_gate(layer: Any, args: tuple, kwargs: dict) -> Gate | str:
+def read_gate(layer: Any, args: tuple, kwargs: dict) -> Gate | Refusal:
     """Return the gate defined by X-LoRA or by the extra call arguments, or a fallback reason."""
     if is_gated(layer):
         return _read_xlora(layer, args, kwargs)
@@ -65,7 +66,7 @@ def read_gate(layer: Any, args: tuple, kwargs: dict) -> Gate | str:
     if variants:
         for name in adapters:
             if name in variants and not _is_alora(layer, name):
-                return f"LoRA variant {type(variants[name]).__name__}"
+                return Refusal(f"LoRA variant {type(variants[name]).__name__}")
         from_offset = tuple(_is_alora(layer, name) for name in adapters)
     names, offsets = (None if given is None else tuple(given) for given in (names, offsets))
     return Rows(adapters, names, offsets, from_offset if any(from_offset) else ())
@@ -172,7 +173,7 @@ def xlora_of(layer: Any) -> Any:
     return owner if type(owner).__name__ == "XLoraLinearLayer" and owner.target is layer else None
 
 
-def _read_xlora(layer: Any, args: tuple, kwargs: dict) -> Gate | str:
+def _read_xlora(layer: Any, args: tuple, kwargs: dict) -> Gate | Refusal:
     xlora = xlora_of(layer)
     if args or kwargs.keys() != {"scalings"}:
         return OTHERS
@@ -217,14 +218,14 @@ class ArrowGate:
         return torch.zeros_like(similarity).scatter(-1, best.indices, (best.values / router.temperature).softmax(-1))
 
 
-def read_arrow(layer: Any) -> Gate | str:
+def read_arrow(layer: Any) -> Gate | Refusal:
     """Return the gate of a layer with an active Arrow router, or a fallback reason."""
     active = [name for name in layer.active_adapters if name in layer.lora_A]
     if len(active) != 1:
-        return "Arrow's router is active beside other adapters"
+        return Refusal("Arrow's router is active beside other adapters")
     dropout = layer.lora_dropout[active[0]]
     if dropout.training and getattr(dropout, "p", 0.0) > 0.0:
-        return "Arrow drops elements of its output, not of its input"
+        return Refusal("Arrow drops elements of its output, not of its input")
     return ArrowGate(layer.lora_arrow[active[0]])
 
 
