@@ -56,8 +56,9 @@ def expected(extracted, tmp_path, monkeypatch):
     """Work in a fresh copy of the archive, whose absolute paths lead to that copy."""
     folder = shutil.copytree(extracted, tmp_path / "archive")
     monkeypatch.chdir(folder)
-    for file in [*folder.rglob("train_config.yaml"), *folder.rglob("train_settings.json")]:
-        file.write_text(file.read_text().replace("/written-here", str(folder)))
+    for name in ("train_config.yaml", "train_settings.json", "adapter_config.json"):
+        for file in folder.rglob(name):
+            file.write_bytes(file.read_bytes().replace(b"/written-here", bytes(folder)))
     return torch.load("expected.pt", weights_only=True)
 
 
