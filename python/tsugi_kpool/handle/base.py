@@ -340,6 +340,7 @@ class Pool(ABC):
         if self.world_size > 1:
             sent, saved, waited = (self.scalars()[f"kpool/{key}"] for key in ("bytes_sent", "bytes_saved", "waited_ms"))
             traffic = f"{sent / 1e6:,.1f} MB sent by each process, {saved / 1e6:,.1f} MB saved"
+            # The first covers the syncs, and the second every collective in which the late rank was known.
             waited_s = max(waited / 1e3, sum(self.diagnostics.waited_for.values()))
             rows.append(("network", f"{traffic}, {waited_s:,.1f} s waited"))
             if longest := self.diagnostics.longest_waits():
