@@ -28,7 +28,7 @@ from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import run
 from tsugi_kpool.finetuning.scoring import unrelated
 from tsugi_kpool.finetuning.training import callbacks, report, trainer
-from tsugi_kpool.finetuning.training.parallel import sync_method
+from tsugi_kpool.finetuning.training.parallel import sync_method, timing
 unrelated.is_pretrained = lambda _: True
 report.plot_loss, run.fast_matmuls = lambda *_: None, contextlib.nullcontext
 def at_step(step, action):
@@ -158,7 +158,7 @@ def machines(row_s, per_host=1, link_s=0.0):
     """Return a patch after which the ranks measure these times, whatever the load of this host."""
     return f"""
 os.environ["LOCAL_WORLD_SIZE"] = "{per_host}"
-trainer.PassTimer.speed = lambda *_, **__: trainer.Speed({row_s}[int(os.environ["RANK"])])
+timing.PassTimer.speed = lambda *_, **__: timing.Speed({row_s}[int(os.environ["RANK"])])
 sync_method.time_all_reduce = lambda *_: 0.0
 sync_method.all_reduce_seconds = lambda model, group: 0.0 if group.size == {per_host} else {link_s}
 """

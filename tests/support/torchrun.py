@@ -84,7 +84,7 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), ho
     from tsugi_kpool.__main__ import main
     from tsugi_kpool.comm import waiting
     from tsugi_kpool.finetuning.training import report, signals, trainer
-    from tsugi_kpool.finetuning.training.parallel import sync_method
+    from tsugi_kpool.finetuning.training.parallel import data_parallel, sync_method, timing
     from tsugi_kpool.sync import division
 
     rank, ranks_per_host = int(os.environ["RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
@@ -94,7 +94,7 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), ho
 
     waiting._FIRST_NOTICE_S, signals._GRACE_S = 2.0, 5.0
     report.plot_loss = lambda *_: None
-    trainer.PassTimer.speed = lambda *_, **__: trainer.Speed(row_s[rank])
+    timing.PassTimer.speed = lambda *_, **__: timing.Speed(row_s[rank])
     sync_method.time_all_reduce = lambda *_: 0.0
     sync_method.all_reduce_seconds = lambda _, group: 0.0 if group.size == ranks_per_host else link_s
 
@@ -112,7 +112,7 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), ho
     if holds:
         division.RankDivision._own_rate = lambda self: (1.0, self.growth.least_share, False)
     # Every rank of a worker gets rows, however busy this machine is.
-    trainer.ExactSteps._own_slowdown = lambda self: [1 / self._group.size] * self._group.size
+    data_parallel.ExactSteps._own_slowdown = lambda self: [1 / self.size] * self.size
     if status := main(sys.argv[2:]):
         sys.exit(status)
 

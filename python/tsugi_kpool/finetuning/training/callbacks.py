@@ -20,6 +20,7 @@ from ...data.rows.report import counted
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
 from ..console import SILENT_S, Console
+from .nonfinite import NonFiniteGuard
 from .parallel.sync_method import DDP_RANKS
 from .signals import Signals
 
@@ -106,14 +107,13 @@ class HeldOutSchedule(TrainerCallback):
     is_watched: bool  # by callbacks that expect the last evaluation, which otherwise waits until the adapter is saved
     run_step: Callable[[], int]
     is_slow: Callable[[], bool]  # on a slow worker, an evaluation would take too many steps' time
-    #: If set, it evaluates without waiting for the other ranks, except at the end.
-    in_background: Callable[[], None] | None = None
+    #: Starts an evaluation that does not wait for the other ranks, and returns whether it could.
+    in_background: Callable[[], bool] = lambda: False
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         step, at_end = self.run_step(), self.saves or self.is_watched
         is_due = state.global_step % self.interval == 0 and step + self.interval / 2 < state.max_steps
-        if is_due and self.in_background is not None:
-            self.in_background()
+        if is_due and self.in_background():
             is_due = False
         control.should_evaluate = (is_due and not self.is_slow()) or (at_end and step >= state.max_steps)
         control.should_save |= control.should_evaluate and self.saves
@@ -139,18 +139,20 @@ class _Wish(enum.IntEnum):
 
 
 class Checkpoints(TrainerCallback):
-    """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step."""
+    """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step.
 
-    def __init__(self, signals: Signals) -> None:
+    Args:
+        vote_steps: The steps between two votes of the ranks.
+        ballots: If given, they replace the votes, so that the ranks need not stay in step.
+    """
+
+    def __init__(self, signals: Signals, guard: NonFiniteGuard, vote_steps: int, ballots: Ballots | None) -> None:
         #: Whether a signal to any rank has stopped training.
         self.has_stopped = False
-        #: The steps between two votes of the ranks.
-        self.vote_steps = 1
-        #: If set, it replaces the votes, so that the ranks need not stay in step.
-        self.ballots: Ballots | None = None
-        #: Returns whether this rank has something to tell the others, as they do before a checkpoint.
-        self.has_news: Callable[[], bool] = lambda: False
         self._signals = signals
+        self._guard = guard
+        self._vote_steps = vote_steps
+        self._ballots = ballots
         self._ranks = all_ranks()
         self._saved_at = self._stepped_at = time.monotonic()
         self._saving_s = 0.0
@@ -158,18 +160,20 @@ class Checkpoints(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._stepped_at = time.monotonic()
-        if self.ballots is None and state.global_step % self.vote_steps:
+        if self._ballots is None and state.global_step % self._vote_steps:
             return
 
         interval_s = max(_SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S))
+        # Ranks that run ahead learn of a failure only when they wait for each other, as before a checkpoint.
+        must_report = self._ballots is not None and self._guard.has_failed
         wish = _Wish.CONTINUE
         if self._signals.received:
             wish = _Wish.STOP
-        elif time.monotonic() - self._saved_at > interval_s or self.has_news():
+        elif time.monotonic() - self._saved_at > interval_s or must_report:
             self._saved_at = time.monotonic()
             wish = _Wish.SAVE
 
-        agreed = self.ballots.decide(state.global_step, wish) if self.ballots else self._agree(wish)
+        agreed = self._ballots.decide(state.global_step, wish) if self._ballots else self._agree(wish)
         self.has_stopped |= agreed == _Wish.STOP
         control.should_save |= agreed >= _Wish.SAVE
         control.should_training_stop |= self.has_stopped

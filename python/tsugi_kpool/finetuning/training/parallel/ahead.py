@@ -1,9 +1,9 @@
-"""What ``train`` does in place of its blocking exchanges while the ranks of local SGD may be at different steps."""
+"""The mode of local SGD in which the ranks may be at different steps. It has no blocking exchange in a step."""
 
 import itertools
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
@@ -14,8 +14,12 @@ from ....comm.job import all_ranks
 from ....comm.ranks import Collective
 from ....sync.ahead import AheadSync
 from ....sync.handle import Sync
-from ....sync.reports import SharedLoss
+from ..callbacks import Progress
+from ..nonfinite import NonFiniteGuard
 from .elastic import Synchronized
+from .local_sgd import LocalSGD
+from .mode import Logs, LossSums, Role, Workload
+from .sync_plan import Job, SyncPlan
 
 
 class _Evaluation(NamedTuple):
@@ -24,46 +28,61 @@ class _Evaluation(NamedTuple):
     exchange: Collective
 
 
-class RunningAhead:
-    """All ranks must create it together.
+class RunningAhead(LocalSGD):
+    """All ranks must create it together."""
 
-    Args:
-        throughputs: Those of all ranks, by which they divide the held-out rows. A rank that stands by has 0.
-        step_s: The expected time of a step.
-    """
-
-    def __init__(self, sync: Synchronized, throughputs: Sequence[float], step_s: float):
-        self._sync, self._step_s = sync, step_s
+    def __init__(self, workload: Workload, role: Role, sync: Synchronized, ballots: Ballots, job: Job, plan: SyncPlan):
+        super().__init__(workload, role, sync)
+        self.ballots = ballots
+        self._step_s = plan.seconds
         self._ranks = all_ranks()
         self._ranks.longest_record = 2
-        self._bounds = [0.0, *itertools.accumulate(throughputs)]
         self._evaluations: deque[_Evaluation] = deque()
-        self.ballots = Ballots(self._ranks)
+
+        # The ranks that train divide the held-out rows by their throughput.
+        training = {rank for worker in plan.workers for rank in worker}
+        throughputs = [(rank in training) / speed.seconds(job.rows) for rank, speed in enumerate(job.speeds)]
+        self._bounds = [0.0, *itertools.accumulate(throughputs)]
 
     @property
     def _engine(self) -> AheadSync:
-        handle = self._sync.pool
+        handle = self.sync.pool
         if not (isinstance(handle, Sync) and isinstance(handle.engine, AheadSync)):
             raise RuntimeError("the ranks are not training")
         return handle.engine
 
-    @property
-    def losses(self) -> SharedLoss:
-        return self._engine.losses
+    def rows_of_worker(self, indexes: list[int]) -> list[int]:
+        """A rank that stands by takes as long as the workers. Far ahead of them, it would delay a checkpoint."""
+        if not self.role.is_in_worker:
+            time.sleep(self._engine.idle_seconds(self._step_s))
+        return super().rows_of_worker(indexes)
 
-    def stand_by(self) -> None:
-        """Take as long as a step of the workers. A rank far ahead of them would delay a checkpoint."""
-        time.sleep(self._engine.idle_seconds(self._step_s))
+    def record_loss(self, loss: Tensor) -> None:
+        super().record_loss(loss)
+        self._engine.losses.add(float(loss))
 
-    def start_evaluation(self, run_step: int, rows: int, sums_of: Callable[[range], tuple[float, int]]) -> None:
+    def step_logs(self, guard: NonFiniteGuard, progress: Progress, grad_norm: float, waits: bool) -> Logs:
+        """Log the losses that have arrived with the syncs. Skipped steps and failures are left for the next wait."""
+        if waits:
+            logs = super().step_logs(guard, progress, grad_norm, waits)
+            self._engine.losses.take_mean()  # it belongs to the steps that are logged now
+            return logs
+
+        guard.forget_losses()
+        loss = self._engine.losses.take_mean()
+        if loss is None:
+            return {"grad_norm": grad_norm}
+        return {"loss": loss, "grad_norm": grad_norm}
+
+    def start_evaluation(self, run_step: int, rows: int, sums_of: LossSums) -> bool:
         """Score this rank's share of the rows. All ranks must call it after the same step."""
         rank = self._ranks.rank
         start, stop = (round(rows * bound / self._bounds[-1]) for bound in self._bounds[rank : rank + 2])
         own = torch.tensor(sums_of(range(start, stop)), dtype=torch.float64)
         self._evaluations.append(_Evaluation(run_step, *self._ranks.gather(own, "collect the held-out loss")))
+        return True
 
-    def evaluations(self, waits: bool) -> Iterator[dict[str, float]]:
-        """Yield the logs of the evaluations that all ranks have completed. With ``waits``, wait for the others."""
+    def evaluation_logs(self, waits: bool) -> Iterator[Logs]:
         while self._evaluations and (waits or self._evaluations[0].exchange.is_completed):
             run_step, sums, exchange = self._evaluations.popleft()
             self._ranks.wait(exchange)

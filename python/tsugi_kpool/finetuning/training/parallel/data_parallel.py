@@ -9,6 +9,7 @@ import itertools
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
 import torch
@@ -41,6 +42,7 @@ class ExactSteps:
     """
 
     def __init__(self, model: nn.Module, group: RankGroup, speeds: Sequence[Speed], row_tokens: float):
+        self.size = group.size
         self._group = group
         self._index = group.rank
         self._row_tokens = row_tokens
@@ -112,6 +114,29 @@ class ExactSteps:
             yield
         finally:
             _assign(self._parameters, own)
+
+
+@dataclass(frozen=True)
+class SingleRank:
+    """Stands in for :class:`ExactSteps` on a rank that sums its gradients with no other."""
+
+    speed: Speed = Speed(1.0)
+    size = 1
+
+    def own_speed(self, rows: float) -> Speed:
+        return self.speed
+
+    def own_examples(self, examples: Sequence[Tokens]) -> list[Tokens]:
+        return list(examples)
+
+    def sum_gradients(self, loss: Tensor) -> Tensor:
+        return loss
+
+    def of_first(self, value: T) -> T:
+        return value
+
+    def with_weights_of_first(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
 
 def map_parts(function: Callable[[range], T], count: int, throughput: float = 1.0) -> list[T]:
