@@ -100,5 +100,6 @@ class ModeChoice:
 
         ballots = Ballots(all_ranks())
         if not ballots.is_possible:
+            hint_of_waiting(rank, "some ranks could not connect to each other, as they must to agree on a checkpoint")
             return None
         return ballots
