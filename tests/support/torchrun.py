@@ -91,6 +91,7 @@ def _rank_main(row_s, link_s=0.0, victim=None, pause_step=None, nan_steps=(), ho
     Path(f"rank{rank}.pid").write_text(str(os.getpid()))
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a fork has the handlers of torchrun
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
     waiting._FIRST_NOTICE_S, signals._GRACE_S = 2.0, 5.0
     report.plot_loss = lambda *_: None

@@ -139,7 +139,7 @@ class _Wish(enum.IntEnum):
 
 
 class Checkpoints(TrainerCallback):
-    """Saves every few minutes, and saves and stops after Ctrl-C or SIGTERM. All ranks do so at the same step.
+    """Saves every few minutes, and saves and stops after a signal. All ranks do so at the same step.
 
     Args:
         vote_steps: The steps between two votes of the ranks.
