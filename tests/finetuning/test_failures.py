@@ -21,6 +21,7 @@ import pytest
 from support import forked
 from support.causal_models import save_model
 from support.torchrun import Job
+from tsugi_kpool.finetuning.folder import last_checkpoint
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = [pytest.mark.long("runs torchrun"), pytest.mark.skipif(sys.platform != "linux", reason="stops processes")]
@@ -56,7 +57,8 @@ PLANS = {
     "local SGD, rank 0 stands by": Plan("local SGD as 2 workers", [40, 1, 1], hosts=3, lag=STEPS),
     "coordinator": Plan("because a coordinator needs it", [1, 1], lag=STEPS),
 }
-FAILURES = ["NaN gradient", "Ctrl-C", "SIGTERM", "killed rank", "stalled rank", "full disk"]
+SIGNALS = {"Ctrl-C": "SIGINT", "SIGTERM": "SIGTERM", "SIGHUP": "SIGHUP"}
+FAILURES = ["NaN gradient", *SIGNALS, "killed rank", "stalled rank", "full disk"]
 
 
 def results(out):
@@ -170,7 +172,7 @@ def disturb(job, failure, victim, host, draw):
         (disk / "filler").write_bytes(bytes(shutil.disk_usage(disk).free - draw.choice([0, 40_000])))
     else:
         for launcher in draw.choice([job.launchers, [job.launchers[host]]]):
-            launcher.send_signal(signal.SIGINT if failure == "Ctrl-C" else signal.SIGTERM)
+            launcher.send_signal(signal.Signals[SIGNALS[failure]])
         job.wait_until(lambda: "saving after this step" in job.output)
 
 
@@ -203,7 +205,7 @@ def check_cell(name, failure, command, undisturbed, forks):
             if has_failed:
                 again = run.resume_as_told(output)
                 assert "open an issue" not in output
-                has_survivor = failure in ("Ctrl-C", "SIGTERM") or plan.training_ranks != [victim]
+                has_survivor = failure in SIGNALS or plan.training_ranks != [victim]
                 if has_survivor and failure != "full disk":
                     assert resumed_step(again) >= step - plan.lag - 2 * (victim not in plan.training_ranks), output
 
@@ -251,6 +253,34 @@ def test_any_host_can_supply_the_checkpoints(plan, change, command, undisturbed)
 
     again = run.resume_as_told(output)
     assert resumed_step(again) >= 10 and ("copying" in again) != ("swap" in change)
+    assert fall_in_loss(run.out) > 0.95 * undisturbed
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize(
+    ("plan", "damaged_hosts", "name"),
+    [
+        ("DDP on one host", [0], "rng_state_1.pth"),
+        ("DDP", [1], "optimizer.pt"),
+        ("DDP", [0, 1], "adapter_model.safetensors"),
+        ("rank 0 stands by", [1], "optimizer.pt"),
+        ("local SGD", [1], "kpool_state_rank1.pt"),
+        ("local SGD", [0, 1], "scheduler.pt"),
+    ],
+)
+def test_all_ranks_resume_from_the_newest_checkpoint_that_any_has_whole(
+    plan, damaged_hosts, name, command, undisturbed
+):
+    run = Run(plan, [*command, "--save-steps", "8"])
+    output = run.interrupt()
+    newest, step = last_checkpoint(run.out)
+    for host in damaged_hosts:
+        os.truncate(run.hosts[host] / "disk/out/checkpoints" / newest.name / name, 100)
+
+    again = run.resume_as_told(output)
+    assert f"{newest.name} is damaged ({name} is truncated" in again
+    before = max(each for each in (8, 16, 24, 32) if each < step)
+    assert resumed_step(again) == (before if len(damaged_hosts) == len(run.hosts) else step)
     assert fall_in_loss(run.out) > 0.95 * undisturbed
 
 

@@ -1,10 +1,12 @@
-"""Cope with a full disk: find out before a long write or after a failed one, and leave no partial file."""
+"""Cope with writes that fail: foresee or explain a full disk, leave no partial file, and recognize one."""
 
 import contextlib
 import errno
+import json
 import os
 import secrets
 import shutil
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from .errors import FinetuneError
 
 #: With less free space, a failure is put down to the disk.
 _FULL_BYTES = 2**16
+_STAGING = ".partial-"
 
 
 def free_bytes(path: Path) -> int | None:
@@ -58,15 +61,17 @@ def is_full_disk(error: BaseException) -> bool:
 @contextlib.contextmanager
 def staged(folder: Path, last: str = "") -> Iterator[Path]:
     """Yield an empty folder. If the block succeeds, its files move into ``folder``, the one named ``last`` last."""
-    staging = folder / f".partial-{secrets.token_hex(4)}"
+    staging = folder / f"{_STAGING}{secrets.token_hex(4)}"
     staging.mkdir(parents=True)
     try:
         with explaining_full_disk(folder):
             yield staging
         files = [path for path in staging.rglob("*") if path.is_file()]
-        for file in sorted(files, key=lambda file: file.name == last):
+        for file in files:  # a full disk may show only now, and must do so before any file has moved
             with file.open("r+b") as opened:
                 os.fsync(opened.fileno())
+
+        for file in sorted(files, key=lambda file: file.name == last):
             target = folder / file.relative_to(staging)
             target.parent.mkdir(exist_ok=True)
             system.replace(file, target)
@@ -74,10 +79,42 @@ def staged(folder: Path, last: str = "") -> Iterator[Path]:
         shutil.rmtree(staging, ignore_errors=True)
 
 
+def staged_in(folder: Path) -> list[Path]:
+    """Return the folders of :func:`staged` that are being written, or that a killed process has left."""
+    return list(folder.glob(f"{_STAGING}*"))
+
+
+def delete_staged(folder: Path) -> None:
+    for staging in staged_in(folder):
+        shutil.rmtree(staging, ignore_errors=True)
+
+
 def write_whole(file: Path, data: bytes) -> None:
     """Replace a file, or leave it as it was."""
     with staged(file.parent) as staging:
         (staging / file.name).write_bytes(data)
+
+
+def damage_of(file: Path) -> str | None:
+    """Return what is wrong with a file of JSON, of safetensors or of ``torch.save``. It reads no tensor."""
+    from safetensors import SafetensorError, safe_open
+
+    try:
+        if not file.stat().st_size:
+            return "is empty"
+        if file.suffix == ".json":
+            json.loads(file.read_bytes())
+        elif file.suffix == ".safetensors":
+            safe_open(file, "numpy")  # which compares the header with the size
+        else:
+            zipfile.ZipFile(file).close()  # whose index is at its end
+    except FileNotFoundError:
+        return "is missing"
+    except OSError as error:
+        return f"cannot be read: {error.strerror or error}"
+    except (ValueError, SafetensorError, zipfile.BadZipFile):
+        return "is truncated or corrupted"
+    return None
 
 
 def format_size(count: float) -> str:

@@ -6,7 +6,7 @@ import datetime
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from ..data.rows.trained import Trained
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples
-from .disk import write_whole
+from .disk import damage_of, staged_in, write_whole
 from .errors import FinetuneError
 
 SETTINGS, RUN = "train_settings.json", "elastic_run.json"
@@ -30,6 +30,17 @@ CHAT_TEMPLATE = "chat_template.jinja"
 #: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
 #: adapter's folder for a whole model.
 LABELS = "labels.json"
+
+_STATE = "trainer_state.json"
+#: The files of a checkpoint from which ``--keep-best`` takes its adapter.
+ADAPTER_FILES = (_STATE, "adapter_config.json", "adapter_model.safetensors")
+_REQUIRED_FILES = (*ADAPTER_FILES, "optimizer.pt", "scheduler.pt")
+#: The further files that a resumed run reads. Which of them exist depends on the ranks, the dtype and the mode.
+_OPTIONAL_FILES = ("rng_state*.pth", "scaler.pt", "kpool_state_rank*.pt")
+#: The key in a checkpoint's state that lists its optional files. Earlier releases did not write it.
+LISTED_FILES = "tsugi_kpool_files"
+#: The prefix of a damaged checkpoint that a resumed run has passed over.
+DAMAGED = "damaged-"
 
 
 def checkpoints_in(out: Path) -> Path:
@@ -56,8 +67,9 @@ def locked(out: Path) -> Iterator[None]:
 
 
 def delete_run(out: Path) -> None:
-    for checkpoint in checkpoints_in(out).glob("checkpoint-*"):
-        shutil.rmtree(checkpoint)
+    for pattern in ("checkpoint-*", f"{DAMAGED}checkpoint-*"):
+        for checkpoint in checkpoints_in(out).glob(pattern):
+            shutil.rmtree(checkpoint)
     (checkpoints_in(out) / RUN).unlink(missing_ok=True)
     (out / MEASURED).unlink(missing_ok=True)
 
@@ -158,7 +170,9 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
 
 
 def has_run(out: Path) -> bool:
-    return bool(last_checkpoint(out)[1] or noted_run(out)[0])
+    """Return whether a run has saved its progress here. A damaged checkpoint counts, so that none restarts unasked."""
+    was_saved = any(not is_unfinished(checkpoint) for checkpoint in numbered_checkpoints(out))
+    return was_saved or bool(last_checkpoint(out)[1] or noted_run(out)[0])
 
 
 def has_model(out: Path) -> bool:
@@ -182,16 +196,54 @@ def conflict(out: Path, settings: dict[str, Any]) -> str | None:
     return other and f"holds a run with {other}"
 
 
+def numbered_checkpoints(out: Path) -> dict[Path, int]:
+    """Return the folders of all checkpoints, whole or not, with the steps in their names. The newest is last."""
+    folders = [each for each in checkpoints_in(out).glob("checkpoint-*") if each.is_dir()]
+    numbers = {each: each.name.removeprefix("checkpoint-") for each in folders}
+    steps = {each: int(number) for each, number in numbers.items() if number.isdecimal()}
+    return dict(sorted(steps.items(), key=lambda item: item[1]))
+
+
+def optional_files(checkpoint: Path) -> list[str]:
+    return sorted(file.name for pattern in _OPTIONAL_FILES for file in checkpoint.glob(pattern))
+
+
+def damaged_files(checkpoint: Path, names: Sequence[str] | None = None) -> dict[str, str]:
+    """Return what is wrong with each of these files, or by default with those that a resumed run needs."""
+    if names is None:
+        listed = read_json(checkpoint / _STATE).get("stateful_callbacks", {}).get(LISTED_FILES, [])
+        names = [*_REQUIRED_FILES, *sorted({*listed, *optional_files(checkpoint)})]
+    return {name: problem for name in names if (problem := damage_of(checkpoint / name))}
+
+
+def is_unfinished(checkpoint: Path) -> bool:
+    """Return whether it was never whole. The ranks write their optional files first, and the state file moves last."""
+    if (checkpoint / _STATE).exists():
+        return False
+    return bool(staged_in(checkpoint)) or not any((checkpoint / name).exists() for name in _REQUIRED_FILES)
+
+
 def complete_checkpoints(out: Path) -> dict[Path, int]:
-    """Return the checkpoints with their steps, the newest last. The state file of each is written last."""
-    files = checkpoints_in(out).glob("checkpoint-*/trainer_state.json")
-    steps = {file.parent: step for file in files if (step := read_json(file).get("global_step"))}
+    """Return the checkpoints from which a run can resume, with their steps. The newest is last."""
+    whole = [each for each in checkpoints_in(out).glob("checkpoint-*") if not damaged_files(each)]
+    steps = {each: step for each in whole if (step := read_json(each / _STATE).get("global_step"))}
     return dict(sorted(steps.items(), key=lambda item: item[1]))
 
 
 def last_checkpoint(out: Path) -> tuple[Path | None, int]:
     """Return the newest complete checkpoint and its step."""
     return next(reversed(complete_checkpoints(out).items()), (None, 0))
+
+
+def best_checkpoint(out: Path) -> Path | None:
+    """Return the checkpoint that the newest one names as the best, if this folder has it. It may be damaged."""
+    newest, _ = last_checkpoint(out)
+    if newest is None:
+        return None
+
+    step = read_json(newest / _STATE).get("best_global_step")
+    best = newest.with_name(f"checkpoint-{step}")
+    return None if is_unfinished(best) else best
 
 
 def note_run(out: Path, run_id: str, result_steps: int = 0) -> None:

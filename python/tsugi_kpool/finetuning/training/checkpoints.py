@@ -1,5 +1,6 @@
 """Writes checkpoints in the format of ``Trainer``, on any rank and without the other ranks."""
 
+import dataclasses
 import io
 import shutil
 from pathlib import Path
@@ -10,9 +11,7 @@ from transformers.trainer import OPTIMIZER_NAME, SCALER_NAME, SCHEDULER_NAME, TR
 
 from ...hf_trainer.states import checkpoint_folder
 from ..disk import staged
-from ..folder import checkpoints_in, complete_checkpoints
-
-_KEPT = 2
+from ..folder import LISTED_FILES, complete_checkpoints, numbered_checkpoints, optional_files
 
 
 def write_checkpoint(trainer: Trainer, state: TrainerState) -> None:
@@ -33,16 +32,19 @@ def write_checkpoint(trainer: Trainer, state: TrainerState) -> None:
             buffer = io.BytesIO()  # torch would not tell why a write has failed
             torch.save(value, buffer)
             (staging / name).write_bytes(buffer.getbuffer())
+
+        listed = {LISTED_FILES: optional_files(folder) + optional_files(staging)}
+        state = dataclasses.replace(state, stateful_callbacks=state.stateful_callbacks | listed)
         state.save_to_json(str(staging / TRAINER_STATE_NAME))
 
 
 def delete_old_checkpoints(out: Path, state: TrainerState) -> None:
     """Keep the newest complete checkpoint, and the best one or else the one before."""
-    steps = list(complete_checkpoints(out).values())
-    older = sorted(steps[:-1], key=lambda step: step == state.best_global_step)
-    kept = (older + steps[-1:])[-_KEPT:]
+    folders = numbered_checkpoints(out)
+    kept = list(complete_checkpoints(out).values())[-2:]
+    if state.best_global_step in folders.values() and state.best_global_step not in kept:
+        kept = [state.best_global_step, *kept[-1:]]
 
-    for folder in checkpoints_in(out).glob("checkpoint-*"):
-        number = folder.name.removeprefix("checkpoint-")
-        if number.isdecimal() and int(number) < state.global_step and int(number) not in kept:
+    for folder, step in folders.items():
+        if step < state.global_step and step not in kept:
             shutil.rmtree(folder, ignore_errors=True)

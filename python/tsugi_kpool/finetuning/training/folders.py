@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 from peft.utils import SAFETENSORS_WEIGHTS_NAME
-from transformers import TrainerState
 from transformers.trainer import TRAINER_STATE_NAME
 
 from ...comm.errors import format_ranks
@@ -21,6 +20,7 @@ from .. import folder
 from ..console import Console
 from ..disk import write_whole
 from ..errors import FinetuneError
+from .recovery import clear_unusable, describe_damage, obstacle_to_resuming
 
 
 class _Contents(NamedTuple):
@@ -67,7 +67,7 @@ class OutputFolders:
 
     @contextlib.contextmanager
     def claim(self, settings: dict[str, object], overwrite: bool) -> Iterator[None]:
-        """Lock the folders for a run with these settings. Refuse them if they hold anything of another run."""
+        """Lock the folders for a run with these settings. Refuse them if they hold another run, or a damaged one."""
         what = "check the output folder"
         with self.locked():
             # Machines may have the model at different paths, and may get other ranks when they resume.
@@ -82,8 +82,19 @@ class OutputFolders:
                 if overwrite:
                     folder.delete_run(self._out)
                 folder.record(self._out, of_ranks[0])
-            self._ranks.barrier(what)
+            self._check_checkpoints()
             yield
+
+    def _check_checkpoints(self) -> None:
+        own = obstacle_to_resuming(self._out) if self.is_owner else None
+        for rank, obstacle in enumerate(self._ranks.gather_objects("check the checkpoints", own)):
+            if obstacle:
+                raise FinetuneError(f"{self._name_of(rank)} cannot be resumed, because {obstacle}")
+
+    def clear_unusable(self, console: Console) -> None:
+        """Clear away what a kill or a bad copy has left. No rank may write to the folder until all have called it."""
+        if self.is_owner:
+            clear_unusable(self._out, console)
 
     def share_run(self, console: Console, is_wanted: bool = True) -> None:
         """Copy the newest checkpoint of any folder to those that lack it, if their owners want it."""
@@ -141,7 +152,7 @@ class OutputFolders:
             files = [path]
 
         if is_checkpoint and ranks.rank in receivers:
-            (path / TRAINER_STATE_NAME).unlink(missing_ok=True)
+            _prepare_to_receive(path, source, console)
         for file in files:
             with ranks.patiently():
                 data = ranks.broadcast_object(what, file.read_bytes() if ranks.rank == source else None, source)
@@ -149,19 +160,35 @@ class OutputFolders:
                 write_whole(file, data)
 
     def _refuse(self, rank: int, conflict: str) -> NoReturn:
-        whose = f" of rank {rank}" if len(set(self._owners)) > 1 else ""
         raise FinetuneError(
-            f"--out {self._out}{whose} {conflict}. Choose another folder, or pass --overwrite to start again"
+            f"{self._name_of(rank)} {conflict}. Choose another folder, or pass --overwrite to start again"
         )
+
+    def _name_of(self, rank: int) -> str:
+        whose = f" of rank {rank}" if len(set(self._owners)) > 1 else ""
+        return f"--out {self._out}{whose}"
 
 
 def _needed_checkpoints(out: Path) -> list[Path]:
-    """Return the best checkpoint, if there is one, and the newest."""
-    newest, last_step = folder.last_checkpoint(out)
+    """Return the best checkpoint, if its adapter is whole, and the newest."""
+    newest, _ = folder.last_checkpoint(out)
     if newest is None:
         return []
-    best_step = TrainerState.load_from_json(str(newest / TRAINER_STATE_NAME)).best_global_step
-    return [path for path, step in folder.complete_checkpoints(out).items() if step in (best_step, last_step)]
+
+    best = folder.best_checkpoint(out)
+    if best is None or best == newest or folder.damaged_files(best, folder.ADAPTER_FILES):
+        return [newest]
+    return [best, newest]
+
+
+def _prepare_to_receive(checkpoint: Path, source: int, console: Console) -> None:
+    """Delete its state file and its damaged files. The files of this machine's ranks stay, as the source lacks them."""
+    damage = folder.damaged_files(checkpoint)
+    if damage and not folder.is_unfinished(checkpoint):
+        console.warn(f"{describe_damage(checkpoint, damage)}, so that of rank {source} is used")
+
+    for name in (TRAINER_STATE_NAME, *damage):
+        (checkpoint / name).unlink(missing_ok=True)
 
 
 def _has_other_run(contents: _Contents, newest: _Contents) -> bool:

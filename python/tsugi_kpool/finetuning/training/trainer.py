@@ -296,13 +296,17 @@ class AdapterTrainer(Trainer):
 
     def _save_checkpoint(self, *_: Any) -> None:
         """In each output folder, the first rank that trains writes the checkpoint. All ranks must call it."""
+        with self.signals.deferred():  # these files come first, so that the checkpoint can list those of all ranks
+            with staged(checkpoint_folder(self.args, self.state)) as staging:
+                self._save_rng_state(str(staging))
+            if self.sync is not None:
+                self.sync.save_state(self.args, self.state)
+
         can_save = from_all_ranks("save a checkpoint", self.mode.can_save)
         candidates = [rank for rank, each in enumerate(can_save) if each]
         writer = self.folders.first_of(candidates or [0])
 
         with self.signals.deferred():
-            with staged(checkpoint_folder(self.args, self.state)) as staging:
-                self._save_rng_state(str(staging))
             if writer == self.args.process_index:
                 write_checkpoint(self, self.state)
             if writer == self.args.process_index or (writer is None and self.folders.is_owner):
@@ -329,6 +333,7 @@ class AdapterTrainer(Trainer):
 
     def train_or_resume(self) -> None:
         """Train from the last checkpoint in the output folder. If that ended the run, only load it."""
+        self.folders.clear_unusable(self.console)
         checkpoint, step = last_checkpoint(self.out)
         self._compare_ranks(step)
         if checkpoint is not None and self.run_step() >= self.total_steps:

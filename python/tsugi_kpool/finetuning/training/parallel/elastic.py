@@ -249,6 +249,13 @@ class Synchronized(SyncCallback):
         )
         self._console.say("workers", standby if division.stands_by else "this worker trains again")
 
+    def save_state(self, args: TrainingArguments, state: TrainerState) -> None:
+        """Write this rank's synchronization state into a checkpoint, before the checkpoint is complete."""
+        super().on_save(args, state)
+
+    def on_save(self, *_: object, **__: object) -> None:
+        """``AdapterTrainer`` has called :meth:`save_state`."""
+
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         worker = self.worker
         self.is_interrupted = self.shared_run is not None and self.shared_run.step < state.max_steps
