@@ -84,7 +84,10 @@ def describe_disk_error(error: Exception) -> str:
 
 
 def print_interrupted() -> None:
-    print("\ninterrupted", file=sys.stderr, flush=True)
+    try:
+        print("\ninterrupted", file=sys.stderr, flush=True)
+    except OSError:  # Ctrl-C has also ended a `tee`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stderr.fileno())  # stderr is flushed again at exit
 
 
 def exit_interrupted(*_: object) -> None:

@@ -100,6 +100,15 @@ def test_interrupt_during_import_exits(tmp_path, kind):
     assert (process.returncode, err) == (130, "\ninterrupted\n")
 
 
+def test_interrupt_exits_although_stderr_is_closed(tmp_path):
+    program = f"import time\nprint('importing', flush=True)\n{IMPORTS['propagated']}"
+    process = start(tmp_path, "doctor", torch=program)
+    assert process.stdout.readline() == "importing\n"
+    process.stderr.close()
+    process.send_signal(signal.SIGINT)
+    assert process.wait(30) == 130
+
+
 def test_ignored_sigint_stays_ignored(tmp_path):
     program = "import sys\nprint('importing', flush=True)\nsys.exit(sys.stdin.read())"
     process = start(tmp_path, "doctor", torch=program, ignoring=True)

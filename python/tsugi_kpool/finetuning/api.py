@@ -44,7 +44,7 @@ def finetune(
         DataError: The data is invalid, or the chat template cannot express it.
         FinetuneError: The model cannot be loaded, the folder holds another run, or training failed. What was trained
             until then is saved.
-        KeyboardInterrupt: Ctrl-C or SIGTERM stopped the run after a checkpoint.
+        KeyboardInterrupt: Ctrl-C, SIGTERM or SIGHUP stopped the run after a checkpoint.
 
     Examples:
         >>> rows = [{"question": "When are you open?", "answer": "From 9 to 5."}]
