@@ -20,7 +20,7 @@ from ..sync.collective import CollectiveSync
 from ..sync.handle import Sync
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
-from .local_steps import LocalSteps, calling_trainer, hint_of_waiting, steering_callback
+from .local_steps import LocalSteps, calling_trainer, hint_of_steering, steering_callback
 from .states import checkpoint_folder, has_state, read_states
 
 if TYPE_CHECKING:
@@ -168,7 +168,7 @@ class SyncCallback(TrainerCallback):
         if not (losses or _holds_for_stragglers(pool, model)) or (trainer := calling_trainer()) is None:
             return
         if (name := steering_callback(trainer.callback_handler.callbacks)) is not None:
-            hint_of_waiting(pool.rank, f"{name} may act on the logs, which all ranks must then share")
+            hint_of_steering(pool.rank, name)
             return
         self._local_steps = LocalSteps(trainer, loader, pool, losses)
         self._hooks += (self._local_steps,)

@@ -151,6 +151,10 @@ def hint_of_waiting(rank: int, cause: str) -> None:
         _log.warning("a rank that stalls will stall the others, because %s", cause)
 
 
+def hint_of_steering(rank: int, callback: str) -> None:
+    hint_of_waiting(rank, f"{callback} may act on the logs, which all ranks must then share")
+
+
 def calling_trainer() -> Trainer | None:
     """Return the ``Trainer`` that has called a callback, which it does not tell."""
     frame = inspect.currentframe()

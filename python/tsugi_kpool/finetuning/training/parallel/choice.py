@@ -9,7 +9,7 @@ from transformers import TrainerCallback, TrainerState
 
 from ....comm.ballot import Ballots
 from ....comm.job import all_ranks, from_all_ranks
-from ....hf_trainer.local_steps import hint_of_waiting, steering_callback
+from ....hf_trainer.local_steps import hint_of_steering, hint_of_waiting, steering_callback
 from ....hf_trainer.shared_run import has_shared_progress
 from ...console import Console
 from .ahead import RunningAhead
@@ -95,7 +95,7 @@ class ModeChoice:
         rank = self.workload.args.process_index
         names = from_all_ranks("compare the callbacks", steering_callback(self.callbacks))
         if name := next(filter(None, names), None):
-            hint_of_waiting(rank, f"{name} may act on the logs, which all ranks must then share")
+            hint_of_steering(rank, name)
             return None
 
         ballots = Ballots(all_ranks())
