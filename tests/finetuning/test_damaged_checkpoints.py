@@ -114,6 +114,17 @@ def test_without_a_whole_checkpoint_the_run_does_not_start_again(train):
     assert train(overwrite=True, **FIELDS).steps == 8
 
 
+def test_a_finished_run_needs_its_optimizer_only_for_further_steps(train):
+    train(**FIELDS)
+    finished = adapter()
+    for step in 6, 8:
+        (checkpoint(step) / "optimizer.pt").unlink()
+
+    with pytest.raises(FinetuneError, match=r"checkpoint-8 is damaged \(optimizer.pt is missing\)"):
+        train(**FIELDS | {"max_steps": 10})
+    assert train(merge=True, **FIELDS).merged.is_dir() and adapter() == finished
+
+
 def test_an_elastic_worker_is_told_how_to_rejoin(train):
     with contextlib.closing(Server("127.0.0.1", 0, key := bytes(16))) as server:
         fields = {"max_steps": 6, "coordinator": f"127.0.0.1:{server.port}#{key.hex()}"}

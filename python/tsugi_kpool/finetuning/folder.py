@@ -223,16 +223,20 @@ def is_unfinished(checkpoint: Path) -> bool:
     return bool(staged_in(checkpoint)) or not any((checkpoint / name).exists() for name in _REQUIRED_FILES)
 
 
-def complete_checkpoints(out: Path) -> dict[Path, int]:
-    """Return the checkpoints from which a run can resume, with their steps. The newest is last."""
-    whole = [each for each in checkpoints_in(out).glob("checkpoint-*") if not damaged_files(each)]
+def complete_checkpoints(out: Path, names: Sequence[str] | None = None) -> dict[Path, int]:
+    """Return the checkpoints that can be resumed, or that have these files, with their steps. The newest is last."""
+    whole = [each for each in checkpoints_in(out).glob("checkpoint-*") if not damaged_files(each, names)]
     steps = {each: step for each in whole if (step := read_json(each / _STATE).get("global_step"))}
     return dict(sorted(steps.items(), key=lambda item: item[1]))
 
 
 def last_checkpoint(out: Path) -> tuple[Path | None, int]:
-    """Return the newest complete checkpoint and its step."""
-    return next(reversed(complete_checkpoints(out).items()), (None, 0))
+    """Return the newest complete checkpoint and its step.
+
+    If there is none, return the newest that has its adapter. That is enough for a run without further steps.
+    """
+    found = complete_checkpoints(out) or complete_checkpoints(out, ADAPTER_FILES)
+    return next(reversed(found.items()), (None, 0))
 
 
 def best_checkpoint(out: Path) -> Path | None:

@@ -72,7 +72,7 @@ def _run(
     args = build_arguments(plan, folders.saves_results)
     repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
 
-    claim = folders.claim(plan.settings, given.overwrite)
+    claim = folders.claim(plan.settings, plan.steps, given.overwrite)
     with claim, explaining_failures(out, resume), explaining_full_disk(out), fast_matmuls(), windows.at_full_speed():
         device = torch.device("cpu") if args.use_cpu else args.device
         plan, model = load(plan, args, device, console)

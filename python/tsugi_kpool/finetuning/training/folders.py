@@ -66,7 +66,7 @@ class OutputFolders:
         return folder.locked(self._out) if self.is_owner else contextlib.nullcontext()
 
     @contextlib.contextmanager
-    def claim(self, settings: dict[str, object], overwrite: bool) -> Iterator[None]:
+    def claim(self, settings: dict[str, object], steps: int, overwrite: bool) -> Iterator[None]:
         """Lock the folders for a run with these settings. Refuse them if they hold another run, or a damaged one."""
         what = "check the output folder"
         with self.locked():
@@ -82,11 +82,11 @@ class OutputFolders:
                 if overwrite:
                     folder.delete_run(self._out)
                 folder.record(self._out, of_ranks[0])
-            self._check_checkpoints()
+            self._check_checkpoints(steps)
             yield
 
-    def _check_checkpoints(self) -> None:
-        own = obstacle_to_resuming(self._out) if self.is_owner else None
+    def _check_checkpoints(self, steps: int) -> None:
+        own = obstacle_to_resuming(self._out, steps) if self.is_owner else None
         for rank, obstacle in enumerate(self._ranks.gather_objects("check the checkpoints", own)):
             if obstacle:
                 raise FinetuneError(f"{self._name_of(rank)} cannot be resumed, because {obstacle}")

@@ -3,6 +3,10 @@
 import shutil
 from pathlib import Path
 
+from transformers import TrainerState
+from transformers.trainer import TRAINER_STATE_NAME
+
+from ...hf_trainer.shared_run import run_step_of
 from ...util import system
 from .. import folder
 from ..console import Console
@@ -14,9 +18,10 @@ def describe_damage(checkpoint: Path, damage: dict[str, str]) -> str:
     return f"{checkpoint} is damaged ({files})"
 
 
-def obstacle_to_resuming(out: Path) -> str | None:
-    """Return why the run in this folder cannot continue, with a remedy, or None if it can."""
-    if folder.last_checkpoint(out)[0] is None:
+def obstacle_to_resuming(out: Path, steps: int) -> str | None:
+    """Return why the run in this folder cannot continue to ``steps``, with a remedy, or None if it can."""
+    last, _ = folder.last_checkpoint(out)
+    if last is None or (folder.damaged_files(last) and _run_step_of(last) < steps):
         return _without_whole_checkpoint(out)
 
     best = folder.best_checkpoint(out)
@@ -26,6 +31,10 @@ def obstacle_to_resuming(out: Path) -> str | None:
             "continue without it"
         )
     return None
+
+
+def _run_step_of(checkpoint: Path) -> int:
+    return run_step_of(TrainerState.load_from_json(str(checkpoint / TRAINER_STATE_NAME)))
 
 
 def _without_whole_checkpoint(out: Path) -> str | None:
