@@ -94,7 +94,9 @@ def test_push_uploads_the_adapter_and_a_complete_card(train, hub):
     train(push_to_hub="me/shop", merge=True)
     assert hub.created[0].get("private") or hub.created[0]["visibility"] == "private"
     assert hub.files["adapter_model.safetensors"] == Path("adapter/adapter_model.safetensors").read_bytes()
-    assert {"adapter_config.json", "tokenizer.json", "chat_template.jinja", "loss.png"} <= set(hub.files)
+    assert {"adapter_config.json", "base_weights.json", "tokenizer.json", "chat_template.jinja", "loss.png"} <= set(
+        hub.files
+    )
     assert not any(name.startswith(("train_", "failed", "merged", "checkpoints")) for name in hub.files)
     card = huggingface_hub.ModelCard(hub.files["README.md"].decode())
     assert card.data.library_name == "peft" and "| Steps | 3 |" in card.text and "More Information" not in card.text

@@ -38,6 +38,7 @@ EXTERNAL_FILES = {
     "train_results.json",
     "train_rows.json",
     "train_start.json",
+    "base_weights.json",
     "chat_settings.json",
     "generation_config.json",
     "labels.json",

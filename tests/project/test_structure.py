@@ -31,7 +31,7 @@ BELOW = {
     "checkpoints": {"comm", "ops"},
     "diagnostics": set(),
     "comm": {"ops"},
-    "adapters": {"backend"},
+    "adapters": {"comm", "backend"},
     "backend": {"ops"},
     "ops": set(),
     "data": set(),

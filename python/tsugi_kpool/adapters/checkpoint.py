@@ -4,15 +4,18 @@ Target matching, rank and alpha patterns and version conversions are delegated t
 must be known to be safe for merging; anything else is rejected by name.
 """
 
+import contextlib
 import math
 import re
 import warnings
 from collections import Counter
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 
 import peft
 import torch
+from huggingface_hub import hf_hub_download
 from peft import LoraConfig
 from peft.tuners.tuners_utils import check_target_module_exists
 from peft.utils.constants import EMBEDDING_LAYER_NAMES
@@ -20,6 +23,7 @@ from peft.utils.other import get_pattern_key
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
+from ..comm.base_record import RECORD, BaseRecord
 from ..util.texts import first_line
 from .config import read_config
 from .export_config import check_fields, check_initialization
@@ -63,6 +67,9 @@ class Adapter:
     frozen: dict[str, Tensor] = field(default_factory=dict)
     #: Modules whose LoRA matrices ``ensure_weight_tying`` ties to the embedding's.
     tied: set[str] = field(default_factory=set)
+    #: The record of its base model, if it has one, and the local folder of both.
+    base_record: BaseRecord | None = None
+    folder: Path | None = None
 
     @property
     def touches_embeddings(self) -> bool:
@@ -104,7 +111,17 @@ def load_adapter(name: str) -> Adapter:
             _add_full_tensor(adapter, key, tensor)
     if not adapter.layers:
         raise ValueError(f"merge: {name} contains no LoRA matrices")
+    if file := _record_file(name):
+        adapter.base_record, adapter.folder = BaseRecord.read(file), file.parent
     return adapter
+
+
+def _record_file(name: str) -> Path | None:
+    if Path(name).is_dir():
+        return file if (file := Path(name, RECORD)).is_file() else None
+    with contextlib.suppress(Exception):  # it has none, and the HTTP clients have no common base class
+        return Path(hf_hub_download(name, RECORD))
+    return None
 
 
 def _load_config(name: str) -> LoraConfig:

@@ -4,6 +4,7 @@ import itertools
 import re
 from collections import defaultdict
 
+from ..comm.base_record import RECORD, base_difference
 from .checkpoint import FUSED_EXPERTS, SINGLE_EXPERT, Adapter, Layer, is_targeted
 
 _RESAVE = "Load each adapter onto the same model with PeftModel.from_pretrained, save it again and merge the copies"
@@ -12,10 +13,21 @@ _CONTAINERS = {"model", "language_model", "base_model", "module"}
 
 
 def check_compatible(adapters: list[Adapter]) -> None:
-    """Raise ValueError if two adapters disagree on a layer's name, shape or kind of training."""
+    """Raise ValueError if two adapters disagree on their base, or on a layer's name, shape or kind of training."""
     for one, other in itertools.permutations(adapters, 2):
         _check_names(one, other)
         _check_layers(one, other)
+        _check_bases(one, other)
+
+
+def _check_bases(one: Adapter, other: Adapter) -> None:
+    if one.base_record is None or other.base_record is None:
+        return
+    if difference := base_difference(one.base_record, other.base_record, one.folder):
+        raise ValueError(
+            f"merge: the weights on which {other.name} was trained differ from those of the base model of {one.name}: "
+            f"{difference}. Train both on one model, or delete {other.name}/{RECORD} to merge them regardless"
+        )
 
 
 def _by_module(adapter: Adapter) -> dict[str, set[Layer]]:

@@ -9,6 +9,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from ..backend.report.backend_report import aligned, html_table
+from ..comm.base_record import RECORD, BaseRecord
 from ..util.warn import warn_user
 from .engines import limitations
 from .factors import Factors
@@ -49,21 +50,25 @@ class Exported:
     layer_energy: dict[str, float] = field(default_factory=dict, repr=False)
     #: A description of the input, for printing.
     source: str = field(default="the pool", repr=False)
+    #: Samples of the base model's weights, if they are known, which are saved as ``base_weights.json``.
+    base_record: BaseRecord | None = field(default=None, repr=False)
 
     def save_pretrained(self, folder: str | Path) -> None:
         """Save to ``folder`` for ``PeftModel.from_pretrained``. Several adapters get one subfolder each.
 
-        Existing files are kept as ``adapter_model.safetensors.before`` and ``adapter_config.json.before``.
+        Existing files are kept with the suffix ``.before``, as in ``adapter_config.json.before``.
         """
         for name, config in self.configs.items():
             target = Path(folder) / name if len(self.configs) > 1 or self.mode == "per_adapter" else Path(folder)
             target.mkdir(parents=True, exist_ok=True)
-            for file in (target / "adapter_model.safetensors", target / "adapter_config.json"):
+            for file in (target / "adapter_model.safetensors", target / "adapter_config.json", target / RECORD):
                 if file.exists():
                     file.replace(file.with_name(f"{file.name}.before"))
             tensors = {key: value.contiguous().cpu() for key, value in self.tensors[name].items()}
             save_file(tensors, target / "adapter_model.safetensors", metadata={"format": "pt"})
             config.save_pretrained(target)
+            if self.base_record is not None:
+                self.base_record.write(target)
 
     def written(self, folder: str | Path, call: str) -> "Exported":
         """Save to ``folder``, warn about each entry of :meth:`not_taken` in the name of ``call``, and return self."""

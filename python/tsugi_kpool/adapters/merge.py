@@ -95,7 +95,9 @@ def _merge(adapters: list[Adapter], weights: list[float], r: int | None, base: s
     tensors = {_wrapped_key(key, wrappers): tensor for key, tensor in _sum_full_tensors(adapters, weights).items()}
     tensors |= lora_tensors(summed)
     mode = "concat" if r is None else "svd"
-    return Exported(mode, {"default": config}, {"default": tensors}, energy, layer_energy, f"{len(adapters)} adapters")
+    record = next((adapter.base_record for adapter in adapters if adapter.base_record), None)
+    source = f"{len(adapters)} adapters"
+    return Exported(mode, {"default": config}, {"default": tensors}, energy, layer_energy, source, record)
 
 
 def _paths(layers: set[Layer]) -> dict[Layer, str]:

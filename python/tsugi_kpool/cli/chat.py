@@ -21,10 +21,10 @@ def main(options: argparse.Namespace) -> int:
         raise CommandError("the message is empty. Pass one as an argument, or on standard input")
     with console.capturing():
         from ..finetuning.models.model import fast_matmuls, find_device, load_base, load_for_inference
-        from ..finetuning.models.source import open_model
+        from ..finetuning.models.source import open_for_inference
         from ..finetuning.tasks import writes_text
 
-        source = open_model(config)
+        source = open_for_inference(config)
         if not writes_text(source):
             raise CommandError(f"{config.model} is an encoder, which gives labels. Use `tsugi-kpool predict`")
         model, description = load_for_inference(load_base(source, config, find_device(config)), source, config)

@@ -54,6 +54,8 @@ def main(options: argparse.Namespace) -> int:
     if "dataset_train_split" not in options and Path(options.data).expanduser().is_dir():
         config = dataclasses.replace(config, dataset_train_split="test")
     is_served = bool(options.against or re.match("https?://", options.model))
+    if is_served and config.base:
+        raise CommandError(f"--base {config.base} is for a local adapter, but a server has its own base model")
     examples = Examples(config.data, config.dataset_train_split, config, console, _trained(config, is_served, console))
 
     known, rows = unseen.TrainedRows.beside(options.model), _Rows([], [])
@@ -121,10 +123,10 @@ def _score_model(
 ) -> _Result:
     with console.capturing():
         from ..finetuning.models.model import fast_matmuls, find_device, load_for_inference
-        from ..finetuning.models.source import open_model
+        from ..finetuning.models.source import open_for_inference
         from ..finetuning.tasks import task_for
 
-        source = open_model(config)
+        source = open_for_inference(config)
         if examples.texts < examples.count:
             source.fit_conversations(config)
         task = task_for(source, examples.report)

@@ -54,7 +54,7 @@ def write_model(options: argparse.Namespace) -> int:
 
     console, config = Console(file=sys.stderr if options.json else None), config_from(options, model=str(options.pool))
     with console.capturing():
-        rounding, commands = write_merged(config, options.pool, options.folder, console, options.base, options.dtype)
+        rounding, commands = write_merged(config, options.pool, options.folder, console, dtype=options.dtype)
     if options.json:
         gguf = str(file) if (file := options.folder / GGUF_FILE).exists() else None
         print(json.dumps({"folder": str(options.folder), "mode": "merged", "rounding": rounding, "gguf": gguf}))
@@ -68,12 +68,16 @@ def write_model(options: argparse.Namespace) -> int:
 
 @explained
 def write_adapter(options: argparse.Namespace) -> int:
-    from ..finetuning.export.gguf_adapter import ADAPTER_FILE, write_gguf_adapter
+    from ..finetuning.export.gguf_adapter import ADAPTER_FILE, serving_commands, write_gguf_adapter
+    from ..finetuning.models.base_weights import warn_of_other_base
     from ..finetuning.models.source import open_model
 
     console, file = Console(file=sys.stderr if options.json else None), options.folder / ADAPTER_FILE
     with console.capturing():
-        commands = write_gguf_adapter(open_model(config_from(options, model=str(options.pool)), options.base), file)
+        source = open_model(config_from(options, model=str(options.pool)))
+        warn_of_other_base(source)
+        write_gguf_adapter(source, file)
+        commands = serving_commands(source, file)
     if options.json:
         print(json.dumps({"folder": str(options.folder), "mode": "gguf", "gguf": str(file)}))
     console.say("saved", str(file))

@@ -7,18 +7,20 @@ Its products with fixed random signs reveal a change of any part.
 
 import contextlib
 import math
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple, TypedDict
 
 import numpy as np
 import torch
+from numpy.typing import ArrayLike
 from torch import Tensor, nn
 
 from .fingerprint import random_signs
 from .stored_values import stored_bits, stored_parts
 
-#: Neighboring values per weight that are compared. They lie in one block of any quantization format.
-_SAMPLES = 32
+#: Neighboring values per weight that are compared, and how many of them share a scale in any quantization format.
+_SAMPLES, BLOCK = 32, 16
 _PROJECTIONS = 6
 #: The values that are converted to float32 at a time.
 _CHUNK = 2**20
@@ -53,8 +55,7 @@ def describe_base(model: nn.Module, trained: Collection[int]) -> BaseModel:
     described = BaseModel(base={}, quantized={}, sketches={})
     for name, module, parameter in _frozen_parameters(model, trained):
         if type(parameter) is nn.Parameter and _has_values(parameter):
-            is_transposed = type(module).__name__ == "Conv1D" and parameter.ndim == 2
-            rows = _as_rows(parameter.T if is_transposed else parameter)
+            rows = _as_rows(_with_outputs_first(module, parameter))
             described["base"][name] = _sample(rows)
             described["sketches"][name] = _sketch(rows, _narrowest_dtype(rows))
         elif (values := _dequantized(module, parameter)) is not None:
@@ -76,11 +77,35 @@ def differing_weights(first: BaseModel, second: BaseModel) -> list[str]:
         return all(name in each for each in entries)
 
     def differs(name: str) -> bool:
-        if is_in_both(name, samples) and _samples_differ(samples[0][name], samples[1][name], name in quantized):
+        if is_in_both(name, samples) and samples_differ(samples[0][name], samples[1][name], name in quantized):
             return True
         return is_in_both(name, sketches) and _sketches_differ(Sketch(*sketches[0][name]), Sketch(*sketches[1][name]))
 
     return [name for name in {**sketches[0], **samples[0]} if differs(name)]
+
+
+def frozen_matrices(model: nn.Module, skipped: re.Pattern[str]) -> Iterator[tuple[str, Tensor, bool]]:
+    """Yield the name and the values of each frozen matrix that can be read, and whether it is quantized."""
+    trained = {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+    for name, module, parameter in _frozen_parameters(model, trained):
+        if parameter.ndim != 2 or skipped.search(name):
+            continue
+        if type(parameter) is nn.Parameter and _has_values(parameter):
+            if parameter.itemsize > 1:  # FP8 has its scales elsewhere
+                yield name, _with_outputs_first(module, parameter), False
+        elif hasattr(parameter, "decoded_rows"):  # GGUF's blocks, which decode a row when it is indexed
+            yield name, parameter.detach(), True
+        elif (values := _dequantized(module, parameter)) is not None:
+            yield name, values, True
+
+
+def sampled_row(rows: int) -> int:
+    """Return a row near the middle that stays the same if a few rows are appended."""
+    return rows // 128 * 64
+
+
+def _with_outputs_first(module: nn.Module, parameter: Tensor) -> Tensor:
+    return parameter.T if type(module).__name__ == "Conv1D" and parameter.ndim == 2 else parameter
 
 
 def _frozen_parameters(model: nn.Module, trained: Collection[int]) -> Iterator[tuple[str, nn.Module, Tensor]]:
@@ -138,7 +163,7 @@ def _rounded(values: Tensor) -> list[float]:
 
 
 def _sample(rows: Tensor) -> list[float]:
-    return _rounded(rows[len(rows) // 128 * 64, :_SAMPLES])
+    return _rounded(rows[sampled_row(len(rows)), :_SAMPLES])
 
 
 def _sketch(rows: Tensor, format: str) -> Sketch:
@@ -156,12 +181,14 @@ def _sketch(rows: Tensor, format: str) -> Sketch:
     return Sketch(format, norm, rounded)
 
 
-def _samples_differ(first: list[float], second: list[float], is_quantized: bool) -> bool:
+def samples_differ(first: ArrayLike, second: ArrayLike, is_quantized: bool) -> bool:
+    """Return whether rounding cannot explain the difference between two samples from the start of a row."""
     a, b = np.array(first), np.array(second)
     if a.shape != b.shape:
         return True
     if is_quantized:  # that hides small differences, but never reverses the order of two values in a block
-        return bool(((a[:, None] - a) * (b[:, None] - b) < 0).any())
+        a, b = (np.pad(each, (0, -len(each) % BLOCK), "edge").reshape(-1, BLOCK, 1) for each in (a, b))
+        return bool(((a - a.swapaxes(1, 2)) * (b - b.swapaxes(1, 2)) < 0).any())
     return bool((abs(a - b) > 0.02 * np.maximum(abs(a), abs(b)) + 1e-6).any())
 
 

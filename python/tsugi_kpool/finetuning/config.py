@@ -108,6 +108,7 @@ class FinetuneConfig:
     sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")
+    base: str | None = _option(None, "model", "the base model of an adapter or of the run to resume, if it has moved or was replaced (default: the recorded one)", str, "MODEL")
     # fmt: on
 
     def __post_init__(self) -> None:

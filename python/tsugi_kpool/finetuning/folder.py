@@ -160,7 +160,7 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
                     rows.write_table(file, values["columns"])
                 else:
                     rows.write_json_lines(file)
-    for name in ("model", "data", "out", "eval_data", "chat_template", "diagnostics_dir"):
+    for name in ("model", "base", "data", "out", "eval_data", "chat_template", "diagnostics_dir"):
         if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
             values[name] = os.path.abspath(path)
     # The coordinator's address contains its key, and the other two should not happen again unasked.

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 #: The fields of ``FinetuneConfig`` that apply.
 OPTIONS = (
     "columns", "encoding", "max_length", "dataset_config", "dataset_train_split",
-    "chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code",
+    "chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code", "base",
 )  # fmt: skip
 Table = list[dict[str, object]]
 #: A row's location, its columns, and its conversation if it has one.
@@ -59,8 +59,8 @@ def predict(
         max_new_tokens: The most tokens of an answer that is not a label. A longer one ends in " ...".
         verbose: Print the progress.
         probabilities: Add the column ``probability_LABEL`` for each label of an encoder.
-        **options: Fields of :class:`FinetuneConfig` for reading the data and loading the model, such as ``columns``.
-            By default, a row becomes a prompt as it did in training.
+        **options: Fields of :class:`FinetuneConfig` for reading the data and loading the model, such as ``columns``
+            and ``base``. By default, a row becomes a prompt as it did in training.
 
     Returns:
         The rows in their order, with their own columns and ``prediction``. A classifier gives only labels that it was
@@ -137,10 +137,10 @@ def _predict(
     file = None if out is None else _checked(Path(out).expanduser(), config.data)
     with console.capturing():
         from .models.model import fast_matmuls, find_device, load_for_inference
-        from .models.source import open_model
+        from .models.source import open_for_inference
         from .tasks import task_for
 
-        source, report = open_model(config), Report()
+        source, report = open_for_inference(config), Report()
         source.fit_conversations(config)
         _read(config, source, table, report, console)
         task = task_for(source, report)

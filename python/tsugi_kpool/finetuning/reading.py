@@ -68,7 +68,7 @@ def can_read_again(config: FinetuneConfig) -> bool:
 
 def _target_column_for(config: FinetuneConfig, console: Console) -> TargetColumn | None:
     """Return None for a language model, and for the run or the adapter of a release that read answers differently."""
-    if not (FORMATS[config.run_format or RUN_FORMAT].reads_targets and _may_be_encoder(config.model)):
+    if not (FORMATS[config.run_format or RUN_FORMAT].reads_targets and _may_be_encoder(config.base or config.model)):
         return None
 
     with console.capturing():

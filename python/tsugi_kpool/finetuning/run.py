@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import gc
 from pathlib import Path
 
@@ -30,6 +31,7 @@ from .training.failures import explaining_failures, how_to_resume
 from .training.folders import OutputFolders
 from .training.loading import load, with_common_dtype
 from .training.loop import build_trainer, train
+from .training.mapped_files import MappedFiles
 from .training.nonfinite import Overflow
 from .training.parallel.data_parallel import broadcast_adapter
 from .training.parallel.elastic import earlier_classifier_format, sync_config
@@ -78,39 +80,35 @@ def _run(
         plan, model = load(plan, args, device, console)
         if given.merge and args.should_save:
             rehearse_merge(given, plan.source, model, out / "merged", console)
-        trainer = build_trainer(plan, model, folders, callbacks, sync, method, console)
-        reporter = Reporter(plan, trainer.budget, console)
-        saved = train(plan, trainer, reporter, resume)
+        plan = _with_gguf_adapter(plan)
 
-        if args.world_size > 1:
-            broadcast_adapter(model)
-        reporter.measure_end(trainer)
-        if trainer.run_step() >= trainer.total_steps:
-            folders.delete_copies()
-        all_ranks().close()
+        with MappedFiles(plan.source).watching() as mapped:
+            trainer = build_trainer(plan, model, folders, callbacks, sync, method, console)
+            reporter = Reporter(plan, trainer.budget, console)
+            saved = train(plan, trainer, reporter, mapped, resume)
 
-        result = FinetuneResult(out, plan.config, trainer.taken_steps())
-        if not args.should_save:
-            return result
-        result.planned_steps = trainer.run_step()
-        reporter.finish(trainer, result)
+            if args.world_size > 1:
+                broadcast_adapter(model)
+            reporter.measure_end(trainer)
+            if trainer.run_step() >= trainer.total_steps:
+                folders.delete_copies()
+            all_ranks().close()
+
+            result = FinetuneResult(out, plan.config, trainer.taken_steps())
+            if not args.should_save:
+                return result
+            result.planned_steps = trainer.run_step()
+            reporter.finish(trainer, result)
         hub.write_card(result, plan, repository)
         console.say("saved", f"adapter in {out}, plot in {out / 'loss.png'}")
 
         commands = _next_commands(plan, out)
-        if plan.source.gguf:
-            from .export.gguf_adapter import ADAPTER_FILE, write_gguf_adapter  # which need the gguf package
-
-            commands += write_gguf_adapter(dataclasses.replace(plan.source, adapter=str(out)), out / ADAPTER_FILE)
-            saved.append(ADAPTER_FILE)
         if given.merge:
             adapter_loss = reporter.sample_loss(model)
             del trainer, model
             gc.collect()
             result.merged = out / "merged"
-            merged = write_merged(
-                plan.config, out, result.merged, console, plan.source.base, rows=reporter.trained_rows
-            )
+            merged = write_merged(plan.config, out, result.merged, console, plan.source, rows=reporter.trained_rows)
             reporter.compare_merged(result.merged, device, adapter_loss, merged.rounding)
             commands += merged.commands
         elif (out / "merged").exists() and trainer.progress.tokens:
@@ -141,6 +139,16 @@ def _checked_plan(given: FinetuneConfig, examples: Examples, held_out: Examples 
     return plan
 
 
+def _with_gguf_adapter(plan: Plan) -> Plan:
+    """Let every save of an adapter on a GGUF file write that format too."""
+    if not plan.source.gguf:
+        return plan
+    from .export.gguf_adapter import convert_in_place  # which needs the gguf package
+
+    source = dataclasses.replace(plan.source, adapter=str(plan.config.out))
+    return dataclasses.replace(plan, convert_adapter=functools.partial(convert_in_place, source))
+
+
 def _next_commands(plan: Plan, out: Path) -> list[str]:
     """Repeat the flags without which the model may not load or not fit."""
     flags = {
@@ -155,4 +163,8 @@ def _next_commands(plan: Plan, out: Path) -> list[str]:
         commands.append(shell.join(["tsugi-kpool", "predict", out, "NEW_ROWS.csv", *given]))
     if writes_text(plan.source):
         commands.append(shell.join(["tsugi-kpool", "chat", out, *given]))
+    if plan.source.gguf:
+        from .export.gguf_adapter import ADAPTER_FILE, serving_commands
+
+        commands += serving_commands(dataclasses.replace(plan.source, adapter=str(out)), out / ADAPTER_FILE)
     return commands

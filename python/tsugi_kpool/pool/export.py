@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from ..adapters.export_config import check_fields, check_initialization, plain_config
 from ..adapters.exported import PREFIX, Exported, base_name, lora_tensors
 from ..adapters.factors import Factors, compress, to_common_rank
+from ..comm.base_record import BaseRecord
 from ..handle.base import Adapters
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
@@ -104,6 +105,8 @@ def export(
             result = _per_adapter(source, save_embedding_layers)
         else:
             result = _one_adapter(source, mode, source.configs[0].r if r is None else r, save_embedding_layers)
+        record = BaseRecord.of_model(source.model)
+    result.base_record = record if record.samples else None  # a model on the meta device has none
     return result if folder is None else result.written(folder, "export")
 
 

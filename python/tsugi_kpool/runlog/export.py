@@ -6,11 +6,14 @@ import json
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import cast
 
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from ..comm.base_model import BaseModel
+from ..comm.base_record import PLAIN_STARTS, RECORD, BaseRecord
 from ..comm.errors import SyncError
 from ..util import system
 from .calibration import calibration_of
@@ -36,7 +39,10 @@ def pull(log: RunLog, folder: Path, overwrite: bool) -> None:
         raise ValueError(f"--into {folder} holds run {origin.id}, not {ledger.id}. Pass another folder or --overwrite")
     calibration = calibration_of(log)
     missing = write_adapter(log.description, log.state.weights, folder, calibration.divisors)
-    digests = _digests(folder, _write_settings(log, calibration.files or log.description.get("files", {}), folder))
+    stored = calibration.files or log.description.get("files") or {}
+    digests = _digests(folder, _write_settings(log, stored, folder))
+    if RECORD in stored:  # that of `train` has longer samples, and the revision
+        (folder / RECORD).write_text(stored[RECORD], encoding="utf-8", newline="")
     facts = {"run": ledger.id, "ancestors": ledger.ancestors, "version": ledger.version, "steps": ledger.steps}
     (folder / ORIGIN).write_text(json.dumps(facts | {"sha256": digests}, indent=2), encoding="utf-8")
     if log.state.is_damaged:
@@ -103,12 +109,15 @@ def write_adapter(
     folder.mkdir(parents=True, exist_ok=True)
     keys = {} if description["peft"] is None else description["peft"]["keys"]
     adapter, config, parameters = (folder / name for name in FILES)
+    (folder / RECORD).unlink(missing_ok=True)
     if keys:
         saved = {key: tensors[name].clone() for key, name in keys.items() if name in tensors}
         for key in saved:
             saved[key] /= (divisors or {}).get(key, 1)
         _save(saved, adapter)
         config.write_text(json.dumps(description["peft"]["config"], indent=2, sort_keys=True), encoding="utf-8")
+        if description["peft"]["config"].get("init_lora_weights", True) in PLAIN_STARTS:
+            BaseRecord.of_description(cast(BaseModel, description)).write(folder)
     else:
         adapter.unlink(missing_ok=True)
         config.unlink(missing_ok=True)

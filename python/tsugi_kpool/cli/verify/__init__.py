@@ -4,9 +4,10 @@ import argparse
 import contextlib
 import json
 import math
+import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import huggingface_hub
 import torch
@@ -15,6 +16,9 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from ...adapters.export_config import check_fields
+from ...comm.base_record import RECORD
+from ...finetuning.config import FinetuneConfig
+from ...finetuning.console import Console
 from ...pool.tuner import KPoolLoraConfig
 from ...util import shell
 from ..client import BadRequestError, Client, NotFoundError
@@ -25,6 +29,9 @@ from ..workload import DTYPES, silence_transformers
 from .llama import llama_server
 from .logprobs import TOLERANCE, Observed, TokenMatcher, rms
 from .probes import TRANSPOSITIONS, Probe, Reference
+
+if TYPE_CHECKING:
+    from ...finetuning.models.source import ModelSource
 
 _PROMPTS = json.loads(Path(__file__).with_name("prompts.json").read_bytes())
 TEXTS, CHATS = _PROMPTS["texts"], _PROMPTS["chats"]
@@ -61,7 +68,8 @@ def main(options: argparse.Namespace) -> int:
     try:
         check_fields(config, str(options.adapter))
         folders = {name: _local_folder(options.adapter)}
-        tokenizer, model = _load(folders[name], base, config, options)
+        source = _open_recorded(folders[name], options.base)
+        tokenizer, model = _load(folders[name], base, source, config, options)
         reference = Reference(model, [tokenizer(text).input_ids for text in TEXTS])
         probes = {f"{name}-{kind}": reference.add_probe(kind) for kind in reference.layer_types}
         for each, probe in probes.items():
@@ -72,7 +80,7 @@ def main(options: argparse.Namespace) -> int:
     with contextlib.ExitStack() as stack:
         url = options.against
         if not url.startswith(("http://", "https://")):
-            url = stack.enter_context(llama_server(Path(url), base, folders))
+            url = stack.enter_context(llama_server(Path(url), _files_of(source) if source else base, folders))
         probes[name] = reference.adapter
         findings = list(_findings(Client(url, base, folders), reference, tokenizer, probes, folders))
     # The adapter itself comes last and must be confirmed. An inconclusive probe only fails to locate a fault.
@@ -111,17 +119,40 @@ def _local_folder(adapter: str) -> Path:
     return Path(huggingface_hub.snapshot_download(adapter, ignore_patterns=["*/*", "*.gguf"]))
 
 
-def _load(folder: Path, base: str, config: LoraConfig, options: argparse.Namespace) -> tuple[Any, PeftModel]:
+def _open_recorded(folder: Path, base: str | None) -> "ModelSource | None":
+    """Find the base of an adapter that has a record of it, as the other commands do."""
+    from ...finetuning.models.source import open_model
+
+    if not (folder / RECORD).is_file():
+        return None
+    with Console(file=sys.stderr).capturing():
+        return open_model(FinetuneConfig(str(folder), "", base=base))
+
+
+def _files_of(source: "ModelSource") -> str:
+    return str(source.gguf.file.path) if source.gguf else source.base
+
+
+def _load(
+    folder: Path, base: str, source: "ModelSource | None", config: LoraConfig, options: argparse.Namespace
+) -> tuple[Any, PeftModel]:
     from transformers import AutoTokenizer
 
+    from ...finetuning.models.base_weights import warn_of_other_base
     from ...finetuning.models.from_gguf import load_gguf
     from ...finetuning.models.gguf.location import is_gguf_name
 
+    base = _files_of(source) if source else base
     if is_gguf_name(base):
         model, tokenizer = load_gguf(base, dtype=DTYPES[options.dtype], device=options.device)
     else:
         model, tokenizer = base_of(base, config, folder, True), None
         model.to(options.device, DTYPES[options.dtype]).requires_grad_(False)
+    if source:
+        tokenizer = source.gguf.tokenizer if source.gguf else None  # which has Ollama's prompt
+        with Console(file=sys.stderr).capturing():
+            warn_of_other_base(source)
+
     has_tokenizer = (folder / "tokenizer_config.json").exists()
     if has_tokenizer or tokenizer is None:
         tokenizer = AutoTokenizer.from_pretrained(folder if has_tokenizer else base)

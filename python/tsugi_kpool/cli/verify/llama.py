@@ -65,7 +65,7 @@ def _convert(adapter: Path, base: str, file: str) -> None:
         from ...finetuning.export.gguf_adapter import write_gguf_adapter  # which needs the gguf package
 
         try:
-            write_gguf_adapter(open_model(FinetuneConfig(str(adapter), ""), base), Path(file))
+            write_gguf_adapter(open_model(FinetuneConfig(str(adapter), "", base=base)), Path(file))
         except FinetuneError as error:
             raise CommandError(
                 f"{error}. To try llama.cpp's converter, set LLAMA_CPP to the folder of {script.name}"

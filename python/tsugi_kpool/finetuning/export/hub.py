@@ -30,8 +30,8 @@ def write_card(result: FinetuneResult, plan: Plan, repository: str | None) -> No
     if _MARK not in existing and "[More Information Needed]" not in existing:
         return
     source, data = plan.source, plan.data
-    is_local = Path(source.base).exists()  # the Hub rejects a path as base_model
-    base = Path(source.base).resolve().name if is_local else source.base
+    is_local = Path(source.base_name).exists()  # the Hub rejects a path as base_model
+    base = Path(source.base_name).resolve().name if is_local else source.base_name
     template, tag, cls = plan.task.card()
     metadata = ModelCardData(
         base_model=None if is_local or source.gguf else base, library_name="peft", pipeline_tag=tag
@@ -97,7 +97,7 @@ def upload_classifier(repository: str, plan: Plan, console: Console) -> str:
     """Upload the merged model to its branch, and return the line that loads it."""
     out = Path(plan.config.out)
     with tempfile.TemporaryDirectory(dir=out) as temporary:
-        write_merged(plan.config, out, folder := Path(temporary, "model"), console, plan.source.base)
+        write_merged(plan.config, out, folder := Path(temporary, "model"), console, plan.source)
         with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
             HfApi().create_branch(repository, branch=_BRANCH, exist_ok=True)
             HfApi().upload_folder(

@@ -20,9 +20,11 @@ from ..console import Console
 from ..disk import require_space
 from ..errors import FinetuneError
 from ..folder import CHAT_SETTINGS, LABELS
+from ..models.base_weights import require_base_of_merge
 from ..models.checkpoint import Checkpoint
+from ..models.files import find_file
 from ..models.model import load_adapter
-from ..models.source import ModelSource, find_file, open_model
+from ..models.source import ModelSource, open_model
 from ..tasks import task_for, writes_text
 from ..tasks.base import Row
 from .engines import EngineFiles
@@ -77,12 +79,17 @@ def write_merged(
     adapter: Path,
     folder: Path,
     console: Console,
-    base: str | None,
+    trained: ModelSource | None = None,
     dtype: str | None = None,
     rows: Sequence[Row] = (),
 ) -> Merged:
-    """Merge a saved adapter into its base. A base in GGUF is then checked on these trained ``rows``."""
-    source = open_model(dataclasses.replace(options, model=str(adapter), chat_template=None), base)
+    """Merge a saved adapter into its base. A base in GGUF is then checked on these trained ``rows``.
+
+    Args:
+        trained: The model that this process has trained. Its GGUF file is still open, whatever has its name now.
+    """
+    options = dataclasses.replace(options, base=None if trained else options.base, chat_template=None)
+    source = open_model(dataclasses.replace(options, model=str(adapter)), stored=trained.gguf if trained else None)
     check_folder(folder, adapter, source)
 
     with _replacing(folder) as staging, console.phase("merging", f"into {folder}"):
@@ -90,13 +97,16 @@ def write_merged(
             shutil.copyfile(settings, staging / settings.name)
 
         if source.gguf:
+            require_base_of_merge(source)
             return _write_gguf(options, source, staging, folder, rows, console)
 
-        engines = check_merge(options, source, folder, console, dtype)
+        engines = check_merge(options, source, folder, console, dtype)  # which downloads the weights
+        require_base_of_merge(source)
         if source.labels() and not writes_text(source):
             rounding = _write_classifier(options, source, staging, dtype)
         else:
             rounding = _write_language_model(options, source, staging, dtype, console)
+        require_base_of_merge(source)  # its files are opened by name, and may have been replaced meanwhile
         if engines is not None:
             engines.write(staging, Checkpoint(str(staging), torch.float32))
     return Merged(rounding, engines.commands() if engines else [])
@@ -158,7 +168,7 @@ def _write_classifier(options: FinetuneConfig, source: ModelSource, folder: Path
 def _write_language_model(
     options: FinetuneConfig, source: ModelSource, folder: Path, dtype: str | None, console: Console
 ) -> float:
-    original = open_model(dataclasses.replace(options, model=source.base, chat_template=None))
+    original = open_model(dataclasses.replace(options, model=source.base, base=None))
     merger = Merger(source, str(source.adapter), getattr(torch, dtype) if dtype else None)
     with console.phase("merging", "tensors", len(merger.checkpoint.keys)):
         merger.write(folder)

@@ -1,5 +1,6 @@
 """Merge an adapter into a base model in GGUF, and check that the written weights keep what it has learned."""
 
+import contextlib
 import dataclasses
 import gc
 from collections.abc import Sequence
@@ -54,6 +55,7 @@ class GgufMerge:
         self._write(path)
         if rows:
             self._check(path, rows)
+        self._base.file.opened.check()
         return self._merged.rounding
 
     def _check(self, path: Path, rows: list[Row]) -> None:
@@ -70,7 +72,7 @@ class GgufMerge:
             self._console.warn(
                 "the merged weights lose a part of the training. Serve the adapter with llama-server --lora"
             )
-        sizes = f"{format_size(path.stat().st_size)} (base: {format_size(self._base.file.path.stat().st_size)})"
+        sizes = f"{format_size(path.stat().st_size)} (base: {format_size(self._base.file.opened.size)})"
         self._console.say("checked", f"{sizes}; on {counted(len(rows), 'trained row')}, {_compared(found, expected)}")
 
     @property
@@ -117,7 +119,9 @@ class GgufMerge:
         return rows
 
     def _score_file(self, path: Path, rows: list[Row]) -> Score:
-        return self._score(dataclasses.replace(self._source, adapter=None, gguf=open_gguf(str(path))), rows)
+        stored = open_gguf(str(path))
+        with contextlib.closing(stored.file.opened):  # Windows cannot move an open file
+            return self._score(dataclasses.replace(self._source, adapter=None, gguf=stored), rows)
 
     def _score(self, source: ModelSource, rows: list[Row]) -> Score:
         options, task = self._options, task_for(source, Report())

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import math
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -14,7 +13,8 @@ from safetensors import safe_open
 from torch import Tensor
 
 from ..errors import FinetuneError
-from .source import find_file
+from .files import find_file, possible_shards, weight_files
+from .stored_rows import RowReader, scales_of
 
 #: The tensors that bitsandbytes stores beside a quantized weight.
 _QUANTIZATION = (".weight.absmax", ".weight.quant_", ".weight.nested_", ".SCB", ".weight_format")
@@ -31,7 +31,9 @@ class Checkpoint:
     def __init__(self, model: str, dtype: torch.dtype):
         self._model, self._dtype = model, dtype
         self._files, self._stored = dict[str, Path](), dict[str, Stored]()
-        for file in _weight_files(model):
+        if not (files := weight_files(model)):
+            raise FinetuneError(f"the weights of {model} were not found. Check its folder, or the network")
+        for file in files:
             listed = _list(file)
             self._files |= dict.fromkeys(listed, file)
             self._stored |= listed
@@ -45,7 +47,7 @@ class Checkpoint:
 
     def __getitem__(self, key: str) -> Tensor:
         key = self.keys[key]
-        tensor, scales = _read(self._files[key], key), _scales_of(key)
+        tensor, scales = _read(self._files[key], key), scales_of(key)
         if f"{key}.absmax" in self._files:
             from bitsandbytes.functional import QuantState, dequantize_4bit
 
@@ -64,12 +66,19 @@ class Checkpoint:
     def _from_fp8(self, key: str, codes: Tensor) -> Tensor:
         """There is one scale for the tensor, or one for each block of a matrix."""
         scales = _read(self._files[f"{key}_scale_inv"], f"{key}_scale_inv").float()
-        config = json.loads((find_file(self._model, "config.json") or Path(self._model, "config.json")).read_bytes())
-        block = config.get("quantization_config", {}).get("weight_block_size")
+        block = self._fp8_block()
         if block and scales.numel() > 1:
             for dim in (-2, -1):
                 scales = scales.repeat_interleave(block[dim], dim).narrow(dim, 0, codes.shape[dim])
         return codes.float().mul_(scales).to(self._dtype)
+
+    def _fp8_block(self) -> list[int] | None:
+        config = json.loads((find_file(self._model, "config.json") or Path(self._model, "config.json")).read_bytes())
+        return (config.get("quantization_config") or {}).get("weight_block_size")
+
+    def rows(self) -> RowReader:
+        shapes = {key: stored.shape for key, stored in self._stored.items()}
+        return RowReader(self._files, shapes, self._fp8_block())
 
     def stored(self, key: str) -> Stored:
         """Describe a tensor without reading it. One of 4 bits has the right size, but is a single row."""
@@ -77,7 +86,7 @@ class Checkpoint:
         shape, dtype = self._stored[key]
         if f"{key}.absmax" in self._files:
             return Stored((1, 2 * math.prod(shape) * dtype.itemsize), self._dtype)
-        return Stored(shape, self._dtype if _scales_of(key) in self._files or self._is_fp8(key) else dtype)
+        return Stored(shape, self._dtype if scales_of(key) in self._files or self._is_fp8(key) else dtype)
 
     @property
     def file_bytes(self) -> int:
@@ -88,36 +97,17 @@ class Checkpoint:
         return sum(math.prod(shape) * (dtype or own).itemsize for shape, own in map(self.stored, self.keys))
 
 
-def _scales_of(key: str) -> str:
-    return key.removesuffix("weight") + "SCB"
-
-
 def bytes_to_download(model: str) -> int:
     """Return the size of a Hub model's weight files that are not cached, or 0 if the Hub does not tell."""
     if Path(model).is_dir():
         return 0
 
-    for shards in _possible_shards(model):
+    for shards in possible_shards(model):
         absent = [name for name in shards if not isinstance(try_to_load_from_cache(model, name), str)]
         with contextlib.suppress(Exception), ThreadPoolExecutor(8) as pool:  # HTTP clients have no common base class
             found = pool.map(get_hf_file_metadata, [hf_hub_url(model, name) for name in absent])
             return sum(file.size or 0 for file in found)
     return 0
-
-
-def _possible_shards(model: str) -> Iterator[list[str]]:
-    """Yield the names of the weight files in each format, in the order in which transformers prefers them."""
-    for name in ("model.safetensors", "pytorch_model.bin"):
-        index = find_file(model, f"{name}.index.json")
-        yield sorted(set(json.loads(index.read_bytes())["weight_map"].values())) if index else [name]
-
-
-def _weight_files(model: str) -> list[Path]:
-    for shards in _possible_shards(model):
-        files = [find_file(model, shard) for shard in shards]
-        if all(files):
-            return list(filter(None, files))
-    raise FinetuneError(f"the weights of {model} were not found. Check its folder, or the network")
 
 
 def _list(file: Path) -> dict[str, Stored]:

@@ -26,6 +26,7 @@ from ...ops.selftest import dtype_name
 from ...util.warn import warn_user
 from ..config import FinetuneConfig
 from ..errors import FinetuneError, loading
+from .base_weights import warn_of_other_base
 from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit, total_host_memory
 from .placement import devices_of, placement
@@ -238,5 +239,6 @@ def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
 
 def load_for_inference(base: Any, source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
     """Return a base model with the source's adapter, on the fused kernels, and its description."""
+    warn_of_other_base(source)
     model = load_adapter(base, source.adapter) if source.adapter else base
     return model.eval(), accelerate(model, options)

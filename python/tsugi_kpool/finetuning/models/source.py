@@ -5,6 +5,7 @@ import copy
 import functools
 import json
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -16,16 +17,18 @@ from transformers import (
     AutoConfig,
     AutoTokenizer,
     GenerationConfig,
+    PretrainedConfig,
     PreTrainedTokenizerBase,
 )
-from transformers.utils import cached_file
 
 from ...data.rows.trained import Trained
 from ...data.tokens.templates import PLAIN_TEMPLATE
 from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
-from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, base_model_folder, trained_in
+from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, trained_in
+from .base_location import Recorded, base_of, recorded_in
+from .files import at_revision, find_file
 from .gguf.chat import begin_with_bos
 from .gguf.errors import UnsupportedError
 from .gguf.location import is_gguf_name
@@ -53,6 +56,10 @@ class ModelSource:
     trust_remote_code: bool
     #: The base, if it is a GGUF file.
     gguf: "StoredModel | None" = None
+    #: The name under which an adapter refers to the base. For an earlier revision on the Hub, ``base`` is its folder.
+    base_name: str = ""
+    #: The weights on which the adapter was trained, if it has a record of them.
+    recorded: Recorded | None = None
 
     @property
     def context(self) -> int:
@@ -121,15 +128,6 @@ class ModelSource:
         return trained_in(files[0].parent if files else Path(name))
 
 
-def find_file(model: str, name: str) -> Path | None:
-    """Return a file of a local or a Hub model, if it has one."""
-    if is_gguf_name(model) and not os.path.isdir(model):
-        return None
-    with contextlib.suppress(OSError, ValueError):
-        return Path(cached_file(model, name))
-    return None
-
-
 def _go_offline_if_unreachable(model: str) -> None:
     """Use only the cache if the Hub does not answer. Otherwise every absent file would be retried for 20 s."""
     try:
@@ -139,8 +137,22 @@ def _go_offline_if_unreachable(model: str) -> None:
         huggingface_hub.constants.HF_HUB_OFFLINE |= is_unreachable(error)
 
 
-def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
-    """Open ``options.model``. An adapter's own tokenizer and stop tokens take precedence over those of its base."""
+def open_for_inference(options: FinetuneConfig) -> ModelSource:
+    source = open_model(options)
+    if options.base and source.adapter is None:
+        raise FinetuneError(f"--base {options.base} is for an adapter, but {options.model} is a whole model")
+    return source
+
+
+def open_model(
+    options: FinetuneConfig, checkpoint: Recorded | None = None, stored: "StoredModel | None" = None
+) -> ModelSource:
+    """Open ``options.model``. An adapter's own tokenizer and stop tokens take precedence over those of its base.
+
+    Args:
+        checkpoint: That of the run to resume. Its revision of the base is preferred, or else the adapter's.
+        stored: The base in GGUF, if it is open already.
+    """
     name, trust, adapter = os.path.expanduser(options.model), options.trust_remote_code, None
     with loading(name):
         _go_offline_if_unreachable(name)
@@ -148,15 +160,21 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
             raise FinetuneError(
                 f"the model {name} is a file, but not in GGUF. Pass MODEL, a folder or a Hub name, before DATA"
             )
+        base_name = os.path.expanduser(options.base or name)
         if file := find_file(name, "adapter_config.json"):
-            adapter, base = name, base or _base_of(name, file)
-    base = base or name
-    stored = open_gguf(base) if is_gguf_name(base) else None
+            adapter = name
+            base_name = base_name if options.base else base_of(name, file)
+
+    recorded = recorded_in(adapter) if adapter else None
+    earlier = None if options.base else checkpoint or recorded
+    if stored:
+        base, config = base_name, stored.config
+    else:
+        with _suggesting_base(adapter or (checkpoint and str(checkpoint.folder)), options):
+            revision = earlier.revision_of(base_name) if earlier else ""
+            base, config, stored = _open_base(base_name, revision, trust, is_reached=base_name == name)
 
     with loading(base):
-        if adapter:
-            _go_offline_if_unreachable(base)
-        config = stored.config if stored else AutoConfig.from_pretrained(base, trust_remote_code=trust)
         if getattr(config, "is_encoder_decoder", False):
             raise FinetuneError(f"{base} is an encoder-decoder model. Choose a causal language model or an encoder")
         tokenizer = _open_tokenizer(adapter, base, stored, trust)
@@ -170,20 +188,46 @@ def open_model(options: FinetuneConfig, base: str | None = None) -> ModelSource:
     if stored:
         _check_gguf(options, base, stored, adapter is not None or tokenizer.chat_template is not None)
         begin_with_bos(tokenizer)
+    template, length = tokenizer.chat_template, options.max_length
     source = ModelSource(
-        base, adapter, config, tokenizer, tokenizer.chat_template, generation, options.max_length, trust, stored
+        base, adapter, config, tokenizer, template, generation, length, trust, stored, base_name, recorded
     )
     if source.context > 1:
         source.max_length = min(options.max_length, source.context)
     return source
 
 
-def open_gguf(name: str) -> "StoredModel":
+def _open_base(
+    name: str, revision: str, trust: bool, is_reached: bool
+) -> tuple[str, PretrainedConfig, "StoredModel | None"]:
+    """Return the name or folder from which the base is loaded, its config, and its file if that is in GGUF."""
+    if is_gguf_name(name):
+        stored = open_gguf(name, revision)
+        return name, stored.config, stored
+
+    with loading(name):
+        if not is_reached:
+            _go_offline_if_unreachable(name)
+        base = at_revision(name, revision) if revision else name
+        return base, AutoConfig.from_pretrained(base, trust_remote_code=trust), None
+
+
+@contextlib.contextmanager
+def _suggesting_base(adapter: str | None, options: FinetuneConfig) -> Iterator[None]:
+    try:
+        yield
+    except FinetuneError as error:
+        if adapter is None or options.base:
+            raise
+        raise FinetuneError(f"{error}. If the base model of {adapter} has moved, pass --base with its place") from error
+
+
+def open_gguf(name: str, revision: str = "") -> "StoredModel":
     with loading(name):
         from .gguf.model import StoredModel  # which needs the gguf package
 
         try:
-            return StoredModel(name)
+            return StoredModel(name, revision)
         except UnsupportedError as error:
             raise FinetuneError(f"the model {name} could not be loaded: {error}") from error
 
@@ -225,15 +269,6 @@ def _restore_tokenizer(tokenizer: Any, adapter: str) -> None:
         changed = json.loads(file.read_bytes()).get("tokenizer", {})
         for name in changed.keys() & {"eos_token", "model_max_length"}:
             setattr(tokenizer, name, changed[name])
-
-
-def _base_of(adapter: str, config_file: Path) -> str:
-    """Return an adapter's base model. A relative path in its config starts at the directory in which it was trained."""
-    if not (base := json.loads(config_file.read_bytes()).get("base_model_name_or_path")):
-        raise FinetuneError(f"{config_file} names no base model. Set its base_model_name_or_path")
-    folder = base_model_folder(adapter) or ""
-    has_moved = not Path(base).exists() and folder.endswith(Path(base).name) and Path(folder, "config.json").is_file()
-    return folder if has_moved else base
 
 
 def _read_template(value: str, trust_remote_code: bool) -> Any:

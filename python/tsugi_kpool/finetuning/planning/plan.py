@@ -3,17 +3,20 @@
 import dataclasses
 import json
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...comm.job import all_ranks
 from ...data.rows.fields import as_option
 from ...data.rows.report import counted
 from ..config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from ..console import Console
 from ..dataset import Examples
 from ..errors import FinetuneError
-from ..folder import stored_settings
+from ..folder import last_checkpoint, settings_in, stored_settings
 from ..goal import Content
+from ..models.base_location import Recorded, recorded_in
 from ..models.source import ModelSource, open_model
 from ..reading import can_read_again, read_data
 from ..tasks import Task, task_for
@@ -32,6 +35,8 @@ class Plan:
     config: FinetuneConfig
     task: Task
     data: Splits
+    #: Converts the adapter after each save, and returns the name of the new file.
+    convert_adapter: Callable[[], str] | None = None
 
     @property
     def source(self) -> ModelSource:
@@ -72,8 +77,14 @@ class Plan:
         return f"{counted(self.steps, 'step')} ({self.epochs:.3g} epochs), learning rate {self.config.learning_rate:g}"
 
 
+def recorded_checkpoint(config: FinetuneConfig) -> Recorded | None:
+    """Return the checkpoint that this config would resume, if it has a record of its base."""
+    checkpoint = None if config.overwrite else last_checkpoint(Path(config.out))[0]
+    return recorded_in(str(checkpoint)) if checkpoint else None
+
+
 def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | None, console: Console) -> Plan:
-    source = open_model(given)
+    source = open_model(given, recorded_checkpoint(given))
     _check(given, source)
     _choose_length(given, source, examples)
 
@@ -105,6 +116,11 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
 def _check(config: FinetuneConfig, source: ModelSource) -> None:
     if Path(config.out).resolve() in (Path(name).resolve() for name in (source.base, source.adapter) if name):
         raise FinetuneError(f"--out {config.out} is the folder of the model that is trained. Choose another folder")
+    if config.base and not (source.adapter or settings_in(Path(config.out)) or all_ranks().size > 1):
+        raise FinetuneError(
+            f"--base {config.base} is for an adapter or a run to resume, but {config.model} is a whole model and "
+            f"{config.out} holds no run. Pass the model to train as MODEL"
+        )
     if config.load_in_4bit and (method := source.quantization.get("quant_method", "bitsandbytes")) != "bitsandbytes":
         raise FinetuneError(
             f"{source.base} is already quantized with {method}. For --load-in-4bit, use its 16-bit version"

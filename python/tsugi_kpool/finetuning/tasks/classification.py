@@ -30,8 +30,9 @@ from ..errors import FinetuneError, loading
 from ..folder import LABELS
 from ..goal import Content, answers_of, as_labels
 from ..models.fastest_rank import on_fastest_rank
+from ..models.files import find_file
 from ..models.model import check_weights, load_finite
-from ..models.source import ModelSource, find_file
+from ..models.source import ModelSource
 from ..models.targets import encoder_targets
 from ..scoring.metrics import Kind, Metrics
 from ..scoring.score import Score, pairs_of, prompt_of, sample_rows

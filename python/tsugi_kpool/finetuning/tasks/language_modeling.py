@@ -20,8 +20,9 @@ from ..dataset import Examples
 from ..errors import FinetuneError
 from ..goal import Content, read_content
 from ..models.batches import Collator
+from ..models.files import find_file
 from ..models.model import load_base, model_class, unlearned_tokens
-from ..models.source import ModelSource, find_file
+from ..models.source import ModelSource
 from ..models.targets import add_adapter
 from ..scoring import unseen
 from ..scoring.answers import Examiner

@@ -10,7 +10,7 @@ from ...data.examples import is_named
 from ...util import shell
 from ..config import FinetuneConfig
 from ..folder import CONFIG
-from ..models.source import find_file
+from ..models.files import find_file
 from ..planning.plan import Plan
 from ..result import FinetuneResult
 from ..scoring.metrics import Metrics, merit

@@ -28,6 +28,7 @@ def write_checkpoint(trainer: Trainer, state: TrainerState) -> None:
 
     with staged(folder, last=TRAINER_STATE_NAME) as staging:
         trainer.model.save_pretrained(staging)
+        trainer.model.base_record.write(staging)
         for name, value in files.items():
             buffer = io.BytesIO()  # torch would not tell why a write has failed
             torch.save(value, buffer)

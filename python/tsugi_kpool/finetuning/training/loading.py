@@ -1,11 +1,13 @@
 """Load the model that a plan trains, and fit the plan to it."""
 
+import os
 from pathlib import Path
 
 import torch
 from peft import PeftModel
 from transformers import TrainingArguments
 
+from ...comm.base_record import BaseRecord
 from ...comm.consistency import describe_values
 from ...comm.job import from_all_ranks
 from ...ops.selftest import dtype_name
@@ -13,9 +15,11 @@ from ..config import DefaultLength
 from ..console import Console
 from ..errors import FinetuneError
 from ..folder import record
+from ..models.base_weights import record_base, require_base_of_run, warn_of_other_base
 from ..models.memory import longest_example
 from ..models.model import accelerate, choose_dtype, dtype_for, find_device, load_adapter
-from ..planning.plan import Plan
+from ..models.source import ModelSource
+from ..planning.plan import Plan, recorded_checkpoint
 from ..tasks import writes_text
 from .parallel.elastic import is_elastic
 
@@ -52,6 +56,7 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
     encoder = task.encoder
     with console.phase("loading", source.base):
         base = task.load(config, device)
+        base_record = _checked_base(plan, console)
     planned = choose_dtype(config.dtype, device, source.config.model_type)
     if planned is torch.float16 and base.get_input_embeddings().weight.dtype is torch.float32:
         plan = plan.in_dtype("float32")
@@ -64,6 +69,8 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
             model = task.adapt(base, config, plan.data.train, console)
         else:
             model = load_adapter(base, source.adapter, is_trainable=True)
+        model.base_record = base_record  # which every save writes
+        model.active_peft_config.base_model_name_or_path = _name_for_peft(source)
         console.say("model", accelerate(model, config))
         task.check_scoring(model)
 
@@ -77,3 +84,22 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
             plan = plan.again(console)
             record(Path(config.out), plan.settings)
     return plan, model
+
+
+def _checked_base(plan: Plan, console: Console) -> BaseRecord:
+    """Return the record of the base that was just loaded, unless the run began on other weights."""
+    source = plan.source
+    found = record_base(source)
+    if not found.samples:
+        console.warn(f"the weight files of {source.base} cannot be sampled, so a change of them would go unnoticed")
+
+    require_base_of_run(source, recorded_checkpoint(plan.config), found)
+    warn_of_other_base(source, found)
+    return found
+
+
+def _name_for_peft(source: ModelSource) -> str:
+    """At each save, PEFT would ask the Hub for a repository with the name of a file such as ``base.gguf``."""
+    name = source.base_name
+    is_bare_file = source.gguf and os.path.exists(name) and not name.startswith(".")
+    return os.path.join(os.curdir, name) if is_bare_file else name

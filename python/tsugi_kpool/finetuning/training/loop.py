@@ -17,6 +17,7 @@ from ..planning.plan import Plan
 from .arguments import build_arguments
 from .failures import save_and_explain
 from .folders import OutputFolders
+from .mapped_files import MappedFiles
 from .parallel.elastic import Synchronized
 from .parallel.sync_method import Method
 from .rehearsal import rehearsal_for
@@ -39,7 +40,7 @@ def build_trainer(
 ) -> AdapterTrainer:
     config, args = plan.config, build_arguments(plan, folders.saves_results)
     experiment = _experiment(plan, model)
-    synchronized = Synchronized(config, sync, experiment, inference_files(plan), folders.is_owner, console)
+    synchronized = Synchronized(config, sync, experiment, inference_files(plan, model), folders.is_owner, console)
     with console.phase("preparing", "the steps"):
         trainer = AdapterTrainer(model, args, plan, folders, callbacks, synchronized, method, console)
         trainer.rehearsal = plan.task.variation(plan.data.train, config.seed) or rehearsal_for(plan, trainer)
@@ -56,12 +57,13 @@ def _experiment(plan: Plan, model: PeftModel) -> dict[str, object]:
     return shared | {"--warmup-steps": config.warmup_steps, "adapter": adapter}
 
 
-def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, resume: str) -> list[str]:
+def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, mapped: MappedFiles, resume: str) -> list[str]:
     """Train to the end of the plan, and return the names of the saved files. After a failure, save and raise.
 
     Args:
         resume: Tells the user how to continue a run that has stopped.
     """
+    trainer.add_callback(mapped)
     with trainer.signals.catching():
         try:
             if trainer.args.should_save:
@@ -71,6 +73,7 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, resume: str) 
             trainer.train_or_resume()
             saved = _save_result(plan, trainer)
         except (Exception, Interrupted) as error:
+            mapped.end_step()
             save_and_explain(error, trainer, plan, resume)
             raise
 
@@ -100,7 +103,7 @@ def _save_result(plan: Plan, trainer: AdapterTrainer) -> list[str]:
             saved = save_adapter(trainer, plan)
             note_success(trainer.out)
     if trainer.calibration and trainer.sync is not None:
-        trainer.sync.share_calibration(trainer.calibration.divisors, inference_files(plan))
+        trainer.sync.share_calibration(trainer.calibration.divisors, inference_files(plan, trainer.model))
 
     # All ranks score rank 0's weights. They also wait for the save here, as torchrun ends all once one of them fails.
     trainer.calibration = next(filter(None, from_all_ranks("save the adapter", trainer.calibration)), None)

@@ -277,7 +277,7 @@ class Reporter:
 
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
         """Print the merged model's loss beside the adapter's, if there is one."""
-        config = dataclasses.replace(self._plan.config, model=str(folder), chat_template=None)
+        config = dataclasses.replace(self._plan.config, model=str(folder), base=None, chat_template=None)
         line = str(folder)
         if not self._plan.source.gguf:  # whose merge has made its own check
             line += f"\nrounding changed the adapter's update by {rounding:.0%}"
@@ -288,13 +288,18 @@ class Reporter:
             loss = self.sample_loss(model) or 0.0
             rows = counted(len(self._merged_rows), "trained row")
             line = f"{folder}\nloss {loss:.3f} on {rows}, and {adapter_loss:.3f} with the adapter"
-            if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
-                export = shell.join(["tsugi-kpool", "export", config.out, folder, "--mode", "merged"])
-                self._console.warn(
-                    f"rounding the merged weights to 16 bits raised the loss from {adapter_loss:.3f} to {loss:.3f}. To "
-                    f"avoid that, run `{export} --dtype float32`"
-                )
+            self._warn_of_rise(folder, adapter_loss, loss, rounding)
         self._console.say("merged", line)
+
+    def _warn_of_rise(self, folder: Path, adapter_loss: float, loss: float, rounding: float) -> None:
+        out, rise = self._plan.config.out, f"raised the loss from {adapter_loss:.3f} to {loss:.3f}"
+        if loss > adapter_loss + _MERGED_TOLERANCE and rounding > 0.01:  # float32 weights are not rounded
+            export = shell.join(["tsugi-kpool", "export", out, folder, "--mode", "merged"])
+            self._console.warn(
+                f"rounding the merged weights to 16 bits {rise}. To avoid that, run `{export} --dtype float32`"
+            )
+        elif not loss <= adapter_loss * (1 + _MERGED_TOLERANCE) + _MERGED_TOLERANCE:
+            self._console.warn(f"merging {rise}, which rounding does not explain. Use the adapter in {out} instead")
 
 
 def _write_failures(score: Score, file: Path) -> str:

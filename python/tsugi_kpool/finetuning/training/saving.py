@@ -3,9 +3,11 @@
 import json
 from pathlib import Path
 
+from peft import PeftModel
 from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 from transformers import TrainerState
 
+from ...comm.base_record import RECORD
 from ...data.tokens.encoder import Encoder
 from ...hf_trainer.shared_run import run_step_of
 from ..console import Console
@@ -14,7 +16,7 @@ from ..planning.plan import Plan
 from .trainer import AdapterTrainer
 
 
-def inference_files(plan: Plan) -> dict[str, str]:
+def inference_files(plan: Plan, model: PeftModel) -> dict[str, str]:
     """Return the small files that make an adapter answer as it was trained. An elastic run stores them too."""
     task, tokenizer, examples = plan.task, plan.source.tokenizer, plan.data.examples
     settings = {
@@ -29,7 +31,7 @@ def inference_files(plan: Plan) -> dict[str, str]:
         "layouts": examples.layouts,
         **task.answer_settings(),
     }
-    files = {CHAT_SETTINGS: json.dumps(settings) + "\n", **task.files()}
+    files = {CHAT_SETTINGS: json.dumps(settings) + "\n", RECORD: model.base_record.to_json(), **task.files()}
     if tokenizer.chat_template is not None:
         files[CHAT_TEMPLATE] = tokenizer.get_chat_template()
     if task.labels:
@@ -41,7 +43,7 @@ def inference_files(plan: Plan) -> dict[str, str]:
 
 def save_adapter(trainer: AdapterTrainer, plan: Plan) -> list[str]:
     """Return the names of the files that others need to use the adapter."""
-    out, tokenizer, files = trainer.out, plan.source.tokenizer, inference_files(plan)
+    out, tokenizer, files = trainer.out, plan.source.tokenizer, inference_files(plan, trainer.model)
     trainer.model.save_pretrained(out)
     plan.task.save(out)
 
@@ -52,7 +54,8 @@ def save_adapter(trainer: AdapterTrainer, plan: Plan) -> list[str]:
     for name, value in plan.task.tokenizer_settings().items():
         setattr(tokenizer, name, value)
     of_tokenizer = [Path(file).relative_to(out).as_posix() for file in tokenizer.save_pretrained(out)]
-    return [CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME, *files, *of_tokenizer]
+    converted = [plan.convert_adapter()] if plan.convert_adapter else []
+    return [CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME, *files, *of_tokenizer, *converted]
 
 
 def load_best(trainer: AdapterTrainer, console: Console) -> None:

@@ -10,6 +10,7 @@ from peft import LoraConfig, load_peft_weights
 from peft.utils.other import get_pattern_key
 from torch import Tensor
 
+from ....comm.base_record import PLAIN_STARTS
 from ...models.gguf.decoder import Decoder
 from ...models.gguf.errors import UnsupportedError
 from ...models.gguf.names import OUTPUT, module_of, name_of
@@ -18,8 +19,6 @@ from .tensors import is_ignored, plain_key
 
 #: With any of these, an adapter does more than add the product of its factors.
 _VARIANTS = ("use_dora", "use_qalora", "alora_invocation_tokens", "arrow_config", "layer_replication")
-#: The initializations that leave the base model as it is.
-_PLAIN_STARTS = (True, False, "gaussian", "eva", "orthogonal")
 
 
 class Factors(NamedTuple):
@@ -66,7 +65,7 @@ def read_factors(adapter: str, decoder: Decoder) -> dict[str, Factors]:
 
 def _check_config(config: LoraConfig) -> None:
     names = [name for name in _VARIANTS if getattr(config, name, None)]
-    names += [] if config.init_lora_weights in _PLAIN_STARTS else ["init_lora_weights"]
+    names += [] if config.init_lora_weights in PLAIN_STARTS else ["init_lora_weights"]
     if names:
         raise UnsupportedError(f"its {names[0]} is {getattr(config, names[0])!r}, and GGUF has only plain LoRA")
 

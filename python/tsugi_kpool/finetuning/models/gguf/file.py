@@ -2,7 +2,7 @@
 
 import struct
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 import gguf
 import numpy as np
@@ -10,6 +10,7 @@ import torch
 from gguf import GGUFValueType
 from torch import Tensor
 
+from ..open_file import OpenFile
 from .errors import UnsupportedError
 
 T = TypeVar("T")
@@ -22,10 +23,11 @@ _Parts = tuple[int, list[np.ndarray], list[int], list[GGUFValueType]]
 class _Reader(gguf.GGUFReader):
     """Checks lengths, and keeps each array in one piece. Its base class takes 20 s and 1 GB for a large vocabulary."""
 
-    def __init__(self, path: Path):
+    def __init__(self, stream: BinaryIO):
         #: By the offset of their field's value.
         self.arrays: dict[int, list[object]] = {}
-        super().__init__(path, "c")  # torch needs writable memory, and this mode never writes to the file
+        # torch needs writable memory, and this mode never writes to the file. NumPy maps a stream as it maps a path.
+        super().__init__(stream, "c")  # type: ignore[arg-type]
 
     def _get_str(self, offset: int) -> tuple[np.ndarray, np.ndarray]:
         length, text = super()._get_str(offset)
@@ -65,12 +67,13 @@ class _Reader(gguf.GGUFReader):
 
 
 class GgufFile:
-    """The metadata of a file, and its tensors, which are mapped or read on demand."""
+    """The metadata of a file, and its tensors, which are mapped or read on demand from the file that was opened."""
 
     def __init__(self, path: Path):
         self.path = path
+        self.opened = OpenFile(path)
         try:
-            reader = _Reader(path)
+            reader = _Reader(self.opened.stream)
             fields = (field for key, field in reader.fields.items() if not key.startswith("GGUF."))
             self.metadata = {field.name: reader.value_of(field) for field in fields}
         except (ValueError, LookupError, OverflowError, struct.error) as error:
@@ -78,7 +81,7 @@ class GgufFile:
 
         self.alignment = int(reader.alignment)
         # Their arrays would keep the file mapped, and its pages in memory, after the model is gone.
-        self.tensors = {each.name: StoredTensor(path, each) for each in reader.tensors}
+        self.tensors = {each.name: StoredTensor(self.opened, each) for each in reader.tensors}
         end = 0
         for name, tensor in sorted(self.tensors.items(), key=lambda item: item[1].offset):
             if tensor.offset < end or tensor.offset % self.alignment or not tensor.nbytes:
@@ -86,7 +89,7 @@ class GgufFile:
             end = tensor.offset + tensor.nbytes
 
     def _damaged(self, cause: str) -> UnsupportedError:
-        size = self.path.stat().st_size
+        size = self.opened.size
         return UnsupportedError(
             f"its file of {size:,} bytes is truncated, damaged or not in GGUF ({cause:.200}). Download it again"
         )
@@ -109,7 +112,8 @@ class GgufFile:
         self.metadata[key] = typed(value)
 
     def mapped(self) -> Tensor:
-        return torch.from_numpy(np.memmap(self.path, mode="c"))
+        self.opened.check()
+        return torch.from_numpy(np.memmap(self.opened.stream, mode="c"))
 
 
 def typed(value: object) -> gguf.GGUFValue:
@@ -120,8 +124,8 @@ def typed(value: object) -> gguf.GGUFValue:
 class StoredTensor:
     """Its methods return bytes in the shape [rows, bytes of a row]."""
 
-    def __init__(self, path: Path, tensor: gguf.ReaderTensor):
-        self._path = path
+    def __init__(self, file: OpenFile, tensor: gguf.ReaderTensor):
+        self._file = file
         self.format = tensor.tensor_type.name
         self.shape = torch.Size(tensor.shape.tolist()[::-1])
         self.offset, self.nbytes = int(tensor.data_offset), int(tensor.n_bytes)
@@ -130,5 +134,9 @@ class StoredTensor:
         return mapped[self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)
 
     def read(self) -> Tensor:
-        data = np.fromfile(self._path, np.uint8, self.nbytes, offset=self.offset)
+        data = self._file.read(self.offset, self.nbytes)
         return torch.from_numpy(data).view(self.shape[:-1].numel(), -1)
+
+    def read_row(self, row: int) -> Tensor:
+        nbytes = self.nbytes // self.shape[:-1].numel()
+        return torch.from_numpy(self._file.read(self.offset + row * nbytes, nbytes))[None]

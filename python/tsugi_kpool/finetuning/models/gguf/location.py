@@ -1,5 +1,6 @@
 """Find the GGUF file that a model's name means: a path, a file on the Hub, or a model in Ollama's store."""
 
+import contextlib
 import json
 import os
 import re
@@ -14,6 +15,7 @@ OLLAMA = "ollama:"
 #: The file in a merged model's folder.
 GGUF_FILE = "model.gguf"
 _ON_HUB = re.compile(r"(?:(?:https://)?(?:hf|huggingface)\.co/)?(\w[\w.-]*/[\w.-]+)/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
+_DIGEST = r"sha256[:-][0-9a-fA-F]{64}"
 #: The host and the namespace of a name that has none.
 _LIBRARY = ("registry.ollama.ai", "library")
 #: Ollama's service on Linux runs as a user of its own.
@@ -25,6 +27,8 @@ class Location(NamedTuple):
     #: The Go template and the system prompt that Ollama keeps beside the file.
     template: str = ""
     system: str = ""
+    #: The Hub's commit or the name of Ollama's blob.
+    revision: str = ""
 
 
 def is_gguf_name(name: str) -> bool:
@@ -39,10 +43,14 @@ def is_gguf_name(name: str) -> bool:
         return file.read(4) == b"GGUF"
 
 
-def locate(name: str) -> Location:
-    """A file on the Hub is downloaded. Ollama's store is only read, and its server need not run."""
+def locate(name: str, revision: str = "") -> Location:
+    """A file on the Hub is downloaded. Ollama's store is only read, and its server need not run.
+
+    Args:
+        revision: That of an earlier ``Location`` of this name, which is preferred while it exists.
+    """
     if name.startswith(OLLAMA):
-        return _in_store(name.removeprefix(OLLAMA))
+        return _earlier_in_store(name, revision) or _in_store(name.removeprefix(OLLAMA))
 
     path = Path(name)
     if path.exists():
@@ -51,25 +59,58 @@ def locate(name: str) -> Location:
         raise UnsupportedError(
             "there is no such file. Pass a path, ollama:NAME, or OWNER/REPOSITORY/FILE.gguf on the Hub"
         )
-    repository, revision, file = match.groups()
-    return Location(Path(hf_hub_download(repository, file, revision=revision)))
+    repository, named_revision, file = match.groups()
+    if revision:
+        with contextlib.suppress(Exception):  # it is gone, and the HTTP clients have no common base class
+            return _on_hub(repository, file, revision)
+    return _on_hub(repository, file, named_revision)
+
+
+def _on_hub(repository: str, file: str, revision: str | None) -> Location:
+    path = Path(hf_hub_download(repository, file, revision=revision))
+    commit = re.search(r"/snapshots/([0-9a-f]{40})/", path.as_posix())
+    return Location(path, revision=commit[1] if commit else "")
+
+
+def _stores() -> list[Path]:
+    chosen = os.environ.get("OLLAMA_MODELS", "").strip("\"' ")
+    return [Path(each).expanduser() for each in ([chosen] if chosen else _STORES)]
+
+
+def _manifests() -> list[Path]:
+    return [each for store in _stores() if os.access(store, os.R_OK) for each in store.glob("manifests/*/*/*/*")]
+
+
+def _earlier_in_store(name: str, blob: str) -> Location | None:
+    """Return a blob that the name no longer has, with the prompt of another name that has it, or else of this name."""
+    paths = [store / "blobs" / blob for store in _stores() if re.fullmatch(_DIGEST, blob)]
+    if (path := next(filter(os.path.isfile, paths), None)) is None:
+        return None
+
+    found = []
+    with contextlib.suppress(UnsupportedError):
+        found.append(_in_store(name.removeprefix(OLLAMA)))
+    for manifest in _manifests():
+        with contextlib.suppress(UnsupportedError):
+            found += [each for each in [_read_manifest(manifest)] if each.revision == blob]
+
+    closest = max(found, key=lambda each: each.revision == blob, default=Location(path))
+    return closest._replace(path=path, revision=blob)
 
 
 def _in_store(name: str) -> Location:
-    chosen = os.environ.get("OLLAMA_MODELS", "").strip("\"' ")
-    stores = [Path(each).expanduser() for each in ([chosen] if chosen else _STORES)]
     *folders, last = name.lower().split("/")
     model, _, tag = last.partition(":")
     wanted = [*_LIBRARY[: max(2 - len(folders), 0)], *folders, model, tag or "latest"]
 
-    manifests = [each for store in stores if os.access(store, os.R_OK) for each in store.glob("manifests/*/*/*/*")]
+    manifests = _manifests()
     for manifest in manifests:
         if [part.lower() for part in manifest.parts[-4:]] == wanted:
             return _read_manifest(manifest)
 
     names = ", ".join(sorted(map(_short_name, manifests))) or "no models"
     raise UnsupportedError(
-        f"Ollama's store has {names}. Run `ollama pull {name}`, or set OLLAMA_MODELS if the store is not {stores[0]}"
+        f"Ollama's store has {names}. Run `ollama pull {name}`, or set OLLAMA_MODELS if the store is not {_stores()[0]}"
     )
 
 
@@ -83,7 +124,7 @@ def _read_manifest(manifest: Path) -> Location:
     try:
         for layer in json.loads(manifest.read_bytes())["layers"] or ():
             kind, digest = layer["mediaType"].rpartition(".")[2], layer["digest"]
-            if not re.fullmatch(r"sha256[:-][0-9a-fA-F]{64}", digest):
+            if not re.fullmatch(_DIGEST, digest):
                 raise ValueError(f"{digest!r} is no digest")
             blobs[kind] = manifest.parents[4] / "blobs" / digest.replace(":", "-")
         template, system = (
@@ -99,4 +140,4 @@ def _read_manifest(manifest: Path) -> Location:
     for kind, line in ("adapter", "an ADAPTER"), ("messages", "MESSAGE lines"):
         if kind in blobs:
             raise UnsupportedError(f"it has {line}, which training would ignore. Choose the model that it is made from")
-    return Location(blobs["model"], template, system)
+    return Location(blobs["model"], template, system, blobs["model"].name)

@@ -22,8 +22,9 @@ from .weights import Weights
 class StoredModel:
     """Opening makes every check, and reads no weight."""
 
-    def __init__(self, name: str):
-        location = locate(name)
+    def __init__(self, name: str, revision: str = ""):
+        location = locate(name, revision)
+        self.revision = location.revision
         self.file = file = GgufFile(location.path)
         if (kind := file.get("general.type", str, "model")) != "model":
             raise UnsupportedError(f"its general.type is {kind}, expected a model")

@@ -9,6 +9,8 @@ from torch import Tensor
 
 from ....backend.frozen.gguf_blocks import decode
 from ....backend.frozen.gguf_weight import GgufWeight
+from ....comm.base_model import sampled_row
+from ....comm.base_record import FLOAT, LENGTH, Sample
 from .decoder import Decoder
 from .errors import UnsupportedError
 from .file import GgufFile, StoredTensor
@@ -70,6 +72,20 @@ class Weights:
             else:
                 values = values_of(stored, stored.read()).float().view(shape)
                 yield weight, self._decoder.restore(module_of(name), values).to(dtype)
+
+    def samples(self) -> Iterator[tuple[str, Sample]]:
+        """Sample each matrix as a checkpoint has it, unless the file has its columns in another order."""
+        for weight, name in self._names.items():
+            stored = self._file.tensors[name]
+            if len(self._decoder.weights[weight].shape) != 2:
+                continue
+
+            rows, columns = self._orders(name)
+            if columns is None:
+                row = sampled_row(stored.shape[0])
+                values = values_of(stored, stored.read_row(row if rows is None else int(rows[row])))
+                format = FLOAT if stored.format in FLOATS else stored.format
+                yield weight, Sample.of(format, stored.shape[0], values[0, :LENGTH])
 
     def _matrix(self, name: str, mapped: Tensor, dtype: torch.dtype) -> Tensor:
         """What is copied is read from the file, so that its mapped pages take no memory."""
