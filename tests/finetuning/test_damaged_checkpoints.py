@@ -20,6 +20,7 @@ pytestmark = pytest.mark.long("runs of finetune")
 #: With dropout, the result also depends on the random state.
 FIELDS = {"max_steps": 8, "save_steps": 2, "lora_dropout": 0.1, "goal": "generalize", "eval_fraction": 0}
 FILES = "adapter_config.json adapter_model.safetensors optimizer.pt scheduler.pt rng_state.pth trainer_state.json"
+FILES += " base_weights.json"
 DAMAGES = {
     "is missing": Path.unlink,
     "is empty": lambda file: os.truncate(file, 0),

@@ -35,8 +35,8 @@ _STATE = "trainer_state.json"
 #: The files of a checkpoint from which ``--keep-best`` takes its adapter.
 ADAPTER_FILES = (_STATE, "adapter_config.json", "adapter_model.safetensors")
 _REQUIRED_FILES = (*ADAPTER_FILES, "optimizer.pt", "scheduler.pt")
-#: The further files that a resumed run reads. Which of them exist depends on the ranks, the dtype and the mode.
-_OPTIONAL_FILES = ("rng_state*.pth", "scaler.pt", "kpool_state_rank*.pt")
+#: The further files that a resumed run reads. Which of them exist depends on the ranks, the dtype and the release.
+_OPTIONAL_FILES = ("rng_state*.pth", "scaler.pt", "kpool_state_rank*.pt", "base_weights.json")
 #: The key in a checkpoint's state that lists its optional files. Earlier releases did not write it.
 LISTED_FILES = "tsugi_kpool_files"
 #: The prefix of a damaged checkpoint that a resumed run has passed over.
