@@ -314,7 +314,7 @@ def link_table() -> str:
 
 
 def stragglers_table() -> str:
-    runs = {(run[0], run[1], run[4]): run[-1] for run in read_lines("sync/stragglers-zen3.jsonl")}
+    runs = {(run[0], run[1], run[4]): run[-1] for run in read_lines("sync/stragglers-zen5.jsonl")}
     settings = [(pattern, hosts) for pattern in ("rare", "frequent", "pause") for hosts in (4, 8)]
     ddp = [runs[pattern, hosts, "DDP"] for pattern, hosts in settings]
 
