@@ -75,6 +75,7 @@ def test_backends_agree_and_all_outputs_are_written(run):
     assert pool["active"][:5] == [[0, 1], [2, 3], [4, 5], [6, 7], [0, 1]] and len(pool["losses"]) == 12
     assert set(pool["plays"]) == {"sevens", "elevens"} and 0 < pool["svd_energy"] <= 1
     assert json.loads((out / "exported" / "adapter_config.json").read_text())["r"] == 64
+    assert all(config.with_name("base_weights.json").is_file() for config in out.rglob("adapter_config.json"))
     assert json.loads((out / "lora" / "adapter_config.json").read_text())["r"] == 8
     assert sorted(path.name for path in (out / "adapters").glob("adapter_*")) == [f"adapter_{i}" for i in range(4)]
 

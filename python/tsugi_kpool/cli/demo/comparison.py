@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from ...backend.frozen.dense import SLOW_DTYPES
 from ...backend.swap import use_backend
+from ...comm.base_record import BaseRecord
 from ...ops.selftest import dtype_name
 from ...pool.config import KPoolLoraConfig
 from ...pool.whole import whole_pool
@@ -148,6 +149,10 @@ class Runner:
         """Save the adapters, load them into a new model, and return whether the logits are bitwise equal."""
         # The embeddings are frozen, and "auto" would query the Hub for the vocabulary size.
         self.model.save_pretrained(folder, save_embedding_layers=False)
+        record = BaseRecord.of_model(self.model)
+        for config in folder.rglob("adapter_config.json"):
+            record.write(config.parent)
+
         first, *others = self.names
         path = folder if first == "default" else folder / first
         reloaded = PeftModel.from_pretrained(share_weights(self.base), path, adapter_name=first)
