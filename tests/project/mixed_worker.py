@@ -66,8 +66,6 @@ def check_pure_python() -> None:
         tsugi_kpool.attach(adapted(KPoolLoraConfig(target_modules=["0"])))
     with pytest.raises(RuntimeError, match="Sideband needs the native library"):
         tsugi_kpool.Sideband()
-    with pytest.raises(RuntimeError, match="lora_shrink needs the native library"):
-        ops.lora_shrink(torch.ones(1, 2), [torch.ones(1, 2)])
 
 
 assert ops.is_pure_python() == (rank == 1)

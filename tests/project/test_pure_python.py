@@ -85,6 +85,13 @@ def test_emulated_dtypes_are_multiplied_in_float32(pure):
     subprocess.run(command, env=pure | {"TSUGI_CPU_PRODUCT": "own"}, check=True, timeout=TIMEOUT_S)
 
 
+@pytest.mark.long("a process imports torch")
+def test_operators_are_registered(pure):
+    paths = "--override-ini=pythonpath=tests tests/ops"
+    command = [sys.executable, "-m", "pytest", "-q", paths, HERE / "pure_operators.py"]
+    subprocess.run(command, env=pure, check=True, timeout=TIMEOUT_S)
+
+
 def test_both_builds_agree_on_the_emulated_dtypes():
     assert widened.emulated_dtypes() == frozen.SLOW_DTYPES
 

@@ -13,9 +13,10 @@ The dropout mask is a pure function of ``rng`` = (seed, offset), so backward reg
 adapter has its own mask, as in PEFT. The rate is rounded to a multiple of 1/65536, and kept elements are divided by the
 exact keep probability.
 
-The operators that local SGD uses, such as :func:`wire_pack`, also run without the native library and on any device, with
-the same results. The others need the library, and CPU or CUDA tensors. On a GPU, the operators of local SGD and of the
-gradient buffer use their kernels only if those pass the self-test.
+The pure Python build registers the same operators, which run their references. Those that local SGD uses, such as
+:func:`wire_pack`, give the same bits in every build and on any device. In the native build, the others need CPU or CUDA
+tensors. On a GPU, the operators of local SGD and of the gradient buffer use their kernels only if those pass the
+self-test.
 """
 
 import functools
@@ -32,7 +33,7 @@ from torch.utils._pytree import tree_map_only
 
 from ..compat import decode_layer, linears, lora_parts
 from ..util import system
-from . import autocast, autograd, experts, fakes, reference, selftest
+from . import autocast, autograd, experts, fakes, fallback, reference, selftest
 
 __all__ = [
     "available",
@@ -95,6 +96,9 @@ def require_native(what: str) -> None:
 
 _Function = TypeVar("_Function", bound=Callable)
 _PORTABLE: set[str] = set()
+#: The modules whose kernels the wrappers call in eager mode.
+_eager = fallback if is_pure_python() else autograd
+_eager_experts = fallback if is_pure_python() else experts
 _HAS_CUDA = available() and torch._C._dispatch_has_kernel_for_dispatch_key("tsugi::wire_pack", "CUDA")
 
 
@@ -202,7 +206,7 @@ def lora_linear(
     Examples:
         >>> y = ops.lora_linear(x, W, None, [A], [B], [2.0], dropout_p=0.1, rng=ops.draw_rng())
     """
-    kernel = autograd.lora_linear if _plain_eager() else torch.ops.tsugi.lora_linear.default
+    kernel = _eager.lora_linear if _plain_eager() else torch.ops.tsugi.lora_linear.default
     return kernel(x, weight, bias, _as_list(A), _as_list(B), _as_list(scaling), dropout_p, rng, row_weights)
 
 
@@ -224,7 +228,7 @@ def lora_delta(
     Examples:
         >>> y = ops.lora_delta(quantized_layer(x), x, [A], [B], [2.0])
     """
-    kernel = autograd.lora_delta if _plain_eager() else torch.ops.tsugi.lora_delta.default
+    kernel = _eager.lora_delta if _plain_eager() else torch.ops.tsugi.lora_delta.default
     return kernel(base, x, _as_list(A), _as_list(B), _as_list(scaling), dropout_p, rng, row_weights)
 
 
@@ -259,7 +263,7 @@ def lora_experts(
         >>> ends = torch.tensor([3, 8])  # two experts with 3 and 5 rows
         >>> y = ops.lora_experts(base, x, ends, [torch.randn(2, 4, 64)], [torch.randn(2, 32, 4)], [2.0])
     """
-    kernel = experts.lora_experts if _plain_eager() else torch.ops.tsugi.lora_experts.default
+    kernel = _eager_experts.lora_experts if _plain_eager() else torch.ops.tsugi.lora_experts.default
     return kernel(base, x, ends, _as_list(A), _as_list(B), _as_list(scaling), dropout_p, rng, row_weights)
 
 
@@ -448,6 +452,8 @@ def _unavailable(function: Callable) -> Callable:
 
 if available():
     _library = _register()
+elif is_pure_python():
+    _library = fallback.register(MEASUREMENTS)
 else:
     for _name in set(OPERATIONS) - _PORTABLE:
         globals()[_name] = _unavailable(globals()[_name])
