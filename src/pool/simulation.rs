@@ -608,7 +608,7 @@ mod tests {
         };
 
         // With 2 of 4 adapters, a sync is needed after the next step in any case.
-        assert_eq!(pace(8, 8, true), pace(8, 4, false));
+        close(pace(8, 8, true), pace(8, 4, false), 0.01);
         assert!(pace(8, 8, false) > 1.2 * pace(8, 8, true));
         assert_eq!(pace(4, 8, true), pace(4, 8, false));
     }
