@@ -17,6 +17,8 @@ from tsugi_kpool.ops import autograd
 pytestmark = pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU does not use int8")
 
 BATCH = chats(length=90)
+#: A CPU with bfloat16 instructions leaves narrower projections to torch.
+WIDE_ATTENTION = {"head_dim": 64, "num_key_value_heads": 4}
 
 
 def llama(**fields):
@@ -51,7 +53,7 @@ def balanced_calls():
 @pytest.mark.parametrize("autocast", [False, True])
 @pytest.mark.parametrize("targets", [["q_proj", "v_proj"], "all-linear"])
 def test_every_layer_of_the_decoder_runs_in_int8(targets, autocast):
-    model = llama(lora={"target_modules": targets})
+    model = llama(lora={"target_modules": targets}, **WIDE_ATTENTION)
     want = decision_of(model, int8="off")[2]
     decision_of(model)
     with balanced_calls() as calls, torch.autocast("cpu", enabled=autocast):
@@ -64,7 +66,7 @@ def test_every_layer_of_the_decoder_runs_in_int8(targets, autocast):
 @pytest.mark.parametrize("form", ["right", "left", "joined", "blocks"])
 def test_the_first_tokens_are_exact(form, packing):
     """All rows begin with one token, which attends to only itself. So its values are the same everywhere in a layer."""
-    model = llama(attn_implementation="eager" if form == "blocks" else "sdpa")
+    model = llama(attn_implementation="eager" if form == "blocks" else "sdpa", **WIDE_ATTENTION)
     batch = chats("left" if form == "left" else "right", length=90)
     columns = batch["attention_mask"].cumsum(1) * batch["attention_mask"]
     batch["input_ids"][columns == 1] = 5
