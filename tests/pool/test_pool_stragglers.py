@@ -110,6 +110,29 @@ def sums_gradients(rank):
     return before - trained(model)
 
 
+def follows_a_long_window(rank):
+    """Only rank 0 has data, and its gradient is constant, so every schedule has one result. Return the relative error.
+
+    Unlike that of ``sums_gradients``, this gradient leaves a residual in 4 bits. Short windows follow the long one.
+    """
+    wire.FEW_RANKS = 4
+    pool, model, optimizer, _ = attached(rank, lambda model: torch.optim.SGD(model.parameters(), lr=0.01))
+    gradients = {p: p.detach().clone() for p in model.parameters() if p.requires_grad}
+    before = trained(model)
+
+    for step in range(2 * STEPS):
+        if step == (0 if rank == 1 else STEPS):
+            dist.barrier()
+        time.sleep(0.01 * (rank == 0 and step >= STEPS))
+        with pool.step(adapters=range(4), weight=float(rank == 0)):
+            if rank == 0:
+                sum((p * gradient).sum() for p, gradient in gradients.items()).backward()
+    pool.close()
+
+    expected = 0.01 * 2 * STEPS * before
+    return ((before - trained(model) - expected).norm() / expected.norm()).item()
+
+
 def resumes(rank, finish):
     """Save while rank 0 is far ahead, and continue from the weights that each recipe for checkpoints loads."""
     pool, model, optimizer, _ = attached(rank)
@@ -167,6 +190,7 @@ def warns(rank, host, settings):
 def results():
     calls = {name: (stalls, settings) for name, settings in SETTINGS.items()}
     calls["two phases"] = (stalls, {}, 1)
+    calls["residual"] = (follows_a_long_window,)
     calls["lead"] = (waits_beyond_the_lead,)
     calls |= {name: (warns, None, settings) for name, settings in WARNINGS.items()}
     calls |= {"one host": (warns, 0, {}), "no warning": (warns, None, {})}
@@ -186,9 +210,9 @@ def test_ranks_train_past_a_stall_and_end_equal(results, name):
 
 
 @ranks
-@pytest.mark.parametrize("name", ["recipe", "two phases"])
-def test_residual_of_a_long_window_is_not_amplified(results, name):
-    assert results[name][0]["fall"] > 0.97 * results["float32"][0]["fall"]
+def test_residual_of_a_long_window_is_not_amplified(results):
+    """4 bits round these values by 6%. A residual that is amplified gives an error of 30% or more."""
+    assert max(results["residual"]) < 0.15
 
 
 @ranks
