@@ -20,7 +20,6 @@ pytestmark = pytest.mark.long("runs of finetune")
 #: With dropout, the result also depends on the random state.
 FIELDS = {"max_steps": 8, "save_steps": 2, "lora_dropout": 0.1, "goal": "generalize", "eval_fraction": 0}
 FILES = "adapter_config.json adapter_model.safetensors optimizer.pt scheduler.pt rng_state.pth trainer_state.json"
-FILES += " base_weights.json"
 DAMAGES = {
     "is missing": Path.unlink,
     "is empty": lambda file: os.truncate(file, 0),
@@ -60,7 +59,10 @@ def test_every_damage_to_a_needed_file_is_found(train):
             assert folder.damaged_files(checkpoint(8))[name].startswith(problem)
             file.write_bytes(data)
 
-    for name in "README.md", "training_args.bin":
+    DAMAGES["is truncated"](checkpoint(8) / "base_weights.json")
+    assert folder.last_checkpoint(Path("adapter")) == (checkpoint(6), 6)
+
+    for name in "README.md", "training_args.bin", "base_weights.json":
         (checkpoint(8) / name).unlink()
     assert folder.last_checkpoint(Path("adapter")) == (checkpoint(8), 8)
 

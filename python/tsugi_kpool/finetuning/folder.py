@@ -35,8 +35,10 @@ _STATE = "trainer_state.json"
 #: The files of a checkpoint from which ``--keep-best`` takes its adapter.
 ADAPTER_FILES = (_STATE, "adapter_config.json", "adapter_model.safetensors")
 _REQUIRED_FILES = (*ADAPTER_FILES, "optimizer.pt", "scheduler.pt")
-#: The further files that a resumed run reads. Which of them exist depends on the ranks, the dtype and the release.
-_OPTIONAL_FILES = ("rng_state*.pth", "scaler.pt", "kpool_state_rank*.pt", "base_weights.json")
+#: The further files that a resumed run reads. Which of them exist depends on the ranks, the dtype and the mode.
+_OPTIONAL_FILES = ("rng_state*.pth", "scaler.pt", "kpool_state_rank*.pt")
+#: A user may delete this file, in order to accept another base model.
+_BASE_RECORD = "base_weights.json"
 #: The key in a checkpoint's state that lists its optional files. Earlier releases did not write it.
 LISTED_FILES = "tsugi_kpool_files"
 #: The prefix of a damaged checkpoint that a resumed run has passed over.
@@ -213,6 +215,7 @@ def damaged_files(checkpoint: Path, names: Sequence[str] | None = None) -> dict[
     if names is None:
         listed = read_json(checkpoint / _STATE).get("stateful_callbacks", {}).get(LISTED_FILES, [])
         names = [*_REQUIRED_FILES, *sorted({*listed, *optional_files(checkpoint)})]
+        names += [file.name for file in checkpoint.glob(_BASE_RECORD)]
     return {name: problem for name in names if (problem := damage_of(checkpoint / name))}
 
 
