@@ -18,10 +18,10 @@ from torch import Tensor
 
 from benches.training.trainer import MODEL
 from support.gguf_models import random_blocks, to_gguf
-from tsugi_kpool.finetuning.export.gguf.container import write_tensors, writing
-from tsugi_kpool.finetuning.models.gguf.families import decoder_of
-from tsugi_kpool.finetuning.models.gguf.file import GgufFile
-from tsugi_kpool.finetuning.models.gguf.names import OUTPUT, module_of, name_of
+from tsugi_kpool.finetuning.gguf.families import decoder_of
+from tsugi_kpool.finetuning.gguf.families.names import OUTPUT, module_of, name_of
+from tsugi_kpool.finetuning.gguf.read.file import GgufFile
+from tsugi_kpool.finetuning.gguf.write.container import write_tensors, writing
 
 
 def config_of(layers: int, width: int) -> transformers.LlamaConfig:

@@ -24,11 +24,11 @@ from tsugi_kpool import FinetuneConfig, load_gguf
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.comm.base_model import describe_base, sampled_row
 from tsugi_kpool.comm.base_record import LENGTH, RECORD, BaseRecord, base_difference
-from tsugi_kpool.finetuning.export.gguf.adapter import read_factors
-from tsugi_kpool.finetuning.export.gguf.requantized import Requantized
+from tsugi_kpool.finetuning.gguf.read.location import locate
+from tsugi_kpool.finetuning.gguf.write.adapter import read_factors
+from tsugi_kpool.finetuning.gguf.write.requantized import Requantized
 from tsugi_kpool.finetuning.models.base_weights import record_base
 from tsugi_kpool.finetuning.models.checkpoint import Checkpoint
-from tsugi_kpool.finetuning.models.gguf.location import locate
 from tsugi_kpool.finetuning.models.source import open_gguf, open_model
 from tsugi_kpool.runlog.server import Server
 

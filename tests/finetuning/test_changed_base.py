@@ -25,7 +25,7 @@ from support.served_model import MockServer, serving
 from tsugi_kpool import FinetuneError, predict
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.export.merged_weights import Merger
-from tsugi_kpool.finetuning.models.gguf.file import GgufFile
+from tsugi_kpool.finetuning.gguf.read.file import GgufFile
 from tsugi_kpool.finetuning.training import mapped_files
 
 pytestmark = pytest.mark.long("trains a model")

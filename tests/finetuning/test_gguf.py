@@ -20,7 +20,7 @@ from tsugi_kpool import FinetuneError
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning import disk
 from tsugi_kpool.finetuning.export import engines
-from tsugi_kpool.finetuning.export.gguf import writer
+from tsugi_kpool.finetuning.gguf.write import writer
 
 pytestmark = [pytest.mark.long("trains and merges models"), pytest.mark.filterwarnings("ignore")]
 

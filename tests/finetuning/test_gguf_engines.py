@@ -18,7 +18,7 @@ from support.family_tokenizers import TEXTS
 from support.gguf_models import READABLE, edit, save_gguf, to_gguf
 from tsugi_kpool import FinetuneConfig, finetune, load_gguf
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.finetuning.export.gguf.vocabulary import Vocabulary
+from tsugi_kpool.finetuning.gguf.write.vocabulary import Vocabulary
 from tsugi_kpool.finetuning.models.source import open_model
 
 pytestmark = [pytest.mark.long("runs llama.cpp and Ollama"), needs_llama_cpp, needs_ollama]

@@ -12,7 +12,7 @@ from support.causal_models import load_own_class
 from support.families import conversation
 from support.gguf_models import READABLE, add_to_store, edit, save_gguf
 from tsugi_kpool import FinetuneConfig, FinetuneError, load_gguf
-from tsugi_kpool.finetuning.models.gguf import location
+from tsugi_kpool.finetuning.gguf.read import location
 from tsugi_kpool.finetuning.models.source import open_model
 
 

@@ -18,7 +18,7 @@ from support.family_tokenizers import REAL, TEXTS
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.data.tokens.templates import ChatTemplate
-from tsugi_kpool.finetuning.export.gguf.vocabulary import Vocabulary
+from tsugi_kpool.finetuning.gguf.write.vocabulary import Vocabulary
 from tsugi_kpool.finetuning.scoring.score import Pair
 from tsugi_kpool.finetuning.scoring.unseen import TrainedRows
 

@@ -38,8 +38,9 @@ BELOW = {
 }
 #: The parts of a package. Each imports only earlier ones.
 PARTS = {
-    "finetuning.": "errors progress console config disk dataset folder models reading scoring goal result tasks "
-    "planning training export prediction run api",
+    "finetuning.": "errors progress console config disk dataset folder open_file gguf models reading scoring goal "
+    "result tasks planning training export prediction run api",
+    "finetuning.gguf.": "errors families text read write",
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
     "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
     "other_models passes hint int8_forward model installation",

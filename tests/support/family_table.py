@@ -11,7 +11,7 @@ from support.causal_models import MULTIMODAL, SIZES, TEXT, tiny_model
 from support.manual import DOCS
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.rewrites.base import grants
-from tsugi_kpool.finetuning.models.gguf.families import UnsupportedError, decoder_of
+from tsugi_kpool.finetuning.gguf.families import UnsupportedError, decoder_of
 
 PAGE = DOCS / "layers.md"
 HEADER = (

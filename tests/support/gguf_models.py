@@ -13,10 +13,10 @@ from support.engines import BUILD
 from support.families import save_adapter
 from tsugi_kpool import FinetuneConfig
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
-from tsugi_kpool.finetuning.export.gguf import convert
-from tsugi_kpool.finetuning.export.gguf.requantized import Requantized
+from tsugi_kpool.finetuning.gguf.read.file import GgufFile
+from tsugi_kpool.finetuning.gguf.write import convert
+from tsugi_kpool.finetuning.gguf.write.requantized import Requantized
 from tsugi_kpool.finetuning.models.checkpoint import Checkpoint
-from tsugi_kpool.finetuning.models.gguf.file import GgufFile
 from tsugi_kpool.finetuning.models.source import open_model
 
 READABLE = "llama2 tinyllama smollm2 llama3 mistral nemo ministral3 qwen2.5 qwen3 qwen3.5 gemma3 gemma3-vision".split()

@@ -11,7 +11,7 @@ from safetensors import safe_open
 
 from ..adapters.exported import Exported
 from ..finetuning.console import Console
-from ..finetuning.models.gguf.location import is_gguf_name
+from ..finetuning.gguf.read.location import is_gguf_name
 from ..pool.export import MODES, export
 from ..pool.tuner import KPoolLoraConfig
 from .common import CommandError, first_line
@@ -49,8 +49,8 @@ def base_of(base: str, config: PeftConfig, pool: Path, with_weights: bool) -> An
 
 @explained
 def write_model(options: argparse.Namespace) -> int:
-    from ..finetuning.export.gguf import GGUF_FILE
     from ..finetuning.export.merged import write_merged
+    from ..finetuning.gguf.write import GGUF_FILE
 
     console, config = Console(file=sys.stderr if options.json else None), config_from(options, model=str(options.pool))
     with console.capturing():

@@ -86,7 +86,7 @@ def empty_model(path: str, model_class: Any = None, **settings: Any) -> torch.nn
     from transformers.quantizers import AutoHfQuantizer
 
     from ..finetuning.errors import FinetuneError
-    from ..finetuning.models.gguf.location import is_gguf_name
+    from ..finetuning.gguf.read.location import is_gguf_name
     from ..finetuning.models.source import open_gguf
 
     silence_transformers()

@@ -17,8 +17,8 @@ import torch
 from peft import LoraConfig
 from torch import Tensor, nn
 
-from ..finetuning.models.gguf.errors import UnsupportedError
-from ..finetuning.models.gguf.location import is_gguf_name, locate
+from ..finetuning.gguf.errors import UnsupportedError
+from ..finetuning.gguf.read.location import is_gguf_name, locate
 from ..util.texts import read_text
 from .common import CommandError, first_line
 from .options import MODEL

@@ -138,9 +138,9 @@ def _load(
 ) -> tuple[Any, PeftModel]:
     from transformers import AutoTokenizer
 
+    from ...finetuning.gguf.read.location import is_gguf_name
     from ...finetuning.models.base_weights import warn_of_other_base
     from ...finetuning.models.from_gguf import load_gguf
-    from ...finetuning.models.gguf.location import is_gguf_name
 
     base = _files_of(source) if source else base
     if is_gguf_name(base):

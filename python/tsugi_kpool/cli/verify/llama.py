@@ -57,7 +57,7 @@ def llama_server(model: Path, base: str, adapters: dict[str, Path]) -> Iterator[
 
 def _convert(adapter: Path, base: str, file: str) -> None:
     """llama.cpp's own script knows more architectures, but needs the original checkpoint."""
-    from ...finetuning.models.gguf.location import is_gguf_name
+    from ...finetuning.gguf.read.location import is_gguf_name
     from ...finetuning.models.source import open_model
 
     script = Path(os.environ.get("LLAMA_CPP", "."), "convert_lora_to_gguf.py")

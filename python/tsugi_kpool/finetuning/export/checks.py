@@ -9,10 +9,10 @@ from peft import PeftModel
 from ..config import FinetuneConfig
 from ..console import Console
 from ..errors import FinetuneError
+from ..gguf.write import UnsupportedError, check_family
 from ..models.source import ModelSource
 from ..tasks import writes_text
 from .engines import warn_of_no_file
-from .gguf import UnsupportedError, check_family
 from .merged import check_folder, check_merge
 from .merged_weights import Merger
 

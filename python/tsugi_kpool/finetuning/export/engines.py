@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING
 from ...data.tokens.templates import THINKING
 from ...util import shell
 from ..console import Console
+from ..gguf.text.prompts import SAMPLES, render
+from ..gguf.write import GGUF_FILE, UnsupportedError, convert
 from ..models.checkpoint import Checkpoint
-from ..models.gguf.prompts import SAMPLES, render
 from ..models.source import ModelSource
 from ..scoring.score import sample_rows
 from ..scoring.unseen import TRAINED_ROWS, TrainedRows
-from .gguf import GGUF_FILE, UnsupportedError, convert
 from .modelfile import write_modelfile
 
 if TYPE_CHECKING:
-    from .gguf.vocabulary import Vocabulary
-    from .gguf.writer import GgufModel
+    from ..gguf.write.vocabulary import Vocabulary
+    from ..gguf.write.writer import GgufModel
 
 #: The shortest context that Ollama chooses by itself.
 _OLLAMA_CONTEXT = 4096

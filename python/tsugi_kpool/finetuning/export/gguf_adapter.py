@@ -6,12 +6,12 @@ from pathlib import Path
 
 from ...util import shell
 from ..errors import FinetuneError
-from ..models.gguf.errors import UnsupportedError
-from ..models.gguf.families import decoder_of
-from ..models.gguf.template import chat_templates
+from ..gguf.errors import UnsupportedError
+from ..gguf.families import decoder_of
+from ..gguf.text.template import chat_templates
+from ..gguf.write.adapter import read_factors, write_adapter
 from ..models.source import ModelSource
 from .engines import was_trained_without_reasoning
-from .gguf.adapter import read_factors, write_adapter
 
 ADAPTER_FILE = "adapter.gguf"
 

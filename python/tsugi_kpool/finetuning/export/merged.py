@@ -20,6 +20,7 @@ from ..console import Console
 from ..disk import require_space
 from ..errors import FinetuneError
 from ..folder import CHAT_SETTINGS, LABELS
+from ..gguf.write import GGUF_FILE
 from ..models.base_weights import require_base_of_merge
 from ..models.checkpoint import Checkpoint
 from ..models.files import find_file
@@ -28,7 +29,6 @@ from ..models.source import ModelSource, open_model
 from ..tasks import task_for, writes_text
 from ..tasks.base import Row
 from .engines import EngineFiles
-from .gguf import GGUF_FILE
 from .merged_weights import Merger, base_checkpoint
 from .modelfile import has_our_modelfile
 

@@ -12,17 +12,17 @@ from ..config import FinetuneConfig
 from ..console import Console
 from ..disk import format_size, require_space
 from ..errors import FinetuneError
-from ..models.gguf.location import GGUF_FILE
-from ..models.gguf.template import chat_templates
-from ..models.gguf.weights import FLOATS
+from ..gguf.read.location import GGUF_FILE
+from ..gguf.read.weights import FLOATS
+from ..gguf.text.template import chat_templates
+from ..gguf.write.adapter import read_factors
+from ..gguf.write.requantized import Requantized
 from ..models.model import fast_matmuls, find_device, load_for_inference
 from ..models.source import ModelSource, open_gguf
 from ..scoring.score import Score, sample_rows
 from ..scoring.unseen import TrainedRows
 from ..tasks import task_for
 from ..tasks.base import Row
-from .gguf.adapter import read_factors
-from .gguf.requantized import Requantized
 from .gguf_adapter import converting
 
 #: The most rows that are checked.

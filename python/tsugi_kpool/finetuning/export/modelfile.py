@@ -12,7 +12,7 @@ from typing import NamedTuple
 from transformers import PreTrainedTokenizerBase
 
 from ...data.tokens.templates import THINKING
-from ..models.gguf import prompts
+from ..gguf.text import prompts
 from ..models.source import ModelSource
 
 _PROBE = "zq0qz"

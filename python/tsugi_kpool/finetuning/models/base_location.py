@@ -8,8 +8,8 @@ from typing import NamedTuple
 from ...comm.base_record import RECORD, BaseRecord
 from ..errors import FinetuneError
 from ..folder import base_model_folder
+from ..gguf.read.location import OLLAMA, is_gguf_name
 from .files import find_file
-from .gguf.location import OLLAMA, is_gguf_name
 
 
 class Recorded(NamedTuple):

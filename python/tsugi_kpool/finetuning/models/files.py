@@ -9,7 +9,7 @@ from pathlib import Path
 from huggingface_hub import snapshot_download, try_to_load_from_cache
 from transformers.utils import cached_file
 
-from .gguf.location import is_gguf_name
+from ..gguf.read.location import is_gguf_name
 
 _SMALL_FILES = ["*.json", "*.jinja", "*.model", "*.model.v*", "*.tiktoken", "*.txt", "*.py", "LICENSE", "NOTICE"]
 

@@ -27,15 +27,15 @@ from ...util.texts import read_text
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, trained_in
+from ..gguf.errors import UnsupportedError
+from ..gguf.read.chat import begin_with_bos
+from ..gguf.read.location import is_gguf_name
 from .base_location import Recorded, base_of, recorded_in
 from .files import at_revision, find_file
-from .gguf.chat import begin_with_bos
-from .gguf.errors import UnsupportedError
-from .gguf.location import is_gguf_name
 from .shape import Shape, shape_of
 
 if TYPE_CHECKING:
-    from .gguf.model import StoredModel
+    from ..gguf.read.model import StoredModel
 
 #: The length to which conversations may grow if the user has not chosen one.
 _LONGEST_DEFAULT = 8192
@@ -224,7 +224,7 @@ def _suggesting_base(adapter: str | None, options: FinetuneConfig) -> Iterator[N
 
 def open_gguf(name: str, revision: str = "") -> "StoredModel":
     with loading(name):
-        from .gguf.model import StoredModel  # which needs the gguf package
+        from ..gguf.read.model import StoredModel  # which needs the gguf package
 
         try:
             return StoredModel(name, revision)

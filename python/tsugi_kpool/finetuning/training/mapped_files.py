@@ -17,8 +17,8 @@ import psutil
 from transformers import TrainerCallback
 
 from ..models.files import local_folder, weight_files
-from ..models.open_file import FileChanged, OpenFile
 from ..models.source import ModelSource
+from ..open_file import FileChanged, OpenFile
 
 try:
     from fcntl import F_GETLEASE, F_RDLCK, F_SETLEASE, F_UNLCK, fcntl

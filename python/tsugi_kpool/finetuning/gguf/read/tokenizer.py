@@ -9,9 +9,9 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pro
 from transformers import PreTrainedTokenizerFast
 from transformers.tokenization_utils_base import generate_merges
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
+from ..text.pre_tokenizers import byte_level_steps
 from .file import GgufFile
-from .pre_tokenizers import byte_level_steps
 
 _SPECIAL = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad_token": "padding"}
 #: The engines stop at these tokens, whatever the metadata says.

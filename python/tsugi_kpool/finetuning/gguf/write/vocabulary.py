@@ -11,9 +11,9 @@ from gguf import TokenType
 from transformers import PreTrainedTokenizerBase
 
 from ....data.tokens.encoder import any_of
-from ...models.gguf.errors import UnsupportedError
-from ...models.gguf.pre_tokenizers import SENTENCEPIECE, as_in_llama_cpp, pre_tokenizer_name
-from ...models.gguf.prompts import SAMPLES, adds_bos, render
+from ..errors import UnsupportedError
+from ..text.pre_tokenizers import SENTENCEPIECE, as_in_llama_cpp, pre_tokenizer_name
+from ..text.prompts import SAMPLES, adds_bos, render
 
 #: llama.cpp strips the whitespace after special tokens only in a model with this name, which must have these tokens.
 #: It keeps the whitespace after all but the last of them.

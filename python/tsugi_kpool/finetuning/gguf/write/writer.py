@@ -7,14 +7,13 @@ import gguf
 import numpy as np
 import torch
 
-from ...models.checkpoint import Checkpoint
-from ...models.gguf.errors import UnsupportedError
-from ...models.gguf.families import decoder_of
-from ...models.gguf.file import typed
-from ...models.gguf.names import EMBEDDING, OUTPUT, module_of
-from ...models.gguf.template import chat_templates
-from ...models.source import ModelSource
+from ..errors import UnsupportedError
+from ..families import decoder_of
+from ..families.names import EMBEDDING, OUTPUT, module_of
+from ..read.file import typed
+from ..text.template import chat_templates
 from .container import bytes_of, write_tensors, writing
+from .inputs import Checkpoint, Source
 from .tensors import Tensors
 from .vocabulary import Vocabulary
 
@@ -31,7 +30,7 @@ _TOKEN_BYTES = 80
 class GgufModel:
     """A model that is known to convert. Its matrices get Q8_0 if ``is_quantized``, and otherwise 16 bits."""
 
-    def __init__(self, source: ModelSource, checkpoint: Checkpoint, is_quantized: bool):
+    def __init__(self, source: Source, checkpoint: Checkpoint, is_quantized: bool):
         self._source = source
         self.decoder = decoder_of(source.config, source.trust_remote_code)
         self._tensors = Tensors(checkpoint, self.decoder, source.config.tie_word_embeddings)

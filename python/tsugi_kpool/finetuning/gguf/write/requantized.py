@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from ....backend.frozen.gguf_blocks import FORMATS, BlockFormat
-from ...models.gguf.file import GgufFile, typed
-from ...models.gguf.weights import FLOATS, values_of
 from ...progress import advance
+from ..read.file import GgufFile, typed
+from ..read.weights import FLOATS, values_of
 from .adapter import Factors
 from .container import bytes_of, write_tensors, writing
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
-from ..errors import FinetuneError
+from .errors import FinetuneError
 
 
 class FileChanged(FinetuneError):

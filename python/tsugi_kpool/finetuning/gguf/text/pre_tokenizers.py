@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from tokenizers import Regex
 from tokenizers.pre_tokenizers import ByteLevel, Digits, PreTokenizer, Sequence, Split
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
 
 #: The name for SentencePiece's BPE, which runs on the whole text, with "▁" for each space.
 SENTENCEPIECE = "default"

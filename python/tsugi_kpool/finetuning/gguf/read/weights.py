@@ -11,10 +11,10 @@ from ....backend.frozen.gguf_blocks import decode
 from ....backend.frozen.gguf_weight import GgufWeight
 from ....comm.base_model import sampled_row
 from ....comm.base_record import FLOAT, LENGTH, Sample
-from .decoder import Decoder
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
+from ..families.decoder import Decoder
+from ..families.names import OUTPUT, module_of, name_of
 from .file import GgufFile, StoredTensor
-from .names import OUTPUT, module_of, name_of
 
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 

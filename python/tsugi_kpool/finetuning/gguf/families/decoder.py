@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from transformers import AutoModelForCausalLM, PretrainedConfig
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
 from .rope import read_rope
 
 SLIDING, FULL = "sliding_attention", "full_attention"

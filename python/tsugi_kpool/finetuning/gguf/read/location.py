@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from huggingface_hub import hf_hub_download
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
 
 OLLAMA = "ollama:"
 #: The file in a merged model's folder.

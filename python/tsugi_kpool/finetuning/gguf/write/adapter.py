@@ -11,9 +11,9 @@ from peft.utils.other import get_pattern_key
 from torch import Tensor
 
 from ....comm.base_record import PLAIN_STARTS
-from ...models.gguf.decoder import Decoder
-from ...models.gguf.errors import UnsupportedError
-from ...models.gguf.names import OUTPUT, module_of, name_of
+from ..errors import UnsupportedError
+from ..families.decoder import Decoder
+from ..families.names import OUTPUT, module_of, name_of
 from .container import write_tensors, writing
 from .tensors import is_ignored, plain_key
 

@@ -7,7 +7,7 @@ from torch import Tensor
 from transformers import PretrainedConfig
 from transformers.modeling_rope_utils import ROPE_INIT_FUNCTIONS
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
 
 ORIGINAL_CONTEXT = "original_max_position_embeddings"
 PARTIAL = "partial_rotary_factor"

@@ -5,10 +5,10 @@ import re
 import torch
 from torch import Tensor
 
-from ...models.checkpoint import Checkpoint
-from ...models.gguf.decoder import Decoder
-from ...models.gguf.errors import UnsupportedError
-from ...models.gguf.names import EMBEDDING, module_of, name_of
+from ..errors import UnsupportedError
+from ..families.decoder import Decoder
+from ..families.names import EMBEDDING, module_of, name_of
+from .inputs import Checkpoint
 
 _PREFIX = re.compile(r"^(model\.|language_model\.)+")
 #: What a checkpoint may have although the language model does not load it.

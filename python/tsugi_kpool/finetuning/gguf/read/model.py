@@ -9,10 +9,10 @@ from accelerate import init_empty_weights
 from torch import nn
 from transformers import AutoModelForCausalLM, GenerationConfig, PreTrainedModel
 
+from ..errors import UnsupportedError
 from .chat import set_template
 from .config import read_decoder
 from .corrections import correct, is_only_for_ollama
-from .errors import UnsupportedError
 from .file import GgufFile
 from .location import locate
 from .tokenizer import read_tokenizer, stop_ids

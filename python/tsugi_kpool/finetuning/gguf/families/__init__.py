@@ -2,9 +2,9 @@
 
 from transformers import PretrainedConfig
 
+from ..errors import UnsupportedError
 from . import dense, gemma, hybrids
 from .decoder import Decoder
-from .errors import UnsupportedError
 
 #: By the ``model_type`` of the language model.
 FAMILIES: dict[str, type[Decoder]] = {

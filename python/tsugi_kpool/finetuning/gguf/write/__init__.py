@@ -7,11 +7,10 @@ everything else. llama.cpp's ``gguf`` package is imported only by ``convert``, s
 import importlib.util
 from typing import TYPE_CHECKING
 
-from ...models.checkpoint import Checkpoint
-from ...models.gguf.errors import UnsupportedError
-from ...models.gguf.families import decoder_of
-from ...models.gguf.location import GGUF_FILE
-from ...models.source import ModelSource
+from ..errors import UnsupportedError
+from ..families import decoder_of
+from ..read.location import GGUF_FILE
+from .inputs import Checkpoint, Source
 
 if TYPE_CHECKING:
     from .writer import GgufModel
@@ -19,12 +18,12 @@ if TYPE_CHECKING:
 __all__ = ["GGUF_FILE", "UnsupportedError", "check_family", "convert"]
 
 
-def check_family(source: ModelSource) -> None:
+def check_family(source: Source) -> None:
     """Make the checks that need only the config."""
     decoder_of(source.config, source.trust_remote_code)
 
 
-def convert(source: ModelSource, checkpoint: Checkpoint, is_quantized: bool) -> "GgufModel":
+def convert(source: Source, checkpoint: Checkpoint, is_quantized: bool) -> "GgufModel":
     """Check that a model can be converted, without reading its weights, and return what writes it."""
     if importlib.util.find_spec("gguf") is None:
         raise UnsupportedError("the gguf package is not installed (pip install gguf)")

@@ -4,11 +4,11 @@ from transformers import PreTrainedTokenizerBase
 
 from ....data.tokens.encoder import any_of
 from ....util.warn import warn_user
-from . import go_template
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
+from ..text import go_template
+from ..text.prompts import SAMPLES, adds_bos, render
+from ..text.template import chat_templates, printed
 from .location import Location
-from .prompts import SAMPLES, adds_bos, render
-from .template import chat_templates, printed
 
 _PROBE, _SYSTEM = "zq0qz", "Be brief."
 #: Ollama's default, which it also has beside a renderer in its own code.

@@ -1,7 +1,7 @@
 """The families whose layers are all like Llama's."""
 
+from ..errors import UnsupportedError
 from .decoder import Decoder, Metadata
-from .errors import UnsupportedError
 from .rope import ORIGINAL_CONTEXT, PARTIAL
 
 

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor
 from transformers import PretrainedConfig
 
+from ..errors import UnsupportedError
 from .decoder import FULL, Decoder, Metadata
 from .dense import Granite
-from .errors import UnsupportedError
 from .rope import PARTIAL
 
 

@@ -7,7 +7,7 @@ from collections import ChainMap
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from .errors import UnsupportedError
+from ..errors import UnsupportedError
 
 _STRING = r'"(?:\\.|[^"\\])*"|`[^`]*`'
 _ACTION = re.compile(

@@ -5,8 +5,8 @@ import re
 
 import gguf
 
+from ..errors import UnsupportedError
 from .decoder import Decoder
-from .errors import UnsupportedError
 
 EMBEDDING, OUTPUT = "token_embd.weight", "output.weight"
 _ARCHITECTURES = {name: architecture for architecture, name in gguf.MODEL_ARCH_NAMES.items()}

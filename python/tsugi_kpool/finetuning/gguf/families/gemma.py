@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
+from ..errors import UnsupportedError
 from .decoder import FULL, SLIDING, Decoder, Metadata
-from .errors import UnsupportedError
 from .rope import PARTIAL
 
 _SOFT_CAPS = ("attn_logit_softcapping", "final_logit_softcapping")

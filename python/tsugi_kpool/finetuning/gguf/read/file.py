@@ -10,8 +10,8 @@ import torch
 from gguf import GGUFValueType
 from torch import Tensor
 
-from ..open_file import OpenFile
-from .errors import UnsupportedError
+from ...open_file import OpenFile
+from ..errors import UnsupportedError
 
 T = TypeVar("T")
 #: Metadata takes up to about 20 MB, most of it for the vocabulary.

@@ -12,13 +12,13 @@ import torch
 from transformers import AutoConfig, PretrainedConfig
 from transformers.integrations.ggml import GGUF_CONFIG_MAPPING
 
-from .decoder import FULL, SLIDING, Decoder
-from .errors import UnsupportedError
-from .families import decoder_of
+from ..errors import UnsupportedError
+from ..families import decoder_of
+from ..families.decoder import FULL, SLIDING, Decoder
+from ..families.gemma import Gemma3
+from ..families.names import EMBEDDING, OUTPUT
+from ..families.rope import ORIGINAL_CONTEXT, PARTIAL
 from .file import GgufFile
-from .gemma import Gemma3
-from .names import EMBEDDING, OUTPUT
-from .rope import ORIGINAL_CONTEXT, PARTIAL
 
 T = TypeVar("T")
 Fields = dict[str, object]

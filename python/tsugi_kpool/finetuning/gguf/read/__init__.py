@@ -1,0 +1,1 @@
+"""Open a GGUF file, or a model in Ollama's store, as transformers' classes."""
