@@ -198,7 +198,8 @@ def test_recorded_blob_is_found_with_the_prompt_of_its_new_name(monkeypatch):
     add_to_store("store", model=b"first", system=b"old")
     recorded = locate("ollama:tiny")
     add_to_store("store", model=b"second", system=b"new")
-    assert locate("ollama:tiny", recorded.revision) == recorded._replace(system="new")
+    found = locate("ollama:tiny", recorded.revision)
+    assert (found.path, found.revision, found.manifest.system) == (recorded.path, recorded.revision, "new")
 
     add_to_store("store", "registry.ollama.ai/library/kept/latest", model=b"first", system=b"old")
     assert locate("ollama:tiny", recorded.revision) == recorded

@@ -8,20 +8,20 @@ from ..errors import UnsupportedError
 from ..text import go_template
 from ..text.prompts import SAMPLES, adds_bos, render
 from ..text.template import chat_templates, printed
-from .location import Location
+from .manifest import Manifest
 
 _PROBE, _SYSTEM = "zq0qz", "Be brief."
 #: Ollama's default, which it also has beside a renderer in its own code.
 _RAW = "{{ .Prompt }}"
 
 
-def set_template(tokenizer: PreTrainedTokenizerBase, embedded: str, location: Location, stops: list[str]) -> None:
+def set_template(tokenizer: PreTrainedTokenizerBase, embedded: str, manifest: Manifest, stops: list[str]) -> None:
     """Raise ``UnsupportedError``, and leave the tokenizer without a template, if the prompt is not known.
 
     The file's own template also covers tools and reasoning, so it is kept unless Ollama's gives other prompts.
     """
     _use(tokenizer, embedded)
-    of_ollama = "" if location.template.strip() == _RAW else location.template
+    of_ollama = "" if manifest.template.strip() == _RAW else manifest.template
     if of_ollama and not (embedded and ".Think" in of_ollama):
         try:
             if not _agrees(tokenizer, of_ollama):
@@ -37,7 +37,7 @@ def set_template(tokenizer: PreTrainedTokenizerBase, embedded: str, location: Lo
         raise UnsupportedError(
             "its chat template fails on a simple question" if embedded else "it has no chat template"
         )
-    tokenizer.chat_template = chat_templates(tokenizer, location.system, "")["default"]
+    tokenizer.chat_template = chat_templates(tokenizer, manifest.system, "")["default"]
 
 
 def begin_with_bos(tokenizer: PreTrainedTokenizerBase) -> None:

@@ -1,7 +1,6 @@
 """Find the GGUF file that a model's name means: a path, a file on the Hub, or a model in Ollama's store."""
 
 import contextlib
-import json
 import os
 import re
 from pathlib import Path
@@ -10,12 +9,12 @@ from typing import NamedTuple
 from huggingface_hub import hf_hub_download
 
 from ..errors import UnsupportedError
+from .manifest import DIGEST, Manifest, read_manifest
 
 OLLAMA = "ollama:"
 #: The file in a merged model's folder.
 GGUF_FILE = "model.gguf"
 _ON_HUB = re.compile(r"(?:(?:https://)?(?:hf|huggingface)\.co/)?(\w[\w.-]*/[\w.-]+)/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
-_DIGEST = r"sha256[:-][0-9a-fA-F]{64}"
 #: The host and the namespace of a name that has none.
 _LIBRARY = ("registry.ollama.ai", "library")
 #: Ollama's service on Linux runs as a user of its own.
@@ -24,9 +23,8 @@ _STORES = ("~/.ollama/models", "/usr/share/ollama/.ollama/models", "/var/lib/oll
 
 class Location(NamedTuple):
     path: Path
-    #: The Go template and the system prompt that Ollama keeps beside the file.
-    template: str = ""
-    system: str = ""
+    #: What Ollama keeps beside the file.
+    manifest: Manifest | None = None
     #: The Hub's commit or the name of Ollama's blob.
     revision: str = ""
 
@@ -83,7 +81,7 @@ def _manifests() -> list[Path]:
 
 def _earlier_in_store(name: str, blob: str) -> Location | None:
     """Return a blob that the name no longer has, with the prompt of another name that has it, or else of this name."""
-    paths = [store / "blobs" / blob for store in _stores() if re.fullmatch(_DIGEST, blob)]
+    paths = [store / "blobs" / blob for store in _stores() if re.fullmatch(DIGEST, blob)]
     if (path := next(filter(os.path.isfile, paths), None)) is None:
         return None
 
@@ -120,24 +118,5 @@ def _short_name(manifest: Path) -> str:
 
 
 def _read_manifest(manifest: Path) -> Location:
-    blobs: dict[str, Path] = {}
-    try:
-        for layer in json.loads(manifest.read_bytes())["layers"] or ():
-            kind, digest = layer["mediaType"].rpartition(".")[2], layer["digest"]
-            if not re.fullmatch(_DIGEST, digest):
-                raise ValueError(f"{digest!r} is no digest")
-            blobs[kind] = manifest.parents[4] / "blobs" / digest.replace(":", "-")
-        template, system = (
-            blobs[kind].read_bytes().decode() if kind in blobs else "" for kind in ("template", "system")
-        )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        raise UnsupportedError(f"its manifest {manifest} is damaged ({error}). Pull the model again") from error
-
-    if "model" not in blobs:
-        raise UnsupportedError("Ollama has no GGUF file of it, as for cloud and MLX models. Choose another tag")
-    if not blobs["model"].is_file():
-        raise UnsupportedError(f"its weights {blobs['model']} are missing. Pull the model again")
-    for kind, line in ("adapter", "an ADAPTER"), ("messages", "MESSAGE lines"):
-        if kind in blobs:
-            raise UnsupportedError(f"it has {line}, which training would ignore. Choose the model that it is made from")
-    return Location(blobs["model"], template, system, blobs["model"].name)
+    found = read_manifest(manifest, manifest.parents[4] / "blobs")
+    return Location(found.weights, found, found.weights.name)

@@ -15,6 +15,7 @@ from .config import read_decoder
 from .corrections import correct, is_only_for_ollama
 from .file import GgufFile
 from .location import locate
+from .manifest import Manifest
 from .tokenizer import read_tokenizer, stop_ids
 from .weights import Weights
 
@@ -25,6 +26,7 @@ class StoredModel:
     def __init__(self, name: str, revision: str = ""):
         location = locate(name, revision)
         self.revision = location.revision
+        self.manifest = location.manifest or Manifest(location.path)
         self.file = file = GgufFile(location.path)
         if (kind := file.get("general.type", str, "model")) != "model":
             raise UnsupportedError(f"its general.type is {kind}, expected a model")
@@ -47,7 +49,7 @@ class StoredModel:
         self.template_error = ""
         embedded = file.get("tokenizer.chat_template", str, "")
         try:
-            set_template(tokenizer, embedded, location, tokenizer.convert_ids_to_tokens(stops))
+            set_template(tokenizer, embedded, self.manifest, tokenizer.convert_ids_to_tokens(stops))
         except UnsupportedError as error:
             self.template_error = str(error)
 
