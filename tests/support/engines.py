@@ -20,6 +20,15 @@ needs_llama_cpp = pytest.mark.skipif(not LLAMA_SERVER.exists(), reason="run `mak
 needs_ollama = pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/ollama`")
 
 
+def stop(process):
+    """Let a server end its own children, and kill it if it does not exit. llama-server sometimes hangs after SIGTERM."""
+    process.terminate()
+    try:
+        process.wait(timeout=20)
+    except subprocess.TimeoutExpired:
+        process.kill()
+
+
 class Server:
     def __init__(self):
         (self.port,) = free_ports(1)
@@ -45,7 +54,7 @@ class Server:
                         time.sleep(0.02)
                     yield self
                 finally:
-                    process.terminate()
+                    stop(process)
 
     def _answers(self, path):
         with contextlib.suppress(OSError):
