@@ -8,61 +8,77 @@ import sys
 from pathlib import Path
 
 FOLDER = Path(__file__).parent
-#: Python benchmarks. Each module has ``main(arguments)``, and its docstring's first paragraph is its summary.
-PYTHON = {
-    "step": "training.step",
-    "trainer": "training.trainer",
-    "encoders": "training.encoders",
-    "families": "training.families",
-    "builds": "training.builds",
-    "head": "training.head",
-    "generate": "training.generate",
-    "threads": "training.threads",
-    "precision": "training.precision",
-    "sft": "training.sft",
-    "tasks": "training.tasks",
-    "classifiers": "training.classifiers",
-    "targets": "training.targets",
-    "scores": "training.scores",
-    "probe": "training.probe",
-    "regroup": "training.regroup",
-    "rounding": "training.rounding",
-    "memory": "training.memory",
-    "needs": "training.needs",
-    "large": "training.large",
-    "export": "training.export",
-    "layer": "kernels.layer",
-    "attention": "kernels.attention",
-    "names": "kernels.names",
-    "quantize": "kernels.quantize",
-    "sparse": "kernels.sparse",
-    "gpu": "device.main",
-    "step-cost": "device.step_cost",
-    "launches": "kernels.launches",
-    "models": "training.models",
-    "link": "training.link",
-    "ablation": "training.ablation",
-    "trigger": "training.trigger",
-    "stragglers": "training.stragglers",
-    "straggler-loss": "training.straggler_loss",
-    "elastic-loss": "training.elastic_loss",
-    "elastic-schedules": "training.elastic_schedules",
-    "elastic-actions": "training.elastic_actions",
-    "elastic-time": "training.elastic_time",
-    "plans": "training.plans",
-    "workers": "training.workers",
-    "elastic-faults": "training.elastic_faults",
-    "elastic-scale": "training.elastic_scale",
-    "users": "training.users",
-    "faults": "training.faults",
+#: Python benchmarks by subject. Each module has ``main(arguments)``, and its docstring begins with its summary.
+SUBJECTS = {
+    "Kernels and layers": {
+        "layer": "kernels.layer",
+        "attention": "kernels.attention",
+        "names": "kernels.names",
+        "quantize": "kernels.quantize",
+        "sparse": "kernels.sparse",
+        "models": "training.models",
+    },
+    "GPUs": {
+        "gpu": "device.main",
+        "step-cost": "device.step_cost",
+        "launches": "kernels.launches",
+    },
+    "Training steps and memory": {
+        "step": "training.step",
+        "trainer": "training.trainer",
+        "families": "training.families",
+        "encoders": "training.encoders",
+        "builds": "training.builds",
+        "head": "training.head",
+        "generate": "training.generate",
+        "threads": "training.threads",
+        "probe": "training.probe",
+        "regroup": "training.regroup",
+        "memory": "training.memory",
+        "needs": "training.needs",
+        "large": "training.large",
+    },
+    "Precision": {
+        "precision": "training.precision",
+        "rounding": "training.rounding",
+    },
+    "Fine-tuning from data": {
+        "sft": "training.sft",
+        "tasks": "training.tasks",
+        "classifiers": "training.classifiers",
+        "targets": "training.targets",
+        "scores": "training.scores",
+        "export": "training.export",
+    },
+    "Local SGD and pools": {
+        "link": "training.link",
+        "ablation": "training.ablation",
+        "trigger": "training.trigger",
+        "stragglers": "training.stragglers",
+        "straggler-loss": "training.straggler_loss",
+        "users": "training.users",
+        "faults": "training.faults",
+    },
+    "Elastic training": {
+        "elastic-loss": "training.elastic_loss",
+        "elastic-time": "training.elastic_time",
+        "elastic-schedules": "training.elastic_schedules",
+        "elastic-actions": "training.elastic_actions",
+        "elastic-faults": "training.elastic_faults",
+        "elastic-scale": "training.elastic_scale",
+        "plans": "training.plans",
+        "workers": "training.workers",
+    },
 }
-#: Benchmarks of earlier releases, and their successors.
+PYTHON = {name: module for modules in SUBJECTS.values() for name, module in modules.items()}
+#: Benchmarks of earlier releases, and the commands that succeed them.
 RETIRED = {
-    **dict.fromkeys(("dora", "experts", "moe"), "models"),
-    **dict.fromkeys(("buffer", "cost", "gradient_buffer", "pool"), "link"),
-    **dict.fromkeys(("machines", "momentum"), "elastic-loss"),
-    **dict.fromkeys(("grid", "products"), "layer"),
-    "elastic-train": "workers",
+    **dict.fromkeys(("dora", "experts", "moe"), "python -m benches models"),
+    **dict.fromkeys(("cost", "pool"), "python -m benches link"),
+    **dict.fromkeys(("machines", "momentum"), "python -m benches elastic-loss"),
+    "buffer": "tsugi-kpool bench --operators sideband_accumulate_ sideband_stats sideband_drain_ buffer_variance",
+    "grid": "python -m benches layer",
+    "elastic-train": "python -m benches workers",
 }
 
 
@@ -93,7 +109,7 @@ def main(arguments: list[str] | None = None) -> int:
         status = module.main(others)
         return status if isinstance(status, int) else 0
     if name in RETIRED:
-        print(f"benches: {name} was retired; run `python -m benches {RETIRED[name]}` instead", file=sys.stderr)
+        print(f"benches: {name} was retired; run `{RETIRED[name]}` instead", file=sys.stderr)
     elif name in rust():
         print(f"{name} is run by cargo: cargo bench --bench {name}", file=sys.stderr)
     else:
@@ -102,11 +118,13 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def print_list() -> None:
-    print("python -m benches NAME [--help]:")
-    for name, module in PYTHON.items():
-        path = FOLDER / f"{module.replace('.', '/')}.py"
-        print(f"  {name:<18} {first_sentence(ast.get_docstring(ast.parse(path.read_text())) or '')}")
-    print("cargo bench --bench NAME:")
+    print("`tsugi-kpool bench` times every operator. `python -m benches NAME [--help]` runs one of these:")
+    for subject, modules in SUBJECTS.items():
+        print(f"\n{subject}:")
+        for name, module in modules.items():
+            path = FOLDER / f"{module.replace('.', '/')}.py"
+            print(f"  {name:<18} {first_sentence(ast.get_docstring(ast.parse(path.read_text())) or '')}")
+    print("\nRust, with `cargo bench --bench NAME`:")
     for name, line in rust().items():
         print(f"  {name:<18} {line}")
 

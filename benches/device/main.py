@@ -2,7 +2,7 @@
 
 ``verify``: the self-test, tests/support/cuda_checks.py, peak throughput, each kernel against the performance model, and a
 training run against PEFT. ``speed``: whole steps beside their estimates, layers, eager and compiled models (with Liger-Kernel, if installed), and the
-gradient buffer. ``sanitize``: compute-sanitizer and ncu.
+cases of ``tsugi-kpool bench``. ``sanitize``: compute-sanitizer and ncu.
 
 Each call rewrites its JSON file after every row, so an interrupted run keeps its results. A failure is recorded, the
 run continues, and the exit status is 1.
@@ -14,6 +14,7 @@ without a GPU.
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import faulthandler
 import re
 import signal
@@ -29,8 +30,10 @@ from benches.device.clock import Clock
 from benches.device.kernels import ceilings, clocks, kernel_table, products
 from benches.device.layers import LLAMA, TINY, Layer, layer_table, variant_table
 from benches.device.results import OutOfTime, Results
-from benches.device.sideband import sideband_table
 from tsugi_kpool import _native
+from tsugi_kpool.cli.bench import catalog
+from tsugi_kpool.cli.bench.command import default_sizes
+from tsugi_kpool.cli.bench.measure import Bench
 from tsugi_kpool.ops import selftest, selftest_cases, selftest_families, selftest_times
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -79,6 +82,16 @@ def checks(device: str, results: Results) -> dict[str, str]:
     return found
 
 
+def operators(device: torch.device, tiny: bool, results: Results) -> Iterator[dict[str, Any]]:
+    """Check and time every public operator beside eager torch."""
+    bench = Bench(device, compile_seconds=0)
+    for entry in catalog.entries([*catalog.OPERATORS], catalog.DTYPES, ["tiny"] if tiny else default_sizes(device)):
+        row = bench.measure(entry)
+        if row.failure:
+            results.fail(f"{row.operator} in {row.dtype}, {row.shape}", row.failure)
+        yield dataclasses.asdict(row)
+
+
 def verify(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     device, (shapes, tokens) = options.device, sizes(options)
     results.part("self_test", lambda: self_test(device))
@@ -100,9 +113,7 @@ def speed(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     results.part("layer", lambda: layer_table(clock, shapes, tokens, options.adapters))
     results.part("variants", lambda: variant_table(clock, options.tiny))
     results.part("families", lambda: models.families(clock, options.tiny))
-    top = results.part("ceilings", lambda: ceilings(clock, options.tiny)) or {}
-    copy = top.get("copy_gb_s", float("nan"))
-    results.part("sideband", lambda: sideband_table(clock, options.tiny, copy))
+    results.part("operators", lambda: operators(clock.device, options.tiny, results))
 
 
 def sanitize(clock: Clock, results: Results, options: argparse.Namespace) -> None:

@@ -14,6 +14,6 @@ stand_in.pass_self_tests()
 layers.Layer.check = lambda *_: None  # type: ignore[method-assign]
 models.whole_models = models.families = models.curves = steps.step_table = lambda *_: iter([])  # type: ignore[assignment]
 main.self_test = lambda device: {}
-main.checks = lambda *_: {}
+main.checks = main.operators = lambda *_: {}
 sanitizer.small_calls("cuda")
 sys.exit(main.main(["verify", "speed", "--tiny", "--adapters", "1", "--results", sys.argv[1]]))

@@ -121,8 +121,13 @@ def test_unknown_benchmark_is_rejected(capsys):
 
 @pytest.mark.parametrize("name, successor", benches.RETIRED.items())
 def test_retired_benchmark_names_its_successor(name, successor, capsys):
-    assert benches.main([name]) == 2 and successor in benches.PYTHON
-    assert f"python -m benches {successor}`" in capsys.readouterr().err
+    assert benches.main([name]) == 2
+    assert f"`{successor}`" in capsys.readouterr().err
+    program, _, operators = successor.partition(" --operators ")
+    if operators:
+        assert program == "tsugi-kpool bench" and set(operators.split()) <= set(ops.OPERATIONS)
+    else:
+        assert program.removeprefix("python -m benches ") in benches.PYTHON
 
 
 def test_cli_runs_benchmark(capsys):

@@ -38,7 +38,8 @@ def test_the_device_benchmark_runs_without_a_device(tmp_path):
     assert [(row["K"], row["dropout"]) for row in results["layer"]] == [(1, 0.0), (1, 0.1), (2, 0.0), (2, 0.1)]
     assert all(row["ours"] > 0 and row["peft"] > 0 for row in results["layer"] + results["variants"])
     assert {row["mode"] for row in results["models"] if "mode" in row} == {"eager", "compiled"}
-    assert [len(results[part]) for part in ("sideband", "variants", "families")] == [3, 10, 3]
+    assert [len(results[part]) for part in ("variants", "families")] == [10, 3]
+    assert {row["operator"] for row in results["operators"]} == set(ops.OPERATIONS)
 
 
 def wrong(*_):
@@ -71,11 +72,12 @@ def test_failure_is_reported_and_other_results_are_kept(tmp_path, monkeypatch, f
         "whole_models" if where == "models" else ""
     }:  # the slowest benchmarks
         monkeypatch.setattr(models, part, lambda *_: iter([]))
+    monkeypatch.setattr(main.catalog, "OPERATORS", {"sideband_stats": main.catalog.OPERATORS["sideband_stats"]})
     plant(monkeypatch)
     status, found = run(tmp_path, call)
     assert status == 1 and where in found[call]["failed"]
     assert kept is None or found[call][kept]
-    assert call == "verify" or len(found[call]["sideband"]) == 3
+    assert call == "verify" or found[call]["operators"]
 
 
 def test_time_limit_keeps_rows_and_reports_skipped_benchmarks(tmp_path, monkeypatch):
@@ -87,7 +89,7 @@ def test_time_limit_keeps_rows_and_reports_skipped_benchmarks(tmp_path, monkeypa
     status, found = run(tmp_path, "speed", "--seconds", "1")
     assert status == 1 and found["speed"]["models"] == [{"with": "the first row"}]
     assert "the time limit was reached" in found["speed"]["failed"]["models"]
-    assert found["speed"]["failed"]["sideband"] == "skipped: the 1 s time limit was reached"
+    assert found["speed"]["failed"]["operators"] == "skipped: the 1 s time limit was reached"
 
 
 SANITIZER = """#!/bin/sh

@@ -137,7 +137,7 @@ def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
     found = [json.loads(file.read_text()) for file in sorted((tmp_path / "results").glob("stand-in-*.json"))]
     speed, verify = found
     assert verify["failed"] == speed["failed"] == {}
-    assert len(verify["products"]) == 8 and len(speed["variants"]) == 10 and len(speed["sideband"]) == 3
+    assert len(verify["products"]) == 8 and len(speed["variants"]) == 10
 
 
 @pytest.mark.sample(1, of="errors of the driver")

@@ -457,13 +457,35 @@ def add_report(parser: argparse.ArgumentParser) -> None:
 
 @command(
     "bench",
-    summary="run a benchmark (needs a source checkout)",
-    description="Run one of the repository's benchmarks, or list them if no name is given. Further arguments go to "
-    "the benchmark.",
-    examples=["", "layer --help"],
+    summary="check and time the operators, beside plain torch and the limits of the device",
+    description="Check every operator of torch.ops.tsugi against its reference, and time it beside the best plain "
+    "torch, eager and compiled. In a source checkout, a NAME runs another benchmark instead; `python -m benches` "
+    "lists those.",
+    examples=["", "--operators lora_shrink lora_expand_ --threads 1 --plot lora.png"],
+    usage="%(prog)s [options] | NAME ...",
 )
 def add_bench(parser: argparse.ArgumentParser) -> None:
+    parser.allow_abbrev = False  # an option of a named benchmark may be a prefix of these
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="NAME ...", help="benchmark and its options")
+    parser.add_argument("--operators", nargs="+", metavar="OPERATOR", help="time only these (default: all)")
+    parser.add_argument("--dtype", choices=("float32", "bfloat16"), help="of activations and gradients (default: both)")
+    parser.add_argument(
+        "--sizes",
+        nargs="+",
+        choices=("tiny", "small", "large", "huge"),
+        help="small, large and huge are those of models with 135M, 1B and 8B parameters (default: small and large; "
+        "small and huge on a GPU with 8 GB free; tiny on a very slow device)",
+    )
+    parser.add_argument("--device", help="cpu, cuda or cuda:N (default: a GPU if this build can use one)")
+    parser.add_argument("--threads", type=positive, help="CPU threads (default: torch's)")
+    parser.add_argument(
+        "--compile-seconds",
+        type=from_zero,
+        metavar="S",
+        help="time for torch.compile, large cases first; 0 leaves it out (default: 60)",
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="also plot them, as .png, .svg or .pdf")
 
 
 @command(

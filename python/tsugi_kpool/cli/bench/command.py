@@ -1,0 +1,162 @@
+"""Reads the options of ``tsugi-kpool bench``, runs the cases, and prints and writes the results."""
+
+import argparse
+import dataclasses
+import importlib.util
+import json
+import sys
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+import torch
+
+from ... import ops
+from ..._version import version_with_commit
+from ..common import CommandError
+from ..machine import machine
+from . import catalog
+from .catalog import Entry
+from .measure import Bench, Row
+from .plot import plot_rows
+from .table import format_table
+from .timing import seconds_per_call
+
+DEFAULT_COMPILE_S = 60.0
+#: A GPU gets the huge size if it has this much free memory.
+_HUGE_BYTES = 8e9
+#: A device that needs longer for the small case of ``lora_shrink`` would need many minutes for the large cases.
+_SLOW_S = 0.02
+
+
+def time_operators(options: argparse.Namespace) -> int:
+    """Return 1 if an operator failed."""
+    if not ops.is_pure_python() and not ops.available():
+        raise CommandError(f"{ops.unavailable_reason}. Run `tsugi-kpool doctor`")
+    _check_outputs(options)
+    device = _device(options.device)
+    if options.threads:
+        torch.set_num_threads(options.threads)
+    selected = _selected(options, device)
+
+    title = f"tsugi-kpool {version_with_commit()} on {machine(str(device))}"
+    print(title, flush=True)
+    if ops.is_pure_python():
+        print("This is the pure Python build. It has no kernels, so these are the times of the references.")
+
+    bench = Bench(device, DEFAULT_COMPILE_S if options.compile_seconds is None else options.compile_seconds)
+    facts = _facts(bench)
+    rows: dict[Entry, Row] = {}
+    for entry in sorted(selected, key=catalog.priority):
+        _show_progress(f"case {len(rows) + 1} of {len(selected)}: {entry.operator} in {entry.dtype}")
+        rows[entry] = bench.measure(entry)
+        # A kernel may end the process, so the file is complete after each case.
+        _write_json(options.json, facts, [rows[each] for each in selected if each in rows])
+    _show_progress("")
+
+    ordered = [rows[entry] for entry in selected]
+    print("", format_table(ordered), "", *_notes(bench, ordered), sep="\n")
+    if options.plot:
+        plot_rows(ordered, title, options.plot)
+    for path in filter(None, (options.json, options.plot)):
+        print(f"Wrote {path}")
+    return int(any(row.failure for row in ordered))
+
+
+def _check_outputs(options: argparse.Namespace) -> None:
+    """Fail before the measurements, rather than after them."""
+    for flag, path in ("--json", options.json), ("--plot", options.plot):
+        if path and (path.is_dir() or not path.parent.is_dir()):
+            raise CommandError(f"{flag} is {path}; it must be a file in an existing folder")
+
+    if options.plot and options.plot.suffix.lower() not in (".png", ".svg", ".pdf"):
+        raise CommandError(f"--plot is {options.plot}; it must end in .png, .svg or .pdf")
+    if options.plot and importlib.util.find_spec("matplotlib") is None:
+        raise CommandError("--plot needs matplotlib: pip install matplotlib")
+
+
+def _device(name: str | None) -> torch.device:
+    has_operators = ops.is_pure_python() or ops.native.build_info()["cuda_kernels"]
+    gpus = [f"cuda:{index}" for index in range(torch.cuda.device_count())]
+    if name is None:
+        name = "cuda" if gpus and has_operators else "cpu"
+    if name == "cpu":
+        return torch.device(name)
+
+    if name == "cuda" and gpus:
+        name = gpus[torch.cuda.current_device()]
+    if name not in gpus:
+        raise CommandError(f"--device is {name!r}; the operators can be timed on {', '.join(['cpu', *gpus])}")
+    if not has_operators:
+        raise CommandError(f"--device is {name!r}, but this build has no CUDA kernels. {ops.how_to_get_kernels()}")
+    return torch.device(name)
+
+
+def _selected(options: argparse.Namespace, device: torch.device) -> list[Entry]:
+    operators = options.operators or list(catalog.OPERATORS)
+    for name in operators:
+        if name not in catalog.OPERATORS:
+            raise CommandError(f"--operators has {name!r}; the operators are {', '.join(catalog.OPERATORS)}")
+
+    dtypes = [options.dtype] if options.dtype else catalog.DTYPES
+    selected = catalog.entries(operators, dtypes, options.sizes or default_sizes(device))
+    if not selected:
+        raise CommandError(f"--dtype is {options.dtype}, but {', '.join(operators)} can take only float32")
+    return selected
+
+
+def default_sizes(device: torch.device) -> list[str]:
+    """Return a small and a large size, or only the tiny one on a very slow device, such as an emulator."""
+    case = Entry("lora_shrink", "float32", "small").build(device)
+    call = partial(torch.ops.tsugi.lora_shrink, *case.arguments)
+    try:
+        is_slow = all(seconds_per_call(call, device) > _SLOW_S for _ in range(3))
+    except RuntimeError:  # its own row will say why
+        is_slow = False
+
+    if is_slow:
+        return ["tiny"]
+    has_room = device.type == "cuda" and torch.cuda.mem_get_info(device)[0] >= _HUGE_BYTES
+    return ["small", "huge" if has_room else "large"]
+
+
+def _facts(bench: Bench) -> dict[str, object]:
+    return {
+        "version": version_with_commit(),
+        "machine": machine(str(bench.device)),
+        "threads": torch.get_num_threads(),
+        "build": ops.native.build_info() if ops.available() else "pure Python",
+        "matmul_flop_s": bench.matmul_rates,
+        "compiler_problem": bench.compiler.problem,
+    }
+
+
+def _write_json(path: Path | None, facts: Mapping[str, object], rows: Sequence[Row]) -> None:
+    if path:
+        results = {**facts, "rows": [dataclasses.asdict(row) for row in rows]}
+        path.write_text(json.dumps(results, indent=1) + "\n")
+
+
+def _notes(bench: Bench, rows: Sequence[Row]) -> list[str]:
+    rates = " and ".join(f"{rate / 1e9:,.0f} GFLOP/s in {dtype}" for dtype, rate in bench.matmul_rates.items())
+    notes = [f"The matmul rate is {rates}."]
+
+    if bench.compiler.problem:
+        notes.append(f"torch.compile is left out: {bench.compiler.problem}")
+    if bench.uncompiled:
+        notes.append(f"Cases not compiled within --compile-seconds: {bench.uncompiled}. Raise it to compile all.")
+    if not all(row.is_supported for row in rows):
+        notes.append("This GPU is too old for some kernels. LoRA layers use torch's matmuls on it.")
+
+    for row in rows:
+        label = f"{row.operator} in {row.dtype}, {row.shape or row.size}"
+        if "compiled" in row.excluded:
+            notes.append(f"The compiled peer of {label} is left out: {row.excluded['compiled']}")
+        if row.failure:
+            notes.append(f"FAILED: {label}: {row.failure}")
+    return notes
+
+
+def _show_progress(text: str) -> None:
+    if sys.stderr.isatty():
+        print(f"\r{text:<60}\r", end="", file=sys.stderr, flush=True)
