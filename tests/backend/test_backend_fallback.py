@@ -224,6 +224,7 @@ def test_idle_layer_reports_its_operator():
 WITHOUT_LIBRARY = """
 import sys
 sys.modules["tsugi_kpool._native"] = None  # as if it were missing or built for another torch
+import pytest
 import torch
 from support.peft_models import lora_model, run
 from tsugi_kpool import ops, use_backend
@@ -234,6 +235,8 @@ try:
     ops.lora_shrink(torch.ones(2, 2), [torch.ones(1, 2)])
 except RuntimeError as error:
     assert str(error).startswith("lora_shrink: the native library of tsugi-kpool could not be loaded: "), error
+with pytest.raises(AttributeError, match="tsugi.lora_linear is missing, because the native library .* not be loaded"):
+    torch.ops.tsugi.lora_linear
 for dtype in (torch.bfloat16, torch.float32):
     model, x = lora_model(count=1, targets=["first"], dtype=dtype), torch.randn(4, 12, dtype=dtype)
     theirs = run(model, x)

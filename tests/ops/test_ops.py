@@ -334,6 +334,16 @@ def test_mixed_meta_arguments_are_rejected():
         ops.sideband_accumulate_([torch.zeros(3)], stats, [torch.zeros(3, device="meta")])
 
 
+@pytest.mark.parametrize(
+    "ends, message",
+    [([3, 2], r"ends\[1\] is 2; it must be at least 3"), ([-1, 2], "is -1"), ([1, 6], "the 5 rows of x")],
+)
+def test_ends_that_decrease_or_exceed_the_rows_are_rejected(ends, message):
+    base, x, A, B = torch.ones(5, 3), torch.ones(5, 4), [torch.ones(2, 1, 4)], [torch.ones(2, 3, 1)]
+    with pytest.raises(RuntimeError, match=f"lora_experts: .*{message}"):
+        ops.lora_experts(base, x, torch.tensor(ends), A, B, [1.0])
+
+
 def test_meta_shapes_are_checked():
     with torch.device("meta"):
         x, weight, A, B = torch.empty(9, 12), torch.empty(7, 12), [torch.empty(2, 12)], [torch.empty(7, 2)]

@@ -15,6 +15,7 @@ from test_ops import (
     test_an_in_place_write_is_seen_by_autograd,
     test_autocast_casts_as_linear_does,
     test_compile_fullgraph_matches_eager,
+    test_ends_that_decrease_or_exceed_the_rows_are_rejected,
     test_inference_mode_and_threads,
     test_opcheck_of_every_operator,
     test_scaling_is_captured_in_forward,

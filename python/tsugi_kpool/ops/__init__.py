@@ -24,7 +24,8 @@ import importlib
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from types import ModuleType
+from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -450,10 +451,18 @@ def _unavailable(function: Callable) -> Callable:
     return refuse
 
 
+class _UnavailableOperators(ModuleType):
+    """Takes the place of ``torch.ops.tsugi``, whose own error would not say why an operator is missing."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"torch.ops.tsugi.{name} is missing, because {unavailable_reason}")
+
+
 if available():
     _library = _register()
 elif is_pure_python():
     _library = fallback.register(MEASUREMENTS)
 else:
+    vars(torch.ops)["tsugi"] = _UnavailableOperators("torch.ops.tsugi")
     for _name in set(OPERATIONS) - _PORTABLE:
         globals()[_name] = _unavailable(globals()[_name])

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .fakes import FLOATS
+from .checks import FLOATS
 
 
 def caster(device_type: str) -> Callable[[Any], Any]:

@@ -3,6 +3,7 @@
 The native operators make the same checks themselves. The wire and sparse references have their own.
 """
 
+import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -10,7 +11,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from .fakes import FLOATS
+#: The supported compute dtypes.
+FLOATS = frozenset({torch.float32, torch.float64, torch.bfloat16, torch.float16})
 
 Value = Tensor | float | Sequence[Tensor] | Sequence[float] | None
 
@@ -45,13 +47,27 @@ class _Operand(NamedTuple):
 
 
 def check_arguments(op: str, values: Mapping[str, Value]) -> None:
-    """Raise a RuntimeError that names the first invalid argument. It reads no tensor's values."""
+    """Raise a RuntimeError that names the first invalid argument."""
     if op not in _SHAPES:
         return
     operands = list(_operands(_SHAPES[op], values))
 
     problem = _wrong_length(values) or _wrong_shape(_SHAPES[op], operands) or _wrong_number(values)
-    problem = problem or _wrong_dtype(op, operands) or _wrong_state(values)
+    problem = problem or _wrong_dtype(op, operands) or _wrong_state(values) or _wrong_ends(values)
+    if problem:
+        raise RuntimeError(f"{op}: {problem}")
+
+
+def check_widths(op: str, values: Mapping[str, Value]) -> None:
+    """Check only the features and ranks of a LoRA operator, for the meta device, on which no native operator runs.
+
+    Numbers of rows are not compared, because under the compiler they may depend on the data.
+    """
+    if op not in _SHAPES or "A" not in values:
+        return
+    shapes = {name: letters for name, letters in _SHAPES[op].items() if name in ("x", "weight", "A", "B")}
+
+    problem = _wrong_length({"A": values["A"]}) or _wrong_shape(shapes, list(_operands(shapes, values)))
     if problem:
         raise RuntimeError(f"{op}: {problem}")
 
@@ -158,4 +174,22 @@ def _wrong_state(values: Mapping[str, Value]) -> str | None:
         value = values.get(name)
         if isinstance(value, Tensor) and (value.dtype != dtype or value.shape != (length,)):
             return f"{name} is {value.dtype} of {[*value.shape]}; it must be {dtype} of [{length}]"
+    return None
+
+
+def _wrong_ends(values: Mapping[str, Value]) -> str | None:
+    """As in the native operator, they are read only on the CPU. A traced or batched tensor has no values to read."""
+    ends = values.get("ends")
+    x = values.get("x")
+    if type(ends) is not Tensor or not isinstance(x, Tensor) or not ends.is_cpu:
+        return None
+    if torch._C._are_functorch_transforms_active():
+        return None
+
+    for expert, (start, end) in enumerate(itertools.pairwise([0, *ends.tolist()])):
+        if not start <= end <= len(x):
+            return (
+                f"ends[{expert}] is {end}; it must be at least {start}, where the expert before ends, and at most the "
+                f"{len(x)} rows of x"
+            )
     return None

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from . import reference
+from .checks import check_widths
 from .messages import message_bytes
 from .sparse import check_length
 
@@ -26,8 +27,6 @@ def is_written(argument) -> bool:
     return argument.alias_info is not None and argument.alias_info.is_write
 
 
-#: The supported compute dtypes.
-FLOATS = frozenset({torch.float32, torch.float64, torch.bfloat16, torch.float16})
 #: Checked by dtype because a tensor batched by torch.func does not report is_quantized.
 _QUANTIZED = frozenset({torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4})
 
@@ -125,25 +124,10 @@ def fake(op):
                 first = first or (label, tensor.device)
                 if tensor.device != first[1]:
                     raise RuntimeError(f"{name}: {first[0]} is on {first[1]} but {label} is on {tensor.device}")
-        _check_widths(name, **{argument.name: value for argument, value in zip(op._schema.arguments, args)})
+        check_widths(name, {argument.name: value for argument, value in zip(op._schema.arguments, args)})
         return compute(*args, **kwargs)
 
     return kernel
-
-
-def _check_widths(op: str, x=None, weight=None, A=None, B=None, **_: Any) -> None:
-    """Check feature sizes, since no native operator runs on the meta device."""
-    if A is None or op == "quantized_linear":  # its adapters are optional
-        return
-    if len(A) == 0:
-        raise RuntimeError(f"{op}: A is an empty list; at least one adapter (K >= 1) is needed")
-    weights = [("weight", weight)] if isinstance(weight, Tensor) else []
-    for name, factor in (*weights, *((f"A[{k}]", a) for k, a in enumerate(A))):
-        if x is not None and factor.shape[-1] != x.shape[-1]:
-            raise RuntimeError(f"{op}: x is {[*x.shape]} but {name} is {[*factor.shape]}")
-    for k, (a, b) in enumerate(zip(A, B or ())):
-        if b.shape[-1] != a.shape[-2]:
-            raise RuntimeError(f"{op}: A[{k}] is {[*a.shape]} but B[{k}] is {[*b.shape]}")
 
 
 def _y(x, B):
