@@ -6,11 +6,13 @@ import io
 import pytest
 import torch
 import torch.nn.functional as F
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from support.gguf_models import random_blocks, reference_values
 from tsugi_kpool import ops
 from tsugi_kpool.backend.frozen import gguf_weight
-from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS, decode
+from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS, TORCH_FORMATS, decode
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.ops.quantized import quantized_linear
 
@@ -25,11 +27,39 @@ def error(found, expected):
     return float((found.double() - expected).detach().norm() / expected.detach().norm())
 
 
-@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("format", TORCH_FORMATS)
 def test_values_have_the_bits_of_the_gguf_package(format):
     weight, expected = weights(format)
     assert decode(weight.blocks, format).equal(expected)
     assert F.linear(torch.eye(weight.shape[1]), weight).equal(expected.T)
+
+
+@pytest.mark.parametrize("format", [*TORCH_FORMATS, "IQ4_NL"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_values_are_rounded_once(format, dtype, monkeypatch):
+    monkeypatch.setattr(gguf_weight, "_CPU_CHUNK", 2**16)
+    weight, expected = weights(format, dtype=dtype)
+    assert weight.dequantize().equal(expected.to(dtype))
+    assert torch.cat([values for _, values in weight.decoded_rows(dtype)]).equal(expected.to(dtype))
+
+
+class Traffic(TorchDispatchMode):
+    nbytes = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        if not function.is_view and function is not torch.ops.aten._unsafe_view.default:
+            self.nbytes += sum(each.nbytes for each in tree_leaves((args, result)) if torch.is_tensor(each))
+        return result
+
+
+@pytest.mark.parametrize("format", TORCH_FORMATS)
+def test_decoding_moves_few_bytes(format):
+    blocks = random_blocks(format, 64, 256)
+    with Traffic() as traffic:
+        values = decode(blocks, format, torch.float16)
+    limit = {"Q8_0": 4, "Q4_0": 6, "Q4_1": 6, "Q4_K": 6, "Q2_K": 9}.get(format, 15)
+    assert traffic.nbytes < limit * values.numel()
 
 
 @pytest.mark.parametrize("format", FORMATS)

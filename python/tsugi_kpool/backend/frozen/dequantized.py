@@ -1,4 +1,4 @@
-"""4-bit bitsandbytes layers on a GPU as dense layers, whose weight exists only during each pass.
+"""4-bit bitsandbytes layers and GGUF layers on a GPU as dense layers, whose weight exists only during each pass.
 
 bitsandbytes also dequantizes the weight once per pass. But as a dense layer, its matmuls accumulate into the adapters'
 results, which saves a pass over the output and two over the input's gradient.
@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ...ops.autograd import LazyWeight
 from ..core.plan import compute_dtype, is_hooked
+from .gguf_weight import GgufWeight
 from .quantized import is_quantized
 
 #: For fewer rows, as in generation, bitsandbytes has kernels that read the codes directly.
@@ -22,10 +23,13 @@ MIN_ROWS = 128
 
 
 def read_weight(layer: Any, x: Tensor) -> tuple[LazyWeight, Tensor | None] | None:
-    """Return the weight and the bias of a 4-bit layer, or None unless it computes in the dtype of a dense one."""
+    """Return the weight and the bias of such a layer, or None unless it computes in the dtype of a dense one."""
     if not is_quantized(layer) or is_hooked(layer):
         return None
     weight, bias = layer._parameters["weight"], layer._parameters["bias"]
+    if type(weight) is GgufWeight:
+        return _read_gguf(weight, bias, x)
+
     state = getattr(weight, "quant_state", None)
     if state is None or tuple(state.shape) != (layer.out_features, layer.in_features):
         return None
@@ -43,6 +47,14 @@ def read_weight(layer: Any, x: Tensor) -> tuple[LazyWeight, Tensor | None] | Non
         codes = weight.view(-1, 1)
     lazy = LazyWeight(dtype, functools.partial(dequantize, codes, state))
     return lazy, None if bias is None else bias.to(dtype)
+
+
+def _read_gguf(weight: GgufWeight, bias: Tensor | None, x: Tensor) -> tuple[LazyWeight, Tensor | None] | None:
+    """If autocast casts x, the result must not get the dtype of x back, as that of bitsandbytes does."""
+    if weight.requires_grad or compute_dtype(x) is not x.dtype:
+        return None
+    lazy = LazyWeight(x.dtype, functools.partial(weight.dequantize, x.dtype))
+    return lazy, None if bias is None else bias.to(x.dtype)
 
 
 class Linear(torch.autograd.Function):

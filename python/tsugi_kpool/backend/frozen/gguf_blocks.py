@@ -1,10 +1,19 @@
-"""The block formats of ``src/cpu/gguf.rs`` in torch, for other devices, the pure Python build, and merging."""
+"""GGUF's block formats in torch, for other devices than the CPU, the pure Python build, and merging.
+
+Decoding is bound by memory. So codes stay in bytes until one operator scales them in float32 and rounds them into the
+result. No operator takes a tensor from the host, because that copy would wait for a GPU.
+"""
 
 from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+
+#: The steps and the offsets of the groups of values in each block. A symmetric format has no offsets.
+Factors = tuple[Tensor, Tensor | None]
+#: Where values go: into a new tensor of a dtype, or into a contiguous tensor.
+Target = torch.dtype | Tensor
 
 
 class _Bits(NamedTuple):
@@ -18,6 +27,24 @@ class _Bits(NamedTuple):
     def shifts(self, device: torch.device) -> Tensor:
         return torch.arange(0, 8, self.width, dtype=torch.uint8, device=device)[:, None]
 
+    def runs(self, blocks: Tensor) -> Tensor:
+        return blocks[:, self.start : self.stop].unflatten(1, (-1, 1, self.run))
+
+    def fields(self, blocks: Tensor) -> Tensor:
+        """Return a new tensor with one byte for each code."""
+        shifted = self.runs(blocks) >> self.shifts(blocks.device)
+        return shifted.bitwise_and_(2**self.width - 1).flatten(1)
+
+
+def _joined(parts: tuple[_Bits, ...], blocks: Tensor) -> Tensor:
+    first, *others = parts
+    codes = first.fields(blocks)
+    position = first.width
+    for part in others:
+        codes.add_(part.fields(blocks), alpha=2**position)
+        position += part.width
+    return codes
+
 
 class BlockFormat(NamedTuple):
     """A value is ``(code - zero) * step + offset``. Each method takes uint8 blocks of the shape [n, nbytes]."""
@@ -26,21 +53,14 @@ class BlockFormat(NamedTuple):
     #: From the lowest bits of a code to its highest.
     parts: tuple[_Bits, ...]
     zero: int
-    #: Returns the steps and the offsets of the groups of values in each block.
-    factors: Callable[[Tensor], tuple[Tensor, Tensor]]
+    factors: Callable[[Tensor], Factors]
 
     @property
     def largest_code(self) -> int:
         return 2 ** sum(part.width for part in self.parts) - 1
 
     def codes(self, blocks: Tensor) -> Tensor:
-        codes, position = blocks.new_tensor(self._sign_bit), 0
-        for part in self.parts:
-            runs = blocks[:, part.start : part.stop].unflatten(1, (-1, 1, part.run))
-            fields = (runs >> part.shifts(blocks.device)) & (2**part.width - 1)
-            codes = codes ^ (fields.flatten(1) << position)
-            position += part.width
-        return codes
+        return _joined(self.parts, blocks) ^ self._sign_bit
 
     def with_codes(self, blocks: Tensor, codes: Tensor) -> Tensor:
         """Return blocks that have these codes, and the factors of ``blocks``."""
@@ -52,10 +72,25 @@ class BlockFormat(NamedTuple):
             codes = codes >> part.width
         return blocks
 
-    def decode(self, blocks: Tensor) -> Tensor:
+    def decode(self, blocks: Tensor, into: Target = torch.float32) -> Tensor:
+        """Return the values of each block. Each product is exact in float32, as in llama.cpp."""
         steps, offsets = self.factors(blocks)
-        groups = self.codes(blocks).unflatten(1, (steps.shape[1], -1)).float()
-        return groups.sub_(self.zero).mul_(steps[..., None]).add_(offsets[..., None]).flatten(1)
+        if self._sign_bit:
+            codes = self.parts[0].runs(blocks).view(torch.int8).flatten(1)
+            return torch.mul(codes, steps, out=_output_like(codes, into))
+
+        offsets = -self.zero * steps if offsets is None else offsets
+        if self.largest_code == 15:
+            # The high codes stay where they are in their bytes, which saves a pass. Their steps make up for it.
+            places = torch.arange(1, 17, 15, dtype=torch.uint8, device=blocks.device)[:, None]
+            codes = self.parts[0].runs(blocks) & (15 * places)
+            steps = steps.view(*codes.shape[:2], -1, 1) / places
+        else:
+            codes = _joined(self.parts, blocks).view(*steps.shape, 1, -1)
+            steps = steps[..., None, None]
+
+        offsets = offsets.view(*codes.shape[:2], -1, 1)
+        return torch.addcmul(offsets, codes, steps, out=_output_like(codes, into)).flatten(1)
 
     @property
     def _sign_bit(self) -> int:
@@ -63,32 +98,49 @@ class BlockFormat(NamedTuple):
         return self.zero & 128
 
 
-def _float16(blocks: Tensor, start: int) -> Tensor:
-    return blocks[:, start : start + 2].contiguous().view(torch.float16).float()
+def _output_like(codes: Tensor, into: Target) -> Tensor:
+    """An operator allocates an output that has no elements, and keeps its dtype."""
+    return into.view(codes.shape) if isinstance(into, Tensor) else torch.empty(0, dtype=into, device=codes.device)
 
 
-def _step(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    steps = _float16(blocks, 0)
-    return steps, torch.zeros_like(steps)
+def _float16(blocks: Tensor, start: int, count: int = 1) -> Tensor:
+    return blocks[:, start : start + 2 * count].contiguous().view(torch.float16).float()
 
 
-def _step_and_offset(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    return _float16(blocks, 0), _float16(blocks, 2)
+def _step(blocks: Tensor) -> Factors:
+    return _float16(blocks, 0), None
 
 
-def _six_bit_factors(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    def all_eight(first_four: Tensor, low_bits: Tensor) -> Tensor:
-        return torch.cat([first_four & 63, first_four >> 6 << 4 | low_bits], 1)
-
-    steps, offsets, shared = blocks[:, 4:16].chunk(3, 1)
-    return _float16(blocks, 0) * all_eight(steps, shared & 15), -_float16(blocks, 2) * all_eight(offsets, shared >> 4)
+def _step_and_offset(blocks: Tensor) -> Factors:
+    both = _float16(blocks, 0, 2)
+    return both[:, :1], both[:, 1:]
 
 
-def _eight_bit_steps(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    steps = _float16(blocks, 208) * blocks[:, 192:208].view(torch.int8)
-    return steps, torch.zeros_like(steps)
+def _scaled(scales: Tensor, factors: Tensor) -> Factors:
+    """Multiply small integers [n, 2, groups] by each block's two scales. The offsets are stored negated."""
+    return scales[:, :1] * factors[:, 0], -scales[:, 1:] * factors[:, 1]
 
 
+def _four_bit_factors(blocks: Tensor) -> Factors:
+    return _scaled(_float16(blocks, 80, 2), _Bits(0, 16, 16, 4).fields(blocks).view(-1, 2, 16))
+
+
+def _six_bit_factors(blocks: Tensor) -> Factors:
+    first_four = blocks[:, 4:12].unflatten(1, (2, 4))
+    last_four = _Bits(12, 16, 4, 4).fields(blocks).view(-1, 2, 4).add_(first_four >> 6, alpha=16)
+    return _scaled(_float16(blocks, 0, 2), torch.cat([first_four & 63, last_four], 2))
+
+
+def _six_bit_steps(blocks: Tensor) -> Factors:
+    codes = _joined((_Bits(96, 104, 8, 4), _Bits(104, 108, 4, 2)), blocks)
+    return _float16(blocks, 108) * (codes.view(torch.int8) - 32), None
+
+
+def _eight_bit_steps(blocks: Tensor) -> Factors:
+    return _float16(blocks, 208) * blocks[:, 192:208].view(torch.int8), None
+
+
+#: The formats of ``src/cpu/gguf.rs``, into which an update can also be merged.
 FORMATS = {
     "Q4_0": BlockFormat(18, (_Bits(2, 18, 16, 4),), 8, _step),
     "Q4_1": BlockFormat(20, (_Bits(4, 20, 16, 4),), 0, _step_and_offset),
@@ -99,13 +151,19 @@ FORMATS = {
     "Q5_K": BlockFormat(176, (_Bits(48, 176, 32, 4), _Bits(16, 48, 32, 1)), 0, _six_bit_factors),
     "Q6_K": BlockFormat(210, (_Bits(0, 128, 64, 4), _Bits(128, 192, 32, 2)), 32, _eight_bit_steps),
 }
+#: The formats that torch decodes, on any device.
+TORCH_FORMATS = FORMATS | {
+    "Q2_K": BlockFormat(84, (_Bits(16, 80, 32, 2),), 0, _four_bit_factors),
+    "Q3_K": BlockFormat(110, (_Bits(32, 96, 32, 2), _Bits(0, 32, 32, 1)), 4, _six_bit_steps),
+}
 
 
-def decode(rows: Tensor, format: str) -> Tensor:
-    """Return the float32 values of rows of bytes. The ``gguf`` package decodes the other formats, on the CPU."""
-    if known := FORMATS.get(format):
-        return known.decode(rows.reshape(-1, known.nbytes)).view(len(rows), -1)
+def decode(rows: Tensor, format: str, into: Target = torch.float32) -> Tensor:
+    """Return the values of rows of bytes. The ``gguf`` package decodes the other formats, on the CPU."""
+    if known := TORCH_FORMATS.get(format):
+        return known.decode(rows.reshape(-1, known.nbytes), into).reshape(len(rows), -1)
 
     import gguf
 
-    return torch.from_numpy(gguf.dequantize(rows.cpu().numpy(), gguf.GGMLQuantizationType[format])).to(rows.device)
+    values = torch.from_numpy(gguf.dequantize(rows.cpu().numpy(), gguf.GGMLQuantizationType[format]))
+    return into.copy_(values) if isinstance(into, Tensor) else values.to(rows.device, into)

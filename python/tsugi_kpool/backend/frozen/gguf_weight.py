@@ -58,16 +58,19 @@ class GgufWeight(Tensor):
 
     def decoded_rows(self, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
         """Yield consecutive ranges of rows with their values."""
+        for rows in self._chunks():
+            yield rows, decode(self.blocks[rows], self.format, dtype)
+
+    def dequantize(self, dtype: torch.dtype | None = None) -> Tensor:
+        values = torch.empty(self.shape, dtype=dtype or self.dtype, device=self.device)
+        for rows in self._chunks():
+            decode(self.blocks[rows], self.format, values[rows])
+        return values
+
+    def _chunks(self) -> list[slice]:
         rows, columns = self.shape
         step = max((_CPU_CHUNK if self.is_cpu else _DEVICE_CHUNK) // columns, 1)
-        for part in (slice(start, start + step) for start in range(0, rows, step)):
-            yield part, decode(self.blocks[part], self.format).to(dtype)
-
-    def dequantize(self) -> Tensor:
-        values = torch.empty(self.shape, dtype=self.dtype, device=self.device)
-        for rows, part in self.decoded_rows(self.dtype):
-            values[rows] = part
-        return values
+        return [slice(start, start + step) for start in range(0, rows, step)]
 
     def __tensor_flatten__(self) -> tuple[list[str], tuple[str, torch.dtype]]:
         return ["blocks"], (self.format, self.dtype)
@@ -138,6 +141,23 @@ def _linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor
     return y if bias is None else y + bias
 
 
+def _product(x: Tensor, weight: GgufWeight, is_backward: bool) -> Tensor:
+    shape = *x.shape[:-1], weight.shape[is_backward]
+    if not x.numel():  # as in the call that precedes a chunked loss
+        return x.new_zeros(shape)
+    if len(weight._chunks()) == 1:
+        values = weight.dequantize(x.dtype)
+        return x @ (values if is_backward else values.T)
+
+    result = x.new_zeros(shape)
+    for rows, values in weight.decoded_rows(x.dtype):
+        if is_backward:
+            result += x[..., rows] @ values
+        else:
+            result[..., rows] = x @ values.T
+    return result
+
+
 class _DecodingMatmul(torch.autograd.Function):
     """``x W^T``, or ``x W`` in the backward pass. A CPU computes in float32, because it may only emulate 16 bits."""
 
@@ -145,14 +165,8 @@ class _DecodingMatmul(torch.autograd.Function):
     def forward(ctx: FunctionCtx, x: Tensor, weight: GgufWeight, is_backward: bool) -> Tensor:
         vars(ctx)["others"] = weight, not is_backward
         wide = x.float() if x.is_cpu else x
-        result = wide.new_zeros(*x.shape[:-1], weight.shape[is_backward])
         with torch.autocast(x.device.type, enabled=False):
-            for rows, values in weight.decoded_rows(wide.dtype):
-                if is_backward:
-                    result += wide[..., rows] @ values
-                else:
-                    result[..., rows] = wide @ values.T
-        return result.to(x.dtype)
+            return _product(wide, weight, is_backward).to(x.dtype)
 
     @staticmethod
     def backward(ctx: FunctionCtx, grad: Tensor) -> tuple[Tensor, None, None]:
