@@ -58,11 +58,13 @@ class Collator:
             split = head.Split(self._base, self._pad(group))
             hidden, targets = split.trained()
             size, found = chunk_rows(split.output.logits.shape[-1], hidden.device), []
-            for logits, wanted in zip(map(split.logits_of, hidden.split(size)), targets.split(size)):
-                total += nn.functional.cross_entropy(logits.float(), wanted.to(logits.device), reduction="sum").item()
-                found.append(logits.argmax(-1))
+            with split.dequantized_head():
+                for logits, wanted in zip(map(split.logits_of, hidden.split(size)), targets.split(size)):
+                    loss = nn.functional.cross_entropy(logits.float(), wanted.to(logits.device), reduction="sum")
+                    total += loss.item()
+                    found.append(logits.argmax(-1))
             counts = [int(example.trained.sum()) for example in group]
-            likeliest |= dict(zip(map(id, group), torch.cat(found).cpu().split(counts)))
+            likeliest |= dict(zip(map(id, group), torch.cat(found).cpu()[: sum(counts)].split(counts)))
             advance(len(group), "rows")
         return total, [likeliest[id(example)].numpy() for example in examples]
 

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from ....ops.varlen import Segments
+from . import lengths
 
 #: The keyword argument that takes the layout of a packed batch through a model's layers.
 LAYOUT = "tsugi_layout"
@@ -31,10 +32,13 @@ class Layout:
 
     Attributes:
         kept: The flat index in the batch of each packed token.
+        fillers: How many copies of the first token end the row to round its length. No position reads them.
         source: The packed token of each position of the batch. Padding that is left out has ``len(kept)``.
         ends: The end of each segment.
         parents: The segment that each one continues, or -1.
         sequences: The packed tokens of each sequence.
+        is_rounded: Whether the row and those of :meth:`to_rows` have one of a few lengths (``lengths.py``).
+        attended: How many of the first tokens attention takes. That is the forest, or a whole row that is rounded.
     """
 
     def __init__(
@@ -53,13 +57,18 @@ class Layout:
 
         padding = flat[:0] if isolated is None else np.flatnonzero(isolated)
         source[padding] = len(kept) + np.arange(len(padding))
-        self.kept = np.concatenate([kept, padding])
+        count = len(kept) + len(padding)
+        self.fillers = lengths.rounded_length(count, device) - count
+        self.kept = np.concatenate([kept, padding, kept[:1].repeat(self.fillers)])
         source[source < 0] = len(self.kept)
 
         self.source = source.reshape(real.shape)
         self.sequences = [source[own] for own in sequences]
         self.longest = max(map(len, sequences))
         self.device, self.is_causal = device, is_causal
+        self.is_rounded = device.type in lengths.ROUNDING
+        self.attended = len(self.kept) if self.is_rounded else len(kept)
+        self._row_length = lengths.rounded_length(self.longest, device)
         self._segments: dict[torch.device, Segments] = {}
 
     def _merge_prefixes(self, sequences: list[np.ndarray], keys: np.ndarray, source: np.ndarray) -> np.ndarray:
@@ -113,40 +122,52 @@ class Layout:
 
     def to_rows(self, tokens: Tensor) -> Tensor:
         """Turn the forest's tokens [tokens, ...] into one right-padded row per sequence."""
-        return _select(tokens, self._row_indexes[0]).unflatten(0, (-1, self.longest))
+        return _select(tokens, self._row_indexes[0]).unflatten(0, (-1, self._row_length))
 
     def from_rows(self, rows: Tensor) -> Tensor:
-        return _select(rows.flatten(0, 1), self._row_indexes[1])
+        """Return the :attr:`attended` tokens. Left padding among them gets zeros."""
+        tokens = _select(rows.flatten(0, 1), self._row_indexes[1])
+        isolated = slice(self.ends[-1], self.attended - self.fillers)
+        if isolated.start == isolated.stop:
+            return tokens
+
+        is_isolated = np.zeros((len(tokens), *[1] * (tokens.ndim - 1)), bool)
+        is_isolated[isolated] = True
+        return tokens.masked_fill(upload(is_isolated, tokens.device), 0)
 
     def mask_of_rows(self, window: int | None, device: torch.device) -> Tensor | None:
         """Return which keys the queries of :meth:`to_rows` attend to, or None for plain causal attention.
 
         A window includes the query, and reaches as far ahead unless the layout is causal.
         """
-        band = None
+        band, length = None, self._row_length
         if window and self.longest > window:
-            band = torch.ones(1, 1, self.longest, self.longest, dtype=torch.bool, device=device)
+            band = torch.ones(1, 1, length, length, dtype=torch.bool, device=device)
             band.tril_(0 if self.is_causal else window - 1).triu_(1 - window)
         if self.is_causal:  # the padding follows all real tokens of its row
             return band
 
-        lengths = np.array([*map(len, self.sequences)])
-        is_real = upload(np.arange(self.longest) < lengths[:, None, None, None], device)
+        counts = np.array([*map(len, self.sequences)])
+        is_real = upload(np.arange(length) < counts[:, None, None, None], device)
         # Some kernels return NaN for padding that attends to nothing.
         return is_real if band is None else band & (is_real | ~is_real.mT)
 
     @functools.cached_property
     def _row_indexes(self) -> tuple[Tensor | None, Tensor | None]:
         """Indexes from the forest's tokens to one right-padded row per sequence and back, or None for a view."""
-        if self.is_rectangular:
+        if self.is_rectangular and (self.attended, self._row_length) == (self.ends[-1], self.longest):
             return None, None
 
-        to_rows = np.zeros((len(self.sequences), self.longest), np.int64)
-        from_rows = np.empty(self.ends[-1], np.int64)
+        rows = len(self.sequences)
+        if rows > len(self.source):  # the caller has joined sequences, whose number varies
+            rows = lengths.rounded_length(rows, self.device, min_step=1)
+        to_rows = np.zeros((rows, self._row_length), np.int64)
+        from_rows = np.empty(self.attended, np.int64)
         for row, own in enumerate(self.sequences):
             to_rows[row] = own[-1]  # so that no NaN of another sequence gets here
             to_rows[row, : len(own)] = own
-            from_rows[own] = row * self.longest + np.arange(len(own))
+            from_rows[own] = row * self._row_length + np.arange(len(own))
+        from_rows[self.ends[-1] :] = from_rows[0]
         with torch.inference_mode(False):
             return upload(to_rows.ravel(), self.device), upload(from_rows, self.device)
 

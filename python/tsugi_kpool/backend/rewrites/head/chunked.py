@@ -6,10 +6,11 @@ that only returns that chunk of its hidden states (``snapshot.py``).
 
 import functools
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
@@ -20,6 +21,7 @@ from ...core.refusal import Refusal
 from ..base.arguments import Inputs
 from ..base.callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
 from ..base.layout import upload
+from ..base.lengths import rounded_length
 from ..base.rewrite import Rewrite
 from ..packing.forms import CallForm, float_outputs, probe_batch
 from ..probing.probe import Mismatch, agree, noise
@@ -71,11 +73,22 @@ class Split:
         return with_hidden(self.decoded, self.decoded.last_hidden_state[0, :0].detach())
 
     def trained(self) -> tuple[Tensor, Tensor]:
-        """Return the hidden states [n, width] and the targets [n] of the trained positions."""
+        """Return the hidden states [n, width] and the targets [n] of the trained positions.
+
+        Where lengths are rounded, copies of the first position follow, whose targets are ignored.
+        """
         states = (self.output.logits if self.decoded is None else self.decoded.last_hidden_state).flatten(0, 1)
         targets = self._targets.flatten()
         rows = (targets != IGNORED).nonzero()[:, 0]
-        return states.index_select(0, upload(rows, states.device)), upload(targets[rows], states.device)
+        targets = targets[rows]
+        if fillers := rounded_length(len(rows), states.device) - len(rows):
+            rows = torch.cat([rows, rows[:1].expand(fillers)])
+            targets = F.pad(targets, (0, fillers), value=IGNORED)
+        return states.index_select(0, upload(rows, states.device)), upload(targets, states.device)
+
+    def dequantized_head(self) -> AbstractContextManager[None]:
+        """Return a context in which the chunks share one decoding of a GGUF head."""
+        return nullcontext() if self._head is None else self._head.dequantized()
 
     def logits_of(self, hidden: Tensor) -> Tensor:
         if self._head is None:
@@ -103,11 +116,11 @@ class Split:
     def finish_without_logits(self, count: Tensor | int | None, screen: Rewrite | None = None) -> ModelOutput:
         """Return the model's output with ``logits=None``, and with its summed loss divided by ``count``."""
         hidden, targets = self.trained()
-        count = len(targets) if count is None else count
+        count = int((self._targets != IGNORED).sum()) if count is None else count
 
         logits = self.output.logits
         is_class = (self._targets >= 0) & (self._targets < logits.shape[-1])
-        are_valid = int(is_class.sum()) == len(targets)  # otherwise torch reports them
+        are_valid = int(is_class.sum()) == len(targets)  # otherwise torch reports them, or ignores the fillers
         is_fused = are_valid and targets.dtype is torch.int64 and loss.has_kernel(logits)
 
         size = chunk_rows(logits.shape[-1], hidden.device)
@@ -125,7 +138,8 @@ class Split:
                 (each,) = recomputing(hidden)
             else:
                 per_row = screened or (self._by_kernel if is_fused else self._by_torch)
-                each, *_ = ByChunks.apply(hidden, targets, size, per_row, recomputing)
+                with self.dequantized_head():
+                    each, *_ = ByChunks.apply(hidden, targets, size, per_row, recomputing)
             if self._head is not None:
                 self._head.detach_parameters()
             total = each.sum() / (count.to(each.device) if isinstance(count, Tensor) else count)

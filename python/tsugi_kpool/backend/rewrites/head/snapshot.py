@@ -3,7 +3,9 @@
 By then, the program may have switched or disabled the model's adapters, which also freezes them, or called ``eval()``.
 """
 
+import contextlib
 from collections import OrderedDict
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor, nn
@@ -11,6 +13,7 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from ...core.plan import original_class
+from ...frozen.gguf_weight import GgufWeight
 from ..base.arguments import Inputs
 from ..probing.copies import shallow_copy
 
@@ -54,6 +57,23 @@ class HeadSnapshot:
                 return original_class(self.model).forward(self.model, **self._inputs).logits[0]
         finally:
             del vars(self._decoder)["forward"]  # accelerate's hooks put a copy into a cycle, which outlives the step
+
+    @contextlib.contextmanager
+    def dequantized(self) -> Iterator[None]:
+        """On a GPU, decode a GGUF weight once for all calls in this context. A CPU decodes it inside each matmul."""
+        _, dtype, is_cast = self._autocast
+        stored = {}
+        for module in self._copies:
+            weight = module._parameters.get("weight")
+            if isinstance(weight, GgufWeight) and not (weight.is_cpu or weight.requires_grad):
+                stored[module] = weight
+                module._parameters["weight"] = nn.Parameter(weight.dequantize(dtype if is_cast else None), False)
+
+        try:
+            yield
+        finally:
+            for module, weight in stored.items():
+                module._parameters["weight"] = weight  # type: ignore[assignment]
 
     def detach_parameters(self) -> None:
         """Keep the present ``requires_grad`` of each parameter. Later calls add no gradient to the model."""

@@ -253,7 +253,7 @@ def _padded(call: _Call, states: Sequence[Tensor], mask: Tensor | None) -> tuple
 
 def without_isolated(attend: Callable[[Sequence[Tensor]], Tensor], states: Sequence[Tensor], layout: Layout) -> Tensor:
     """Left padding that is computed comes last in a packed batch, and gets zeros."""
-    if not (isolated := len(layout.kept) - layout.ends[-1]):
+    if not (isolated := len(layout.kept) - layout.attended):
         return attend(states)
     return F.pad(attend([each[:, :, :-isolated] for each in states]), (0, 0, 0, 0, 0, isolated))
 
@@ -300,6 +300,8 @@ def _on_packed_row(states: Sequence[Tensor], layout: Layout, options: Options) -
     """Attend with a kernel that reads the packed row, or return why none applies."""
     if not has_usual_scores(options):
         return OTHER_SCORES
+    if layout.is_rounded:  # the kernels take only the forest
+        return NO_KERNEL
 
     query, key, value = states
     dropout_p = options.get("dropout") or 0.0

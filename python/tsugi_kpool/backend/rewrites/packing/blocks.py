@@ -83,8 +83,8 @@ class _Tokens:
         with torch.inference_mode(False):
             self._is_zero = upload(is_zero, layout.device) if is_zero.any() else None
             self._kept, self._source = upload(layout.kept, layout.device), upload(source.ravel(), layout.device)
-        # No gradient reaches skipped padding.
-        self._inverse = None if layout.shared else self._kept
+        # No gradient reaches skipped padding, and none may reach the fillers.
+        self._inverse = None if layout.shared or layout.fillers else self._kept
 
     def pack(self, parent: Path, padded: object) -> object:
         if not isinstance(padded, Tensor):

@@ -9,6 +9,7 @@ from torch import Tensor
 from ....ops.autograd import transformed
 from ...core.calls import DecoderCalls
 from ..base.layout import upload
+from ..base.lengths import rounded_length
 
 
 def with_ones(hidden: Tensor, is_skipped: np.ndarray) -> Tensor:
@@ -64,6 +65,7 @@ def _watch(hidden: Tensor, is_skipped: np.ndarray, check: Callable[[Tensor], Non
     skipped = np.flatnonzero(is_skipped)
     if not (len(skipped) and hidden.requires_grad and hidden.shape[:2] == is_skipped.shape):
         return
+    skipped = np.resize(skipped, rounded_length(len(skipped), hidden.device))
 
     def hook(grad: Tensor | None) -> None:
         if grad is None or transformed() or torch._C._functorch.is_legacy_batchedtensor(grad):
