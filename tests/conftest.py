@@ -6,6 +6,7 @@ import gc
 import multiprocessing
 import os
 import random
+import socket
 from collections.abc import Iterator
 
 import pytest
@@ -42,6 +43,15 @@ def pytest_collection_finish() -> None:
 def state_home(tmp_path_factory) -> None:
     """Keep the runs of coordinators out of the user's state directory."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_ollama_server() -> Iterator[None]:
+    """Keep the tests away from the user's Ollama. This port is reserved, and refuses connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        os.environ["OLLAMA_HOST"] = f"127.0.0.1:{reserved.getsockname()[1]}"
+        yield
 
 
 @pytest.fixture(scope="session")

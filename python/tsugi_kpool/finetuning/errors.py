@@ -93,6 +93,8 @@ def _explain_absence(name: str, error: Exception) -> str | None:
         return f"it is gated. Request access at {page}, and log in with `hf auth login`"
     if "HFValidationError" in kinds and re.fullmatch(r"[\w./-]{2,}:[\w.-]+", name):
         return f"there is no such folder. For a model of Ollama, pass ollama:{name}"
+    if "ValueError" in kinds and "config.json" in text and re.fullmatch(r"(?i)[\w.-]+/[\w.-]*gguf", name):
+        return f"it has no config.json. For one of its GGUF files, pass a type of weights, as in {name}:Q4_K_M"
     if "RemoteEntryNotFoundError" in kinds and name.endswith(".gguf"):
         return "its repository on the Hub has no such file. Check the name"
     if "HFValidationError" in kinds or (not Path(name).exists() and name.startswith((".", "/", "~"))):

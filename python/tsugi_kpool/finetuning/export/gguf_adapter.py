@@ -9,7 +9,7 @@ from ..errors import FinetuneError
 from ..gguf.errors import UnsupportedError
 from ..gguf.families import decoder_of
 from ..gguf.text.template import chat_templates
-from ..gguf.write.adapter import read_factors, write_adapter
+from ..gguf.write.adapter import check_served, read_factors, write_adapter
 from ..models.source import ModelSource
 from .engines import was_trained_without_reasoning
 
@@ -29,6 +29,7 @@ def write_gguf_adapter(source: ModelSource, path: Path) -> None:
     with converting(source):
         decoder = source.gguf.decoder if source.gguf else decoder_of(source.config, source.trust_remote_code)
         factors = read_factors(str(source.adapter), decoder)
+        check_served(factors, decoder)
     path.parent.mkdir(parents=True, exist_ok=True)
     write_adapter(path, source.gguf.file.architecture if source.gguf else decoder.architecture, factors)
     if template := _template(source):

@@ -55,7 +55,7 @@ class GgufMerge:
         self._write(path)
         if rows:
             self._check(path, rows)
-        self._base.file.opened.check()
+        self._base.file.check()
         return self._merged.rounding
 
     def _check(self, path: Path, rows: list[Row]) -> None:
@@ -72,7 +72,7 @@ class GgufMerge:
             self._console.warn(
                 "the merged weights lose a part of the training. Serve the adapter with llama-server --lora"
             )
-        sizes = f"{format_size(path.stat().st_size)} (base: {format_size(self._base.file.opened.size)})"
+        sizes = f"{format_size(path.stat().st_size)} (base: {format_size(self._base.file.size)})"
         self._console.say("checked", f"{sizes}; on {counted(len(rows), 'trained row')}, {_compared(found, expected)}")
 
     @property

@@ -19,7 +19,10 @@ _USUAL = {"q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_
 _MAMBA = {"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"}
 
 
-def add_adapter(base: Any, options: FinetuneConfig, console: Console, by_peft: bool = False) -> Any:
+def add_adapter(
+    base: Any, options: FinetuneConfig, console: Console, by_peft: bool = False, excluded: Collection[str] = ()
+) -> Any:
+    """``excluded`` are layers that "all-linear" leaves out."""
     names = [name for given in options.lora_target_modules for name in given.split(",") if name]
     config = LoraConfig(
         r=options.lora_r,
@@ -37,7 +40,7 @@ def add_adapter(base: Any, options: FinetuneConfig, console: Console, by_peft: b
         # On some MoE models, PEFT's all-linear includes the experts, with twice the rank for their fused matrices.
         usual = LoraConfig(r=config.r, lora_alpha=config.lora_alpha, target_modules=_ALL)
         convert_peft_config_for_transformers(usual, base, None)
-        modules, parameters = _select(base, names, usual.target_parameters or (), options, console)
+        modules, parameters = _select(base, names, usual.target_parameters or (), excluded, options, console)
         if any(name.endswith("gate_up_proj") for name in parameters):
             config.rank_pattern, config.alpha_pattern = usual.rank_pattern, usual.alpha_pattern
         config.target_modules, config.target_parameters = set(modules), sorted(parameters) or None
@@ -68,7 +71,12 @@ def _is_multimodal(base: Any) -> bool:
 
 
 def _select(
-    base: Any, names: list[str], usual_parameters: Collection[str], options: FinetuneConfig, console: Console
+    base: Any,
+    names: list[str],
+    usual_parameters: Collection[str],
+    excluded: Collection[str],
+    options: FinetuneConfig,
+    console: Console,
 ) -> tuple[set[str], set[str]]:
     """Return PEFT's ``target_modules`` and ``target_parameters``."""
     is_multimodal, head = _is_multimodal(base), base.get_output_embeddings()
@@ -90,7 +98,7 @@ def _select(
         linear = {path for path, each in modules.items() if isinstance(each, (nn.Linear, Conv1D)) and each is not head}
         if base.config.get_text_config().model_type in _MAMBA:
             linear -= _ending_in(linear, ["out_proj"])
-        return linear, _ending_in(raw, usual_parameters)
+        return linear - _ending_in(linear, excluded), _ending_in(raw, usual_parameters)
 
     if absent := [name for name in names if not any(matches(name))]:
         if not _USUAL <= set(names) or not set(absent) <= _USUAL:

@@ -60,7 +60,7 @@ def disk_of(plan: Plan, shape: Shape) -> Disk:
     adapter = _SAVED * _trained_parameters(plan, shape)
     if stored := plan.source.gguf:
         sizes = {"q8_0": _Q8_0 * shape.total, "16bit": 2.0 * shape.total}
-        return Disk(0, adapter, config.merge * sizes.get(config.gguf or "", stored.file.path.stat().st_size))
+        return Disk(0, adapter, config.merge * sizes.get(config.gguf or "", stored.file.size))
 
     gguf = {"none": 0.0, "q8_0": _Q8_0}.get("none" if plan.source.is_encoder else config.gguf or "", 2.0)
     merged = shape.total * (itemsize + gguf) if config.merge else 0.0

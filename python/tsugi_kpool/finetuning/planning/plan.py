@@ -108,6 +108,8 @@ def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | No
     for group in content.similar_labels()[:3]:
         console.warn(f"{' and '.join(map(repr, group))} count as different labels. If they are one, spell them alike")
     console.say("split", plan.data.summary())
+    if source.gguf:
+        console.warn(*source.gguf.differences)
     if given.keep_best and not plan.data.held_out:
         raise FinetuneError(f"--keep-best needs held-out rows, but {examples.name} has too few. Pass --eval-data")
     return plan
@@ -126,7 +128,7 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
             f"{source.base} is already quantized with {method}. For --load-in-4bit, use its 16-bit version"
         )
     if source.gguf:
-        _check_for_gguf(config, source)
+        _check_for_gguf(config, source, source.gguf.decoder.without_adapter)
     for field in dataclasses.fields(config):
         if source.adapter and field.name in _ADAPTER and getattr(config, field.name) != field.default:
             raise FinetuneError(
@@ -134,9 +136,10 @@ def _check(config: FinetuneConfig, source: ModelSource) -> None:
             )
 
 
-def _check_for_gguf(config: FinetuneConfig, source: ModelSource) -> None:
+def _check_for_gguf(config: FinetuneConfig, source: ModelSource, without_adapter: tuple[str, ...]) -> None:
     names = ",".join(config.lora_target_modules).split(",")
-    options = [f"--lora-target-modules {name}" for name in names if name.endswith(("lm_head", "embed_tokens"))]
+    outside = ("lm_head", "embed_tokens", "embed_tokens_per_layer", *without_adapter)
+    options = [f"--lora-target-modules {name}" for name in names if name.endswith(outside)]
     options += ["--use-dora"] * config.use_dora
     if options:
         raise FinetuneError(

@@ -128,7 +128,8 @@ class LanguageModeling(Task):
         self.source.add_stops(sorted({stop for _, stop in self.encoder.endings}))
 
     def adapt(self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console) -> PeftModel:
-        return add_adapter(base, config, console, self.format.adapts_text_class)
+        excluded = self.source.gguf.decoder.without_adapter if self.source.gguf else ()
+        return add_adapter(base, config, console, self.format.adapts_text_class, excluded)
 
     def collator(self, model: Model, max_tokens: int) -> Collator:
         return Collator(model, max_tokens)

@@ -108,7 +108,7 @@ class MappedFiles(TrainerCallback):
 def _mapped_files(source: ModelSource) -> list[OpenFile]:
     """Weights that were converted or moved to a GPU no longer depend on their file."""
     if source.gguf:
-        files = [source.gguf.file.opened]
+        files = source.gguf.file.parts
     else:
         folder = local_folder(source.base)
         files = [OpenFile(path) for path in weight_files(str(folder))] if folder else []

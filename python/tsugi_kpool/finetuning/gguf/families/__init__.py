@@ -1,29 +1,32 @@
-"""The model families that can be converted."""
+"""The model families that are read from GGUF files and written to them."""
 
 from transformers import PretrainedConfig
 
 from ..errors import UnsupportedError
 from . import dense, gemma, hybrids
 from .decoder import Decoder
+from .settings import Settings
 
+#: In the order in which messages and the manual list them.
+DECODERS: tuple[type[Decoder], ...] = (
+    dense.Llama,
+    dense.Mistral,
+    dense.Ministral3,
+    dense.Qwen2,
+    dense.Qwen3,
+    hybrids.Qwen35,
+    gemma.Gemma,
+    gemma.Gemma2,
+    gemma.Gemma3,
+    gemma.Gemma4,
+    dense.Phi3,
+    dense.SmolLM3,
+    dense.Granite,
+    hybrids.Granite4,
+    hybrids.Lfm2,
+)
 #: By the ``model_type`` of the language model.
-FAMILIES: dict[str, type[Decoder]] = {
-    "gemma2": gemma.Gemma2,
-    "gemma3_text": gemma.Gemma3,
-    "gemma4_text": gemma.Gemma4,
-    "gemma4_unified_text": gemma.Gemma4,
-    "granite": dense.Granite,
-    "granitemoehybrid": hybrids.Granite4,
-    "lfm2": hybrids.Lfm2,
-    "llama": dense.Llama,
-    "ministral3": dense.Ministral3,
-    "mistral": dense.Mistral,
-    "phi3": dense.Phi3,
-    "qwen2": dense.Qwen2,
-    "qwen3": dense.Qwen3,
-    "qwen3_5_text": hybrids.Qwen35,
-    "smollm3": dense.SmolLM3,
-}
+FAMILIES = {model_type: family for family in DECODERS for model_type in family.model_types}
 #: Multimodal models whose language model treats text as it would alone.
 _MULTIMODAL = ("gemma3", "gemma4", "gemma4_unified", "mistral3", "qwen3_5")
 
@@ -36,3 +39,20 @@ def decoder_of(config: PretrainedConfig, trusts_code: bool = False) -> Decoder:
     if trusts_code and "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ()):
         raise UnsupportedError("the model runs its own Python code")
     return FAMILIES[model_type](text)
+
+
+def family_of(settings: Settings) -> type[Decoder]:
+    """Return the family of a file."""
+    if experts := settings.get("expert_count", int, 0):
+        raise UnsupportedError(
+            f"it is a mixture of {experts} experts, and only dense models are read. Pass its original checkpoint"
+        )
+    for family in DECODERS:
+        if family.reads(settings):
+            return family
+
+    titles = "; ".join(family.title for family in DECODERS)
+    raise UnsupportedError(
+        f"the architecture {settings.architecture} is not supported, so pass its original checkpoint. "
+        f"These are read from GGUF: {titles}"
+    )

@@ -1,4 +1,4 @@
-"""Translate a decoder's config to GGUF's metadata, and arrange its weights as llama.cpp expects them."""
+"""Translate between a decoder's config and GGUF's metadata, and arrange its weights as llama.cpp expects them."""
 
 import copy
 from collections.abc import Mapping, Sequence
@@ -8,20 +8,32 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, PretrainedConfig
 
 from ..errors import UnsupportedError
-from .rope import read_rope
+from .rope import read_rope, stored_rope
+from .settings import EMBEDDING, OUTPUT, Fields, Settings
 
 SLIDING, FULL = "sliding_attention", "full_attention"
 #: The keys after ``ARCHITECTURE.``. A list has a value for each layer.
 Metadata = dict[str, int | float | str | Sequence[int]]
+NeutralKeys = Mapping[str, tuple[object, ...]]
 
 
 class Decoder:
     """A decoder as llama.cpp computes it. Each family is a subclass, which overrides what differs."""
 
+    #: The models, as messages and the manual name them.
+    title: str
+    #: The ``model_type`` of its language models in transformers. A file is read as the first.
+    model_types: tuple[str, ...]
     #: llama.cpp's name of the architecture.
     architecture: str
     #: Values of the config that llama.cpp assumes.
     assumed: Mapping[str, object] = {"hidden_act": "silu"}
+    #: Keys that llama.cpp reads only for this family, with the values at which they have no effect.
+    neutral_keys: NeutralKeys = {}
+    #: The linear layers, by their names in transformers, whose adapter llama.cpp would ignore.
+    without_adapter: tuple[str, ...] = ()
+    #: The attention of transformers that computes this family, if its default does not.
+    attention: str | None = None
     #: The modules, by their GGUF names, whose bias llama.cpp reads.
     biases: tuple[str, ...] = ()
     rope_types: tuple[str, ...] = ("default", "linear", "yarn")
@@ -63,6 +75,40 @@ class Decoder:
             self._limit_context()
         self.metadata["context_length"] = self.context
 
+    @classmethod
+    def reads(cls, settings: Settings) -> bool:
+        """Return whether a file is of this family."""
+        return settings.architecture == cls.architecture
+
+    @classmethod
+    def fields(cls, settings: Settings) -> Fields:
+        """Return the config of a file. It is accepted only if ``metadata`` then agrees with the file's."""
+        common = {
+            "model_type": cls.model_types[0],
+            "max_position_embeddings": settings.size("context_length"),
+            "num_hidden_layers": settings.layers,
+            "hidden_size": settings.size("embedding_length"),
+            "intermediate_size": settings.per_layer("feed_forward_length")[0],
+            "num_attention_heads": settings.size("attention.head_count"),
+            "num_key_value_heads": max(settings.key_value_heads),
+            "head_dim": settings.head_dim,
+            cls.epsilon_name: settings.positive("attention.layer_norm_rms_epsilon"),
+            "rope_parameters": cls.stored_rope(settings),
+            "vocab_size": settings.shape(EMBEDDING)[0],
+            "tie_word_embeddings": OUTPUT not in settings.shapes,
+            **dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id")),
+        }
+        return common | cls.own_fields(settings)
+
+    @classmethod
+    def own_fields(cls, settings: Settings) -> Fields:
+        """Return what only this family's config has. It is the inverse of ``own_metadata``."""
+        return {}
+
+    @classmethod
+    def stored_rope(cls, settings: Settings) -> Fields:
+        return stored_rope(settings, cls.rope_types)
+
     @property
     def layers(self) -> range:
         return range(self.config.num_hidden_layers)
@@ -93,6 +139,20 @@ class Decoder:
     def parts(self, name: str, tensor: Tensor) -> dict[str, Tensor]:
         """Rename or split one of ``weights``, if the name map of the ``gguf`` package does not know it."""
         return {name: tensor}
+
+    def is_unused(self, layer: int, module: str) -> bool:
+        """Return whether a file may have this module although no engine computes it."""
+        return False
+
+    def differences(self) -> list[str]:
+        """Return a warning for each case in which an engine computes another model from a file than training does."""
+        if not self.rope.short_context:
+            return []
+        return [
+            f"this model has other RoPE frequencies above {self.rope.short_context:,} tokens. Training chooses them by "
+            "the length of a batch, but llama.cpp and Ollama by the size of the context (-c, num_ctx), so keep both on "
+            "the same side of that limit"
+        ]
 
     def rearrange(self, module: str, tensor: Tensor) -> Tensor:
         """Return the weight or bias of a module such as ``attn_q`` as llama.cpp reads it."""

@@ -8,9 +8,10 @@ from torch import Tensor
 from transformers import PretrainedConfig
 
 from ..errors import UnsupportedError
-from .decoder import FULL, Decoder, Metadata
+from .decoder import FULL, Decoder, Metadata, NeutralKeys
 from .dense import Granite
 from .rope import PARTIAL
+from .settings import Fields, Settings
 
 
 class _Hybrid(Decoder):
@@ -34,24 +35,63 @@ class _Hybrid(Decoder):
             return tensor.squeeze(1)
         return super().rearrange(module, tensor)
 
+    def restore(self, module: str, tensor: Tensor) -> Tensor:
+        if module == "ssm_a":  # whose heads are in the order of ssm_dt
+            return super().restore("ssm_dt", tensor.neg().log())
+        return super().restore(module, tensor)
+
 
 class Lfm2(_Hybrid):
+    title = "LFM2 and 2.5"
+    model_types = ("lfm2",)
     architecture = "lfm2"
+    neutral_keys: NeutralKeys = {"attention.sliding_window": (0,)}
     rope_types = ("default",)
     has_head_dim = False
     epsilon_name, down_projection = "norm_eps", "feed_forward.w2"
+
+    @classmethod
+    def own_fields(cls, settings: Settings) -> Fields:
+        return {
+            "layer_types": [FULL if heads else "conv" for heads in settings.key_value_heads],
+            "conv_L_cache": settings.size("shortconv.l_cache"),
+            # Some of Ollama's files state the width from which the config derives the real one.
+            "intermediate_size": settings.shape("blk.0.ffn_up.weight")[0],
+            "block_auto_adjust_ff_dim": False,
+        }
 
     def own_metadata(self) -> Metadata:
         return {"shortconv.l_cache": self.config.conv_L_cache}
 
 
 class Qwen35(_Hybrid):
+    title = "Qwen3.5 and 3.6"
+    model_types = ("qwen3_5_text",)
     architecture = "qwen35"
+    neutral_keys: NeutralKeys = {"ssm.v_head_reordered": (True,)}
     biases = ("ssm_dt",)
     rearranged_inputs = ("ssm_out",)
     rope_types = ("default",)
     rope_parameters = (PARTIAL, "mrope_section", "mrope_interleaved")
     norm_offset = 1.0
+
+    @classmethod
+    def own_fields(cls, settings: Settings) -> Fields:
+        attends = [f"blk.{layer}.attn_q.weight" in settings.shapes for layer in range(settings.layers)]
+        rope = {
+            PARTIAL: settings.size("rope.dimension_count") / settings.head_dim,
+            "mrope_section": settings.get("rope.dimension_sections", list)[:3],
+            "mrope_interleaved": True,
+        }
+        return {
+            "layer_types": [FULL if each else "linear_attention" for each in attends],
+            "rope_parameters": cls.stored_rope(settings) | rope,
+            "linear_conv_kernel_dim": settings.size("ssm.conv_kernel"),
+            "linear_num_key_heads": settings.size("ssm.group_count"),
+            "linear_num_value_heads": settings.size("ssm.time_step_rank"),
+            "linear_key_head_dim": settings.size("ssm.state_size"),
+            "linear_value_head_dim": settings.size("ssm.state_size"),
+        }
 
     def key_value_heads(self) -> int:
         return self.config.num_key_value_heads
@@ -87,11 +127,6 @@ class Qwen35(_Hybrid):
             return self._tiled(tensor.T).T
         return tensor
 
-    def restore(self, module: str, tensor: Tensor) -> Tensor:
-        if module == "ssm_a":  # whose heads are in the order of ssm_dt
-            return super().restore("ssm_dt", tensor.neg().log())
-        return super().restore(module, tensor)
-
     def _tiled(self, rows: Tensor) -> Tensor:
         """Reorder the value heads. transformers gives them the key heads 0, 0, 1, 1, and llama.cpp 0, 1, 0, 1."""
         keys, values = self.config.linear_num_key_heads, self.config.linear_num_value_heads
@@ -101,6 +136,8 @@ class Qwen35(_Hybrid):
 class Granite4(_Hybrid, Granite):
     """Some models of this family have no Mamba-2 layers, and are then like Granite 3."""
 
+    title = "Granite 4 and 4 H"
+    model_types = ("granitemoehybrid",)
     assumed: Mapping[str, object] = {"hidden_act": "silu", "num_local_experts": 0, "attention_bias": False}
     biases = ("ssm_dt", "ssm_conv1d")
     down_projection = "shared_mlp.output_linear"
@@ -109,9 +146,31 @@ class Granite4(_Hybrid, Granite):
         super().__init__(config)
         self.architecture = "granite" if all(self.has_attention) else "granitehybrid"
 
+    @classmethod
+    def reads(cls, settings: Settings) -> bool:
+        return settings.architecture in ("granite", "granitehybrid") and not Granite.reads(settings)
+
+    @classmethod
+    def own_fields(cls, settings: Settings) -> Fields:
+        fields = super().own_fields(settings) | {
+            "layer_types": ["attention" if heads else "mamba" for heads in settings.key_value_heads],
+            "position_embedding_type": "rope" if settings.get(cls.rope_switch, bool, True) else "nope",
+            "shared_intermediate_size": settings.size("feed_forward_length"),
+            "num_local_experts": 0,
+            "num_experts_per_tok": 0,
+        }
+        if all(settings.key_value_heads):
+            return fields | {"mamba_n_heads": 1}  # the config checks it even without such layers
+        return fields | {
+            "mamba_d_conv": settings.size("ssm.conv_kernel"),
+            "mamba_d_state": settings.size("ssm.state_size"),
+            "mamba_n_groups": settings.size("ssm.group_count"),
+            "mamba_n_heads": settings.size("ssm.time_step_rank"),
+        }
+
     def own_metadata(self) -> Metadata:
         has_rope = self.config.position_embedding_type == "rope"
-        metadata = super().own_metadata() | {"rope.scaling.finetuned": has_rope}  # llama.cpp's switch for RoPE
+        metadata = super().own_metadata() | {self.rope_switch: has_rope}
         return metadata if all(self.has_attention) else metadata | self._mamba_metadata()
 
     def _mamba_metadata(self) -> Metadata:

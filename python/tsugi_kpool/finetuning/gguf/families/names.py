@@ -7,8 +7,10 @@ import gguf
 
 from ..errors import UnsupportedError
 from .decoder import Decoder
+from .settings import EMBEDDING, OUTPUT
 
-EMBEDDING, OUTPUT = "token_embd.weight", "output.weight"
+__all__ = ["EMBEDDING", "OUTPUT", "module_of", "name_of"]
+
 _ARCHITECTURES = {name: architecture for architecture, name in gguf.MODEL_ARCH_NAMES.items()}
 _name_map = functools.lru_cache(maxsize=1)(gguf.get_tensor_name_map)
 

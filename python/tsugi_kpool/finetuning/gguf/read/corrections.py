@@ -5,12 +5,49 @@ from .file import GgufFile
 #: The layers of Gemma 3 1B, and of the larger models.
 _GEMMA_1B, _LARGER_GEMMAS = 26, (34, 48, 62)
 _LLAMA3_END_OF_TURN = 128009
+#: The prefixes of the towers for images and audio, their projector, and a layer for speculative decoding.
+OTHER_MODELS = ("v.", "a.", "mm.", "mtp.", "model.vision_tower.")
+#: Endings of llama.cpp's names, and what Ollama has in their place.
+_OLLAMA_NAMES = {"ssm_dt.bias": "ssm_dt", "token_embd_norm.weight": "output_norm.weight"}
 
 
 def is_only_for_ollama(file: GgufFile) -> bool:
     """Return whether the file has tensors or keys with which llama.cpp refuses or misreads it."""
-    has_own_tensors = any(name.startswith(("v.", "mm.", "mtp.")) or name.endswith(".ssm_dt") for name in file.tensors)
-    return has_own_tensors or "gemma3.rope.local.freq_base" in file.metadata
+    if any(name.startswith(OTHER_MODELS) or name.endswith(".ssm_dt") for name in file.tensors):
+        return True
+    if file.architecture == "lfm2":
+        return "output_norm.weight" in file.tensors
+    if file.architecture == "gemma4":  # llama.cpp would run SentencePiece instead of the merges
+        return has_gemma4_merges(file) and file.get("tokenizer.ggml.model", str) == "llama"
+    return "gemma3.rope.local.freq_base" in file.metadata
+
+
+def has_gemma4_merges(file: GgufFile) -> bool:
+    """llama.cpp names that tokenizer as a model, and Ollama as a pre-tokenizer."""
+    return "gemma4" in (file.get("tokenizer.ggml.model", str), file.get("tokenizer.ggml.pre", str, ""))
+
+
+def stored_name(file: GgufFile, name: str) -> str:
+    """Return the name under which the file has one of llama.cpp's tensors."""
+    for ending, of_ollama in _OLLAMA_NAMES.items():
+        if name not in file.tensors and name.replace(ending, of_ollama) in file.tensors:
+            return name.replace(ending, of_ollama)
+    return name
+
+
+def pre_tokenizer_of(file: GgufFile) -> str:
+    """Ollama runs the family's own pre-tokenizer where its converter has named none."""
+    name = file.get("tokenizer.ggml.pre", str, "default")
+    if name != "default":
+        return name
+    return {"mistral3": "tekken", "lfm2": "lfm2"}.get(file.architecture, name)
+
+
+def token_differences(file: GgufFile) -> list[str]:
+    """Return a warning if an engine is known to tokenize with this file unlike training."""
+    if file.architecture != "lfm2" or file.get("tokenizer.ggml.pre", str, "") != "default":
+        return []
+    return ["Ollama before 0.30 splits words by GPT-2's rule in this file, unlike LFM2 itself. Use a later version"]
 
 
 def correct(file: GgufFile) -> None:

@@ -1,6 +1,7 @@
 """Open a GGUF file with the ``gguf`` package, and refuse one that is truncated or damaged."""
 
 import struct
+from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
@@ -14,6 +15,8 @@ from ...open_file import OpenFile
 from ..errors import UnsupportedError
 
 T = TypeVar("T")
+#: The bytes of each file of a model.
+Mapped = dict[OpenFile, Tensor]
 #: Metadata takes up to about 20 MB, most of it for the vocabulary.
 _MAX_HEADER_BYTES = 2**27
 _MAX_TENSORS, _MAX_ITEMS = 2**16, 2**22
@@ -67,11 +70,15 @@ class _Reader(gguf.GGUFReader):
 
 
 class GgufFile:
-    """The metadata of a file, and its tensors, which are mapped or read on demand from the file that was opened."""
+    """The metadata of a file, and its tensors, which are mapped or read on demand from the file that was opened.
+
+    After ``join``, it is the whole of a split model.
+    """
 
     def __init__(self, path: Path):
         self.path = path
         self.opened = OpenFile(path)
+        self.parts = [self.opened]
         try:
             reader = _Reader(self.opened.stream)
             fields = (field for key, field in reader.fields.items() if not key.startswith("GGUF."))
@@ -88,10 +95,40 @@ class GgufFile:
                 raise self._damaged(f"the tensor {name} has {tensor.nbytes:,} bytes at byte {tensor.offset:,}")
             end = tensor.offset + tensor.nbytes
 
+        #: The bytes before the first tensor.
+        self.header_size = min((tensor.offset for tensor in self.tensors.values()), default=self.opened.size)
+
+    def join(self, paths: Sequence[Path]) -> None:
+        """Add the tensors of the other files of a split model, whose metadata the first file has."""
+        count = max(self.get("split.count", int, 1), 1)  # a file that was joined again has 0
+        if count != 1 + len(paths):
+            raise UnsupportedError(
+                f"it is split into {count} files, but its name implies {1 + len(paths)}. Give them names that end like "
+                f"-00001-of-{count:05}.gguf, or join them with `llama-gguf-split --merge`"
+            )
+
+        for number, part in enumerate([self, *map(GgufFile, paths)]):
+            found = part.get("split.no", int, 0)
+            if found != number:
+                raise UnsupportedError(f"{part.path} is part {found + 1}, expected part {number + 1} of {count}")
+            if part is not self:
+                self.parts.append(part.opened)
+                self.tensors |= part.tensors
+        self.metadata = {key: value for key, value in self.metadata.items() if not key.startswith("split.")}
+
+    @property
+    def size(self) -> int:
+        return sum(part.size for part in self.parts)
+
+    def check(self) -> None:
+        """Raise ``FileChanged`` if a file was written to since it was opened."""
+        for part in self.parts:
+            part.check()
+
     def _damaged(self, cause: str) -> UnsupportedError:
-        size = self.opened.size
         return UnsupportedError(
-            f"its file of {size:,} bytes is truncated, damaged or not in GGUF ({cause:.200}). Download it again"
+            f"its file {self.path.name} of {self.opened.size:,} bytes is truncated, damaged or not in GGUF "
+            f"({cause:.200}). Download it again"
         )
 
     @property
@@ -111,9 +148,9 @@ class GgufFile:
         """Change the metadata in memory. A merged file gets it too."""
         self.metadata[key] = typed(value)
 
-    def mapped(self) -> Tensor:
-        self.opened.check()
-        return torch.from_numpy(np.memmap(self.opened.stream, mode="c"))
+    def mapped(self) -> Mapped:
+        self.check()
+        return {part: torch.from_numpy(np.memmap(part.stream, mode="c")) for part in self.parts}
 
 
 def typed(value: object) -> gguf.GGUFValue:
@@ -130,8 +167,8 @@ class StoredTensor:
         self.shape = torch.Size(tensor.shape.tolist()[::-1])
         self.offset, self.nbytes = int(tensor.data_offset), int(tensor.n_bytes)
 
-    def within(self, mapped: Tensor) -> Tensor:
-        return mapped[self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)
+    def within(self, mapped: Mapped) -> Tensor:
+        return mapped[self._file][self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)
 
     def read(self) -> Tensor:
         data = self._file.read(self.offset, self.nbytes)

@@ -1,24 +1,30 @@
-"""Find the GGUF file that a model's name means: a path, a file on the Hub, or a model in Ollama's store."""
+"""Find the GGUF files that a model's name means: a path, a file on the Hub, or a model in Ollama's store."""
 
 import contextlib
 import os
 import re
-from pathlib import Path
+from collections.abc import Iterable
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from huggingface_hub import hf_hub_download
+from huggingface_hub import constants, hf_hub_download, list_repo_files
 
 from ..errors import UnsupportedError
-from .manifest import DIGEST, Manifest, read_manifest
+from . import store
+from .manifest import Manifest
 
 OLLAMA = "ollama:"
 #: The file in a merged model's folder.
 GGUF_FILE = "model.gguf"
-_ON_HUB = re.compile(r"(?:(?:https://)?(?:hf|huggingface)\.co/)?(\w[\w.-]*/[\w.-]+)/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
-#: The host and the namespace of a name that has none.
-_LIBRARY = ("registry.ollama.ai", "library")
-#: Ollama's service on Linux runs as a user of its own.
-_STORES = ("~/.ollama/models", "/usr/share/ollama/.ollama/models", "/var/lib/ollama/models", "/var/lib/ollama")
+_HUB = r"(?:https://)?(?:hf|huggingface)\.co/"
+_REPOSITORY = rf"(?:{_HUB})?(\w[\w.-]*/[\w.-]+)"
+_FILE_ON_HUB = re.compile(rf"{_REPOSITORY}/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
+#: The tag is a type of weights, such as Q4_K_M or UD-IQ2_XXS. Any other tag is more likely one of Ollama.
+_TYPE_ON_HUB = re.compile(rf"{_REPOSITORY}:((?:\w+-)?(?:[IT]?Q\d|B?FP?(?:16|32)|(?:MX|NV)FP4)\w*)", re.IGNORECASE)
+#: The end of the name of each file of a split model.
+_PART = re.compile(r"-(\d{5})-of-(\d{5})(?=\.gguf$)", re.IGNORECASE)
+#: Files that accompany a model: a projector for images, an importance matrix, and a model for speculative decoding.
+_COMPANION = re.compile(r"mmproj|^imatrix|^mtp-", re.IGNORECASE)
 
 
 class Location(NamedTuple):
@@ -27,18 +33,26 @@ class Location(NamedTuple):
     manifest: Manifest | None = None
     #: The Hub's commit or the name of Ollama's blob.
     revision: str = ""
+    #: The other files of a split model.
+    others: tuple[Path, ...] = ()
 
 
 def is_gguf_name(name: str) -> bool:
     if os.path.isdir(name):
-        configs = (Path(name, each) for each in ("config.json", "adapter_config.json"))
-        return Path(name, GGUF_FILE).is_file() and not any(map(Path.exists, configs))
+        return _is_gguf_folder(Path(name))
     if name.startswith(OLLAMA) or name.lower().endswith(".gguf"):
         return True
     if not os.path.isfile(name):
-        return False
+        return _TYPE_ON_HUB.fullmatch(name) is not None
     with open(name, "rb") as file:
         return file.read(4) == b"GGUF"
+
+
+def _is_gguf_folder(folder: Path) -> bool:
+    """A download from the Hub may have a config beside its GGUF files, but a checkpoint also has its own weights."""
+    files = [path.name for path in folder.glob("*")]
+    has_checkpoint = "config.json" in files and any(name.endswith((".safetensors", ".bin")) for name in files)
+    return bool(_models_among(files)) and not has_checkpoint and "adapter_config.json" not in files
 
 
 def locate(name: str, revision: str = "") -> Location:
@@ -48,75 +62,99 @@ def locate(name: str, revision: str = "") -> Location:
         revision: That of an earlier ``Location`` of this name, which is preferred while it exists.
     """
     if name.startswith(OLLAMA):
-        return _earlier_in_store(name, revision) or _in_store(name.removeprefix(OLLAMA))
+        return _in_store(name.removeprefix(OLLAMA), revision)
+    if os.path.exists(name):
+        return _on_disk(Path(name))
 
-    path = Path(name)
-    if path.exists():
-        return Location(path / GGUF_FILE if path.is_dir() else path)
-    if path.parent.exists() or not (match := _ON_HUB.fullmatch(name)):
+    if match := _TYPE_ON_HUB.fullmatch(name):
+        named_revision = None
+    elif not Path(name).parent.exists() and (match := _FILE_ON_HUB.fullmatch(name)):
+        named_revision = match[2]
+    else:
         raise UnsupportedError(
-            "there is no such file. Pass a path, ollama:NAME, or OWNER/REPOSITORY/FILE.gguf on the Hub"
+            "there is no such file. Pass a path, ollama:NAME, or for the Hub OWNER/REPOSITORY:Q4_K_M or "
+            "OWNER/REPOSITORY/FILE.gguf"
         )
-    repository, named_revision, file = match.groups()
+
+    repository, wanted = match[1], match.groups()[-1]
     if revision:
         with contextlib.suppress(Exception):  # it is gone, and the HTTP clients have no common base class
-            return _on_hub(repository, file, revision)
-    return _on_hub(repository, file, named_revision)
+            return _on_hub(repository, wanted, revision)
+    return _on_hub(repository, wanted, named_revision)
 
 
-def _on_hub(repository: str, file: str, revision: str | None) -> Location:
-    path = Path(hf_hub_download(repository, file, revision=revision))
-    commit = re.search(r"/snapshots/([0-9a-f]{40})/", path.as_posix())
-    return Location(path, revision=commit[1] if commit else "")
+def _in_store(name: str, blob: str) -> Location:
+    manifest, (path, *others) = store.find_earlier(name, blob) if blob else store.find(name)
+    return Location(path, manifest, path.name, tuple(others))
 
 
-def _stores() -> list[Path]:
-    chosen = os.environ.get("OLLAMA_MODELS", "").strip("\"' ")
-    return [Path(each).expanduser() for each in ([chosen] if chosen else _STORES)]
+def _on_disk(path: Path) -> Location:
+    if path.is_dir():
+        models = _models_among(each.name for each in path.iterdir())
+        if len(models) != 1 and GGUF_FILE not in models:
+            raise UnsupportedError(f"the folder has the models {', '.join(models)}. Pass the path of one")
+        path /= GGUF_FILE if GGUF_FILE in models else models[0]
+
+    first, *others = (path.with_name(name) for name in _parts_of(path.name))
+    if missing := [each for each in (first, *others) if not each.exists()]:
+        raise UnsupportedError(f"it is split into {1 + len(others)} files, and {missing[0]} is missing")
+    return Location(first, others=tuple(others))
 
 
-def _manifests() -> list[Path]:
-    return [each for store in _stores() if os.access(store, os.R_OK) for each in store.glob("manifests/*/*/*/*")]
+def _parts_of(name: str) -> list[str]:
+    """Return the names of all files of the model that has a file of this name."""
+    match = _PART.search(name)
+    if not match or not 0 < int(match[1]) <= int(match[2]):
+        return [name]
+    return [_PART.sub(f"-{number:05}-of-{match[2]}", name) for number in range(1, int(match[2]) + 1)]
 
 
-def _earlier_in_store(name: str, blob: str) -> Location | None:
-    """Return a blob that the name no longer has, with the prompt of another name that has it, or else of this name."""
-    paths = [store / "blobs" / blob for store in _stores() if re.fullmatch(DIGEST, blob)]
-    if (path := next(filter(os.path.isfile, paths), None)) is None:
-        return None
-
-    found = []
-    with contextlib.suppress(UnsupportedError):
-        found.append(_in_store(name.removeprefix(OLLAMA)))
-    for manifest in _manifests():
-        with contextlib.suppress(UnsupportedError):
-            found += [each for each in [_read_manifest(manifest)] if each.revision == blob]
-
-    closest = max(found, key=lambda each: each.revision == blob, default=Location(path))
-    return closest._replace(path=path, revision=blob)
+def _models_among(names: Iterable[str]) -> list[str]:
+    """Return the first file of each model."""
+    files = (name for name in names if name.lower().endswith(".gguf") and not PurePosixPath(name).name.startswith("."))
+    return sorted({_parts_of(name)[0] for name in files if not _COMPANION.search(PurePosixPath(name).name)})
 
 
-def _in_store(name: str) -> Location:
-    *folders, last = name.lower().split("/")
-    model, _, tag = last.partition(":")
-    wanted = [*_LIBRARY[: max(2 - len(folders), 0)], *folders, model, tag or "latest"]
+def _on_hub(repository: str, wanted: str, revision: str | None) -> Location:
+    """``wanted`` is the name of a file, or a type of weights."""
+    if not wanted.lower().endswith(".gguf"):
+        wanted = _of_type(repository, _models_among(_files_on_hub(repository, revision)), wanted)
 
-    manifests = _manifests()
-    for manifest in manifests:
-        if [part.lower() for part in manifest.parts[-4:]] == wanted:
-            return _read_manifest(manifest)
+    first, *others = _parts_of(wanted)
+    path = Path(hf_hub_download(repository, first, revision=revision))
+    commit = match[1] if (match := re.search(r"/snapshots/([0-9a-f]{40})/", path.as_posix())) else ""
+    paths = tuple(Path(hf_hub_download(repository, name, revision=commit or revision)) for name in others)
+    return Location(path, revision=commit, others=paths)
 
-    names = ", ".join(sorted(map(_short_name, manifests))) or "no models"
+
+def _files_on_hub(repository: str, revision: str | None) -> list[str]:
+    try:
+        return list_repo_files(repository, revision=revision)
+    except Exception:  # the HTTP clients have no common base class
+        if cached := _cached_files(repository, revision):
+            return cached
+        raise
+
+
+def _cached_files(repository: str, commit: str | None) -> list[str]:
+    home = Path(constants.HF_HUB_CACHE, f"models--{repository.replace('/', '--')}")
+    with contextlib.suppress(OSError):
+        snapshot = home / "snapshots" / (commit or (home / "refs/main").read_text().strip())
+        return [path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*.gguf")]
+    return []
+
+
+def _of_type(repository: str, models: list[str], tag: str) -> str:
+    """A repository may have a model both whole and split, and Unsloth's also a variant with the prefix UD."""
+    ending = re.compile(rf"(^|[-._/]){re.escape(tag)}\.gguf$", re.IGNORECASE)
+    found = [name for name in models if ending.search(_PART.sub("", name))]
+    found = [name for name in found if f"-ud-{tag.lower()}" not in name.lower()] or found
+    found = [name for name in found if not _PART.search(name) or _PART.sub("", name) not in found]
+    if len(found) == 1:
+        return found[0]
+
+    count = "several files" if found else "no file"
+    listed = ", ".join(found or models) or "no models in GGUF"
     raise UnsupportedError(
-        f"Ollama's store has {names}. Run `ollama pull {name}`, or set OLLAMA_MODELS if the store is not {_stores()[0]}"
+        f"its repository has {count} of the type {tag}. It has {listed}. Pass one as {repository}/FILE.gguf"
     )
-
-
-def _short_name(manifest: Path) -> str:
-    *folders, tag = manifest.parts[-4:]
-    return "/".join(each for each in folders if each not in _LIBRARY) + f":{tag}"
-
-
-def _read_manifest(manifest: Path) -> Location:
-    found = read_manifest(manifest, manifest.parents[4] / "blobs")
-    return Location(found.weights, found, found.weights.name)

@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, GenerationConfig, PreTrainedModel
 from ..errors import UnsupportedError
 from .chat import set_template
 from .config import read_decoder
-from .corrections import correct, is_only_for_ollama
+from .corrections import correct, is_only_for_ollama, token_differences
 from .file import GgufFile
 from .location import locate
 from .manifest import Manifest
@@ -30,12 +30,13 @@ class StoredModel:
         self.file = file = GgufFile(location.path)
         if (kind := file.get("general.type", str, "model")) != "model":
             raise UnsupportedError(f"its general.type is {kind}, expected a model")
-        if (parts := file.get("split.count", int, 1)) > 1:
-            raise UnsupportedError(f"it is split into {parts} files. Join them with `llama-gguf-split --merge`")
+        file.join(location.others)
 
         correct(file)
         self.is_only_for_ollama = is_only_for_ollama(file)
         self.decoder = read_decoder(file)
+        #: Warnings of the engines that compute another model from this file.
+        self.differences = self.decoder.differences() + token_differences(file)
         self.weights = Weights(file, self.decoder)
         self.config = config = self.decoder.config
         config.name_or_path = os.path.abspath(name) if os.path.exists(name) else name
@@ -62,11 +63,15 @@ class StoredModel:
         return counts.most_common(1)[0][0]
 
     def load(self, device: torch.device, dtype: torch.dtype) -> PreTrainedModel:
+        config, attention = copy.deepcopy(self.config), self.decoder.attention
         with init_empty_weights(include_buffers=False):
-            model = AutoModelForCausalLM.from_config(copy.deepcopy(self.config), dtype=dtype)
+            model = AutoModelForCausalLM.from_config(config, dtype=dtype, attn_implementation=attention)
+
+        buffers = dict(model.named_buffers())
         for name, weight in self.weights.load(dtype):
             owner, _, attribute = name.rpartition(".")
-            setattr(model.get_submodule(owner), attribute, nn.Parameter(weight.to(device), requires_grad=False))
+            value = weight.to(device) if name in buffers else nn.Parameter(weight.to(device), requires_grad=False)
+            setattr(model.get_submodule(owner), attribute, value)
         if self.config.tie_word_embeddings:
             model.get_output_embeddings().weight = model.get_input_embeddings().weight
 

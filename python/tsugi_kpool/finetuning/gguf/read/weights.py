@@ -14,7 +14,8 @@ from ....comm.base_record import FLOAT, LENGTH, Sample
 from ..errors import UnsupportedError
 from ..families.decoder import Decoder
 from ..families.names import OUTPUT, module_of, name_of
-from .file import GgufFile, StoredTensor
+from .corrections import OTHER_MODELS, stored_name
+from .file import GgufFile, Mapped, StoredTensor
 
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -24,86 +25,98 @@ class Weights:
 
     def __init__(self, file: GgufFile, decoder: Decoder):
         self._file, self._decoder = file, decoder
-        #: For each weight of transformers, its name in the file.
-        self._names: dict[str, str] = {}
+        #: For each weight of transformers, the names of the tensors that have its rows, in equal parts.
+        self._names: dict[str, list[str]] = {}
         for weight, empty in decoder.weights.items():
-            (part,) = decoder.parts(weight, empty)
-            name = name_of(decoder, part)
-            if name not in file.tensors:
-                name = name.replace("ssm_dt.bias", "ssm_dt")  # as Ollama calls it
-            if name != OUTPUT or name in file.tensors:
-                self._check(name, empty.shape)
-                self._names[weight] = name
+            if weight != "lm_head.weight" or OUTPUT in file.tensors:
+                parts = decoder.parts(weight, empty)
+                self._names[weight] = [self._find(part, values.shape) for part, values in parts.items()]
 
-        others = file.tensors.keys() - {*self._names.values(), *decoder.rope.tensors}
+        used = {name for names in self._names.values() for name in names}
+        others = file.tensors.keys() - used - decoder.rope.tensors.keys()
         if unknown := sorted(name for name in others if not self._is_unused(name)):
             raise UnsupportedError(f"the tensor {unknown[0]} is unknown")
-        for format in {file.tensors[name].format for name in self._names.values()}:
+        for format in {file.tensors[name].format for name in used}:
             _check_format(format)
 
-    def _check(self, name: str, shape: torch.Size) -> None:
+    def _find(self, part: str, shape: torch.Size) -> str:
+        name = stored_name(self._file, name_of(self._decoder, part))
         if name not in self._file.tensors:
             raise UnsupportedError(f"it has no tensor {name}")
+
         found = self._file.tensors[name].shape
         if [size for size in found if size != 1] != [size for size in shape if size != 1]:
             raise UnsupportedError(f"{name} has the shape {[*found]}, but the metadata implies {[*shape]}")
+        return name
 
     def _is_unused(self, name: str) -> bool:
-        """Ollama keeps the vision tower in the same file. Qwen3.5 may have a layer for speculative decoding."""
+        """Qwen3.5 may have a layer for speculative decoding."""
         stored_layers = self._file.get(f"{self._file.architecture}.block_count", int)
-        if layer := re.match(r"blk\.(\d+)\.", name):
-            return len(self._decoder.layers) <= int(layer[1]) < stored_layers
-        return name.startswith(("v.", "mm.", "mtp."))
+        if not (match := re.match(r"blk\.(\d+)\.", name)):
+            return name.startswith(OTHER_MODELS)
+
+        layer = int(match[1])
+        is_speculative = layer >= len(self._decoder.layers)
+        return layer < stored_layers and (is_speculative or self._decoder.is_unused(layer, module_of(name)))
 
     def nbytes(self, dtype: torch.dtype) -> int:
         """Return the memory of the loaded weights."""
-        tensors = {name: self._file.tensors[name] for name in self._names.values()}
-        return sum(
-            tensor.nbytes if self._stays_quantized(name) else tensor.shape.numel() * dtype.itemsize
-            for name, tensor in tensors.items()
-        )
+        total = 0
+        for weight, names in self._names.items():
+            if self._stays_quantized(weight):
+                total += sum(self._file.tensors[name].nbytes for name in names)
+            else:
+                total += self._decoder.weights[weight].numel() * dtype.itemsize
+        return total
 
     def load(self, dtype: torch.dtype) -> Iterator[tuple[str, Tensor]]:
         mapped = self._file.mapped()
-        for weight, name in self._names.items():
-            stored, shape = self._file.tensors[name], self._decoder.weights[weight].shape
-            if len(shape) == 2:
-                yield weight, self._matrix(name, mapped, dtype)
+        for weight, names in self._names.items():
+            stored, shape = self._file.tensors[names[0]], self._decoder.weights[weight].shape
+            if self._stays_quantized(weight):
+                blocks = _joined([self._blocks(name, mapped) for name in names])
+                yield weight, GgufWeight(blocks, stored.format, shape[1], dtype)
+            elif len(shape) == 2:
+                yield weight, _joined([self._matrix(name, mapped, dtype) for name in names])
             else:
                 values = values_of(stored, stored.read()).float().view(shape)
-                yield weight, self._decoder.restore(module_of(name), values).to(dtype)
+                yield weight, self._decoder.restore(module_of(names[0]), values).to(dtype)
 
     def samples(self) -> Iterator[tuple[str, Sample]]:
         """Sample each matrix as a checkpoint has it, unless the file has its columns in another order."""
-        for weight, name in self._names.items():
-            stored = self._file.tensors[name]
-            if len(self._decoder.weights[weight].shape) != 2:
+        for weight, names in self._names.items():
+            shape = self._decoder.weights[weight].shape
+            if len(shape) != 2:
                 continue
 
-            rows, columns = self._orders(name)
+            part, row = divmod(sampled_row(shape[0]), shape[0] // len(names))
+            stored = self._file.tensors[names[part]]
+            rows, columns = self._orders(names[part])
             if columns is None:
-                row = sampled_row(stored.shape[0])
                 values = values_of(stored, stored.read_row(row if rows is None else int(rows[row])))
                 format = FLOAT if stored.format in FLOATS else stored.format
-                yield weight, Sample.of(format, stored.shape[0], values[0, :LENGTH])
+                yield weight, Sample.of(format, shape[0], values[0, :LENGTH])
 
-    def _matrix(self, name: str, mapped: Tensor, dtype: torch.dtype) -> Tensor:
+    def _blocks(self, name: str, mapped: Mapped) -> Tensor:
         """What is copied is read from the file, so that its mapped pages take no memory."""
+        stored, (rows, _) = self._file.tensors[name], self._orders(name)
+        return stored.within(mapped) if rows is None else stored.read()[rows]
+
+    def _matrix(self, name: str, mapped: Mapped, dtype: torch.dtype) -> Tensor:
         stored, (rows, columns) = self._file.tensors[name], self._orders(name)
-        if self._stays_quantized(name):
-            blocks = stored.within(mapped) if rows is None else stored.read()[rows]
-            return GgufWeight(blocks, stored.format, stored.shape[1], dtype)
-        if rows is None and columns is None and FLOATS[stored.format] is dtype:
+        if rows is None and columns is None and FLOATS.get(stored.format) is dtype:
             return stored.within(mapped).view(dtype)
 
         values = values_of(stored, stored.read()).to(dtype)
         values = values if rows is None else values[rows]
         return values if columns is None else values.index_select(1, columns)
 
-    def _stays_quantized(self, name: str) -> bool:
-        """Columns cannot move from one block to another."""
-        stored = self._file.tensors[name]
-        return stored.format not in FLOATS and len(stored.shape) == 2 and self._orders(name)[1] is None
+    def _stays_quantized(self, weight: str) -> bool:
+        """Columns cannot move from one block to another, and all rows of a matrix have one type."""
+        names = self._names[weight]
+        format, *others = {self._file.tensors[name].format for name in names}
+        is_matrix = self._decoder.weights[weight].ndim == 2
+        return is_matrix and format not in FLOATS and not others and self._orders(names[0])[1] is None
 
     def _orders(self, name: str) -> list[Tensor | None]:
         """Return where the file has each row and each column of a matrix, or None if they are in order."""
@@ -111,6 +124,10 @@ class Weights:
         moved = self._decoder.rearrange_factors(module_of(name), rows[:, None], columns[None])
         orders = (each.flatten() for each in moved)
         return [None if (order.diff() == 1).all() else order.argsort() for order in orders]
+
+
+def _joined(parts: list[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def values_of(stored: StoredTensor, rows: Tensor) -> Tensor:

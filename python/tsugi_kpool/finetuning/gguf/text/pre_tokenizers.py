@@ -39,19 +39,24 @@ _NAMES = {
     ("spaces", "byte_fallback"): SENTENCEPIECE,
     ("prefix", "spaces", "byte_fallback"): SENTENCEPIECE,
 }
-#: What llama.cpp runs in turn if the file names no pre-tokenizer, as when Ollama has converted SmolLM2.
-_UNNAMED = (
-    r"[\p{P}$+<=>^~|]+",
-    r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)",
-    r"\p{N}+",
-    "[0-9]{3}",
-    "bytes",
-)
+_GPT2_WORDS = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)"
+_CASED = r"\s?[\p{Lu}\p{Ll}\p{Lt}&&[^\x{10d0}-\x{10ff}\x{1d400}-\x{1d7ff}]]+"
+_PUNCTUATION = r"\s?[!-/:-~\x{ff01}-\x{ff0f}\x{ff1a}-\x{ff5e}\x{2018}-\x{201f}\x{3000}-\x{3002}]+"
+_DEEPSEEK_SCRIPTS = r"[\x{800}-\x{9fa5}\x{ac00}-\x{d7ff}]+"
+#: Pre-tokenizers that are only read. Without a name, as when Ollama has converted SmolLM2, llama.cpp runs "default".
+_ONLY_READ = {
+    "default": (r"[\p{P}$+<=>^~|]+", _GPT2_WORDS, r"\p{N}+", "[0-9]{3}", "bytes"),
+    "falcon": (r"[\p{P}$+<=>^~|`]+", _GPT2_WORDS, "[0-9]{3}", "bytes"),
+    "deepseek-coder": (r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", _DEEPSEEK_SCRIPTS, r"\p{N}", "bytes"),
+    "deepseek-llm": (r"[\r\n]", _CASED, _PUNCTUATION, r"\s+\z", _DEEPSEEK_SCRIPTS, r"\p{N}+", "bytes"),
+}
 #: Other names that llama.cpp treats alike.
 _ALIASES = {
-    **dict.fromkeys(("llama3", "llama-v3", "falcon3", "pixtral"), "llama-bpe"),
+    **dict.fromkeys(("llama3", "llama-v3", "falcon3", "pixtral", "lfm2", "midm-2.0"), "llama-bpe"),
+    **dict.fromkeys(("starcoder", "refact", "command-r", "codeshell", "exaone", "minerva-7b"), "smollm"),
+    **dict.fromkeys(("mpt", "olmo", "phi-2", "mellum", "trillion", "granite-docling"), "gpt-2"),
+    **dict.fromkeys(("deepseek-r1-qwen", "stablelm2", "megrez"), "qwen2"),
     "smaug-bpe": "dbrx",
-    "deepseek-r1-qwen": "qwen2",
 }
 #: For each step that is known, the fields that it must have, and what it does.
 _STEPS: list[tuple[dict[str, object], tuple[str, ...]]] = [
@@ -87,7 +92,7 @@ def pre_tokenizer_name(normalizer: Step | None, pre_tokenizer: Step | None, mode
 def byte_level_steps(name: str) -> tuple[PreTokenizer, bool]:
     """Return the pre-tokenizer that llama.cpp runs for this name, and whether it has ``ignore_merges``."""
     known = (actions for actions, own in _NAMES.items() if own == _ALIASES.get(name, name) and "bytes" in actions)
-    actions = _UNNAMED if name == "default" else next(known, None)
+    actions = _ONLY_READ.get(name) or next(known, None)
     if actions is None:
         raise UnsupportedError(f"its pre-tokenizer {name!r} is not supported. Pass its original checkpoint")
 

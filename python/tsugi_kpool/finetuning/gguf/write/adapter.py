@@ -58,9 +58,14 @@ def read_factors(adapter: str, decoder: Decoder) -> dict[str, Factors]:
 
     if OUTPUT in factors and decoder.config.tie_word_embeddings:
         raise UnsupportedError("it adapts lm_head, which is tied to the embedding")
-    if "per_layer_model_proj.weight" in factors:
-        raise UnsupportedError("it adapts per_layer_model_projection, where llama.cpp ignores adapters. Merge it")
     return factors
+
+
+def check_served(factors: dict[str, Factors], decoder: Decoder) -> None:
+    """Refuse an update that llama.cpp takes only after it is merged."""
+    for module in decoder.without_adapter:
+        if name_of(decoder, f"model.{module}.weight") in factors:
+            raise UnsupportedError(f"it adapts {module}, where llama.cpp ignores adapters. Merge it")
 
 
 def _check_config(config: LoraConfig) -> None:

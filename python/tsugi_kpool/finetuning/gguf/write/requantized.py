@@ -38,8 +38,7 @@ class Requantized:
 
     @property
     def nbytes(self) -> int:
-        header = min(tensor.offset for tensor in self._base.tensors.values())
-        return header + sum(bytes_of(*each) for each in self._layout.values())
+        return self._base.header_size + sum(bytes_of(*each) for each in self._layout.values())
 
     @property
     def formats(self) -> set[str]:
