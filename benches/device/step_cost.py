@@ -37,6 +37,7 @@ WORKLOADS = [
     "1B,16,8192,rank256",
     "1B,16,8192,rank256,dropout",
     "30B-A3B,16,8192",
+    "8B,gguf,2048",
     "8B,nf4,8192,offloading",
     "8B,nf4,8192,checkpointing",
     "8B,kbit,2048,checkpointing",
@@ -56,8 +57,9 @@ def estimates(names: Sequence[str], contenders: Sequence[str], rounds: int) -> I
         workload = Workload.parse(name)
         if workload.has_experts and major < 8:  # such a GPU has no grouped matmul
             continue
-        # Liger-Kernel's own experts are not modelled.
-        present = [each for each in contenders if each != "liger" or not workload.has_experts]
+        # Liger-Kernel's own experts are not modelled, nor is its loss with a GGUF head.
+        has_liger = not workload.has_experts and workload.weights != "gguf"
+        present = [each for each in contenders if each != "liger" or has_liger]
         for contender, found in zip(present, trace.estimate(workload, present, gpus, rounds), strict=True):
             yield {"workload": name, "contender": contender, **found._asdict()}
         gc.collect()

@@ -17,6 +17,8 @@ from transformers.models.llama import modeling_llama
 
 from support.llamas import SHAPES
 from tsugi_kpool import BackendReport, use_backend
+from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.ops import selftest, varlen
 
 _QWEN3_MOE = dict(model_type="qwen3_moe", num_attention_heads=32, num_key_value_heads=4, num_experts_per_tok=8)
@@ -61,7 +63,7 @@ class Workload(NamedTuple):
     """Written as ``8B,nf4,8192-chat,checkpointing``."""
 
     model: str
-    #: "16", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
+    #: "16", "nf4", "kbit" for NF4 after ``prepare_model_for_kbit_training``, or "gguf" for Q4_K with a head in Q6_K.
     weights: str
     rows: str
     #: "checkpointing", "offloading" for checkpoints in the host's memory, "dropout", or another rank.
@@ -70,7 +72,7 @@ class Workload(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> "Workload":
         words = text.split(",")
-        choices = [MODELS, ("16", "nf4", "kbit"), ROWS, *[_OPTIONS] * (len(words) - 3)]
+        choices = [MODELS, ("16", "nf4", "kbit", "gguf"), ROWS, *[_OPTIONS] * (len(words) - 3)]
         for word, known in itertools.zip_longest(words, choices):
             if word not in known:
                 raise ValueError(f"the workload {text!r} has {word!r}, expected one of {', '.join(known)}")
@@ -93,7 +95,9 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
         base = transformers.AutoModelForCausalLM.from_config(config, dtype=half_dtype())
     base.to_empty(device="cuda").tie_weights()
 
-    if workload.weights != "16":
+    if workload.weights == "gguf":
+        _in_gguf_blocks(base)
+    elif workload.weights != "16":
         _quantize(base)
     if workload.weights == "kbit":
         prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
@@ -120,6 +124,16 @@ def _quantize(base: transformers.PreTrainedModel) -> None:
             new = Linear4bit(old.in_features, old.out_features, False, half_dtype(), quant_type="nf4", device="meta")
             new.weight = Params4bit(old.weight.data, False, quant_type="nf4", module=new).to("cuda")
             base.model.set_submodule(name, new)
+
+
+def _in_gguf_blocks(base: transformers.PreTrainedModel) -> None:
+    """As in Q4_K_M, the head has 6 bits. That type also gives them to half of the value and down projections."""
+    for module in base.modules():
+        if type(module) is nn.Linear:
+            format = "Q6_K" if module is base.get_output_embeddings() else "Q4_K"
+            row_bytes = module.in_features // 256 * FORMATS[format].nbytes
+            blocks = torch.empty(module.out_features, row_bytes, dtype=torch.uint8, device="cuda")
+            module.weight = nn.Parameter(GgufWeight(blocks, format, module.in_features, half_dtype()), False)
 
 
 def batch_of(workload: Workload, is_joined: bool = False) -> Batch:
