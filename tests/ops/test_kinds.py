@@ -167,6 +167,12 @@ def test_only_a_second_timeout_is_cached(subprocess_runs, timeouts):
     assert subprocess_runs(PASSES).fault == (None if timeouts == 1 else verdict.fault)
 
 
+def test_a_driver_that_compiles_gets_more_time(subprocess_runs, monkeypatch):
+    monkeypatch.setattr(kinds, "_needs_compiling", lambda _: True)
+    monkeypatch.setattr(kinds, "COMPILING_LIMIT_S", 1.0)
+    assert subprocess_runs(HANGS).fault.endswith("after 1 s")
+
+
 @pytest.mark.parametrize("ending", ["kill -SEGV $$", HANGS])
 def test_each_family_has_its_own_verdict(subprocess_runs, ending):
     """The first subprocess ends in its third family, which is not blamed before it has had a subprocess of its own."""

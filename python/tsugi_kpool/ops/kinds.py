@@ -26,6 +26,8 @@ from .selftest_families import FAMILIES
 
 PACKAGE = Path(__file__).resolve().parents[1]
 TIME_LIMIT_S = 300.0  # the first call on a device can take a minute
+#: The limit on a GPU for which the driver must compile the kernels. It keeps nothing of a compilation that is cut short.
+COMPILING_LIMIT_S = 1800.0
 
 #: In-process cache by file and family, which also covers files that cannot be written.
 _known: dict[tuple[Path, str], Verdict] = {}
@@ -52,9 +54,8 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
                 faults = {name: verdict.fault for name, verdict in found.items() if verdict.lasting}
             except subprocess.TimeoutExpired:
                 # One timeout may be due to load, so it disables the kernels only in this process.
-                fault = (
-                    f"the self-test of the {family} kernels timed out on {kind['device']} after {TIME_LIMIT_S:.0f} s"
-                )
+                limit = _time_limit(device)
+                fault = f"the self-test of the {family} kernels timed out on {kind['device']} after {limit:.0f} s"
                 if family in timed_out:
                     fault = faults[family] = f"{fault}, twice; delete {path} to run it again"
                 found[family], timed_out = Verdict(fault, lasting=True), sorted({*timed_out, family})
@@ -68,8 +69,12 @@ def verdict_on(device: torch.device, family: str = LORA) -> Verdict | None:
 def _announce(device: torch.device, name: str, path: Path) -> None:
     message = f"tsugi_kpool: testing and timing the kernels on {name}. The result is kept in {path.parent}."
     if _needs_compiling(device):
-        message += f" The driver must first compile them for this GPU, which may take {TIME_LIMIT_S / 60:.0f} minutes."
+        message += " The driver must first compile them for this GPU, which may take several minutes."
     print(message, file=sys.stderr, flush=True)
+
+
+def _time_limit(device: torch.device) -> float:
+    return COMPILING_LIMIT_S if _needs_compiling(device) else TIME_LIMIT_S
 
 
 def _needs_compiling(device: torch.device) -> bool:
@@ -140,8 +145,9 @@ def _run_subprocess(device: torch.device, name: str, families: Sequence[str]) ->
     # Keep torch from autoloading extensions, including ours, which may patch PEFT.
     environment = {**os.environ, "PYTHONPATH": paths, "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
     command = [sys.executable, "-m", "tsugi_kpool.ops.selftest_families", str(device), *families]
+    limit = _time_limit(device)
     try:
-        done = subprocess.run(command, env=environment, cwd=PACKAGE.parent, capture_output=True, timeout=TIME_LIMIT_S)
+        done = subprocess.run(command, env=environment, cwd=PACKAGE.parent, capture_output=True, timeout=limit)
     except subprocess.TimeoutExpired as timeout:
         if found := _verdicts_in(timeout.stdout or b"", name):
             return found
