@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import itertools
 from dataclasses import dataclass, field
 from unittest import mock
 
@@ -13,8 +14,10 @@ from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from torch import nn
 
 from support.causal_models import tiny_model
+from support.gguf_models import random_blocks, reference_values
 from support.stand_in.launches import calls, waits_in_mid_step
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 
 IS_T4 = torch.cuda.get_device_capability() < (8, 0)
 HALF = torch.float16 if IS_T4 else torch.bfloat16
@@ -121,6 +124,17 @@ def quantize(model, exact):
     model.is_loaded_in_4bit = True
 
 
+def in_gguf_blocks(model, exact, formats):
+    """Give the matrices random blocks of these formats in turn, and those of a float32 copy their values."""
+    layers = [(name, each) for name, each in model.named_modules() if type(each) in (nn.Linear, nn.Embedding)]
+    for seed, ((name, layer), format) in enumerate(zip(layers, itertools.cycle(formats))):
+        shape = layer.weight.shape
+        scale = 0.04 / float(reference_values(random_blocks(format, *shape, 1.0, seed), format).std())
+        blocks = random_blocks(format, *shape, scale, seed)
+        layer.weight = nn.Parameter(GgufWeight(blocks.cuda(), format, shape[1], layer.weight.dtype), False)
+        exact.get_submodule(name).weight = nn.Parameter(reference_values(blocks, format))
+
+
 @dataclass
 class Step:
     family: str = "llama"
@@ -132,8 +146,8 @@ class Step:
     adapter_dtype: torch.dtype = torch.float32
     #: True stands for the GPU's usual 16-bit dtype.
     autocast: bool | torch.dtype = True
-    #: "dense", "nf4", or "kbit" for NF4 after ``prepare_model_for_kbit_training``.
-    weights: str = "dense"
+    #: "dense", "nf4", "kbit" for NF4 after ``prepare_model_for_kbit_training``, or some formats of GGUF.
+    weights: str | tuple = "dense"
     #: "plain", "reentrant" or "offloaded".
     checkpointing: str | None = None
     is_large: bool = False
@@ -157,7 +171,9 @@ class Step:
         return model, exact
 
     def _prepare(self, base, exact):
-        if self.weights != "dense":
+        if isinstance(self.weights, tuple):
+            in_gguf_blocks(base, exact, self.weights)
+        elif self.weights != "dense":
             quantize(base, exact)
         if self.weights == "kbit":
             prepare_model_for_kbit_training(base)

@@ -29,6 +29,8 @@ _CHUNK = 2**20
 _TOLERANCES = {"float32": 2e-4, "float16": 1e-3, "bfloat16": 1e-3}
 _ACROSS_DTYPES = 1e-2
 _WHEN_QUANTIZED = 3e-2
+#: The attribute of a module that has the sketches of its quantized parameters from before they were decoded.
+_DECODED = "_tsugi_decoded"
 
 
 class Sketch(NamedTuple):
@@ -54,7 +56,9 @@ def describe_base(model: nn.Module, trained: Collection[int]) -> BaseModel:
     """Describe the parameters other than those with the ids ``trained``."""
     described = BaseModel(base={}, quantized={}, sketches={})
     for name, module, parameter in _frozen_parameters(model, trained):
-        if type(parameter) is nn.Parameter and _has_values(parameter):
+        if sketch := _sketch_before_decoding(module, name):
+            described["sketches"][name] = sketch
+        elif type(parameter) is nn.Parameter and _has_values(parameter):
             rows = _as_rows(_with_outputs_first(module, parameter))
             described["base"][name] = _sample(rows)
             described["sketches"][name] = _sketch(rows, _narrowest_dtype(rows))
@@ -63,8 +67,26 @@ def describe_base(model: nn.Module, trained: Collection[int]) -> BaseModel:
             described["quantized"][name] = _sample(rows)
             described["sketches"][name] = _sketch(rows, f"{_format_of(parameter)} {values.dtype}")
         else:
-            described["sketches"][name] = Sketch(_format_of(parameter), 0.0, [], stored_bits(parameter))
+            described["sketches"][name] = _sketch_of_bits(parameter)
     return described
+
+
+def note_decoded(module: nn.Module, name: str) -> None:
+    """Call this before a parameter's values replace its blocks, so that it still equals the blocks of other workers."""
+    vars(module).setdefault(_DECODED, {})[name] = _sketch_of_bits(getattr(module, name))
+
+
+def was_decoded(model: nn.Module) -> bool:
+    return any(_DECODED in vars(module) for module in model.modules())
+
+
+def _sketch_before_decoding(module: nn.Module, name: str) -> Sketch | None:
+    sketches: dict[str, Sketch] = vars(module).get(_DECODED, {})
+    return sketches.get(name.rpartition(".")[2])
+
+
+def _sketch_of_bits(parameter: Tensor) -> Sketch:
+    return Sketch(_format_of(parameter), 0.0, [], stored_bits(parameter))
 
 
 def differing_weights(first: BaseModel, second: BaseModel) -> list[str]:
@@ -92,7 +114,7 @@ def frozen_matrices(model: nn.Module, skipped: re.Pattern[str]) -> Iterator[tupl
             continue
         if type(parameter) is nn.Parameter and _has_values(parameter):
             if parameter.itemsize > 1:  # FP8 has its scales elsewhere
-                yield name, _with_outputs_first(module, parameter), False
+                yield name, _with_outputs_first(module, parameter), bool(_sketch_before_decoding(module, name))
         elif hasattr(parameter, "decoded_rows"):  # GGUF's blocks, which decode a row when it is indexed
             yield name, parameter.detach(), True
         elif (values := _dequantized(module, parameter)) is not None:

@@ -7,19 +7,29 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from ...backend.core.plan import FLOATS
 from ..errors import loading
+from .decoding import decode_all, decode_if_room
 from .model import choose_dtype
 from .source import open_gguf
 
+#: The share of a GPU's free memory that decoded weights take by default. The caller's batches are unknown.
+_DECODED_SHARE = 0.5
+
 
 def load_gguf(
-    model: str | os.PathLike[str], *, dtype: torch.dtype | None = None, device: str | torch.device = "cpu"
+    model: str | os.PathLike[str],
+    *,
+    dtype: torch.dtype | None = None,
+    device: str | torch.device = "cpu",
+    decode: bool | None = None,
 ) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
-    """Load a frozen causal language model and its tokenizer from a GGUF file, without decoding its weights.
+    """Load a frozen causal language model and its tokenizer from a GGUF file.
 
     Args:
         model: A path, ``OWNER/REPOSITORY/FILE.gguf`` on the Hub, or ``ollama:NAME`` in the local store of Ollama.
         dtype: The dtype of the activations. By default, it is the fastest on this device.
         device: On the CPU, the weights stay in the mapped file, which must not change while the model is in use.
+        decode: Whether to decode the weights once, into ``dtype``, instead of in every pass. By default, a GPU does so
+            if they then take at most half of its free memory, unless there are several ranks, which must all agree.
 
     Returns:
         The model, and the tokenizer with the prompts of its engine. It has no chat template if those are not known.
@@ -33,8 +43,20 @@ def load_gguf(
         raise ValueError(
             f"load_gguf: dtype is {dtype!r}, expected torch.float32, torch.bfloat16, torch.float16 or None"
         )
+    if not isinstance(decode, bool | None):
+        raise TypeError(f"load_gguf: decode is {decode!r:.60}, expected True, False or None")
 
     name, device = os.path.expanduser(model), torch.device(device)
     stored = open_gguf(name)
     with loading(name):
-        return stored.load(device, dtype or choose_dtype(None, device, stored.config.model_type)), stored.tokenizer
+        base = stored.load(device, dtype or choose_dtype(None, device, stored.config.model_type))
+        if decode:
+            decode_all(base)
+        elif decode is None and not _has_other_ranks():
+            decode_if_room(base, _DECODED_SHARE)
+    return base, stored.tokenizer
+
+
+def _has_other_ranks() -> bool:
+    has_group = torch.distributed.is_available() and torch.distributed.is_initialized()
+    return (torch.distributed.get_world_size() if has_group else int(os.environ.get("WORLD_SIZE", 1))) > 1

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ...backend.frozen.gguf_weight import GgufWeight
 from ...backend.rewrites.head.chunks import chunk_rows
+from ...comm.base_model import was_decoded
 from ..config import FinetuneConfig
 from .batches import Collator
 from .limits import free_host_memory, total_host_memory
@@ -30,6 +31,16 @@ _PLANNED = 0.85
 
 def max_pass_tokens(device: torch.device) -> int:
     return _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"])
+
+
+def reserved_bytes(trained: int, vocabulary: int, longest: int, device: torch.device) -> int:
+    """Return what the optimizer of so many trained parameters and the loss take, whatever the size of a pass."""
+    return _PER_PARAMETER * trained + 14 * vocabulary * min(chunk_rows(vocabulary, device), longest * 8)
+
+
+def free_bytes_for(planned: float) -> float:
+    """Return the free memory in which :class:`MemoryPlan` finds room for these bytes."""
+    return planned / _PLANNED
 
 
 class MemoryPlan:
@@ -89,7 +100,8 @@ class MemoryPlan:
     def remedy(self) -> str:
         """Say what would fit."""
         length = min(self._most, self._longest * 3 // 4) // 64 * 64
-        is_quantized = self._config.load_in_4bit or GgufWeight in map(type, self._collator.model.parameters())
+        model = self._collator.model
+        is_quantized = self._config.load_in_4bit or GgufWeight in map(type, model.parameters()) or was_decoded(model)
         fixes = [f"--max-length {length}"] * bool(length) + ["--load-in-4bit"] * (not is_quantized)
         even = ", even with --gradient-checkpointing" * self.is_checkpointed
         return (
@@ -108,8 +120,11 @@ class _Capacity(NamedTuple):
 
 def _capacity(model: Any, longest: int) -> _Capacity:
     text, free = model.config.get_text_config(), free_memory(model)
-    fixed = _PER_PARAMETER * sum(p.numel() for p in model.parameters() if p.requires_grad)
-    fixed += 14 * text.vocab_size * min(chunk_rows(text.vocab_size, model.device), longest * 8)  # for the loss
+    trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
+    fixed = reserved_bytes(trained, text.vocab_size, longest, model.device)
+    head = getattr(model.get_output_embeddings(), "weight", None)
+    if isinstance(head, GgufWeight) and not head.is_cpu:  # which is decoded for the loss
+        fixed += head.numel() * head.itemsize
     room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model, longest)
 
     # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.

@@ -27,6 +27,7 @@ from ...util.warn import warn_user
 from ..config import FinetuneConfig
 from ..errors import FinetuneError, loading
 from .base_weights import warn_of_other_base
+from .decoding import decode_if_room, describe_decoding
 from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit, total_host_memory
 from .placement import devices_of, placement
@@ -37,6 +38,8 @@ from .source import ModelSource
 _UNLEARNED_DISTANCE = 0.05
 #: The share of the main memory that float32 weights may take. Training and other programs need the rest.
 _FLOAT32_SHARE = 0.5
+#: The share of a GPU's free memory that a decoded GGUF model may take in inference. The cache needs the rest.
+_DECODED_SHARE = 0.75
 _SENTENCE = "Hello.\nThe ferry leaves at 9, and arrives before noon."
 
 
@@ -186,9 +189,8 @@ def fast_matmuls() -> Iterator[None]:
     Nearly every pass has a new shape, so attention avoids cuDNN.
     """
     with without_cudnn(), contextlib.ExitStack() as stack:
-        if ops.available():
-            stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
-            torch.set_float32_matmul_precision("high")
+        stack.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+        torch.set_float32_matmul_precision("high")
 
         threads, quota = torch.get_num_threads(), cpu_limit()
         if quota is not None and quota < threads and not os.environ.get("OMP_NUM_THREADS"):
@@ -220,6 +222,8 @@ def accelerate(model: Any, options: FinetuneConfig) -> str:
     dtype = dtype_name(model.get_input_embeddings().weight.dtype)
     devices = " and ".join(map(str, devices_of(model)))
     description = f"{options.model}, {'NF4, ' * options.load_in_4bit}{dtype} on {devices}"
+    if decoding := describe_decoding(model):
+        description += f"\n{decoding}"
     return f"{description}\n{layers}" if report.layers else description
 
 
@@ -240,5 +244,6 @@ def unlearned_tokens(model: Any, tokenizer: Any, tokens: list[str]) -> set[str]:
 def load_for_inference(base: Any, source: ModelSource, options: FinetuneConfig) -> tuple[Any, str]:
     """Return a base model with the source's adapter, on the fused kernels, and its description."""
     warn_of_other_base(source)
+    decode_if_room(base, _DECODED_SHARE)
     model = load_adapter(base, source.adapter) if source.adapter else base
     return model.eval(), accelerate(model, options)

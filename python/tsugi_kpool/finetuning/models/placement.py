@@ -18,7 +18,8 @@ def free_bytes_on(device: torch.device) -> int:
     """Return what this process can still allocate on a GPU."""
     backend = torch.get_device_module(device)
     (free, total), used = backend.mem_get_info(device), backend.memory_allocated(device)
-    share = torch.cuda.get_per_process_memory_fraction(device) if device.type == "cuda" else 1.0
+    has_share = device.type == "cuda" and torch.cuda.is_initialized()  # setting a share initializes CUDA
+    share = torch.cuda.get_per_process_memory_fraction(device) if has_share else 1.0
     return int(min(free + backend.memory_reserved(device), share * total)) - used
 
 
@@ -31,6 +32,13 @@ def visible_gpus(device: torch.device) -> int:
     if device.type != "cuda":
         return 0
     return 1 if int(os.environ.get("WORLD_SIZE", 1)) > 1 else torch.cuda.device_count()
+
+
+def usable_gpus(source: ModelSource, device: torch.device) -> list[torch.device]:
+    """Return the GPUs across which this model can be placed. An encoder and a GGUF model are never split."""
+    if (gpus := visible_gpus(device)) > 1 and not (source.gguf or source.is_encoder):
+        return [torch.device("cuda", index) for index in range(gpus)]
+    return [torch.device(device.type, torch.get_device_module(device).current_device())]
 
 
 def placement(

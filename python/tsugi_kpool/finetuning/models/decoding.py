@@ -1,0 +1,81 @@
+"""Decode the weights of a GGUF model once, on a GPU that has room for them. It then runs as a dense model does."""
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import nn
+from transformers import PreTrainedModel
+
+from ...backend.frozen.gguf_blocks import TORCH_FORMATS
+from ...backend.frozen.gguf_weight import GgufWeight
+from ...comm.base_model import note_decoded, was_decoded
+from ...ops.selftest import dtype_name
+from ...util.warn import warn_user
+from .memory import free_memory
+
+#: A module and the name of one of its parameters.
+Place = tuple[nn.Module, str]
+
+
+def decode_if_room(model: PreTrainedModel, share: float = 1.0, reserve: float = 0.0) -> None:
+    """Decode all weights, or else those that each pass would copy to the CPU, or else none.
+
+    Args:
+        share: The share of the available memory that the model may take.
+        reserve: The bytes that must stay free in addition.
+    """
+    places = [*_quantized(model)]
+    if not places or model.device.type in ("cpu", "meta"):
+        return
+
+    present = sum(each.nbytes for each in model.parameters())
+    room = share * (free_memory(model) + present) - reserve - present
+    on_host = [place for place in places if _weight_at(place).format not in TORCH_FORMATS]
+    _decode(next((chosen for chosen in (places, on_host) if _growth(chosen) <= room), []))
+
+    if formats := sorted({_weight_at(place).format for place in _quantized(model)} - TORCH_FORMATS.keys()):
+        warn_user(
+            f"the {' and '.join(formats)} weights do not fit on {model.device} in {dtype_name(model.dtype)}, so the "
+            "CPU decodes them in every pass, which is very slow. Use a file in a format such as Q4_K_M or Q3_K_M"
+        )
+
+
+def decode_all(model: nn.Module) -> None:
+    _decode([*_quantized(model)])
+
+
+def _decode(places: Sequence[Place]) -> None:
+    """Replace one weight at a time, which frees its blocks. Tied weights stay tied."""
+    ties: dict[int, list[Place]] = {}
+    for place in places:
+        ties.setdefault(id(_weight_at(place)), []).append(place)
+
+    for tied in ties.values():
+        with torch.inference_mode(False):
+            values = nn.Parameter(_weight_at(tied[0]).dequantize(), requires_grad=False)
+        for module, name in tied:
+            note_decoded(module, name)
+            setattr(module, name, values)
+
+
+def describe_decoding(model: nn.Module) -> str:
+    """Say when a GPU decodes this model's weights. Return an empty string for any other model or device."""
+    if places := [*_quantized(model)]:
+        advice = "there is no room to decode the weights once. The original model with --load-in-4bit is faster"
+        return "" if _weight_at(places[0]).is_cpu else advice
+    return "the weights were decoded once" if was_decoded(model) else ""
+
+
+def _quantized(model: nn.Module) -> Iterator[Place]:
+    for module in model.modules():
+        yield from ((module, name) for name, each in module._parameters.items() if isinstance(each, GgufWeight))
+
+
+def _weight_at(place: Place) -> GgufWeight:
+    weight = getattr(*place)
+    assert isinstance(weight, GgufWeight)
+    return weight
+
+
+def _growth(places: Sequence[Place]) -> int:
+    return sum(each.numel() * each.itemsize - each.nbytes for each in set(map(_weight_at, places)))
