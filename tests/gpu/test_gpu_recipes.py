@@ -120,6 +120,22 @@ def test_recipe_of_the_manual(text, monkeypatch):
     assert not has_called("gemm_4bit")
 
 
+@only_as(75, 80)
+@pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")
+def test_readme_trains_on_the_gpu():
+    save(num_hidden_layers=1)
+    transformers.AutoTokenizer.from_pretrained(NAME, pad_token=byte_tokenizer().eos_token).save_pretrained(NAME)
+    code = block_with("../README.md", "# the one line").replace(f"{NAME}-Instruct", NAME).replace("(2, 18)", "(0, 3)")
+    run = functools.partial(exec, code, {})
+    with mock.patch.object(tsugi_kpool, "use_backend"):
+        of_peft = first_gradients(run)
+        with in_float32():
+            exact = first_gradients(run)
+
+    assert_as_close_as_peft(first_gradients(run), of_peft, exact)
+    assert has_called("matmul in torch.bfloat16") != IS_T4 and has_called("tsugi_gated")
+
+
 def names_of_a_snippet(dtype, has_adapter):
     base = tiny_model(**SIZES).to(HALF).to("cuda", dtype)
     batch = {name: value[2:, :27] for name, value in on_gpu(batch_of()).items()}

@@ -145,7 +145,7 @@ def offline(tmp_path, monkeypatch, request, precision):
         blob = Path(save_gguf("smollm2", "Q8_0")).read_bytes()
         yield add_to_store("store", "registry.ollama.ai/library/llama3.2/latest", model=blob)
         return
-    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", lambda name: tiny_llama())
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_pretrained", lambda name, **_: tiny_llama())
     monkeypatch.setattr(transformers.AutoTokenizer, "from_pretrained", lambda name: letter_tokenizer())
 
     kinds = [(transformers, "TrainingArguments", transformers.TrainingArguments)]
