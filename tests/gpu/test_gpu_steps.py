@@ -24,6 +24,7 @@ from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.frozen import dequantized
 from tsugi_kpool.backend.lora import group, linear
 from tsugi_kpool.backend.rewrites import reading
+from tsugi_kpool.backend.rewrites.base import lengths
 from tsugi_kpool.backend.rewrites.head import loss
 from tsugi_kpool.backend.rewrites.layers import attention, norm
 from tsugi_kpool.backend.rewrites.probing.trainers import TrainerStep
@@ -104,6 +105,13 @@ def test_step(name):
 def test_step_with_experts(name):
     report = MIXTURES[name].compare()
     assert IS_T4 or (has_called("tsugi_lora_experts_dy_pass") and not report.fallback_calls)
+
+
+@only_as(75)
+def test_step_with_lengths_rounded_as_on_mps(monkeypatch):
+    monkeypatch.setattr(lengths, "ROUNDING", {"cuda"})
+    report = Step(rows="prefixes", checkpointing="plain", is_large=True).compare()
+    assert report.packed_share == 96 / 224
 
 
 def test_labels_that_read_left_padding():

@@ -62,7 +62,7 @@ class HeadSnapshot:
     def dequantized(self) -> Iterator[None]:
         """On a GPU, decode a GGUF weight once for all calls in this context. A CPU decodes it inside each matmul."""
         _, dtype, is_cast = self._autocast
-        stored = {}
+        stored: dict[nn.Module, GgufWeight] = {}
         for module in self._copies:
             weight = module._parameters.get("weight")
             if isinstance(weight, GgufWeight) and not (weight.is_cpu or weight.requires_grad):
