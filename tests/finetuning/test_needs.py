@@ -4,6 +4,7 @@ import dataclasses
 import re
 import shlex
 from pathlib import Path
+from types import SimpleNamespace
 
 import huggingface_hub
 import psutil
@@ -13,12 +14,13 @@ import transformers
 
 from support.causal_models import tiny_model
 from support.chat_models import byte_tokenizer
+from support.gguf_models import save_gguf
 from tsugi_kpool import FinetuneConfig, FinetuneError
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.finetuning import config_from
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.finetuning import disk
-from tsugi_kpool.finetuning.models import checkpoint, model, shape, source
+from tsugi_kpool.finetuning.models import checkpoint, model, placement, shape, source
 from tsugi_kpool.finetuning.planning import command, duration, footprint, needs
 
 LLAMA_8B = {"vocab_size": 128256, "intermediate_size": 14336, "num_key_value_heads": 8, "dtype": "bfloat16"}
@@ -44,6 +46,19 @@ def machine(monkeypatch):
         monkeypatch.setattr("tsugi_kpool.finetuning.models.limits._groups", lambda _: [])
 
     return set_memory
+
+
+@pytest.fixture
+def cards(monkeypatch):
+    def set_cards(total, *free):
+        monkeypatch.setattr(needs, "find_device", lambda _: torch.device("cuda"))
+        monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
+        monkeypatch.setattr(torch.cuda, "device_count", lambda: len(free))
+        monkeypatch.setattr(torch.cuda, "current_device", lambda: 0)
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=total))
+        monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (free[device.index], total))
+
+    return set_cards
 
 
 def test_shape_has_the_published_size():
@@ -75,6 +90,53 @@ def test_run_that_cannot_fit_prints_a_command_that_can(machine, capsys):
     out, error = capsys.readouterr()
     assert re.search(r"GB of memory in NF4, of 8.0 GB\n +33\.\d GB of disk.*\n +roughly [\d.,]+ (hours|min)", out)
     assert "memory" not in error
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "message"),
+    [
+        (17.2e9, [17.1e9], "but there is only 17.2 GB"),  # which would hold the weights and the optimizer
+        (18e9, [17.9e9], "only 17.9 GB is free, so training may run out of memory. This needs"),
+        (24e9, [14e9], "only 14.0 GB is free, so training may run out of memory. End other programs"),
+        (24e9, [23e9], ""),
+        (12e9, [11e9, 11e9], ""),
+        (12e9, [11e9, 2e9], "only 13.0 GB is free"),
+    ],
+)
+def test_gpu_is_planned_with_its_free_memory_and_the_reserves(cards, capsys, total, free, message):
+    cards(total, *free)
+    assert main(["train", "8b", "builtin:faq", "--dry-run"]) == 0
+    error = " ".join(capsys.readouterr().err.split())
+    assert message in error and ("--load-in-4bit" in error) == bool(message)
+
+
+def test_remedy_names_the_package_that_it_lacks(cards, capsys, monkeypatch):
+    cards(12e9, 12e9)
+    monkeypatch.setattr(needs, "importlib", SimpleNamespace(util=SimpleNamespace(find_spec=lambda _: None)))
+    assert main(["train", "8b", "builtin:faq"]) == 1
+    assert "pip install bitsandbytes" in capsys.readouterr().err
+
+
+def test_gguf_model_has_one_gpu(cards):
+    cards(12e9, 12e9, 12e9)
+    sources = (source.open_model(FinetuneConfig(name, "")) for name in ("8b", save_gguf("smollm2", "Q8_0")))
+    assert [len(placement.usable_gpus(each, torch.device("cuda"))) for each in sources] == [2, 1]
+
+
+def test_mac_is_planned_up_to_the_recommended_maximum(machine, monkeypatch, capsys):
+    machine(24e9)
+    monkeypatch.setattr(needs, "find_device", lambda _: torch.device("mps"))
+    monkeypatch.setattr(torch.backends.mps, "is_macos_or_newer", lambda *_: True)
+    monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 16e9)
+    assert main(["train", "8b", "builtin:faq", "--dry-run"]) == 0
+    assert "only 16.0 GB is free" in " ".join(capsys.readouterr().err.split())
+
+
+def test_tf32_needs_no_kernels(monkeypatch):
+    monkeypatch.setattr(model.ops, "available", lambda: False)
+    with model.fast_matmuls():
+        assert torch.backends.cuda.matmul.allow_tf32
+    assert not torch.backends.cuda.matmul.allow_tf32
 
 
 @pytest.mark.parametrize(("swapped", "options"), [(0, ["--ignore-estimates"]), (16e9, [])])

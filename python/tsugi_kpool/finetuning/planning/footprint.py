@@ -7,8 +7,9 @@ import numpy as np
 import torch
 
 from ... import ops
+from ..folder import stored_settings
 from ..models.checkpoint import bytes_to_download
-from ..models.memory import max_pass_tokens
+from ..models.memory import free_bytes_for, max_pass_tokens, reserved_bytes
 from ..models.model import dtype_for
 from ..models.shape import Shape
 from .plan import Plan
@@ -16,6 +17,10 @@ from .steps import batch_size
 
 #: Python with its libraries and the kernels' buffers, and what it takes without a model.
 _PROCESS, _LEAST_PROCESS = 1.0e9, 0.4e9
+#: What the driver and cuBLAS take of a GPU.
+_CONTEXT = 0.4e9
+#: A GGUF model is decoded only if a pass of so many tokens still fits.
+_ROOMY_TOKENS = 2048
 #: Bytes per weight, with its scales.
 _NF4, _Q8_0 = 0.516, 1.0625
 #: Bytes per trained parameter: itself, its gradient, Adam's moments and two earlier values.
@@ -27,9 +32,11 @@ _KEPT, _KEPT_BY_PYTHON = 1.5, 2.5
 
 
 class Memory(NamedTuple):
-    #: The peak in bytes if there is room, and the least in which the run can be planned.
+    #: The peak in bytes if there is room, and the least without which the run cannot start.
     usual: float
     least: float
+    #: The free memory in which ``MemoryPlan`` has its reserves, and room for the longest example.
+    planned: float
 
 
 class Disk(NamedTuple):
@@ -40,18 +47,44 @@ class Disk(NamedTuple):
 
 def memory_of(plan: Plan, shape: Shape, device: torch.device) -> Memory:
     config, dtype = plan.config, dtype_for(plan.source, plan.config, device)
-    fixed = _weight_bytes(plan, shape, dtype, device) + _TRAINED * _trained_parameters(plan, shape)
-
-    plain = (_KEPT if ops.available() else _KEPT_BY_PYTHON) * shape.outputs * dtype.itemsize
-    checkpointed = shape.layers * plan.source.width * dtype.itemsize + 2 * plain / shape.layers
+    weights = _weight_bytes(plan, shape, dtype, device)
+    fixed = weights + _TRAINED * _trained_parameters(plan, shape)
+    plain, checkpointed, offloaded = _bytes_per_token(plan, shape, dtype)
 
     most = config.micro_batch_tokens or max_pass_tokens(device)
     tokens = max(min(step_tokens(plan), most), plan.data.longest)
     usual = _PROCESS + fixed + tokens * (checkpointed if config.gradient_checkpointing else plain)
 
-    # A default length shrinks to fit, and a GPU can offload its checkpoints.
-    longest = min(plan.data.longest, plan.given.max_length)
-    return Memory(usual, fixed + _LEAST_PROCESS + longest * checkpointed if device.type == "cpu" else fixed)
+    longest = min(plan.data.longest, plan.given.max_length)  # a default length shrinks to fit
+    if device.type == "cpu":
+        least = fixed + _LEAST_PROCESS + longest * checkpointed
+        return Memory(usual, least, least)
+
+    activations = longest * (offloaded if device.type == "cuda" else checkpointed)
+    decoded_head = shape.head * dtype.itemsize if plan.source.gguf else 0
+    planned = weights + _beside_weights(plan, shape, device, activations + decoded_head)
+    context = 0 if stored_settings(config) else _CONTEXT  # which must not stop a run that has fitted before
+    return Memory(usual, fixed + context, planned)
+
+
+def room_for_training(plan: Plan, shape: Shape, device: torch.device) -> float:
+    """Return what must stay free beside weights that could also be smaller. The activations count twice, to be safe."""
+    _, checkpointed, _ = _bytes_per_token(plan, shape, dtype_for(plan.source, plan.config, device))
+    tokens = max(plan.data.longest, plan.config.micro_batch_tokens or _ROOMY_TOKENS)
+    return _beside_weights(plan, shape, device, 2 * tokens * checkpointed)
+
+
+def _bytes_per_token(plan: Plan, shape: Shape, dtype: torch.dtype) -> tuple[float, float, float]:
+    """Return the activations without gradient checkpointing, with it, and with its checkpoints on the host."""
+    plain = (_KEPT if ops.available() else _KEPT_BY_PYTHON) * shape.outputs * dtype.itemsize
+    layer, checkpoint = 2 * plain / shape.layers, plan.source.width * dtype.itemsize
+    return plain, layer + shape.layers * checkpoint, layer + checkpoint
+
+
+def _beside_weights(plan: Plan, shape: Shape, device: torch.device, of_a_pass: float) -> float:
+    trained, vocabulary = _trained_parameters(plan, shape), plan.source.config.get_text_config().vocab_size
+    reserved = reserved_bytes(trained, vocabulary, plan.data.longest, device)
+    return torch.float32.itemsize * trained + free_bytes_for(reserved + of_a_pass)
 
 
 def disk_of(plan: Plan, shape: Shape) -> Disk:

@@ -1,6 +1,7 @@
 """Say what a run needs before its model is downloaded, and refuse a run that cannot fit."""
 
 import dataclasses
+import importlib.util
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,11 +15,11 @@ from ...ops.selftest import dtype_name
 from ..config import FinetuneConfig
 from ..console import Console
 from ..disk import are_on_one_disk, format_size, require_space
-from ..errors import FinetuneError
+from ..errors import FinetuneError, is_out_of_memory
 from ..folder import last_checkpoint, stored_settings
 from ..models.limits import free_host_memory, total_host_memory
 from ..models.model import dtype_for, fast_matmuls, find_device
-from ..models.placement import visible_gpus
+from ..models.placement import free_bytes_on, usable_gpus
 from ..models.shape import Shape
 from .command import how_to_run
 from .duration import seconds_of
@@ -49,9 +50,10 @@ def check_needs(plan: Plan, console: Console) -> None:
 def _describe_memory(plan: Plan, memory: Memory, device: torch.device) -> str:
     precision = "NF4" if plan.config.load_in_4bit else dtype_name(dtype_for(plan.source, plan.config, device))
     precision = plan.source.gguf.format if plan.source.gguf else precision
-    total = _total_memory(device)
-    least = f"from {format_size(memory.least)} to " if memory.usual > total else ""
-    return f"{least}about {format_size(memory.usual)} of memory in {precision}, of {format_size(total)}"
+    total = _total_memory(plan, device)
+    usual = max(memory.usual, memory.planned)
+    least = f"from {format_size(memory.planned)} to " if usual > max(total, memory.planned) else ""
+    return f"{least}about {format_size(usual)} of memory in {precision}, of {format_size(total)}"
 
 
 def _describe_disk(disk: Disk) -> str:
@@ -73,38 +75,67 @@ def _describe_time(plan: Plan, shape: Shape, disk: Disk, device: torch.device) -
     return f"roughly {time} on {threads}{', without other workers' if is_shared else ''}"
 
 
-def _total_memory(device: torch.device) -> int:
-    if device.type in ("cpu", "mps"):
+def _total_memory(plan: Plan, device: torch.device) -> int:
+    if device.type == "cpu":
         return total_host_memory()
+    if device.type == "mps":
+        return min(total_host_memory(), torch.mps.recommended_max_memory())
     backend = torch.get_device_module(device)
-    indexes = range(gpus) if (gpus := visible_gpus(device)) > 1 else [backend.current_device()]
-    return sum(backend.get_device_properties(index).total_memory for index in indexes)
+    return sum(backend.get_device_properties(gpu.index).total_memory for gpu in usable_gpus(plan.source, device))
+
+
+def _free_memory(plan: Plan, device: torch.device, needed: float) -> int:
+    """Asking a GPU takes some of its memory, so this asks no more of them than it needs."""
+    if device.type in ("cpu", "mps"):
+        return min(free_host_memory() + psutil.Process().memory_info().rss, _total_memory(plan, device))
+
+    free = 0
+    for gpu in usable_gpus(plan.source, device):
+        try:
+            free += free_bytes_on(gpu)
+        except RuntimeError as error:
+            if not is_out_of_memory(error):  # a full GPU has no room even for this question
+                raise
+        if free >= needed:
+            break
+    return free
+
+
+def _memory_limit(plan: Plan, device: torch.device) -> int:
+    """Return what the run could get if other programs ended, and with swapping."""
+    if device.type not in ("cpu", "mps"):
+        return _total_memory(plan, device)
+    total = total_host_memory()
+    return total + psutil.swap_memory().total if total == psutil.virtual_memory().total else total
 
 
 def _check_memory(plan: Plan, shape: Shape, memory: Memory, device: torch.device, console: Console) -> None:
     """Refuse only what neither closing other programs nor swapping would help."""
-    total = free = limit = _total_memory(device)
-    if device.type in ("cpu", "mps"):
-        free = min(free_host_memory() + psutil.Process().memory_info().rss, total)
-    if memory.least <= free:
+    total, free = _total_memory(plan, device), _free_memory(plan, device, memory.planned)
+    if memory.planned <= free:
         return
 
-    if device.type in ("cpu", "mps") and total == psutil.virtual_memory().total:
-        limit += psutil.swap_memory().total
-    need = f"{plan.source.base} needs at least {format_size(memory.least)} of memory"
-    if memory.least > limit:
+    need = f"{plan.source.base} needs at least {format_size(max(memory.least, memory.planned))} of memory"
+    if memory.least > _memory_limit(plan, device):
         remedy = _remedy(plan, shape, device, total)
         raise FinetuneError(f"{need}, but there is only {format_size(total)}. {_OVERRIDE}. {remedy}")
+
     risk = "so training may be very slow or be killed. Close other programs"
+    if device.type not in ("cpu", "mps"):
+        risk = "so training may run out of memory"
+        if memory.planned <= total:
+            risk += ". End other programs on the GPU, such as a model in Ollama"
     console.warn(f"{need}, but only {format_size(free)} is free, {risk}. {_remedy(plan, shape, device, free)}")
 
 
 def _remedy(plan: Plan, shape: Shape, device: torch.device, room: float) -> str:
     """Return the smallest change with which the run fits."""
     for given, config in zip(_smaller(plan.given, plan, device), _smaller(plan.config, plan, device)):
-        least = memory_of(dataclasses.replace(plan, given=given, config=config), shape, device).least
+        least = memory_of(dataclasses.replace(plan, given=given, config=config), shape, device).planned
         if least < _MARGIN * room:
-            return f"This needs at least {format_size(least)}:\n{how_to_run(given, plan.given)}"
+            is_missing = config.load_in_4bit and importlib.util.find_spec("bitsandbytes") is None
+            package = ", and `pip install bitsandbytes`" if is_missing else ""
+            return f"This needs at least {format_size(least)}{package}:\n{how_to_run(given, plan.given)}"
     if stored_settings(plan.config):
         return f"To continue the run, copy {plan.config.out} to a machine with more memory"
     return "No option makes it fit, so choose a smaller model"

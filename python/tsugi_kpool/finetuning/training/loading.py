@@ -16,9 +16,11 @@ from ..console import Console
 from ..errors import FinetuneError
 from ..folder import record
 from ..models.base_weights import record_base, require_base_of_run, warn_of_other_base
+from ..models.decoding import decode_if_room
 from ..models.memory import longest_example
 from ..models.model import accelerate, choose_dtype, dtype_for, find_device, load_adapter
 from ..models.source import ModelSource
+from ..planning.footprint import room_for_training
 from ..planning.plan import Plan, recorded_checkpoint
 from ..tasks import writes_text
 from .parallel.elastic import is_elastic
@@ -62,6 +64,8 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
         plan = plan.in_dtype("float32")
     if task.encoder is not encoder:
         plan = plan.again(console)
+    if source.gguf and source.shape:
+        decode_if_room(base, reserve=room_for_training(plan, source.shape, device))
 
     torch.manual_seed(config.seed)
     with console.phase("preparing", "the adapter"):

@@ -1,0 +1,133 @@
+"""A GGUF base on a GPU agrees with PEFT, does not make the host wait, and is decoded as seldom as memory allows."""
+
+import shutil
+from collections import Counter
+
+import pytest
+import torch
+
+from gpu_steps import (
+    HALF,
+    LEAN,
+    Step,
+    batch_of,
+    has_called,
+    loss_and_gradients,
+    only_as,
+    paths_of_a_real_model,
+)
+from support.causal_models import facts
+from support.gguf_models import random_blocks, reference_values, save_gguf
+from support.stand_in.launches import waits_in_mid_step
+from support.stand_in.values import variable
+from tsugi_kpool import FinetuneConfig, finetune, load_gguf, use_backend
+from tsugi_kpool.backend.frozen import gguf_weight
+from tsugi_kpool.backend.frozen.gguf_blocks import TORCH_FORMATS
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.comm.base_model import describe_base
+from tsugi_kpool.comm.base_record import BaseRecord
+from tsugi_kpool.finetuning.models import decoding
+
+#: A block of the K formats has 256 values.
+WIDE = dict(hidden_size=256, intermediate_size=256, head_dim=64, num_hidden_layers=1)
+SMALL_BLOCKS = ("Q4_0", "Q8_0", "Q5_1")
+STEPS = {
+    "Q4_K_M": Step(fields=WIDE, weights=("Q4_K", "Q4_K", "Q6_K"), checkpointing="plain", is_large=True),
+    "the one line": Step("qwen2", weights=SMALL_BLOCKS, options={}, rows="one"),
+    "without autocast": Step(weights=SMALL_BLOCKS, autocast=False, is_large=True),
+    "float32 under autocast": Step(weights=SMALL_BLOCKS, dtype=torch.float32, is_large=True),
+    "an adapter on the head": Step(
+        weights=SMALL_BLOCKS, lora=dict(target_modules=["v_proj", "lm_head"]), is_large=True
+    ),
+}
+
+
+def quantized(model):
+    return {name for name, each in model.named_parameters() if isinstance(each, GgufWeight)}
+
+
+@only_as(75)
+@pytest.mark.parametrize("format", TORCH_FORMATS)
+def test_decoding_is_exact_and_does_not_wait(format):
+    blocks = random_blocks(format, 5, 512)
+    weight = GgufWeight(blocks.cuda(), format, 512, HALF)
+    before = variable("waits").value
+    values = weight.dequantize()
+    assert variable("waits").value == before
+    assert values.cpu().equal(reference_values(blocks, format).to(HALF))
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("name", STEPS)
+def test_step(name):
+    report = STEPS[name].compare()
+    assert not report.fallback_calls and has_called("addcmul")
+
+
+@only_as(75)
+def test_a_step_decodes_each_layer_twice_and_the_head_once_without_waiting(monkeypatch):
+    model, _ = Step(weights=SMALL_BLOCKS).models()
+    decoded = Counter()
+
+    def decode(rows, *arguments, original=gguf_weight.decode):
+        decoded[rows.data_ptr()] += 1
+        return original(rows, *arguments)
+
+    monkeypatch.setattr(gguf_weight, "decode", decode)
+    with paths_of_a_real_model(is_large=True):
+        use_backend(model, **LEAN)
+        loss_and_gradients(model, batch_of())
+    assert decoded[model.get_output_embeddings().weight.blocks.data_ptr()] == 1
+    assert max(decoded.values()) == 2 and waits_in_mid_step() == 0
+
+
+@only_as(75)
+def test_load_gguf_decodes_if_there_is_room_and_the_base_stays_recognizable(monkeypatch):
+    file = save_gguf("smollm2", "Q8_0")
+    (decoded, _), (kept, _) = load_gguf(file, device="cuda"), load_gguf(file, device="cuda", decode=False)
+    assert quantized(kept) and not quantized(decoded)
+    assert decoded.lm_head.weight is decoded.get_input_embeddings().weight
+    assert all(ours.equal(theirs + 0) for ours, theirs in zip(decoded.parameters(), kept.parameters(), strict=True))
+    assert describe_base(decoded, ()) == describe_base(kept, ())
+    assert BaseRecord.of_model(decoded).to_json() == BaseRecord.of_model(kept).to_json()
+
+    with monkeypatch.context() as patch:
+        patch.setenv("WORLD_SIZE", "2")
+        assert quantized(load_gguf(file, device="cuda")[0]) == quantized(kept)
+    monkeypatch.setattr(decoding, "free_memory", lambda _: sum(each.nbytes for each in decoded.parameters()))
+    assert quantized(load_gguf(file, device="cuda")[0]) == quantized(kept)
+
+
+@only_as(75)
+def test_formats_that_need_the_cpu_are_decoded_first(monkeypatch):
+    base = Step(weights=("IQ4_NL", "Q4_0")).models()[0].get_base_model()
+    monkeypatch.setattr(decoding, "free_memory", lambda _: 0)
+    with pytest.warns(match="IQ4_NL weights do not fit on cuda:0 in float16"):
+        decoding.decode_if_room(base)
+
+    weights = [base.get_parameter(name) for name in quantized(base)]
+    monkeypatch.setattr(decoding, "free_memory", lambda _: sum(2 * x.numel() for x in weights if x.format == "IQ4_NL"))
+    decoding.decode_if_room(base)
+    assert {base.get_parameter(name).format for name in quantized(base)} == {"Q4_0"}
+
+
+@only_as(75)
+@pytest.mark.usefixtures("one_gpu", "brief_report")
+def test_a_run_on_decoded_weights_merges_and_resumes_without_them(monkeypatch, capsys):
+    file = save_gguf("smollm2", "Q8_0", num_hidden_layers=1)
+
+    def train(out, steps):
+        config = FinetuneConfig(file, facts(2), out, max_steps=steps, eval_fraction=0, replay=0, merge=True)
+        return finetune(config, verbose=True)
+
+    assert (train("roomy", 2).merged / "model.gguf").exists()
+    assert "the weights were decoded once" in capsys.readouterr().out
+    shutil.copytree("roomy", "tight")
+    want = train("roomy", 4)
+
+    monkeypatch.setattr(decoding, "free_memory", lambda _: 0)
+    capsys.readouterr()
+    found = train("tight", 4)
+    out, error = capsys.readouterr()
+    assert "--load-in-4bit is faster" in " ".join(out.split()) and "differ" not in error
+    assert found.loss == pytest.approx(want.loss, rel=0.01)
