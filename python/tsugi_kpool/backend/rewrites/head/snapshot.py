@@ -62,7 +62,7 @@ class HeadSnapshot:
     def dequantized(self) -> Iterator[None]:
         """On a GPU, decode a GGUF weight once for all calls in this context. A CPU decodes it inside each matmul."""
         _, dtype, is_cast = self._autocast
-        stored: dict[nn.Module, GgufWeight] = {}
+        stored: dict[nn.Module, nn.Parameter | None] = {}
         for module in self._copies:
             weight = module._parameters.get("weight")
             if isinstance(weight, GgufWeight) and not (weight.is_cpu or weight.requires_grad):
@@ -73,7 +73,7 @@ class HeadSnapshot:
             yield
         finally:
             for module, weight in stored.items():
-                module._parameters["weight"] = weight  # type: ignore[assignment]
+                module._parameters["weight"] = weight
 
     def detach_parameters(self) -> None:
         """Keep the present ``requires_grad`` of each parameter. Later calls add no gradient to the model."""
