@@ -18,7 +18,8 @@ import tsugi_kpool
 from support import bases
 from support.causal_models import load_own_class, save_model
 from support.engines import needs_llama_cpp
-from support.gguf_models import READABLE, add_to_store, save_gguf, to_gguf
+from support.families import FAMILIES
+from support.gguf_models import add_to_store, save_gguf, to_gguf
 from support.pool_models import pool_model
 from tsugi_kpool import FinetuneConfig, load_gguf
 from tsugi_kpool.__main__ import main
@@ -95,7 +96,7 @@ def assert_same_model(first, second):
 
 
 @pytest.mark.sample(4)
-@pytest.mark.parametrize("family", READABLE)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_gguf_file_has_the_record_of_its_checkpoint(family):
     in_file = record_of(save_gguf(family, "Q8_0"))
     assert_same_model(record_of("base"), in_file)

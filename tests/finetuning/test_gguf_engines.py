@@ -15,7 +15,7 @@ from support.causal_models import load_own_class
 from support.engines import LLAMA_SERVER, Ollama, llama_server, needs_llama_cpp, needs_ollama
 from support.families import FAMILIES, conversation, save_adapter
 from support.family_tokenizers import TEXTS
-from support.gguf_models import READABLE, edit, save_gguf, to_gguf
+from support.gguf_models import edit, save_gguf, to_gguf
 from tsugi_kpool import FinetuneConfig, finetune, load_gguf
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.gguf.write.vocabulary import Vocabulary
@@ -81,11 +81,11 @@ def errors_of(server, model, scale):
     return torch.tensor([abs(each["logprob"] - expected[each["id"]]) for each in found["top_logprobs"]])
 
 
-@pytest.mark.sample(6)
-@pytest.mark.parametrize("family", READABLE)
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("family", "llama2 tinyllama smollm2 llama3 nemo ministral3 qwen2.5 qwen3.5 gemma3".split())
 @pytest.mark.parametrize(("format", "rounding"), [("F16", 0.02), ("Q4_K_M", 0.1)])
 def test_tokens_and_probabilities_are_those_of_llama_cpp(family, format, rounding, capsys):
-    """For quantized weights, llama.cpp rounds the activations to 8 bits."""
+    """These files come from our writer. For quantized weights, llama.cpp rounds the activations to 8 bits."""
     name = save_gguf(family, format, hidden_size=256, intermediate_size=288, head_dim=64, initializer_range=0.04)
     base, tokenizer = load_gguf(name, dtype=torch.float32)
     model = with_adapter(base)

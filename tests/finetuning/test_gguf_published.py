@@ -1,9 +1,10 @@
-"""Tiny models with the metadata of published files, against llama.cpp, Ollama and PEFT."""
+"""Tiny models with the metadata of published files, against llama.cpp and Ollama."""
 
 import re
 import warnings
 from pathlib import Path
 
+import numpy as np
 import peft
 import pytest
 import torch
@@ -11,40 +12,27 @@ import torch
 from support.engines import Ollama, llama_server, needs_llama_cpp, needs_ollama
 from support.families import conversation
 from support.family_tokenizers import TEXTS
-from support.gguf_models import dequantized
 from support.published import OF_LLAMA_CPP, OF_OLLAMA, PUBLISHED
 from support.published_files import write_published
-from tsugi_kpool import FinetuneConfig, finetune, load_gguf, use_backend
+from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, load_gguf
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.gguf.families import DECODERS
+from tsugi_kpool.finetuning.gguf.read.file import GgufFile
+from tsugi_kpool.finetuning.gguf.write.adapter import Factors
+from tsugi_kpool.finetuning.gguf.write.requantized import Requantized
 from tsugi_kpool.finetuning.models.source import open_gguf
 
 IDS = torch.arange(96) * 7 % 200 + 10
 FACTS = {"Where is it?": "Lima", "And tea?": "Oslo"}
 
 
-def adapted(base, dropout=0.0, deviation=0.01):
-    torch.manual_seed(0)
-    config = peft.LoraConfig(target_modules="all-linear", lora_dropout=dropout, task_type="CAUSAL_LM")
-    config.exclude_modules = ["per_layer_model_projection"]
+def adapted(base):
+    config = peft.LoraConfig(target_modules="all-linear", exclude_modules=["per_layer_model_projection"])
     model = peft.get_peft_model(base, config)
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:
-            parameter.data.normal_(0, deviation if "lora_B" in name else 0.05)
-    return model
-
-
-def gradient_of(model):
-    ids = torch.randint(10, 200, (3, 90), generator=torch.Generator().manual_seed(0))
-    mask = torch.arange(90) < torch.tensor([[90], [61], [33]])
-    torch.manual_seed(1)
-    model.zero_grad()
-    model(input_ids=ids, attention_mask=mask.long(), labels=ids.masked_fill(~mask, -100), use_cache=False).loss.backward()
-    return torch.cat([each.grad.flatten() for each in model.parameters() if each.requires_grad])
-
-
-def error(found, expected):
-    return float((found - expected).norm() / expected.norm())
+            parameter.data.normal_(0, 0.3 if "lora_B" in name else 0.05)
+    return model.eval()
 
 
 @torch.no_grad()
@@ -62,6 +50,83 @@ def test_every_family_has_a_file_that_opens_without_a_warning():
     assert {type(model.decoder) for model in models} == set(DECODERS)
 
 
+@pytest.mark.parametrize(
+    ("name", "keys"),
+    [
+        ("mistral-small3.2", {"rope.scaling.type": "", "rope.scaling.factor": 0.0, "rope.scaling.beta_fast": 0.0}),
+        ("gemma4", {"vision.block_count": 16, "audio.block_count": 12, "audio.attention.head_count": 8}),
+        ("llama2", {"rope.scaling.type": "linear", "rope.scale_linear": 1.0, "tensor_data_layout": "Meta AI"}),
+        ("mistral", {"attention.sliding_window": 4096, "expert_count": 0, "expert_used_count": 0}),
+        ("deepseek-r1", {"rope.scaling.yarn_beta_fast": 32.0, "rope.scaling.finetuned": True}),
+    ],
+)
+@torch.no_grad()
+def test_keys_and_towers_without_an_effect_are_accepted_silently(name, keys):
+    changes = {f"{PUBLISHED[name].architecture}.{key}": value for key, value in keys.items()}
+    towers = dict.fromkeys(("v.patch_embd.weight", "a.conv1d.0.weight", "mm.input_projection.weight"), np.ones((4, 32)))
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", UserWarning)
+        model, _ = load_gguf(write_published(name, "more.gguf", changes=changes, tensors=towers))
+    assert model(IDS[None]).logits.equal(load_gguf(write_published(name))[0](IDS[None]).logits)
+
+
+def test_unknown_keys_give_one_warning():
+    path = write_published("qwen3", changes={"qwen3.attention.novelty": 3, "qwen3.other": False})
+    with pytest.warns(UserWarning, match="is ignored: qwen3.attention.novelty = 3, qwen3.other = False"):
+        load_gguf(path)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "message"),
+    [
+        ("qwen3", {"general.architecture": "gptoss", "gptoss.expert_count": 32}, "a mixture of 32 experts"),
+        ("qwen3", {"general.architecture": "gemma3n"}, "gemma3n is not supported.* Gemma 2; .* SmolLM3; "),
+        ("qwen3", {"prism.hadamard.version": 1}, "weights are rotated"),
+        ("qwen3", {"qwen3.pooling_type": 3}, "pooling_type is 3, which changes the model"),
+        ("gemma4", {"gemma4.expert_count": 128}, "a mixture of 128 experts"),
+        ("gemma4", {"gemma4.attention.sliding_window_pattern": [True, False]}, "a value for each of 4 layers"),
+        ("gemma4", {"gemma4.attention.sliding_window_pattern": [False, True] * 2}, "full attention in the last layer"),
+        ("gemma4", {"gemma4.attention.shared_kv_layers": 4}, "shared_kv_layers is 4"),
+        ("gemma4", {"gemma4.rope.dimension_count_swa": 32}, "dimension_count_swa is 32"),
+        ("gemma2", {"gemma2.attention.sliding_window_pattern": 3}, "is 3, expected a period of 2"),
+        ("gemma2", {"gemma2.rope.freq_base_swa": 500.0}, "freq_base_swa is 500.0"),
+        ("phi4", {"phi3.rope.scaling.attn_factor": 1.2}, "attn_factor is 1.2"),
+        ("phi4", {"phi3.rope.scaling.type": "yarn", "phi3.rope.scaling.factor": 2.0}, "RoPE scaling yarn"),
+        ("phi3", {"phi3.rope.dimension_count": 32}, "rope_factors_short.weight has 32 values, expected 16"),
+        ("ministral-3", {"mistral3.rope.scaling.beta_fast": 4.0}, "beta_fast is 4.0"),
+        ("granite4:h", {"granitehybrid.ssm.group_count": 2}, "mamba_n_groups is 2"),
+        ("lfm2", {"lfm2.attention.sliding_window": 30}, "sliding_window is 30"),
+    ],
+)
+def test_keys_that_change_the_model_are_refused(name, changes, message):
+    with pytest.raises(FinetuneError, match=message):
+        load_gguf(write_published(name, changes=changes))
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "warning"),
+    [
+        ("deepseek-r1", {}, "Ollama before 0.30 omits YaRN's scale"),
+        ("phi3", {}, "other RoPE frequencies above 4,096 tokens"),
+        ("lfm2.5", {"tokenizer.ggml.pre": "default"}, "splits words by GPT-2's rule"),
+    ],
+)
+def test_train_warns_of_an_engine_that_computes_something_else(name, changes, warning, capsys):
+    assert main(["train", write_published(name, changes=changes), "builtin:faq", "--out", "faq", "--dry-run"]) == 0
+    assert warning in " ".join(capsys.readouterr().err.split())
+
+
+@torch.no_grad()
+def test_one_weight_from_two_tensors_of_different_types():
+    """Granite 4 has one matrix where its file has two."""
+    path, gate = write_published("granite4", format="Q8_0"), "blk.0.ffn_gate.weight"
+    unchanged = Factors(torch.zeros(512, 1), torch.zeros(1, 256))
+    Requantized(GgufFile(Path(path)), {gate: unchanged}, "F16").write(Path("mixed.gguf"), {})
+
+    found, expected = (load_gguf(each, dtype=torch.float32)[0](IDS[None]).logits for each in ("mixed.gguf", path))
+    torch.testing.assert_close(found, expected, atol=5e-3, rtol=0)
+
+
 @needs_llama_cpp
 @pytest.mark.long("runs llama.cpp")
 @pytest.mark.sample(6)
@@ -70,7 +135,7 @@ def test_every_family_has_a_file_that_opens_without_a_warning():
 def test_tokens_and_probabilities_are_those_of_llama_cpp(name, format, rounding):
     """For quantized weights, llama.cpp rounds the activations to 8 bits."""
     base, tokenizer = load_gguf(write_published(name, format=format), dtype=torch.float32)
-    model = adapted(base, deviation=0.3).eval()
+    model = adapted(base)
     model.save_pretrained("lora")
     assert main(["export", "lora", "out", "--mode", "gguf"]) == 0
 
@@ -111,31 +176,6 @@ def test_tokens_and_probabilities_are_those_of_ollama(name, tmp_path):
 
 
 @needs_llama_cpp
-@pytest.mark.long("runs llama.cpp, and the probes")
-@pytest.mark.sample(4)
-@pytest.mark.parametrize("name", OF_LLAMA_CPP)
-@pytest.mark.parametrize(("dtype", "bound"), [(torch.float32, 1e-3), (torch.bfloat16, 0.1)])
-@pytest.mark.parametrize("use_reentrant", [False, True])
-def test_gradients_are_those_of_peft_on_the_decoded_weights(name, dtype, bound, use_reentrant):
-    """The backend draws other dropout masks than PEFT, so both models take each backend."""
-    path = write_published(name, format="Q4_K_M")
-    ours = adapted(load_gguf(path, dtype=dtype)[0], 0.1).train()
-    theirs = adapted(dequantized(load_gguf(path, dtype=torch.float32)[0]), 0.1).train()
-    # With reentrant checkpointing, transformers drops the gradient of keys and values that later layers reuse.
-    reuses_keys = getattr(ours.config, "num_kv_shared_layers", 0) > 0
-    ours.gradient_checkpointing_enable({"use_reentrant": use_reentrant and not reuses_keys})
-    assert error(gradient_of(ours), gradient_of(theirs)) < bound
-    without_dropout = gradient_of(theirs.eval())
-
-    options = {"packing": True, "logits": False, "int8": "off" if dtype is torch.float32 else None}
-    report = use_backend(ours, **options)
-    use_backend(theirs.train(), **options)
-    assert error(gradient_of(ours), gradient_of(theirs)) < bound
-    assert error(gradient_of(ours.eval()), without_dropout) < bound
-    assert "Q4_K decoded into" in str(report)
-
-
-@needs_llama_cpp
 @pytest.mark.long("trains, and runs llama.cpp")
 @pytest.mark.sample(3)
 @pytest.mark.parametrize("name", OF_LLAMA_CPP)
@@ -149,5 +189,7 @@ def test_llama_cpp_gives_the_trained_answers_from_a_file_of_the_same_size(name, 
     printed = re.search(r"llama-server (-m \S*merged.*)", capsys.readouterr().out)[1]
     with llama_server(*printed.split(), "-c", 2048, "--cache-ram", 0) as server:
         for question, answer in FACTS.items():
-            reply = server.request("/v1/chat/completions", messages=conversation(question), max_tokens=20, temperature=0)
+            reply = server.request(
+                "/v1/chat/completions", messages=conversation(question), max_tokens=20, temperature=0
+            )
             assert reply["choices"][0]["message"]["content"].strip() == answer

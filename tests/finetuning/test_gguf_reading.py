@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from support.causal_models import load_own_class
-from support.families import conversation
-from support.gguf_models import READABLE, add_to_store, edit, save_gguf
+from support.families import FAMILIES, conversation
+from support.gguf_models import add_to_store, edit, save_gguf
 from tsugi_kpool import FinetuneConfig, FinetuneError, load_gguf
 from tsugi_kpool.finetuning.gguf.read import location
 from tsugi_kpool.finetuning.models.source import open_model
@@ -37,10 +37,11 @@ def prompt_of(name, **options):
     return tokenizer.apply_chat_template(conversation("Hi"), tokenize=False, add_generation_prompt=True)
 
 
-@pytest.mark.parametrize("family", READABLE)
+@pytest.mark.sample(12)
+@pytest.mark.parametrize("family", FAMILIES)
 def test_family_is_the_model_that_was_written(family):
     model, _ = load_gguf(save_gguf(family), dtype=torch.float32)
-    expected = logits_of(load_own_class("base", dtype=torch.float32))
+    expected = logits_of(load_own_class("base", dtype=torch.float32, attn_implementation="eager"))
     torch.testing.assert_close(logits_of(model), expected, atol=1e-3, rtol=0)
 
 

@@ -9,14 +9,17 @@ import numpy as np
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoModelForCausalLM, Gemma4ForCausalLM
 
 from support import forked
 from support.engines import needs_llama_cpp
-from support.gguf_models import READABLE, add_to_store, dequantized, random_blocks, reference_values, save_gguf
+from support.families import FAMILIES
+from support.gguf_models import add_to_store, dequantized, random_blocks, reference_values, save_gguf
+from support.published import OF_LLAMA_CPP
+from support.published_files import write_published
 from tsugi_kpool import FinetuneConfig, FinetuneError, check_backend, finetune, load_gguf, predict, use_backend
 from tsugi_kpool.__main__ import main
-from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
+from tsugi_kpool.backend.frozen.gguf_blocks import TORCH_FORMATS
 from tsugi_kpool.comm.base_model import describe_base, differing_weights
 from tsugi_kpool.finetuning.gguf.read.file import GgufFile
 from tsugi_kpool.finetuning.gguf.write import requantized
@@ -66,15 +69,17 @@ def formats_in(path):
 @needs_llama_cpp
 @pytest.mark.long("runs llama.cpp, and the probes")
 @pytest.mark.sample(4)
-@pytest.mark.parametrize("family", READABLE)
+@pytest.mark.parametrize("family", OF_LLAMA_CPP)
 @pytest.mark.parametrize(("dtype", "bound"), [(torch.float32, 1e-3), (torch.bfloat16, 0.1)])
 @pytest.mark.parametrize("use_reentrant", [False, True])
 def test_gradients_are_those_on_the_dequantized_weights(family, dtype, bound, use_reentrant):
     """The backend draws other dropout masks than PEFT, so both models take each backend."""
-    name = save_gguf(family, "Q4_K_M", **WIDE)
+    name = write_published(family, format="Q4_K_M")
     ours = adapted(load_gguf(name, dtype=dtype)[0], 0.1)
     theirs = adapted(dequantized(load_gguf(name, dtype=torch.float32)[0]), 0.1)
-    ours.gradient_checkpointing_enable({"use_reentrant": use_reentrant})
+    # With reentrant checkpointing, transformers drops the gradient of keys and values that later layers reuse.
+    reuses_keys = getattr(ours.config, "num_kv_shared_layers", 0) > 0
+    ours.gradient_checkpointing_enable({"use_reentrant": use_reentrant and not reuses_keys})
     assert error(gradient_of(ours), gradient_of(theirs)) < bound
     without_dropout = gradient_of(theirs.eval())
 
@@ -154,10 +159,10 @@ def test_preparation_for_qlora_keeps_the_blocks():
     assert error(gradient_of(adapted(base)), gradient_of(adapted(load_gguf(name, dtype=torch.float32)[0]))) < 0.03
 
 
-@pytest.mark.parametrize("format", FORMATS)
+@pytest.mark.parametrize("format", TORCH_FORMATS)
 def test_rounding_keeps_a_small_update_on_average(format):
-    """Random codes are at the end of their range, where they cannot move, in up to 1 case of 16."""
-    rows, known = random_blocks(format, 1024, 1024), FORMATS[format]
+    """Random codes are at the end of their range, where they cannot move, in up to 1 case of 4."""
+    rows, known = random_blocks(format, 1024, 1024), TORCH_FORMATS[format]
     steps = known.factors(rows.view(-1, known.nbytes))[0].view(1024, -1)
     update = 0.05 * torch.randn(1024, 1024) * steps.repeat_interleave(1024 // steps.shape[1], 1)
 
@@ -203,18 +208,38 @@ def test_weights_that_lose_the_training_get_8_bits(monkeypatch, capsys):
     assert formats_in("faq/merged/model.gguf")["blk.0.ffn_up.weight"] == "Q8_0"
 
 
-@pytest.mark.parametrize("family", ["llama3", "qwen3.5", "gemma3", "gemma3-vision"])
+@needs_llama_cpp
+@pytest.mark.long("trains a model")
+@pytest.mark.parametrize("format", ["Q2_K", "Q3_K_S"])
+def test_small_types_keep_their_size(format):
+    assert train(write_published("llama3", format=format)).reproduced == 2
+    assert formats_in("faq/merged/model.gguf") == formats_in("base.gguf")
+    assert [row["prediction"] for row in predict("faq/merged", [row["question"] for row in FACTS])] == ["Lima", "Oslo"]
+
+
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if family.model_type != "mistral3"])
 @torch.no_grad()
 def test_adapter_fits_the_original_checkpoint_and_the_merged_file(family):
-    ours = adapted(load_gguf(save_gguf(family), dtype=torch.float32)[0]).eval()
+    """Gemma 2 gets the scale of attention of its published models, which its file need not move into the queries."""
+    name = save_gguf(family, **({"query_pre_attn_scalar": 64} if family == "gemma2" else {}))
+    ours = adapted(load_gguf(name, dtype=torch.float32)[0]).eval()
     ours.save_pretrained("lora")
-    base = AutoModelForCausalLM.from_pretrained("base", dtype=torch.float32)
+    if family == "gemma4":
+        base = Gemma4ForCausalLM.from_pretrained("base", key_mapping={"^model.language_model": "model"}).float()
+    else:
+        base = AutoModelForCausalLM.from_pretrained("base", dtype=torch.float32, attn_implementation="eager")
     renamed = {"^model.layers": "model.language_model.layers"} if family == "gemma3-vision" else None
     original = peft.PeftModel.from_pretrained(base, "lora", key_mapping=renamed)
     assert main(["export", "lora", "merged", "--mode", "merged"]) == 0
 
-    for model in original, load_gguf("merged", dtype=torch.float32)[0]:
-        assert error(model(**batch()).logits[0], ours(**batch()).logits[0]) < 5e-3
+    expected = ours(**batch()).logits[0]
+    assert error(original(**batch()).logits[0], expected) < 5e-3
+    rounded = original.merge_and_unload()  # to float16, as in the file
+    for parameter in (each for each in rounded.parameters() if each.ndim == 2):
+        parameter.data = parameter.data.half().float()
+    merged, _ = load_gguf("merged", dtype=torch.float32)
+    assert error(merged(**batch()).logits[0], rounded(**batch()).logits[0]) < 1e-3
 
 
 @pytest.mark.parametrize(
@@ -230,6 +255,11 @@ def test_options_that_cannot_work_stop_before_training(options, message):
     with pytest.raises(FinetuneError, match=message):
         train(save_gguf("smollm2", "Q8_0"), **options)
     assert not Path("faq/adapter_config.json").exists()
+
+
+def test_a_layer_that_llama_cpp_ignores_is_not_trained():
+    with pytest.raises(FinetuneError, match="--lora-target-modules per_layer_model_projection"):
+        train(write_published("gemma4:e2b"), lora_target_modules=["per_layer_model_projection"])
 
 
 def test_adapter_of_a_layer_that_llama_cpp_ignores_is_refused(capsys):

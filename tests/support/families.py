@@ -94,6 +94,7 @@ FAMILIES = {
     "nemo": Family("mistral3", _tekken, MISTRAL3, "<s>", "</s>", {"sliding_window": None}, _INST),
     "qwen2.5": Family("qwen2", _qwen, "qwen2_5", None, "<|im_end|>", _YARN),
     "qwen3": Family("qwen3", _qwen, "qwen3", None, "<|im_end|>", _TIED | {"head_dim": 64}),
+    "gemma": Family("gemma", _gemma, "gemma", "<bos>", "<end_of_turn>", {"head_dim": 64}, _TURNS),
     "gemma2": Family("gemma2", _gemma, "gemma", "<bos>", "<end_of_turn>", _GEMMA2, _TURNS),
     "gemma3": Family("gemma3_text", _gemma, "gemma3", "<bos>", "<end_of_turn>", _GEMMA3, _TURNS),
     "gemma3-vision": Family("gemma3", _gemma, "gemma3", "<bos>", "<end_of_turn>", _GEMMA3 | {"head_dim": 64}, _TURNS),

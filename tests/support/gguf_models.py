@@ -19,7 +19,6 @@ from tsugi_kpool.finetuning.gguf.write.requantized import Requantized
 from tsugi_kpool.finetuning.models.checkpoint import Checkpoint
 from tsugi_kpool.finetuning.models.source import open_model
 
-READABLE = "llama2 tinyllama smollm2 llama3 mistral nemo ministral3 qwen2.5 qwen3 qwen3.5 gemma3 gemma3-vision".split()
 #: Where a block has its float16 factors, if not only at its start.
 _FACTORS = {**dict.fromkeys(("Q4_1", "Q5_1", "Q4_K", "Q5_K"), (0, 2)), "Q6_K": (208,), "Q3_K": (108,)}
 _FACTORS["Q2_K"] = 80, 82

@@ -17,7 +17,9 @@ from support.family_tokenizers import byte_level, sentencepiece_style
 from support.published import PUBLISHED, SIZES
 
 #: Added tokens that a server shows in the generated text.
-_VISIBLE = re.compile(r'</?(?:think|tool_call)>|<\|(?:channel|tool_call|tool_response)>|<(?:channel|tool_\w+)\|>|<\|"\|>')
+_VISIBLE = re.compile(
+    r'</?(?:think|tool_call)>|<\|(?:channel|tool_call|tool_response)>|<(?:channel|tool_\w+)\|>|<\|"\|>'
+)
 #: Trained weights make up for a family's constant factors. Without that, attention would be flat or saturated.
 _GRANITE_GAINS = {"attn_q": 8, "attn_output": 8, "ssm_out": 8, "ffn_down": 8, "output_norm": 8}
 _GAINS = {"gemma4": {"attn_q_norm": 0.25}, "granite": _GRANITE_GAINS, "granitehybrid": _GRANITE_GAINS}
@@ -45,11 +47,14 @@ def write_published(name, path="base.gguf", format="F16", changes=(), special=()
     arrays = _random(_shapes(name, keys, size), _GAINS.get(model.architecture, {}))
     arrays |= _rope_tensors(name, keys) | dict(tensors)
 
+    architecture = metadata.pop("general.architecture", model.architecture)
     if format in ("F16", "Q8_0"):
-        _write(path, model.architecture, metadata, arrays, format)
+        _write(path, architecture, metadata, arrays, format)
     else:
-        _write(wide := Path(path).with_suffix(".wide"), model.architecture, metadata, arrays, "F16")
-        subprocess.run([BUILD / "llama.cpp/bin/llama-quantize", wide, path, format, "1"], check=True, capture_output=True)
+        _write(wide := Path(path).with_suffix(".wide"), architecture, metadata, arrays, "F16")
+        subprocess.run(
+            [BUILD / "llama.cpp/bin/llama-quantize", wide, path, format, "1"], check=True, capture_output=True
+        )
         wide.unlink()
     return str(path)
 

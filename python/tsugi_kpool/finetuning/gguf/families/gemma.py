@@ -144,6 +144,9 @@ class Gemma4(_Gemma):
         kinds = _layer_types(settings.per_layer("attention.sliding_window_pattern"))
         if kinds[-1] != FULL:
             raise settings.unexpected("attention.sliding_window_pattern", "full attention in the last layer")
+        shared = settings.get("attention.shared_kv_layers", int, 0)
+        if not 0 <= shared <= len(kinds) - 2:
+            raise settings.unexpected("attention.shared_kv_layers", f"a number from 0 to {len(kinds) - 2}")
 
         heads = dict(zip(kinds, settings.key_value_heads))
         widths = settings.per_layer("feed_forward_length")
@@ -156,7 +159,7 @@ class Gemma4(_Gemma):
             "num_key_value_heads": heads[SLIDING],
             "num_global_key_value_heads": heads[FULL],
             "attention_k_eq_v": f"blk.{kinds.index(FULL)}.attn_v.weight" not in settings.shapes,
-            "num_kv_shared_layers": settings.get("attention.shared_kv_layers", int, 0),
+            "num_kv_shared_layers": shared,
             "use_double_wide_mlp": widths[-1] != widths[0],
             "hidden_size_per_layer_input": settings.get("embedding_length_per_layer_input", int, 0),
             "vocab_size_per_layer_input": settings.shape(EMBEDDING)[0],

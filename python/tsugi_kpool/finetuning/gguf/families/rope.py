@@ -124,13 +124,18 @@ def _proportional_scaling(divisors: Tensor) -> Fields:
 
 
 def _longrope_scaling(settings: Settings) -> Fields:
+    factors = {parameter: settings.vector(name).tolist() for parameter, name in _LONGROPE.items()}
+    pairs = settings.size("rope.dimension_count", settings.head_dim) // 2
+    for parameter, name in _LONGROPE.items():
+        if len(factors[parameter]) != pairs:
+            raise UnsupportedError(f"its {name} has {len(factors[parameter])} values, expected {pairs}")
+
     original = _original_context(settings)
-    return {
+    return factors | {
         "rope_type": "longrope",
         "factor": settings.size("context_length") / original,
         "attention_factor": settings.positive("rope.scaling.attn_factor", 1.0),
         ORIGINAL_CONTEXT: original,
-        **{parameter: settings.vector(name).tolist() for parameter, name in _LONGROPE.items()},
     }
 
 

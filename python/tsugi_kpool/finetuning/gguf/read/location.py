@@ -20,7 +20,7 @@ _HUB = r"(?:https://)?(?:hf|huggingface)\.co/"
 _REPOSITORY = rf"(?:{_HUB})?(\w[\w.-]*/[\w.-]+)"
 _FILE_ON_HUB = re.compile(rf"{_REPOSITORY}/(?:(?:blob|resolve)/([^/]+)/)?(.+)")
 #: The tag is a type of weights, such as Q4_K_M or UD-IQ2_XXS. Any other tag is more likely one of Ollama.
-_TYPE_ON_HUB = re.compile(rf"{_REPOSITORY}:((?:\w+-)?(?:[IT]?Q\d|B?FP?(?:16|32)|(?:MX|NV)FP4)\w*)", re.IGNORECASE)
+_TYPE_ON_HUB = re.compile(rf"{_REPOSITORY}:((?:UD-|i1-)?(?:[IT]?Q\d|B?FP?(?:16|32)|(?:MX|NV)FP4)\w*)", re.IGNORECASE)
 #: The end of the name of each file of a split model.
 _PART = re.compile(r"-(\d{5})-of-(\d{5})(?=\.gguf$)", re.IGNORECASE)
 #: Files that accompany a model: a projector for images, an importance matrix, and a model for speculative decoding.

@@ -40,7 +40,12 @@ _NAMES = {
     ("prefix", "spaces", "byte_fallback"): SENTENCEPIECE,
 }
 _GPT2_WORDS = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)"
-_CASED = r"\s?[\p{Lu}\p{Ll}\p{Lt}&&[^\x{10d0}-\x{10ff}\x{1d400}-\x{1d7ff}]]+"
+#: DeepSeek's words have the letters that have a case, except those of these ranges.
+_OTHER_LETTERS = (
+    r"\x{560}-\x{588}\x{10c7}-\x{10ff}\x{1c80}-\x{1c8f}\x{2d00}-\x{2d2f}\x{a790}-\x{ab6f}\x{10500}-\x{10c7f}"
+    r"\x{10d00}-\x{10dff}\x{16e40}-\x{1dfff}"
+)
+_CASED = rf"\s?[\p{{Lu}}\p{{Ll}}\p{{Lt}}&&[^{_OTHER_LETTERS}]]+"
 _PUNCTUATION = r"\s?[!-/:-~\x{ff01}-\x{ff0f}\x{ff1a}-\x{ff5e}\x{2018}-\x{201f}\x{3000}-\x{3002}]+"
 _DEEPSEEK_SCRIPTS = r"[\x{800}-\x{9fa5}\x{ac00}-\x{d7ff}]+"
 #: Pre-tokenizers that are only read. Without a name, as when Ollama has converted SmolLM2, llama.cpp runs "default".

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ....backend.frozen.gguf_blocks import FORMATS, BlockFormat
+from ....backend.frozen.gguf_blocks import TORCH_FORMATS, BlockFormat
 from ...progress import advance
 from ..read.file import GgufFile, typed
 from ..read.weights import FLOATS, values_of
@@ -66,7 +66,7 @@ class Requantized:
         stored = self._base.tensors[name]
         if name not in self._factors or stored.shape[-1] % 32:
             return stored.format
-        return self._wanted or (stored.format if stored.format in (*FORMATS, *FLOATS) else "Q8_0")
+        return self._wanted or (stored.format if stored.format in (*TORCH_FORMATS, *FLOATS) else "Q8_0")
 
     def _pieces(self, name: str) -> Iterator[np.ndarray]:
         stored, format = self._base.tensors[name], self._format_of(name)
@@ -80,8 +80,8 @@ class Requantized:
         count = max(_CHUNK // down.shape[1], 1)
         for rows, own in zip(stored.read().split(count), up.split(count)):
             update = own @ down
-            if format == stored.format and format in FORMATS:
-                merged, error = round_stochastically(FORMATS[format], rows, update, generator)
+            if format == stored.format and format in TORCH_FORMATS:
+                merged, error = round_stochastically(TORCH_FORMATS[format], rows, update, generator)
             else:
                 merged, error = _round_to_nearest(format, values_of(stored, rows) + update)
             self._updates += float(update.norm()) ** 2
@@ -112,4 +112,4 @@ def _round_to_nearest(format: str, values: Tensor) -> tuple[Tensor, Tensor]:
         return rounded.view(torch.uint8), rounded - values
 
     blocks = torch.from_numpy(gguf.quantize(values.numpy(), gguf.GGMLQuantizationType[format]))
-    return blocks, FORMATS[format].decode(blocks.view(-1, FORMATS[format].nbytes)).view_as(values) - values
+    return blocks, TORCH_FORMATS[format].decode(blocks.view(-1, TORCH_FORMATS[format].nbytes)).view_as(values) - values
