@@ -187,9 +187,12 @@ def test_the_server_names_a_model_of_an_unknown_store(file, tmp_path, monkeypatc
         assert logits_of("ollama:tiny").equal(logits_of(str(file)))
         with pytest.raises(FinetuneError, match=f"Run `ollama pull other`.*{ollama.url} does not have it"):
             load_gguf("ollama:other")
+        add_to_store("store")
+        with denied("store"), pytest.raises(UnsupportedError, match="^the server .* Run `ollama pull other`"):
+            locate("ollama:other")
 
     with pytest.raises(FinetuneError, match=f"no server of Ollama answers at {ollama.url}"):
-        load_gguf("ollama:tiny")
+        load_gguf("ollama:other")
 
 
 def test_a_folder_means_its_only_model(file):
@@ -275,3 +278,11 @@ def test_type_of_weights_on_the_hub(monkeypatch, name, expected):
 def test_a_tag_that_is_no_type_is_taken_for_one_of_ollama():
     with pytest.raises(FinetuneError, match="pass ollama:ada/tiny:7b-q4_K_M"):
         finetune(FinetuneConfig("ada/tiny:7b-q4_K_M", ROWS, "faq"))
+
+
+def test_a_repository_without_a_type_gets_an_example(hub):
+    home = Path("cache/models--ada--tiny").rename("cache/models--ada--tiny-GGUF")
+    (home / ".no_exist" / COMMIT).mkdir(parents=True)
+    (home / ".no_exist" / COMMIT / "config.json").touch()
+    with pytest.raises(FinetuneError, match="as in ada/tiny-GGUF:Q4_K_M"):
+        finetune(FinetuneConfig("ada/tiny-GGUF", ROWS, "faq"))

@@ -55,7 +55,7 @@ def test_every_family_has_a_file_that_opens_without_a_warning():
     [
         ("mistral-small3.2", {"rope.scaling.type": "", "rope.scaling.factor": 0.0, "rope.scaling.beta_fast": 0.0}),
         ("gemma4", {"vision.block_count": 16, "audio.block_count": 12, "audio.attention.head_count": 8}),
-        ("llama2", {"rope.scaling.type": "linear", "rope.scale_linear": 1.0, "tensor_data_layout": "Meta AI"}),
+        ("gemma2", {"rope.scaling.type": "linear", "rope.scale_linear": 1.0, "tensor_data_layout": "Meta AI"}),
         ("mistral", {"attention.sliding_window": 4096, "expert_count": 0, "expert_used_count": 0}),
         ("deepseek-r1", {"rope.scaling.yarn_beta_fast": 32.0, "rope.scaling.finetuned": True}),
     ],

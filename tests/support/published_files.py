@@ -22,7 +22,8 @@ _VISIBLE = re.compile(
 )
 #: Trained weights make up for a family's constant factors. Without that, attention would be flat or saturated.
 _GRANITE_GAINS = {"attn_q": 8, "attn_output": 8, "ssm_out": 8, "ffn_down": 8, "output_norm": 8}
-_GAINS = {"gemma4": {"attn_q_norm": 0.25}, "granite": _GRANITE_GAINS, "granitehybrid": _GRANITE_GAINS}
+_GAINS = {"gemma4": {"attn_q_norm": 0.125}, "granite": _GRANITE_GAINS, "granitehybrid": _GRANITE_GAINS}
+_GAINS["qwen35"] = {"ssm_norm": 0.25}  # which would scale up the rounding errors of a small random state
 _Kind = gguf.TokenType
 
 

@@ -87,7 +87,8 @@ def _explain(name: str, error: Exception) -> str:
 
 
 def _explain_absence(name: str, error: Exception) -> str | None:
-    kinds, text, page = _kinds(error), str(error), f"https://huggingface.co/{name}"
+    kinds, text = _kinds(error), str(error)
+    page = f"https://huggingface.co/{name.partition(':')[0]}"  # without a type such as Q4_K_M
     statuses = {getattr(getattr(each, "response", None), "status_code", None) for each in _chain(error)}
     if "GatedRepoError" in kinds or "gated repo" in text:
         return f"it is gated. Request access at {page}, and log in with `hf auth login`"

@@ -25,7 +25,8 @@ def load_gguf(
     """Load a frozen causal language model and its tokenizer from a GGUF file.
 
     Args:
-        model: A path, ``OWNER/REPOSITORY/FILE.gguf`` on the Hub, or ``ollama:NAME`` in the local store of Ollama.
+        model: A file or its folder, ``OWNER/REPOSITORY:Q4_K_M`` or ``OWNER/REPOSITORY/FILE.gguf`` on the Hub, or
+            ``ollama:NAME`` in the local store of Ollama.
         dtype: The dtype of the activations. By default, it is the fastest on this device.
         device: On the CPU, the weights stay in the mapped file, which must not change while the model is in use.
         decode: Whether to decode the weights once, into ``dtype``, instead of in every pass. By default, a GPU does so

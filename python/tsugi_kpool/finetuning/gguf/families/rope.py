@@ -105,7 +105,8 @@ def stored_rope(settings: Settings, types: tuple[str, ...]) -> Fields:
 def _named_scaling(settings: Settings) -> Fields:
     kind = settings.get("rope.scaling.type", str, "linear")
     key = "rope.scaling.factor" if "rope.scaling.factor" in settings.values else "rope.scale_linear"  # its old name
-    if kind == "none" or not settings.get(key, float, 0.0):
+    factor = settings.get(key, float, 0.0)
+    if kind == "none" or not factor or (kind == "linear" and factor == 1):
         return {"rope_type": "default"}
 
     scaling: Fields = {"rope_type": kind, "factor": settings.positive(key)}

@@ -153,8 +153,10 @@ def _of_type(repository: str, models: list[str], tag: str) -> str:
     if len(found) == 1:
         return found[0]
 
+    if not models:
+        raise UnsupportedError(f"its repository has no GGUF files. For its checkpoint, pass {repository} alone")
     count = "several files" if found else "no file"
-    listed = ", ".join(found or models) or "no models in GGUF"
+    listed = ", ".join(found or models)
     raise UnsupportedError(
         f"its repository has {count} of the type {tag}. It has {listed}. Pass one as {repository}/FILE.gguf"
     )

@@ -14,7 +14,11 @@ _TIMEOUT_S = 10
 
 
 class ServerError(Exception):
-    """The server is not there, or does not have the model."""
+    """The server gave no model."""
+
+
+class UnknownModel(ServerError):
+    """The server answers, and does not have the model."""
 
 
 def server_url() -> str:
@@ -41,7 +45,8 @@ def show(name: str) -> dict[str, object]:
             return dict(json.load(reply))
     except urllib.error.HTTPError as error:
         error.close()
-        cause = "does not have it" if error.code == 404 else f"answers with the status {error.code}"
-        raise ServerError(f"the server at {url} {cause}") from error
+        if error.code == http.HTTPStatus.NOT_FOUND:
+            raise UnknownModel(f"the server at {url} does not have it") from error
+        raise ServerError(f"the server at {url} answers with the status {error.code}") from error
     except (OSError, ValueError, TypeError, http.client.HTTPException) as error:
         raise ServerError(f"no server of Ollama answers at {url}") from error

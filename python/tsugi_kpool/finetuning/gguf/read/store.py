@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ..errors import UnsupportedError
 from .manifest import DIGEST, Manifest, read_manifest, shown_manifest
-from .server import ServerError, show
+from .server import ServerError, UnknownModel, show
 
 #: The folders of names. Since 0.40, Ollama prefers the first, whose entries link to a manifest or to a list of them.
 _LAYOUTS = ("manifests-v2", "manifests")
@@ -115,6 +115,8 @@ def _short_name(path: Path) -> str:
 
 
 def _explain_absence(name: str, names: _Names, of_server: ServerError) -> str:
+    if names.unreadable and isinstance(of_server, UnknownModel):
+        return f"{of_server}. Run `ollama pull {name}`"
     if names.unreadable:
         return f"Ollama's folder {names.unreadable[0]} cannot be read, and {of_server}. {_PERMISSION}"
     known = ", ".join(sorted(map(_short_name, names.paths.values()))) or "no models"
