@@ -32,7 +32,7 @@ help:
 	@echo "make test-all      both, with every case of the sweeps, a small run of each benchmark, and the fuzzers"
 	@echo "make test-latest   the manual's recipes on the newest torch, transformers, PEFT and TRL (downloads about 3 GB)"
 	@echo "make lint          formatting, lints and type checks"
-	@echo "make bench         benchmarks against PEFT and plain torch"
+	@echo "make bench         time every operator, the Rust kernels and a LoRA layer, against plain torch and PEFT"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
 	@echo "make mutants       mutation testing of the sideband crate, or of FILES=\"src/pool/trigger.rs ...\" (needs cargo-mutants)"
 	@echo "make gpu           verify, benchmark and sanitize the CUDA kernels on this machine's GPU (needs no Rust)"
@@ -128,8 +128,10 @@ lint: setup
 	$(STAGE) "clippy and mypy" tools/beside '$(PY) -m mypy' \
 		cargo clippy --quiet --release --workspace --all-targets --all-features -- -D warnings
 
-# Also checks the format of C, C++ and CUDA, and the links of the Rust documentation.
-lint-all: lint build/clang-format
+# Also checks the format of C, C++ and CUDA, the workflows, and the links of the Rust documentation.
+# actionlint would also run whichever version of shellcheck the machine has.
+lint-all: lint build/clang-format build/actionlint
+	build/actionlint/bin/actionlint -shellcheck= .github/workflows/*.yml
 	find benches cpp kernels src tests tools -regex '.*\.\(c\|cpp\|cu\|cuh\|h\)' -exec build/clang-format/bin/clang-format --dry-run --Werror {} +
 	RUSTDOCFLAGS="-D warnings" $(STAGE) rustdoc cargo doc --quiet --release --features extension,cuda --workspace --no-deps --document-private-items
 
@@ -144,8 +146,8 @@ test-benches: setup
 test-python: setup $(SERVERS)
 	$(PYTEST) -n 3
 
-# The S3 store and the inference servers of the long tests, the formatter of `make lint-all`, and the interpreter of CI.
-build/seaweedfs build/llama.cpp build/ollama build/clang-format build/python: tools/requirements-conda.txt
+# The S3 store and the inference servers of the long tests, the tools of `make lint-all`, and the interpreter of CI.
+build/seaweedfs build/llama.cpp build/ollama build/actionlint build/clang-format build/python: tools/requirements-conda.txt
 	@command -v micromamba >/dev/null || \
 		{ echo "micromamba is missing: put it on PATH to install $(@F) (https://mamba.readthedocs.io)." >&2; exit 1; }
 	rm -rf $@ && mkdir -p build
@@ -160,6 +162,7 @@ test-peft: setup
 	$(PY) tests/peft_suite/run.py
 
 bench: setup
+	$(PY) -m tsugi_kpool bench
 	cargo bench
 	for name in layer attention sparse; do $(PY) -m benches $$name || exit 1; done
 

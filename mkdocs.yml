@@ -52,8 +52,10 @@ nav:
       - notebooks/one_line.ipynb
       - notebooks/distributed.ipynb
       - notebooks/pool.ipynb
+      - notebooks/gpu_report.ipynb
   - Reference:
       - api.md
+      - operators.md
       - options.md
       - benchmark.md
       - migrating.md

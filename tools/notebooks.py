@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any
 
 FOLDER = Path(__file__).resolve().parent.parent / "docs" / "notebooks"
+#: Their outputs would show the device that ran them, and not the reader's.
+WITHOUT_OUTPUTS = ("gpu_report",)
 
 
 def run(notebook: dict[str, Any]) -> list[list[dict[str, Any]]]:
@@ -79,7 +81,7 @@ def main() -> int:
                 outputs = run(notebook)
             finally:
                 os.chdir(before)
-        if options.write:
+        if options.write and path.stem not in WITHOUT_OUTPUTS:
             for cell, found in zip((c for c in notebook["cells"] if c["cell_type"] == "code"), outputs, strict=True):
                 cell["outputs"] = found
             path.write_text(json.dumps(notebook, indent=1, ensure_ascii=False) + "\n")

@@ -9,6 +9,8 @@ from statistics import mean
 
 from tools import markdown
 from tools.chart import Families, chart, without_size
+from tsugi_kpool.cli.bench.measure import Row
+from tsugi_kpool.cli.bench.table import cells
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
@@ -360,9 +362,27 @@ def step_cost_table() -> str:
     return table(["Speedup over unfused PEFT, 8,192 tokens", *contenders.values()], rows)
 
 
+def operators_table() -> str:
+    """Each cell has the value with 1 thread, and then that with 2."""
+    runs = [json.loads((RESULTS / "operators" / f"zen5-threads-{count}.json").read_text()) for count in (1, 2)]
+    columns = ["time", "rate", "limit", "eager", "compiled"]
+    rows = []
+    for both in zip(*(run["rows"] for run in runs), strict=True):
+        one, two = (cells(Row(**row)) for row in both)
+        measured = [_with_one_unit(one[name], two[name]).replace("x", "×").replace("us", "µs") for name in columns]
+        rows.append([f"`{one['operator']}`", one["dtype"], one["shape"], *measured])
+    return table(["Zen 5, with 1 / 2 threads", "dtype", "shape", *columns], rows)
+
+
+def _with_one_unit(first: str, second: str) -> str:
+    number, _, unit = first.partition(" ")
+    return f"{number if second.endswith(f' {unit}') else first} / {second}"
+
+
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "kernels.md", step_cost_table()
+    yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
     yield ROOT / "docs" / "benchmark.md", variants_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table

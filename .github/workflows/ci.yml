@@ -19,7 +19,7 @@ jobs:
         with: { persist-credentials: false }
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with: { python-version: "${{ matrix.python }}" }
-      - name: Install micromamba, which installs SeaweedFS, llama.cpp, Ollama and clang-format
+      - name: Install micromamba, which installs SeaweedFS, llama.cpp, Ollama and the linters
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/

@@ -1,5 +1,5 @@
-# Builds and tests all wheels. The tag v1.2.3 then publishes version 1.2.3 and deploys the site. A manual run is a
-# rehearsal, which publishes nothing. See RELEASING.md.
+# Builds and tests all wheels. The tag v1.2.3 then publishes version 1.2.3, drafts its GitHub release and deploys
+# the site. A manual run is a rehearsal, which publishes nothing. See RELEASING.md.
 name: Release
 on:
   push: { tags: ["v*"] }
@@ -38,6 +38,22 @@ jobs:
         with: { subject-path: dist/* }
       - uses: pypa/gh-action-pypi-publish@cef221092ed1bacb1cc03d23a2d87d1d172e277b # v1.14.0
         with: { skip-existing: true } # so that a repeated job adds a platform that had failed
+
+  # Attaches the same files to a draft of the tag's GitHub release, which does not depend on PyPI.
+  attach:
+    needs: wheel
+    if: ${{ !cancelled() && github.event_name == 'push' }}
+    runs-on: ubuntu-24.04
+    permissions: { contents: write }
+    steps:
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with: { pattern: dist-*, merge-multiple: true, path: dist }
+      - run: |
+          if ! gh release view "$GITHUB_REF_NAME" >/dev/null; then
+            gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "$GITHUB_REF_NAME" --notes "See CHANGELOG.md."
+          fi
+          gh release upload "$GITHUB_REF_NAME" dist/* --clobber
+        env: { GH_TOKEN: "${{ github.token }}", GH_REPO: "${{ github.repository }}" }
 
   site:
     needs: publish

@@ -33,8 +33,9 @@ from benches.device.results import OutOfTime, Results
 from tsugi_kpool import _native
 from tsugi_kpool.cli.bench import catalog
 from tsugi_kpool.cli.bench.command import default_sizes
+from tsugi_kpool.cli.bench.families import verify_families
 from tsugi_kpool.cli.bench.measure import Bench
-from tsugi_kpool.ops import selftest, selftest_cases, selftest_families, selftest_times
+from tsugi_kpool.ops import selftest, selftest_cases
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -55,13 +56,12 @@ def self_test(device: str) -> dict[str, Any]:
     return dict(zip(("first_s", "here_s", "again_s"), seconds, strict=True))
 
 
-def families() -> Iterator[dict[str, Any]]:
+def families(results: Results) -> Iterator[dict[str, Any]]:
     """Test all families of kernels, and time those that compete with torch's."""
-    device = torch.device("cuda", 0)
-    for family in selftest_families.FAMILIES:
-        if fault := selftest.fault(device, family):
-            raise AssertionError(fault)
-        for path, ours, by_torch in selftest_times.time_family(device, family):
+    for family in verify_families(torch.device("cuda", 0)):
+        if family.failure:
+            results.fail(f"the {family.name} kernels", family.failure)
+        for path, (ours, by_torch) in family.seconds.items():
             yield {"path": path, "ours_us": ours * 1e6, "torch_us": by_torch * 1e6}
 
 
@@ -100,7 +100,7 @@ def verify(clock: Clock, results: Results, options: argparse.Namespace) -> None:
     results.part("kernels", lambda: kernel_table(clock, shapes, tokens, results.found["device"]["name"]))
     results.part("products", lambda: products(clock, shapes, tokens))
     if clock.cuda:
-        results.part("kernel_families", families)
+        results.part("kernel_families", lambda: families(results))
         results.part("checks", lambda: checks(device, results))
     results.part("curves", lambda: models.curves(clock, options.tiny))
 

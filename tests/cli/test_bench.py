@@ -1,20 +1,25 @@
 """``tsugi-kpool bench`` checks and times every operator. No test asserts a speed."""
 
+import getpass
 import importlib.util
 import json
+import platform
+from pathlib import Path
 
 import pytest
 import torch
 
-from tsugi_kpool import ops
+from tsugi_kpool import __version__, ops
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.bench import catalog, command, compiler, limits, measure, table, timing
 from tsugi_kpool.cli.bench.accuracy import Expected, WrongResult
+from tsugi_kpool.cli.bench.anonymous import anonymous
 from tsugi_kpool.cli.bench.case import SIZES, Work
 from tsugi_kpool.cli.bench.catalog import Entry
 from tsugi_kpool.cli.options import read_options
-from tsugi_kpool.ops import reference
+from tsugi_kpool.ops import reference, selftest
 
+ROOT = Path(__file__).resolve().parents[2]
 CPU = torch.device("cpu")
 TINY = ["bench", "--device", "cpu", "--sizes", "tiny"]
 EAGER = [*TINY, "--compile-seconds", "0"]
@@ -139,6 +144,44 @@ def test_the_options_accept_every_size_and_dtype():
 def test_the_options_after_a_name_are_the_benchmarks():
     options = read_options(["bench", "layer", "--json", "x", "--d", "float32"])
     assert options.arguments == ["layer", "--json", "x", "--d", "float32"] and options.json is None
+
+
+def test_a_family_that_fails_its_self_test_is_not_called(monkeypatch, tmp_path, capsys):
+    monkeypatch.setattr(selftest, "fault", lambda *_: f"it timed out; delete {tmp_path / 'verdict.json'} to retry")
+    options = ["--operators", "lora_delta", "wire_pack", "--dtype", "float32", "--json", str(tmp_path / "r.json")]
+    assert main([*EAGER, "--verify", *options]) == 1
+
+    results = json.loads((tmp_path / "r.json").read_text())
+    assert [family["failure"] for family in results["families"]] == ["it timed out; delete PATH to retry"]
+    assert [row["failure"] for row in results["rows"]] == ["its kernels failed the self-test", None]
+    assert "self-test of LoRA: FAILED: it timed out" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "message, shared",
+    [
+        ("cannot open '/srv/ada/x.so': gone", "cannot open 'PATH': gone"),
+        ("no file /home/Ada Byron/.cache/x", "no file PATH"),
+        (r"C:\Users\ada\cl.exe or \\share\ada failed", "PATH or PATH failed"),
+        ("ada@lab-7 has no adapter", "USER@HOST has no adapter"),
+        ("30 GB/s, see https://pytorch.org/docs", "30 GB/s, see https://pytorch.org/docs"),
+    ],
+)
+def test_messages_lose_paths_and_names(monkeypatch, message, shared):
+    monkeypatch.setenv("HOME", "/home/Ada Byron")
+    monkeypatch.setattr(getpass, "getuser", lambda: "ada")
+    monkeypatch.setattr(platform, "node", lambda: "lab-7")
+    assert anonymous(message) == shared
+
+
+def test_the_issue_template_and_the_notebook_name_the_command_and_the_wheel():
+    template = ROOT / ".github" / "ISSUE_TEMPLATE" / command.REPORT_URL.partition("template=")[2]
+    notebook = ROOT / "docs" / "notebooks" / "gpu_report.ipynb"
+    for path in template, notebook, ROOT / "docs" / "operators.md":
+        assert "tsugi-kpool bench --verify --json gpu-report.json" in path.read_text()
+
+    wheel = f"tsugi_kpool-{__version__}-cp310-abi3-manylinux_2_28_x86_64.whl"
+    assert all(text in notebook.read_text() for text in (command.REPORT_URL, f"/download/v{__version__}", wheel))
 
 
 def test_plot(tmp_path):

@@ -57,6 +57,12 @@ def check_layers(is_native: bool) -> None:
     assert is_native or all("pure Python build" in layer.reason for layer in report.layers)
 
 
+def check_operators() -> None:
+    assert main("bench --verify --sizes tiny --dtype float32 --compile-seconds 0 --json bench.json".split()) == 0
+    rows = json.loads(Path("bench.json").read_text())["rows"]
+    assert {row["operator"] for row in rows if row["seconds"]} == set(tsugi_kpool.ops.OPERATIONS)
+
+
 def check_training() -> None:
     base().save_pretrained("model")
     byte_tokenizer().save_pretrained("model")
@@ -89,6 +95,7 @@ if __name__ == "__main__":
         os.environ["XDG_CACHE_HOME"] = os.environ["XDG_STATE_HOME"] = folder
         os.chdir(folder)
         check_layers(is_native)
+        check_operators()
         check_training()
         check_adapter_tools()
         os.chdir(Path(folder).parent)  # Windows cannot delete the working directory

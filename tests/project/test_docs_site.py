@@ -80,6 +80,8 @@ def test_each_page_is_in_the_navigation():
 def test_a_notebook_runs_and_shows_what_it_showed(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(KERNELS, torch.float32, "int16 GEMM (AVX2)")  # the report depends on the CPU
+    monkeypatch.setattr("tsugi_kpool.cli.bench.command.default_sizes", lambda *_, **__: ["tiny"])
+    monkeypatch.setattr("tsugi_kpool.cli.bench.command.DEFAULT_COMPILE_S", 0)
     notebook = json.loads(path.read_text())
     assert path.stat().st_size < 30_000
     kept = [cell["outputs"] for cell in notebook["cells"] if cell["cell_type"] == "code"]

@@ -461,7 +461,7 @@ def add_report(parser: argparse.ArgumentParser) -> None:
     description="Check every operator of torch.ops.tsugi against its reference, and time it beside the best plain "
     "torch, eager and compiled. In a source checkout, a NAME runs another benchmark instead; `python -m benches` "
     "lists those.",
-    examples=["", "--operators lora_shrink lora_expand_ --threads 1 --plot lora.png"],
+    examples=["--operators lora_shrink lora_expand_ --plot lora.png", "--verify --json gpu-report.json"],
     usage="%(prog)s [options] | NAME ...",
 )
 def add_bench(parser: argparse.ArgumentParser) -> None:
@@ -482,7 +482,12 @@ def add_bench(parser: argparse.ArgumentParser) -> None:
         "--compile-seconds",
         type=from_zero,
         metavar="S",
-        help="time for torch.compile, large cases first; 0 leaves it out (default: 60)",
+        help="time for torch.compile, large cases first; 0 leaves it out (default: 50)",
+    )
+    parser.add_argument(
+        "--verify",
+        action="store_true",
+        help="first run the self-test of each family of kernels; on a GPU, also time RoPE, the activation and the loss",
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="also plot them, as .png, .svg or .pdf")

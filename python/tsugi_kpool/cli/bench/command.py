@@ -1,28 +1,29 @@
 """Reads the options of ``tsugi-kpool bench``, runs the cases, and prints and writes the results."""
 
 import argparse
-import dataclasses
 import importlib.util
-import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 
 import torch
 
 from ... import ops
 from ..._version import version_with_commit
+from ...ops.selftest_cases import LORA
 from ..common import CommandError
 from ..machine import machine
 from . import catalog
 from .catalog import Entry
+from .families import verify_families
 from .measure import Bench, Row
 from .plot import plot_rows
+from .results import ResultsFile
 from .table import format_table
 from .timing import seconds_per_call
 
-DEFAULT_COMPILE_S = 60.0
+REPORT_URL = "https://github.com/tsugiai/tsugi-kpool/issues/new?template=gpu.yml"
+DEFAULT_COMPILE_S = 50.0
 #: A GPU gets the huge size if it has this much free memory.
 _HUGE_BYTES = 8e9
 #: A device that needs longer for the small case of ``lora_shrink`` would need many minutes for the large cases.
@@ -30,37 +31,58 @@ _SLOW_S = 0.02
 
 
 def time_operators(options: argparse.Namespace) -> int:
-    """Return 1 if an operator failed."""
+    """Return 1 if an operator or a self-test failed."""
     if not ops.is_pure_python() and not ops.available():
         raise CommandError(f"{ops.unavailable_reason}. Run `tsugi-kpool doctor`")
     _check_outputs(options)
+    _check_operators(options)
     device = _device(options.device)
     if options.threads:
         torch.set_num_threads(options.threads)
-    selected = _selected(options, device)
 
     title = f"tsugi-kpool {version_with_commit()} on {machine(str(device))}"
     print(title, flush=True)
     if ops.is_pure_python():
         print("This is the pure Python build. It has no kernels, so these are the times of the references.")
 
-    bench = Bench(device, DEFAULT_COMPILE_S if options.compile_seconds is None else options.compile_seconds)
-    facts = _facts(bench)
-    rows: dict[Entry, Row] = {}
-    for entry in sorted(selected, key=catalog.priority):
-        _show_progress(f"case {len(rows) + 1} of {len(selected)}: {entry.operator} in {entry.dtype}")
-        rows[entry] = bench.measure(entry)
-        # A kernel may end the process, so the file is complete after each case.
-        _write_json(options.json, facts, [rows[each] for each in selected if each in rows])
-    _show_progress("")
+    results = ResultsFile(options.json, device)
+    failed_families = _verify(device, results) if options.verify else []
+    compile_seconds = DEFAULT_COMPILE_S if options.compile_seconds is None else options.compile_seconds
+    bench = Bench(device, compile_seconds, failed_families)
+    results.update(matmul_flop_s=bench.matmul_rates, compiler_problem=bench.compiler.problem)
 
-    ordered = [rows[entry] for entry in selected]
-    print("", format_table(ordered), "", *_notes(bench, ordered), sep="\n")
+    sizes = options.sizes or default_sizes(device, may_call_lora=LORA not in failed_families)
+    dtypes = [options.dtype] if options.dtype else catalog.DTYPES
+    rows = _measure(bench, catalog.entries(options.operators or [*catalog.OPERATORS], dtypes, sizes), results)
+
+    print("", format_table(rows), "", *_notes(bench, rows), sep="\n")
     if options.plot:
-        plot_rows(ordered, title, options.plot)
+        plot_rows(rows, title, options.plot)
     for path in filter(None, (options.json, options.plot)):
         print(f"Wrote {path}")
-    return int(any(row.failure for row in ordered))
+    if options.verify and options.json and device.type == "cuda":
+        print(f"Please attach {options.json} to a report at {REPORT_URL}")
+    return int(bool(failed_families) or any(row.failure for row in rows))
+
+
+def _verify(device: torch.device, results: ResultsFile) -> list[str]:
+    """Return the families that failed."""
+    families = []
+    for family in verify_families(device):
+        print(*family.lines(), sep="\n", flush=True)
+        families.append(family)
+        results.update(families=families)
+    return [family.name for family in families if family.failure]
+
+
+def _measure(bench: Bench, entries: Sequence[Entry], results: ResultsFile) -> list[Row]:
+    rows: dict[Entry, Row] = {}
+    for entry in sorted(entries, key=catalog.priority):
+        _show_progress(f"case {len(rows) + 1} of {len(entries)}: {entry.operator} in {entry.dtype}")
+        rows[entry] = bench.measure(entry)
+        results.update(rows=[rows[each] for each in entries if each in rows])
+    _show_progress("")
+    return [rows[entry] for entry in entries]
 
 
 def _check_outputs(options: argparse.Namespace) -> None:
@@ -92,54 +114,36 @@ def _device(name: str | None) -> torch.device:
     return torch.device(name)
 
 
-def _selected(options: argparse.Namespace, device: torch.device) -> list[Entry]:
-    operators = options.operators or list(catalog.OPERATORS)
-    for name in operators:
+def _check_operators(options: argparse.Namespace) -> None:
+    for name in options.operators or ():
         if name not in catalog.OPERATORS:
             raise CommandError(f"--operators has {name!r}; the operators are {', '.join(catalog.OPERATORS)}")
 
-    dtypes = [options.dtype] if options.dtype else catalog.DTYPES
-    selected = catalog.entries(operators, dtypes, options.sizes or default_sizes(device))
-    if not selected:
-        raise CommandError(f"--dtype is {options.dtype}, but {', '.join(operators)} can take only float32")
-    return selected
+    if options.operators and options.dtype:
+        if not any(options.dtype in catalog.OPERATORS[name].dtypes for name in options.operators):
+            raise CommandError(f"--dtype is {options.dtype}, but {', '.join(options.operators)} can take only float32")
 
 
-def default_sizes(device: torch.device) -> list[str]:
+def default_sizes(device: torch.device, may_call_lora: bool = True) -> list[str]:
     """Return a small and a large size, or only the tiny one on a very slow device, such as an emulator."""
-    case = Entry("lora_shrink", "float32", "small").build(device)
-    call = partial(torch.ops.tsugi.lora_shrink, *case.arguments)
-    try:
-        is_slow = all(seconds_per_call(call, device) > _SLOW_S for _ in range(3))
-    except RuntimeError:  # its own row will say why
-        is_slow = False
-
-    if is_slow:
+    if may_call_lora and _is_very_slow(device):
         return ["tiny"]
     has_room = device.type == "cuda" and torch.cuda.mem_get_info(device)[0] >= _HUGE_BYTES
     return ["small", "huge" if has_room else "large"]
 
 
-def _facts(bench: Bench) -> dict[str, object]:
-    return {
-        "version": version_with_commit(),
-        "machine": machine(str(bench.device)),
-        "threads": torch.get_num_threads(),
-        "build": ops.native.build_info() if ops.available() else "pure Python",
-        "matmul_flop_s": bench.matmul_rates,
-        "compiler_problem": bench.compiler.problem,
-    }
-
-
-def _write_json(path: Path | None, facts: Mapping[str, object], rows: Sequence[Row]) -> None:
-    if path:
-        results = {**facts, "rows": [dataclasses.asdict(row) for row in rows]}
-        path.write_text(json.dumps(results, indent=1) + "\n")
+def _is_very_slow(device: torch.device) -> bool:
+    case = Entry("lora_shrink", "float32", "small").build(device)
+    call = partial(torch.ops.tsugi.lora_shrink, *case.arguments)
+    try:
+        return all(seconds_per_call(call, device) > _SLOW_S for _ in range(3))
+    except RuntimeError:  # its own row will say why
+        return False
 
 
 def _notes(bench: Bench, rows: Sequence[Row]) -> list[str]:
     rates = " and ".join(f"{rate / 1e9:,.0f} GFLOP/s in {dtype}" for dtype, rate in bench.matmul_rates.items())
-    notes = [f"The matmul rate is {rates}."]
+    notes = [f"The matmul rate is up to {rates}."]
 
     if bench.compiler.problem:
         notes.append(f"torch.compile is left out: {bench.compiler.problem}")

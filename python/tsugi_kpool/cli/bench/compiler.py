@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from ...util.texts import first_line
+from .anonymous import anonymous
 from .case import Function
 
 
@@ -49,5 +50,5 @@ def _problem(device: torch.device) -> str | None:
     try:
         result = compile_function(trial)(torch.zeros(64, device=device))
     except Exception as error:  # each missing tool has an exception of its own
-        return first_line(error)
+        return anonymous(first_line(error))
     return None if torch.as_tensor(result).all() else "it is disabled in this process"

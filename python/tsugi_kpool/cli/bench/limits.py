@@ -1,6 +1,7 @@
 """Measures what a device can do at best: streaming through memory, and large matmuls."""
 
 from functools import partial
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -9,7 +10,8 @@ from .case import Work
 from .timing import Call, seconds_per_call, time_in_turns
 
 #: A matmul that takes this long has reached its full rate.
-_MATMUL_S = 0.005
+_MATMUL_S = 0.002
+_MATMUL_SIZES = (128, 256, 512, 1024, 2048, 4096, 8192)
 
 
 def streaming_calls(work: Work, device: torch.device) -> dict[str, Call]:
@@ -28,16 +30,25 @@ def streaming_calls(work: Work, device: torch.device) -> dict[str, Call]:
     return {"neg_": values.neg_}
 
 
-def matmul_rate(dtype: torch.dtype, device: torch.device) -> float:
-    """Return the FLOP/s of torch's fastest square matmul. On a CPU, both the default BLAS and oneDNN are tried."""
-    size = 128
-    while True:
+class Matmul(NamedTuple):
+    call: Call
+    flops: int
+    #: Its FLOP/s when it was chosen.
+    rate: float
+
+
+def fastest_matmul(dtype: torch.dtype, device: torch.device) -> Matmul:
+    """Return a square matmul at torch's full rate. On a CPU, both the default BLAS and oneDNN are tried."""
+    for size in _MATMUL_SIZES:
         calls = _matmuls(size, dtype, device)
         for call in calls.values():
             call()
-        if size >= 8192 or min(seconds_per_call(call, device) for call in calls.values()) > _MATMUL_S:
-            return 2 * size**3 / min(time_in_turns(calls, device).values())
-        size *= 2
+        if all(seconds_per_call(call, device) > _MATMUL_S for call in [*calls.values()] * 2):
+            break
+
+    times = time_in_turns(calls, device)
+    fastest = min(times, key=times.__getitem__)
+    return Matmul(calls[fastest], 2 * size**3, 2 * size**3 / times[fastest])
 
 
 def _matmuls(size: int, dtype: torch.dtype, device: torch.device) -> dict[str, Call]:

@@ -60,16 +60,19 @@ def shrink(inputs: Inputs) -> Case:
     a = inputs.factor(rank, width)
 
     peers = _in_each_dtype(inputs, {name: partial(_shrink, linear) for name, linear in _linears(inputs).items()})
+    for_the_compiler: Function = partial(_shrink, F.linear, torch.float32)
     if x.is_cuda:
         peers["mm with out_dtype"] = _shrink_with_float32_output
     elif tokens > _CHUNK_ROWS:
         peers |= {f"{name} in chunks": partial(_shrink_in_chunks, each) for name, each in _linears(inputs).items()}
+        for_the_compiler = peers["linear in chunks"]
+
     return Case(
         shape=f"{tokens}x{width}, r={rank}",
         arguments=(x, [a]),
         work=Work(read=bytes_of(x, a), written=4 * tokens * rank, flops=2 * tokens * a.numel()),
         peers=peers,
-        compiled=lambda compile: compile(partial(_shrink, F.linear, torch.float32)),
+        compiled=lambda compile: compile(for_the_compiler),
     )
 
 

@@ -1,5 +1,6 @@
 """Checks one case, and times it beside its peers and its limit."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -9,13 +10,15 @@ from ...ops.selftest_cases import NO_CODE
 from ...util.texts import first_line
 from . import limits
 from .accuracy import Expected
+from .anonymous import anonymous
 from .case import Case, Function
-from .catalog import DTYPES, Entry
+from .catalog import DTYPES, OPERATORS, Entry
 from .compiler import Compiler, compile_function
 from .timing import Call, seconds_per_call, time_in_turns
 
 _OURS = "operator"
 _COMPILED = "compiled"
+_MATMUL = "limit matmul"
 #: A peer that takes this many times as long as another is not timed further.
 _HOPELESS = 3.0
 
@@ -46,27 +49,38 @@ class Row:
 
 
 class Bench:
-    """Measures cases on one device, with torch's current number of threads."""
+    """Measures cases on one device, with torch's current number of threads.
 
-    def __init__(self, device: torch.device, compile_seconds: float):
+    The operators of ``failed_families`` are not called, because a crash would make the GPU unusable for the others.
+    """
+
+    def __init__(self, device: torch.device, compile_seconds: float, failed_families: Collection[str] = ()):
         self.device = device
+        self._failed_families = failed_families
         self.compiler = Compiler(device, compile_seconds)
         #: The number of cases for which the compiler had no time left.
         self.uncompiled = 0
-        #: FLOP/s by dtype. A CPU without bfloat16 instructions does better by converting to float32.
-        self.matmul_rates = {name: limits.matmul_rate(getattr(torch, name), device) for name in DTYPES}
-        self.matmul_rates["bfloat16"] = max(self.matmul_rates.values())
+
+        self._matmuls = {name: limits.fastest_matmul(getattr(torch, name), device) for name in DTYPES}
+        # A CPU without bfloat16 instructions does better by converting to float32.
+        self._matmuls["bfloat16"] = max(self._matmuls.values(), key=lambda matmul: matmul.rate)
+        #: The highest FLOP/s so far, by dtype.
+        self.matmul_rates = {name: matmul.rate for name, matmul in self._matmuls.items()}
 
     def measure(self, entry: Entry) -> Row:
         """An operator that fails gives a row that says why, so that the other cases still run."""
         row = Row(entry.operator, entry.dtype, entry.size, entry.rank if entry.operator.startswith("lora_") else None)
+        if OPERATORS[entry.operator].family in self._failed_families:
+            row.failure = "its kernels failed the self-test"
+            return row
+
         try:
             self._fill(row, entry.build(self.device))
         except Exception as error:
             if NO_CODE in str(error):
                 row.is_supported = False
             else:
-                row.failure = f"{type(error).__name__}: {first_line(error)}"
+                row.failure = f"{type(error).__name__}: {anonymous(first_line(error))}"
         return row
 
     def _fill(self, row: Row, case: Case) -> None:
@@ -77,21 +91,26 @@ class Bench:
 
         eager = self._eager_peers(row, case, expected)
         compiled = self._compiled_peer(row, case, expected)
-        streaming = limits.streaming_calls(case.work, self.device)
         contenders = {_OURS: operator, **eager, **compiled}
         calls: dict[str, Call] = {name: partial(function, *case.arguments) for name, function in contenders.items()}
-        times = time_in_turns(calls | {f"limit {name}": call for name, call in streaming.items()}, self.device)
+
+        # A CPU needs float32 matmuls for a float32 result. Tensor cores accumulate bfloat16 in float32.
+        matmul_dtype = "float32" if self.device.type == "cpu" and torch.float32 in result_dtypes else row.dtype
+        if case.work.flops:
+            calls[_MATMUL] = self._matmuls[matmul_dtype].call
+        streaming = {f"limit {name}": call for name, call in limits.streaming_calls(case.work, self.device).items()}
+        times = time_in_turns(calls | streaming, self.device)
 
         row.seconds = times[_OURS]
         row.eager_s = {name: times[name] for name in eager}
         row.compiled_s = times.get(_COMPILED)
         row.bytes = case.work.traffic
         row.flops = case.work.flops
-        row.memory_limit_s = min(times[f"limit {name}"] for name in streaming)
-
-        # A CPU needs float32 matmuls for a float32 result. Tensor cores accumulate bfloat16 in float32.
-        needs_float32 = self.device.type == "cpu" and torch.float32 in result_dtypes
-        row.matmul_limit_s = row.flops / self.matmul_rates["float32" if needs_float32 else row.dtype]
+        row.memory_limit_s = min(times[name] for name in streaming)
+        if case.work.flops:
+            rate = self._matmuls[matmul_dtype].flops / times[_MATMUL]
+            row.matmul_limit_s = row.flops / rate
+            self.matmul_rates[matmul_dtype] = max(self.matmul_rates[matmul_dtype], rate)
 
     def _eager_peers(self, row: Row, case: Case, expected: Expected) -> dict[str, Function]:
         peers = {name: peer for name, peer in case.peers.items() if _admit(row, name, peer, expected)}
@@ -120,5 +139,5 @@ def _admit(row: Row, name: str, peer: Function, expected: Expected) -> bool:
     try:
         expected.check(peer)
     except Exception as error:
-        row.excluded[name] = first_line(error)
+        row.excluded[name] = anonymous(first_line(error))
     return name not in row.excluded

@@ -8,7 +8,7 @@ HEADER = ("operator", "dtype", "shape", "time", "rate", "limit", "eager", "compi
 _LEFT_ALIGNED = ("operator", "dtype", "shape", "best eager torch")
 _LEGEND = {
     "shape": "tokens x features and the rank, or the number of elements and of tensors. Adapters are in float32.",
-    "time": "the median time of a call, after its result was checked against the reference.",
+    "time": "the shortest time of a call, after its result was checked against the reference.",
     "rate": "GB/s if memory is the lower limit, counting each operand once, and GFLOP/s if the matmul rate is.",
     "limit": "the share of that limit. That of memory is torch's fastest streaming kernel on as many bytes.",
     "eager": "the time of the best plain torch with the same tolerance, divided by the operator's. Above 1x is faster.",

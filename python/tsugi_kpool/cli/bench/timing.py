@@ -1,7 +1,6 @@
 """Times calls by the wall clock, back to back and with warm caches. On a GPU, this includes the host's overhead."""
 
 import math
-import statistics
 import time
 from collections.abc import Callable, Mapping
 
@@ -14,7 +13,7 @@ _BATCH_S = 0.002
 _MIN_ROUNDS = 3
 _MAX_ROUNDS = 15
 #: No round starts after this time, once the minimum is reached.
-_BUDGET_S = 0.4
+_BUDGET_S = 0.3
 
 
 def seconds_per_call(call: Call, device: torch.device, repeats: int = 1) -> float:
@@ -27,7 +26,7 @@ def seconds_per_call(call: Call, device: torch.device, repeats: int = 1) -> floa
 
 
 def time_in_turns(calls: Mapping[str, Call], device: torch.device) -> dict[str, float]:
-    """Return each call's median time. The calls take turns, so that a busy moment affects them alike."""
+    """Return each call's shortest time, since other processes only add to it. The calls take turns."""
     estimates = {name: seconds_per_call(call, device) for name, call in calls.items()}
     times: dict[str, list[float]] = {name: [] for name in calls}
     deadline = time.perf_counter() + _BUDGET_S
@@ -41,7 +40,7 @@ def time_in_turns(calls: Mapping[str, Call], device: torch.device) -> dict[str, 
             times[name].append(estimates[name])
         if rounds >= _MIN_ROUNDS and time.perf_counter() > deadline:
             break
-    return {name: statistics.median(each) for name, each in times.items()}
+    return {name: min(each) for name, each in times.items()}
 
 
 def _synchronize(device: torch.device) -> None:
