@@ -19,7 +19,7 @@ pub const DTYPES: [DType; 3] = [DType::F32, DType::BF16, DType::F16];
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Gemm {
     Torch,
-    /// This crate's float32 GEMM, for 16-bit dtypes that torch only emulates.
+    /// This crate's float32 GEMM, for 16-bit dtypes that torch only emulates, and for float32 on AMD's AVX-512.
     Float32,
     Integer(Kernel),
     #[cfg(target_arch = "x86_64")]
@@ -29,7 +29,7 @@ pub enum Gemm {
 impl Gemm {
     /// The implementation in floating point.
     pub fn floating(dtype: DType) -> Self {
-        if torch_product_is_fast(dtype) {
+        if torch_product_is_fast(dtype) && !torch_leaves_lanes_idle(dtype) {
             Gemm::Torch
         } else {
             Gemm::Float32
@@ -190,6 +190,12 @@ pub fn torch_product_is_fast(dtype: DType) -> bool {
     dtype == DType::F32 || matches!(cell(dtype, Precision::High), Cell::Torch | Cell::Amx)
 }
 
+/// Whether this crate's GEMM is about twice as fast as torch's for this dtype, because MKL uses only AVX2 on AMD's CPUs.
+pub(crate) fn torch_leaves_lanes_idle(dtype: DType) -> bool {
+    let is_wide_amd = features().avx512 && !features().intel;
+    dtype == DType::F32 && is_wide_amd && *row() != table::FORCE_TORCH
+}
+
 /// Whether torch's matmul for this dtype is so fast that gathering rows for it rarely pays.
 pub(crate) fn has_matrix_units(dtype: DType) -> bool {
     dtype == DType::BF16 && features().amx
@@ -202,6 +208,16 @@ pub(crate) fn torch_thin_product_is_faster() -> bool {
         let by_cpu = features().intel && features().avx512;
         *row() == table::FORCE_TORCH || (*row() != table::FORCE_OWN && by_cpu)
     })
+}
+
+/// Whether this crate's kernels for X A^T and H B^T beat torch's matmul at every usual size, which they do on AMD's CPUs.
+pub(crate) fn own_thin_product_is_faster(dtype: DType) -> bool {
+    let has_kernel = match dtype {
+        DType::F32 => features().avx2,
+        DType::BF16 => features().avx512_bf16,
+        _ => false,
+    };
+    has_kernel && !features().intel && *row() != table::FORCE_TORCH
 }
 
 #[cfg(test)]

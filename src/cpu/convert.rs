@@ -1,7 +1,7 @@
 //! Conversions of whole slices. The compiler vectorizes them for every stored type but float16.
 
 use super::num::{Real, Stored};
-use super::simd::{Isa, Simd as _, for_vectors, with_simd};
+use super::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::tensor::{Element, Loose};
 use half::f16;
 
@@ -15,6 +15,25 @@ pub fn widen_slice<E: Stored, T: Real>(src: &[Loose<E>], dst: &mut [T]) {
     with_simd!(Isa::fastest(), simd => for_vectors!(simd, at in halves.len() => {
         simd.load(&halves[at]).store(&mut dst[at]);
     }));
+}
+
+/// Widens a few vectors' worth of values, which stay in registers.
+#[inline(always)]
+pub(crate) fn widen_array<S: Simd, E: Stored, T: Real, const N: usize>(
+    simd: S,
+    src: &[E; N],
+) -> [T; N] {
+    let mut wide = [T::default(); N];
+    if let Some(halves) = typed::<E, f16>(src) {
+        let mut singles = [0.0f32; N];
+        for start in simd.offsets(N) {
+            simd.load(&halves[start..]).store(&mut singles[start..]);
+        }
+        widen_each(Loose::of(&singles), &mut wide);
+    } else {
+        widen_each(Loose::of(src), &mut wide);
+    }
+    wide
 }
 
 /// `dst[i] = src[i]`, or `dst[i] += src[i]` with `accumulate`, for equal lengths.
@@ -38,7 +57,7 @@ pub fn typed<A: Element, B: Element>(values: &[A]) -> Option<&[B]> {
 }
 
 #[inline(always)]
-fn typed_mut<A: Element, B: Element>(values: &mut [A]) -> Option<&mut [B]> {
+pub fn typed_mut<A: Element, B: Element>(values: &mut [A]) -> Option<&mut [B]> {
     // SAFETY: equal dtypes are one and the same Rust type.
     (A::DTYPE == B::DTYPE).then(|| unsafe { &mut *(std::ptr::from_mut(values) as *mut [B]) })
 }

@@ -29,7 +29,9 @@ mod test_matrix;
 pub mod weight;
 
 pub use choice::torch_product_is_fast;
-pub(crate) use choice::torch_thin_product_is_faster;
+pub(crate) use choice::{
+    own_thin_product_is_faster, torch_leaves_lanes_idle, torch_thin_product_is_faster,
+};
 
 use crate::error::{Error, Result};
 use pulp::Arch;
@@ -98,12 +100,24 @@ pub(crate) fn vectorized<R>(body: impl FnMut() -> R) -> R {
 
 /// Requests a cache line into the L2 cache.
 #[inline(always)]
-fn prefetch(address: *const u8) {
+pub(crate) fn prefetch(address: *const u8) {
     // SAFETY: a prefetch may name any address.
     unsafe {
         #[cfg(target_arch = "x86_64")]
         std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T1 }>(address.cast());
         #[cfg(target_arch = "aarch64")]
         std::arch::asm!("prfm pldl2keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
+    }
+}
+
+/// Requests a cache line into the L1 cache.
+#[inline(always)]
+pub(crate) fn prefetch_to_l1(address: *const u8) {
+    // SAFETY: a prefetch may name any address.
+    unsafe {
+        #[cfg(target_arch = "x86_64")]
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(address.cast());
+        #[cfg(target_arch = "aarch64")]
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(readonly, nostack, preserves_flags));
     }
 }

@@ -1,9 +1,10 @@
 //! Reads rows and columns of a matrix into the compute type, and applies dropout to them.
 
-use crate::cpu::convert::widen_slice;
+use crate::cpu::convert::{typed_mut, widen_slice};
 use crate::cpu::num::{Real, Stored};
+use crate::cpu::simd::{LANES, Lanes, on_lanes};
 use crate::philox::{DRAWS, Dropout};
-use crate::tensor::{Loose, Mat};
+use crate::tensor::{DType, Loose, Mat};
 use crate::with_float;
 use std::ops::Range;
 
@@ -90,6 +91,14 @@ pub(super) fn load_transposed<T: Real>(
     dst: &mut [T],
     ld: usize,
 ) {
+    let is_whole = rows.len().is_multiple_of(4) && columns.len().is_multiple_of(LANES);
+    if is_whole
+        && mat.dtype == DType::F32
+        && let Some(dst) = typed_mut::<T, f32>(dst)
+    {
+        let part = mat.row_range(rows).columns(columns.start, columns.len());
+        return transpose_float32(&part, scale as f32, dst, ld);
+    }
     with_float!(mat.dtype, E => {
         for (group, first) in columns.clone().step_by(LINES).enumerate() {
             let count = LINES.min(columns.end - first);
@@ -103,6 +112,29 @@ pub(super) fn load_transposed<T: Real>(
             }
         }
     });
+}
+
+/// [`load_transposed`] for a whole float32 matrix of 4 x [`LANES`] pieces. With a scale of 1, it keeps every bit.
+fn transpose_float32(mat: &Mat, scale: f32, dst: &mut [f32], ld: usize) {
+    #[inline(always)]
+    fn transpose<L: Lanes>(lanes: L, mat: &Mat, scale: f32, dst: &mut [f32], ld: usize) {
+        let stride = mat.cs * size_of::<f32>() as isize;
+        for column in (0..mat.cols).step_by(LANES) {
+            for row in (0..mat.rows).step_by(4) {
+                // SAFETY: the piece lies inside the matrix, whose columns are contiguous.
+                let piece = unsafe { lanes.load_columns(mat.at(row, column), stride) };
+                for (i, mut line) in piece.into_iter().enumerate() {
+                    if scale != 1.0 {
+                        line = lanes.mul(line, lanes.broadcast(scale));
+                    }
+                    let out = &mut dst[(row + i) * ld + column..][..LANES];
+                    // SAFETY: the slice has a whole vector.
+                    unsafe { lanes.write(out.as_mut_ptr(), line) };
+                }
+            }
+        }
+    }
+    on_lanes!(transpose(mat, scale, dst, ld))
 }
 
 /// Columns that are interleaved at once.

@@ -4,14 +4,21 @@
 //! adapters' matrices, so nothing is concatenated, cast or masked in memory. Blocking follows Goto and van de Geijn,
 //! "Anatomy of high-performance matrix multiplication", ACM TOMS 34(3), 2008.
 //!
+//! Where one dimension is a rank, the matmul mostly waits for memory. `narrow` and `shallow` are the kernels for those shapes.
+//!
 //! A sum over k runs in one fixed order for every thread count, so results are reproducible bitwise.
 
 mod lines;
+mod low_rank;
+mod multiplier;
+mod narrow;
 mod operands;
 mod out;
+mod shallow;
 mod tiles;
 
 pub(crate) use lines::{load_line, mask_line};
+pub(crate) use low_rank::MAX_RANK;
 pub(super) use operands::Block;
 pub use operands::{Axis, Parts, Plain};
 pub use out::Out;
@@ -23,7 +30,7 @@ use crate::cpu::num::Real;
 use crate::cpu::{arch, vectorized, zeros};
 use crate::error::Result;
 use crate::host::{parallel_for, parallel_queue, threads};
-use crate::tensor::Mat;
+use crate::tensor::{DType, Mat};
 use std::ops::Range;
 
 /// Rows up to which packing R would cost more than multiplying with it.
@@ -105,6 +112,10 @@ impl Product<'_> {
         }
         if m <= FEW && self.right.dropout.is_none() {
             self.few_rows::<T>()
+        } else if T::DTYPE == DType::F32
+            && let Some(result) = low_rank::multiply(self)
+        {
+            result
         } else if m >= n || (m >= MC && m * 8 >= n) {
             self.tall::<T>()
         } else {
@@ -112,9 +123,14 @@ impl Product<'_> {
         }
     }
 
-    /// Packs these columns of R, as one panel after another.
-    fn pack_panels<T: Real>(&self, columns: Range<usize>, packed: &mut [T]) -> Result<()> {
-        let (k, nr) = (self.k, panel_width::<T>());
+    /// Packs these columns of R, as one panel of `nr` columns after another.
+    fn pack_panels<T: Real>(
+        &self,
+        columns: Range<usize>,
+        nr: usize,
+        packed: &mut [T],
+    ) -> Result<()> {
+        let k = self.k;
         let (panels, blocks) = (columns.len().div_ceil(nr), k.div_ceil(KC));
         let shared = Shared(packed[..panels * k * nr].as_mut_ptr());
 
@@ -146,7 +162,7 @@ impl Product<'_> {
         let mut block_start = 0;
         while block_start < n {
             let block_cols = (per_pass * nr).min(n - block_start);
-            self.pack_panels(block_start..block_start + block_cols, &mut packed)?;
+            self.pack_panels(block_start..block_start + block_cols, nr, &mut packed)?;
             let packed = &*packed;
             let inner = if k <= KC { NC_SHALLOW } else { block_cols };
             let grain = (GRAIN / 4 / (block_cols * k.max(1))).max(MR);

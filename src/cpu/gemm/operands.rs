@@ -32,6 +32,14 @@ impl Plain {
         self.mat.dtype == T::DTYPE && self.dropout.is_none()
     }
 
+    /// L with each two neighbors of a row as one word, if it is bfloat16 without dropout.
+    #[cfg(target_arch = "x86_64")]
+    pub(super) fn as_pairs(&self) -> Option<Plain> {
+        pairs_of(self.mat)
+            .filter(|_| self.dropout.is_none())
+            .map(Plain::new)
+    }
+
     /// L[rows, ks] as a strided matrix of the compute type, in place if it is one already.
     pub(in crate::cpu) fn block<T: Real>(
         &self,
@@ -85,6 +93,25 @@ impl Plain {
             cs,
         }
     }
+}
+
+/// Views each two neighbors in the contiguous rows of a bfloat16 matrix as one word.
+#[cfg(target_arch = "x86_64")]
+fn pairs_of(mat: Mat) -> Option<Mat> {
+    let is_even = mat.cols.is_multiple_of(2) && mat.rs % 2 == 0;
+    if mat.dtype != crate::tensor::DType::BF16 || mat.cs != 1 || !is_even {
+        return None;
+    }
+    // SAFETY: the words cover the same bytes, and an operand of the GEMM may be unaligned.
+    Some(unsafe {
+        Mat::from_raw(
+            mat.data().cast::<f32>(),
+            mat.rows,
+            mat.cols / 2,
+            mat.rs / 2,
+            1,
+        )
+    })
 }
 
 pub(in crate::cpu) struct Block<T> {
@@ -148,6 +175,30 @@ impl Parts {
         self
     }
 
+    /// The transpose of an R without dropout.
+    pub(super) fn t(&self) -> Parts {
+        let axis = match self.axis {
+            Axis::Columns => Axis::Rows,
+            Axis::Rows => Axis::Columns,
+        };
+        Parts::stacked(
+            axis,
+            self.parts.iter().map(|part| (part.mat.t(), part.scale)),
+        )
+    }
+
+    /// An R without dropout with each two neighbors of a column as one word, and its factor, if it is bfloat16 and has only one.
+    #[cfg(target_arch = "x86_64")]
+    pub(super) fn as_pairs(&self) -> Option<(Parts, f64)> {
+        let scale = self.parts.first()?.scale;
+        let mut mats = Vec::with_capacity(self.parts.len());
+        for part in &self.parts {
+            let pairs = pairs_of(part.mat.t()).filter(|_| part.scale == scale)?;
+            mats.push((pairs.t(), 1.0));
+        }
+        Some((Parts::stacked(self.axis, mats), scale))
+    }
+
     /// The address of R[ks.start, cols.start] and the row stride, if a tile can read R without packing.
     pub(super) fn direct<T: Real>(
         &self,
@@ -176,6 +227,20 @@ impl Parts {
         nr: usize,
         dst: &mut [T],
     ) {
+        if cols.len() < nr {
+            dst.fill(T::default());
+        }
+        self.pack_onto_zeros(ks, cols, nr, dst);
+    }
+
+    /// Like [`Parts::pack`], but writes nothing beyond the columns.
+    pub(super) fn pack_onto_zeros<T: Real>(
+        &self,
+        ks: Range<usize>,
+        cols: Range<usize>,
+        nr: usize,
+        dst: &mut [T],
+    ) {
         let width = cols.len();
         if ks.is_empty() {
             // With k = 0 the panel is empty, and later parts' offsets would be out of bounds.
@@ -184,9 +249,6 @@ impl Parts {
         vectorized(
             #[inline(always)]
             || {
-                if width < nr {
-                    dst.fill(T::default());
-                }
                 for part in &self.parts {
                     let (span, wanted) = match self.axis {
                         Axis::Columns => (part.start..part.start + part.mat.cols, &cols),

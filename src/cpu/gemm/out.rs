@@ -1,11 +1,12 @@
 //! The output, which is scaled, masked and rounded as it is stored.
 
 use super::lines::{LINES, mask_line};
+use super::shallow::Target;
 use crate::cpu::convert::narrow_slice;
 use crate::cpu::num::{Real, Stored};
 use crate::cpu::vectorized;
 use crate::philox::Dropout;
-use crate::tensor::{Mat, MatMut};
+use crate::tensor::{DType, Mat, MatMut};
 use crate::with_float;
 use std::ops::Range;
 
@@ -73,6 +74,20 @@ impl Out {
             }
             _ => None,
         }
+    }
+
+    /// The output for the shallow kernel, if it can be stored from registers with at most a conversion.
+    pub(super) fn target(&self) -> Option<Target> {
+        let [(mat, 0, 1.0)] = *self.parts.as_slice() else {
+            return None;
+        };
+        let is_plain = self.bias.is_none() && self.dropout.is_none();
+        let fits = mat.mat().cs == 1 && mat.mat().dtype != DType::F64;
+        (is_plain && fits).then_some(Target {
+            mat,
+            scale: 1.0,
+            accumulate: self.accumulate,
+        })
     }
 
     /// Writes C[rows, cols], given row-major with `cols.len()` elements a row.

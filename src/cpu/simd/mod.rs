@@ -18,7 +18,7 @@ pub(crate) use lanes::{LANES, Lanes, NIBBLES, on_lanes};
 pub(crate) use portable::Portable;
 pub(crate) use vector::{Vector, copy_start};
 #[cfg(target_arch = "x86_64")]
-pub(crate) use x86::{Avx2, transpose_words};
+pub(crate) use x86::{Avx2, Avx512, transpose_words};
 
 use crate::cpu::num::Stored;
 use std::ops::{Index, IndexMut};
@@ -151,6 +151,8 @@ impl<E> IndexMut<Span> for [E] {
 pub(crate) trait Simd: Copy {
     /// The number of lanes: a power of two, and at most [`MAX_WIDTH`].
     const WIDTH: usize;
+    /// The number of vector registers, which limits the size of a register tile.
+    const REGISTERS: usize = 16;
     type Register: Copy;
 
     /// Runs `body`, an `#[inline(always)]` closure, compiled for this instruction set.

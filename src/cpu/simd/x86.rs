@@ -250,7 +250,7 @@ impl Lanes for Avx2 {
 pub struct Avx512(V4);
 
 impl Avx512 {
-    pub(super) fn new() -> Option<Self> {
+    pub(crate) fn new() -> Option<Self> {
         V4::try_new().filter(|_| features().avx512).map(Avx512)
     }
 
@@ -283,6 +283,7 @@ macro_rules! binary_512 {
 
 impl Simd for Avx512 {
     const WIDTH: usize = 16;
+    const REGISTERS: usize = 32;
     type Register = __m512;
 
     binary_512!(
@@ -370,13 +371,19 @@ impl Simd for Avx512 {
     }
 
     #[inline(always)]
-    fn sums(self, vectors: [__m512; 4]) -> [f32; 4] {
-        let mut halves = [self.0.avx._mm256_setzero_ps(); 4];
-        for (sum, vector) in halves.iter_mut().zip(vectors) {
-            let [low, high]: [__m256; 2] = bytemuck::cast(vector);
-            *sum = self.0.avx._mm256_add_ps(low, high);
-        }
-        Avx2(()).sums(halves)
+    fn sums(self, [a, b, c, d]: [__m512; 4]) -> [f32; 4] {
+        // Two rounds leave a partial sum of each vector in every 128-bit quarter.
+        let f = self.0.avx512f;
+        let ab = self.add(f._mm512_unpacklo_ps(a, b), f._mm512_unpackhi_ps(a, b));
+        let cd = self.add(f._mm512_unpacklo_ps(c, d), f._mm512_unpackhi_ps(c, d));
+        let quarters = self.add(
+            f._mm512_shuffle_ps::<0x44>(ab, cd),
+            f._mm512_shuffle_ps::<0xee>(ab, cd),
+        );
+
+        let [low, high]: [__m256; 2] = bytemuck::cast(quarters);
+        let [low, high]: [__m128; 2] = bytemuck::cast(self.0.avx._mm256_add_ps(low, high));
+        bytemuck::cast(self.0.sse._mm_add_ps(low, high))
     }
 
     #[inline(always)]

@@ -7,7 +7,7 @@ use crate::cpu::gemm::{Out, Parts, Plain, gemm};
 use crate::cpu::integer;
 use crate::cpu::quantized::Quantized;
 use crate::cpu::weight::{Matmul, Weight};
-use crate::cpu::{torch_product_is_fast, torch_thin_product_is_faster};
+use crate::cpu::{torch_leaves_lanes_idle, torch_product_is_fast, torch_thin_product_is_faster};
 use crate::error::Result;
 use crate::host::float32_precision;
 use crate::ops::arguments::Adapters;
@@ -142,8 +142,11 @@ impl Matmul<'_> {
         let bias = self
             .bias
             .map(|bias| bias.columns(columns.start, columns.len()));
+        let own_is_faster = torch_leaves_lanes_idle(x.dtype) && x.rows > MAX_SHORT_ROWS;
         // torch's scalar fallback is competitive only for a few dot products over contiguous rows.
-        if torch_product_is_fast(x.dtype) || (x.rows < MIN_OWN_ROWS && weight.rs == 1) {
+        if (torch_product_is_fast(x.dtype) && !own_is_faster)
+            || (x.rows < MIN_OWN_ROWS && weight.rs == 1)
+        {
             if let Some(bias) = bias {
                 copy_rows(op, out, |_| bias)?;
             }

@@ -67,7 +67,7 @@ pub(crate) fn expand<T: Real>(
     if h.cols == 0 {
         return Ok(());
     }
-    if h.dtype == y.mat().dtype && torch_products::serves(h.dtype, h.rows, adapters, &[]) {
+    if h.dtype == y.mat().dtype && torch_products::serves_forward(h.dtype, h.rows, adapters, &[]) {
         return torch_products::expand(op, h, adapters, y);
     }
     gemm::<T>(op, &Plain::new(h), &right, &Out::one(y, true))

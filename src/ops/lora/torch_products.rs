@@ -6,8 +6,12 @@
 //! into Y and dX. This path requires no dropout and adapters of x's dtype.
 
 use crate::cpu::dense::dense_product;
+use crate::cpu::gemm::MAX_RANK;
 use crate::cpu::num::Stored;
-use crate::cpu::{torch_product_is_fast, torch_thin_product_is_faster};
+use crate::cpu::{
+    own_thin_product_is_faster, torch_leaves_lanes_idle, torch_product_is_fast,
+    torch_thin_product_is_faster,
+};
 use crate::error::Result;
 use crate::ops::arguments::{Adapters, Gradients};
 use crate::ops::scratch::Scratch;
@@ -38,12 +42,23 @@ pub(crate) fn serves(
     let fast = match x {
         DType::BF16 | DType::F16 => torch_product_is_fast(x),
         DType::F32 => {
-            let is_wide = adapters.a.iter().any(|a| a.rows >= WIDE);
+            let is_wide = adapters.a.iter().any(|a| a.rows >= WIDE) && !torch_leaves_lanes_idle(x);
             rows <= MAX_FLOAT32_ROWS || is_wide || torch_thin_product_is_faster()
         }
         _ => rows <= FEW,
     };
     fast && adapters.dtype == x && dropout.iter().all(Option::is_none)
+}
+
+/// Like [`serves`], for the two matmuls of the forward pass.
+pub(crate) fn serves_forward(
+    x: DType,
+    rows: usize,
+    adapters: &Adapters,
+    dropout: &[Option<Dropout>],
+) -> bool {
+    let is_low_rank = rows > FEW && adapters.total_r() <= MAX_RANK;
+    serves(x, rows, adapters, dropout) && !(is_low_rank && own_thin_product_is_faster(x))
 }
 
 /// `to = factor * from`, element by element, of one dtype and shape.
