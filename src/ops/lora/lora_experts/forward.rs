@@ -1,12 +1,12 @@
 //! The forward pass on the CPU.
 
 use super::{COLUMNS, Call, FACTOR_COLUMNS, Gathered, OP, Scratch, Task, rows_of, zero_row};
-use crate::cpu::gemm::{GRAIN, Shared};
+use crate::cpu::gemm::{Axis, GRAIN, Out, Parts, Plain, Shared, gemm};
 use crate::cpu::grouped::{Dots, Pitched, Spread, padded, spread_few, store};
 use crate::cpu::num::Real;
 use crate::cpu::zeros;
 use crate::error::Result;
-use crate::host::parallel_for;
+use crate::host::{parallel_for, parallel_tasks};
 use crate::ops::lora::row_weights::Weighing;
 use crate::ops::scratch::copy_rows;
 use crate::tensor::{Mat, MatMut};
@@ -15,6 +15,10 @@ use std::ops::Range;
 
 /// For a group with at most this many rows, B is read in place instead of being packed.
 const FEW: usize = 16;
+/// Rows per expert from which packing its factors for the GEMM pays.
+const MANY: usize = 12;
+/// The most rows of a task for the GEMM, which packs the factors for each task.
+const GEMM_ROWS: usize = 192;
 
 impl Call {
     pub(super) fn forward<T: Real>(&self, y: MatMut, h: MatMut) -> Result<()> {
@@ -38,6 +42,11 @@ impl Call {
             let rows: usize = tasks.iter().map(|task| task.rows.len()).sum();
             if rows <= FEW && self.b.iter().all(|b| b.first.cs != 1) {
                 self.forward_few::<T>(base, x, &experts, &tasks, y, h)?;
+                continue;
+            }
+            let is_plain = self.weighing.is_none() && self.dropout.iter().all(Option::is_none);
+            if is_plain && rows >= MANY * experts.len() {
+                self.forward_many::<T>(base, x, &experts, y, h)?;
                 continue;
             }
             let factors = self.gathered::<T>(&experts, true, true)?;
@@ -107,6 +116,69 @@ impl Call {
                 store(&y, Some(&base), first_row, first, width, &mut sums);
             }
         })
+    }
+
+    /// Runs the forward pass for a group whose experts have many rows, with the GEMM of a dense layer.
+    fn forward_many<T: Real>(
+        &self,
+        base: Mat,
+        x: Mat,
+        experts: &[usize],
+        y: MatMut,
+        h: MatMut,
+    ) -> Result<()> {
+        let bounds = self.bounds()?;
+        let mut tasks = Vec::new();
+        for (member, &expert) in experts.iter().enumerate() {
+            let (first, count) = (bounds[expert], bounds[expert + 1] - bounds[expert]);
+            let parts = count.div_ceil(GEMM_ROWS);
+            tasks.extend((0..parts).map(|part| Task {
+                member,
+                rows: first + part * count / parts..first + (part + 1) * count / parts,
+            }));
+        }
+
+        // In PEFT's layout of B, the experts are the innermost dimension, so all of them are gathered in one pass.
+        let is_interleaved = self.b.iter().any(|b| b.first.rs != 1 && b.first.cs != 1);
+        let factors = self.gathered::<T>(experts, false, is_interleaved)?;
+
+        parallel_tasks(
+            OP,
+            tasks.len(),
+            || Ok(()),
+            |(), index| {
+                let Task { member, ref rows } = tasks[index];
+                let expert = experts[member];
+                let (y_rows, h_rows) = (y.row_range(rows.clone()), h.row_range(rows.clone()));
+
+                let a = Parts::stacked(
+                    Axis::Columns,
+                    self.a.iter().map(|a| (a.at(expert).t(), 1.0)),
+                );
+                gemm::<T>(
+                    OP,
+                    &Plain::new(x.row_range(rows.clone())),
+                    &a,
+                    &Out::one(h_rows, false),
+                )?;
+
+                let b = if is_interleaved {
+                    let Pitched { data, ld } = factors.b[member];
+                    // SAFETY: `factors` holds the scaled B of this expert as [R, O].
+                    Parts::one(
+                        unsafe { Mat::from_raw(data, h.mat().cols, self.out_features, ld, 1) },
+                        1.0,
+                    )
+                } else {
+                    let scaling = self.adapters.scaling.iter().copied();
+                    Parts::stacked(Axis::Rows, self.b.iter().map(|b| b.at(expert)).zip(scaling))
+                };
+                for row in rows.clone() {
+                    copy_row(&base, &y, row, 0..self.out_features);
+                }
+                gemm::<T>(OP, &Plain::new(*h_rows.mat()), &b, &Out::one(y_rows, true))
+            },
+        )
     }
 
     /// Computes a task's rows of H into `h`, and their weighted copy into the zero-initialized `ranks`.
