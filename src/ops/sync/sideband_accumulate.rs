@@ -3,18 +3,24 @@
 //! `stats` `[8]` float64 holds m (snapshots), n (sum of weights), n2 (sum of squared weights), Q (sum of w ||g||^2),
 //! the count of non-finite snapshots, and three reserved fields. A non-finite snapshot only increments that count.
 
-use crate::cpu::convert::widen_slice;
+use crate::cpu::convert::widen_array;
 use crate::cpu::num::Stored;
-use crate::cpu::{partial_sums, vectorized};
+use crate::cpu::simd::{Isa, Simd as _, with_simd};
+use crate::cpu::{partial_sums, prefetch};
 use crate::error::{Error, Result};
 use crate::host::Pieces;
 use crate::ops::arguments::{same_device, same_shape, unsupported};
 use crate::refuse;
-use crate::tensor::{DType, Device, Loose, TensorMut, TensorRef, require_float, shape};
+use crate::tensor::{DType, Device, TensorMut, TensorRef, require_float, shape};
 use crate::with_float;
 use std::sync::atomic::Ordering;
 
 pub const OP: &str = "sideband_accumulate_";
+
+/// Values that are processed at once. So many independent sums hide the latency of an addition.
+const LANES: usize = 32;
+/// Bytes by which the sum of squares prefetches. The hardware prefetcher alone stalls at each new page.
+const AHEAD: usize = 8192;
 
 /// Indices of the fields of `stats`.
 pub mod field {
@@ -149,19 +155,20 @@ fn internal(name: &str) -> Error {
 }
 
 fn add_scaled<E: Stored>(target: &mut [f32], source: &[E], weight: f32) {
-    vectorized(
-        #[inline(always)]
-        || {
-            let mut wide = [0.0f32; 256];
-            for (to, from) in target.chunks_mut(256).zip(source.chunks(256)) {
-                let wide = &mut wide[..from.len()];
-                widen_slice(Loose::of(from), wide);
-                for (sum, value) in to.iter_mut().zip(wide.iter()) {
-                    *sum += weight * *value;
-                }
+    let (sums, last_sums) = target.as_chunks_mut::<LANES>();
+    let (groups, last_values) = source.as_chunks::<LANES>();
+    with_simd!(Isa::fastest(), simd => {
+        for (sums, group) in sums.iter_mut().zip(groups) {
+            let values: [f32; LANES] = widen_array(simd, group);
+            for start in simd.offsets(LANES) {
+                let sum = simd.load(&sums[start..]) + simd.load(&values[start..]) * weight;
+                sum.store(&mut sums[start..]);
             }
-        },
-    );
+        }
+    });
+    for (sum, value) in last_sums.iter_mut().zip(last_values) {
+        *sum += weight * value.widen::<f32>();
+    }
 }
 
 /// Returns the sum of squares of contiguous tensors, each value first rounded to float32 as in S. Accumulates in
@@ -183,30 +190,29 @@ pub(crate) fn sum_of_squares(op: &'static str, tensors: &[TensorRef<'_>]) -> Res
 }
 
 fn squares<E: Stored>(values: &[E]) -> f64 {
-    const LANES: usize = 16;
-    vectorized(
-        #[inline(always)]
-        || {
-            let mut sums = [0.0f64; LANES];
-            let mut wide = [0.0f32; 256];
-            for chunk in values.chunks(256) {
-                let wide = &mut wide[..chunk.len()];
-                widen_slice(Loose::of(chunk), wide);
-                let mut groups = wide.chunks_exact(LANES);
-                for group in groups.by_ref() {
-                    for (sum, value) in sums.iter_mut().zip(group) {
-                        let value = f64::from(*value);
-                        *sum += value * value;
-                    }
-                }
-                for (sum, value) in sums.iter_mut().zip(groups.remainder()) {
-                    let value = f64::from(*value);
-                    *sum += value * value;
-                }
+    let (groups, rest) = values.as_chunks::<LANES>();
+    let mut totals = [0.0f64; LANES];
+    with_simd!(Isa::fastest(), simd => {
+        let mut sums = [0.0f64; LANES];
+        for group in groups {
+            for line in (0..size_of_val(group)).step_by(64) {
+                prefetch(group.as_ptr().cast::<u8>().wrapping_add(AHEAD + line));
             }
-            sums.iter().sum()
-        },
-    )
+            let values: [f32; LANES] = widen_array(simd, group);
+            for lane in 0..LANES {
+                sums[lane] += square(values[lane]);
+            }
+        }
+        totals = sums;
+    });
+
+    let rest = rest.iter().map(|value| square(value.widen()));
+    totals.into_iter().chain(rest).sum()
+}
+
+#[inline(always)]
+fn square(value: f32) -> f64 {
+    f64::from(value) * f64::from(value)
 }
 
 #[cfg(test)]
