@@ -133,7 +133,7 @@ def test_a_row_shows_its_lower_limit(matmul_s, rate, share):
 @pytest.mark.parametrize("seconds, sizes", [(1e-4, ["small", "large"]), (1.0, ["tiny"])])
 def test_a_slow_device_gets_the_tiny_size(monkeypatch, seconds, sizes):
     monkeypatch.setattr(command, "seconds_per_call", lambda *_: seconds)
-    assert command.default_sizes(CPU) == sizes
+    assert command.default_sizes(CPU) == command.default_sizes(CPU, failed_families=["LoRA"]) == sizes
 
 
 def test_the_options_accept_every_size_and_dtype():
@@ -152,7 +152,7 @@ def test_a_family_that_fails_its_self_test_is_not_called(monkeypatch, tmp_path, 
     assert main([*EAGER, "--verify", *options]) == 1
 
     results = json.loads((tmp_path / "r.json").read_text())
-    assert [family["failure"] for family in results["families"]] == ["it timed out; delete PATH to retry"]
+    assert [family["failure"] for family in results["families"]] == ["it timed out; delete <path> to retry"]
     assert [row["failure"] for row in results["rows"]] == ["its kernels failed the self-test", None]
     assert "self-test of LoRA: FAILED: it timed out" in capsys.readouterr().out
 
@@ -160,10 +160,10 @@ def test_a_family_that_fails_its_self_test_is_not_called(monkeypatch, tmp_path, 
 @pytest.mark.parametrize(
     "message, shared",
     [
-        ("cannot open '/srv/ada/x.so': gone", "cannot open 'PATH': gone"),
-        ("no file /home/Ada Byron/.cache/x", "no file PATH"),
-        (r"C:\Users\ada\cl.exe or \\share\ada failed", "PATH or PATH failed"),
-        ("ada@lab-7 has no adapter", "USER@HOST has no adapter"),
+        ("cannot open '/srv/ada/x.so': gone", "cannot open '<path>': gone"),
+        ("no file /home/Ada Byron/.cache/x", "no file <path>"),
+        (r"C:\Users\ada\cl.exe or \\share\ada failed", "<path> or <path> failed"),
+        ("ada@lab-7 has no adapter", "<user>@<host> has no adapter"),
         ("30 GB/s, see https://pytorch.org/docs", "30 GB/s, see https://pytorch.org/docs"),
     ],
 )

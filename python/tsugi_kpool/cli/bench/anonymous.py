@@ -13,11 +13,11 @@ _PATH = re.compile(r"""(?<![\w/:.])(?:[A-Za-z]:[\\/]|\\\\|~?/)[^\s'"`,;()]+""")
 def anonymous(message: str) -> str:
     # The name of the home folder may contain spaces.
     message = message.replace(os.path.expanduser("~") + os.sep, "~/")
-    message = _PATH.sub("PATH", message)
+    message = _PATH.sub("<path>", message)
 
-    names = {"HOST": platform.node()}
+    names = {"<host>": platform.node()}
     with contextlib.suppress(ImportError, KeyError, OSError):  # in a container, the user may have no name
-        names["USER"] = getpass.getuser()
+        names["<user>"] = getpass.getuser()
     for placeholder, name in names.items():
         if name:
             message = re.sub(rf"(?<!\w){re.escape(name)}(?!\w)", placeholder, message)

@@ -1,16 +1,16 @@
 """Reads the options of ``tsugi-kpool bench``, runs the cases, and prints and writes the results."""
 
 import argparse
+import contextlib
 import importlib.util
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import torch
 
 from ... import ops
 from ..._version import version_with_commit
-from ...ops.selftest_cases import LORA
 from ..common import CommandError
 from ..machine import machine
 from . import catalog
@@ -26,7 +26,7 @@ REPORT_URL = "https://github.com/tsugiai/tsugi-kpool/issues/new?template=gpu.yml
 DEFAULT_COMPILE_S = 50.0
 #: A GPU gets the huge size if it has this much free memory.
 _HUGE_BYTES = 8e9
-#: A device that needs longer for the small case of ``lora_shrink`` would need many minutes for the large cases.
+#: A device that needs longer for a small case would need many minutes for the large cases.
 _SLOW_S = 0.02
 
 
@@ -51,7 +51,7 @@ def time_operators(options: argparse.Namespace) -> int:
     bench = Bench(device, compile_seconds, failed_families)
     results.update(matmul_flop_s=bench.matmul_rates, compiler_problem=bench.compiler.problem)
 
-    sizes = options.sizes or default_sizes(device, may_call_lora=LORA not in failed_families)
+    sizes = options.sizes or default_sizes(device, failed_families)
     dtypes = [options.dtype] if options.dtype else catalog.DTYPES
     rows = _measure(bench, catalog.entries(options.operators or [*catalog.OPERATORS], dtypes, sizes), results)
 
@@ -124,21 +124,23 @@ def _check_operators(options: argparse.Namespace) -> None:
             raise CommandError(f"--dtype is {options.dtype}, but {', '.join(options.operators)} can take only float32")
 
 
-def default_sizes(device: torch.device, may_call_lora: bool = True) -> list[str]:
+def default_sizes(device: torch.device, failed_families: Collection[str] = ()) -> list[str]:
     """Return a small and a large size, or only the tiny one on a very slow device, such as an emulator."""
-    if may_call_lora and _is_very_slow(device):
+    if _is_very_slow(device, failed_families):
         return ["tiny"]
     has_room = device.type == "cuda" and torch.cuda.mem_get_info(device)[0] >= _HUGE_BYTES
     return ["small", "huge" if has_room else "large"]
 
 
-def _is_very_slow(device: torch.device) -> bool:
-    case = Entry("lora_shrink", "float32", "small").build(device)
-    call = partial(torch.ops.tsugi.lora_shrink, *case.arguments)
-    try:
-        return all(seconds_per_call(call, device) > _SLOW_S for _ in range(3))
-    except RuntimeError:  # its own row will say why
-        return False
+def _is_very_slow(device: torch.device, failed_families: Collection[str]) -> bool:
+    """Time the first of two operators that the device can run. Older GPUs lack the LoRA kernels."""
+    for name in "lora_shrink", "sideband_stats":
+        if catalog.OPERATORS[name].family not in failed_families:
+            case = Entry(name, "float32", "small").build(device)
+            call = partial(getattr(torch.ops.tsugi, name), *case.arguments)
+            with contextlib.suppress(RuntimeError):  # its own row will say why
+                return all(seconds_per_call(call, device) > _SLOW_S for _ in range(3))
+    return False
 
 
 def _notes(bench: Bench, rows: Sequence[Row]) -> list[str]:

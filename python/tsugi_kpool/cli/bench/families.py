@@ -36,7 +36,7 @@ def verify_families(device: torch.device) -> Iterator[Family]:
         family = Family(name)
         try:
             _verify(family, device)
-        except RuntimeError as error:
+        except Exception as error:  # the report must still cover the other families
             family.failure = anonymous(first_line(error))
         yield family
 
