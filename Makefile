@@ -141,7 +141,7 @@ test-rust: setup
 
 # One checked iteration of each Rust benchmark that needs no GPU. Those in Python are part of test-python.
 test-benches: setup
-	cargo bench --quiet $(addprefix --bench ,decoder frozen integer sideband_node) -- --test
+	cargo bench --quiet $(addprefix --bench ,decoder frozen gradient_buffer integer products sideband_node) -- --test
 
 test-python: setup $(SERVERS)
 	$(PYTEST) -n 3
