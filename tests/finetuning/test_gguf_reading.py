@@ -146,14 +146,14 @@ def test_faults_of_the_store_are_explained(file, store):
 
 
 def test_go_template_that_is_not_understood(file, store):
-    template = b"{{ currentDate }} {{ .Prompt }}"
+    template = b"{{ yesterdayDate }} {{ .Prompt }}"
     add_to_store(store, model=file.read_bytes(), template=template)
-    with pytest.warns(UserWarning, match="currentDate.* the template in the GGUF file instead"):
+    with pytest.warns(UserWarning, match="yesterdayDate.* the template in the GGUF file instead"):
         assert prompt_of("ollama:tiny") == prompt_of(str(file))
 
     edit(file, {"tokenizer.chat_template": None})
     add_to_store(store, model=file.read_bytes(), template=template)
-    with pytest.raises(FinetuneError, match="currentDate.* Pass --chat-template"):
+    with pytest.raises(FinetuneError, match="yesterdayDate.* Pass --chat-template"):
         prompt_of("ollama:tiny")
     assert prompt_of("ollama:tiny", chat_template="plain") == "User: Hi\n\nAssistant:"
 

@@ -60,6 +60,27 @@ def write_published(name, path="base.gguf", format="F16", changes=(), special=()
     return str(path)
 
 
+def write_projector(path="projector.gguf"):
+    """Write an image encoder with LLaVA's projector, for a model of the usual width."""
+    sizes = {"image_size": 28, "patch_size": 14, "embedding_length": 32, "feed_forward_length": 64, "block_count": 2}
+    sizes |= {"projection_dim": 32, "attention.head_count": 2, "attention.layer_norm_epsilon": 1e-5}
+    sizes |= {"image_mean": [0.5] * 3, "image_std": [0.3] * 3}
+    metadata = {"clip.has_vision_encoder": True, "clip.has_llava_projector": True, "clip.projector_type": "mlp"}
+    metadata |= {"general.type": "projector"} | {f"clip.vision.{key}": value for key, value in sizes.items()}
+
+    width = SIZES["embedding_length"]
+    block = {f"attn_{name}": (32, 32) for name in ("q", "k", "v", "out")}
+    block |= {"ln1": (32,), "ln2": (32,), "ffn_up": (64, 32), "ffn_down": (32, 64)}
+    modules = {f"v.blk.{layer}.{name}": shape for layer in range(2) for name, shape in block.items()}
+    modules |= {"v.pre_ln": (32,), "mm.0": (width, 32), "mm.2": (width, width)}
+    shapes = {"v.class_embd": (32,), "v.patch_embd.weight": (32, 3, 14, 14), "v.position_embd.weight": (5, 32)}
+    for name, shape in modules.items():
+        shapes |= {f"{name}.weight": shape, f"{name}.bias": shape[:1]}
+
+    _write(path, "clip", metadata, {name: np.full(shape, 0.01) for name, shape in shapes.items()}, "F16")
+    return str(path)
+
+
 def _template(text):
     folder = Path(importlib.util.find_spec("trl").origin).with_name("chat_templates")
     return text if "{" in text else (folder / f"{text}.jinja").read_text(encoding="utf-8")

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from ..data.tokens.templates import THINKING, ChatTemplate
+from ..data.tokens.templates import ChatTemplate
 from ..finetuning.console import Console
 from .common import CommandError, first_line
 from .finetuning import config_from, explained
@@ -64,7 +64,7 @@ class Conversation:
         self._template, settings = ChatTemplate(source.tokenizer, console.warn), source.chat_settings()
         system = settings.get("system") if options.system is None else options.system
         self._system = [{"role": "system", "content": system}] if system else []
-        self._variables = THINKING if settings.get("enable_thinking") else {}
+        self._variables = source.thinking_variables
         self._tools = {"tools": settings["tools"]} if settings.get("tools") else {}
         self.turns: list[dict[str, str]] = []
 

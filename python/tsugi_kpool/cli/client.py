@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from ..data.tokens.templates import NO_THINKING, THINKING
 from .common import CommandError, first_line
 
 #: For each prompt, the log-probabilities of the top tokens. A token is given by its ID or its text.
@@ -22,6 +23,8 @@ TopLogprobs = list[dict[int | str, float]]
 #: unknown fields.
 FORMATS: list[tuple[int, dict[str, Any]]] = [*itertools.product((20, 5), ({"return_tokens_as_token_ids": True}, {}))]
 MIN_LOGPROBS = 2
+#: The servers that pass a request's variables to the chat template, by the owner that they report for a model.
+_WITH_TEMPLATE_VARIABLES = ("vllm", "sglang", "llamacpp")
 TIMEOUT_S = 600
 URL_HINT = "--against takes the base URL of an OpenAI-compatible server, such as http://127.0.0.1:8000"
 
@@ -101,9 +104,15 @@ class Client:
         replies = [self._generate("/v1/chat/completions", "top_logprobs", None, body) for body in bodies]
         return list(map(self._parse, replies)), [(reply.get("usage") or {}).get("prompt_tokens") for reply in replies]
 
-    def reply(self, model: str, messages: list[dict[str, Any]], tools: Any, most: int) -> dict[str, Any]:
+    def reply(
+        self, model: str, messages: list[dict[str, Any]], tools: Any, most: int, thinks: bool | None = None
+    ) -> dict[str, Any]:
         """Return the message with which ``model`` answers a chat under greedy decoding."""
         body = {"model": model, "messages": messages, "temperature": 0} | ({"tools": tools} if tools else {})
+        if thinks is not None:
+            body["chat_template_kwargs"] = THINKING if thinks else NO_THINKING
+        if thinks is False and self.models.get(model, {}).get("owned_by") not in _WITH_TEMPLATE_VARIABLES:
+            body["reasoning_effort"] = "none"  # Ollama ignores the template's variables
         if self.models.get(model, {}).get("owned_by") == "vllm":  # it takes a default from the generation config
             body["repetition_penalty"] = 1.0
         try:

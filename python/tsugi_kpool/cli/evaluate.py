@@ -18,7 +18,7 @@ from ..data.rows.values import as_json, parsed
 from ..finetuning.config import FinetuneConfig
 from ..finetuning.console import Console
 from ..finetuning.dataset import Examples
-from ..finetuning.folder import trained_in
+from ..finetuning.folder import CHAT_SETTINGS, read_json, trained_in
 from ..finetuning.goal import read_content
 from ..finetuning.scoring import doubts, unseen
 from ..finetuning.scoring.metrics import Kind, Metrics
@@ -158,8 +158,10 @@ def _score_server(
     if examples.texts == examples.count:
         raise CommandError(f"{examples.name} has no questions to ask a server. Evaluate a local model for its loss")
     client, model = _connect(options.against or options.model, options.model if options.against else None, console)
+    thinks = _thinks(options)
     new, old = (
-        _ask_server(client, model, console.progress(examples.select(part), len(part), "asking")) for part in rows
+        _ask_server(client, model, console.progress(examples.select(part), len(part), "asking"), thinks)
+        for part in rows
     )
 
     kind, scores = known.kind if known else read_content(examples).kind, {}
@@ -167,6 +169,14 @@ def _score_server(
         scores["model"] = unseen.metrics_of("this model", kind, new)
         scores["baseline"] = unseen.best_baseline(kind, known.pairs if known else (), new.pairs)
     return _Result(new + old, new, kind, scores)
+
+
+def _thinks(options: argparse.Namespace) -> bool | None:
+    """Return the mode that the user or the model's folder asks for, or None to leave it to the server."""
+    if mode := getattr(options, "thinking", None):
+        return mode == "on"
+    settings = read_json(Path(options.model).expanduser() / CHAT_SETTINGS)
+    return settings.get("enable_thinking", False) if settings.get("thinking") else None
 
 
 def _connect(url: str, name: str | None, console: Console) -> tuple[Client, str]:
@@ -183,13 +193,14 @@ def _connect(url: str, name: str | None, console: Console) -> tuple[Client, str]
     return client, model
 
 
-def _ask_server(client: Client, model: str, rows: Rows) -> Score:
+def _ask_server(client: Client, model: str, rows: Rows, thinks: bool | None = None) -> Score:
     score = Score()
     for where, example in rows:
         messages = example.get("messages", [])
         for index, pair in zip(trained_turns(messages), pairs_of(example)):
             most = len(json.dumps(messages[index], ensure_ascii=False).encode()) + 16  # a token has at least one byte
-            answer = text_of(_parsed(client.reply(model, _spelled(messages[:index]), example.get("tools"), most)))
+            reply = client.reply(model, _spelled(messages[:index]), example.get("tools"), most, thinks)
+            answer = text_of(_parsed(reply))
             is_right = _final(answer) == _final(pair.answer)
             score.add(pair, None if is_right else Failure(where, pair.question, pair.answer, answer.strip()))
     return score

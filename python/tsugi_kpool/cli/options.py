@@ -15,7 +15,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M"  # the demo's default
 ROUTING_STRATEGIES = ("round_robin", "random", "loss_aware")
 EXPORT_MODES = ("concat", "svd", "per_adapter")
 #: The fields of FinetuneConfig that `chat` and `evaluate` share with `train`.
-MODEL_OPTIONS = ("base", "chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code")
+MODEL_OPTIONS = ("base", "chat_template", "thinking", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code")
 DATA_OPTIONS = ("max_length", "columns", "encoding", "dataset_config", "dataset_train_split")
 EXAMPLES = "examples:"
 JSON_HELP = "print the result as one JSON object"

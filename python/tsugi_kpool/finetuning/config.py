@@ -109,9 +109,12 @@ class FinetuneConfig:
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")
     base: str | None = _option(None, "model", "the base model of an adapter or of the run to resume, if it has moved or was replaced (default: the recorded one)", str, "MODEL")
+    thinking: str | None = _option(None, "model", "the mode of thinking for answers without reasoning, if the chat template has a switch (default: off in training, and later as trained)", choices=("on", "off"))
     # fmt: on
 
     def __post_init__(self) -> None:
+        if isinstance(self.thinking, bool):  # as which YAML reads on and off
+            object.__setattr__(self, "thinking", "on" if self.thinking else "off")
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             try:

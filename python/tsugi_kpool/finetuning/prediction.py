@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 #: The fields of ``FinetuneConfig`` that apply.
 OPTIONS = (
     "columns", "encoding", "max_length", "dataset_config", "dataset_train_split",
-    "chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code", "base",
+    "chat_template", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code", "base", "thinking",
 )  # fmt: skip
 Table = list[dict[str, object]]
 #: A row's location, its columns, and its conversation if it has one.

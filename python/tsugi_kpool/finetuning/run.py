@@ -34,7 +34,7 @@ from .training.loop import build_trainer, train
 from .training.mapped_files import MappedFiles
 from .training.nonfinite import Overflow
 from .training.parallel.data_parallel import broadcast_adapter
-from .training.parallel.elastic import earlier_classifier_format, sync_config
+from .training.parallel.elastic import earlier_classifier_format, earlier_prompts, sync_config
 from .training.parallel.sync_method import requested_method
 from .training.report import Reporter
 
@@ -132,10 +132,13 @@ def _checked_plan(given: FinetuneConfig, examples: Examples, held_out: Examples 
         else:
             examples.format, examples.target = FORMATS[number], None
         plan = make_plan(given, examples, held_out, console)
+    elif begun := earlier_prompts(plan):
+        console.say("note", "the run at the coordinator has begun with other prompts, so this worker tries those")
+        plan = make_plan(given, examples, held_out, console, begun)
 
     plan = with_common_dtype(plan, console)
     check_needs(plan, console)
-    check_config(given, plan.source, console)
+    check_config(given, plan.source, console, examples)
     return plan
 
 

@@ -40,6 +40,8 @@ def first_line(error: BaseException) -> str:
 def other_setting(stored: Mapping[str, Any], own: Mapping[str, Any]) -> str | None:
     """Name the first of the settings ``own`` that differs in ``stored``, so as to follow "a run with"."""
     hashed = {"data": "other data", "chat template": "another chat template", "adapter": "another initial adapter"}
+    if "--thinking" not in stored:
+        hashed["--thinking"] = "the chat template's own mode of thinking"
     hashed["--run-format"] = f"the held-out rows of another release (--run-format {_format_of(stored)})"
     for name, value in json.loads(json.dumps(own)).items():
         is_later = name in ("--goal", "--replay") and name not in stored  # earlier releases' runs have neither

@@ -48,7 +48,7 @@ def _show_first_row(config: FinetuneConfig, console: Console) -> None:
         console.say("plan", str(plan))
         try:
             check_needs(plan, console)
-            check_config(config, plan.source, console)
+            check_config(config, plan.source, console, plan.data.examples)
         except FinetuneError as error:  # the run may be meant for another machine
             console.warn(str(error))
 

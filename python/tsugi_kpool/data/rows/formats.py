@@ -26,10 +26,12 @@ class RunFormat:
     reads_targets: bool = True
     #: Sets get a fitted threshold, a run at a coordinator is calibrated too, and the loss is from before that.
     fits_decisions: bool = True
+    #: A new run turns thinking off for answers without reasoning. A resumed one follows its own settings.
+    chooses_prompts: bool = True
 
 
 CURRENT = RunFormat(5)
-_FOURTH = replace(CURRENT, number=4, reads_targets=False, fits_decisions=False)
+_FOURTH = replace(CURRENT, number=4, reads_targets=False, fits_decisions=False, chooses_prompts=False)
 _THIRD = replace(_FOURTH, number=3, reads_text_pairs=False, has_problem_types=False)
 _SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
 _FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)

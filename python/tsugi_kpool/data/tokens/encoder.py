@@ -60,11 +60,22 @@ class Encoder:
     Args:
         stops: The tokens on which the model stops, best first.
         unlearned: Tokens that the model cannot learn to write, and that are therefore left out after an answer.
+        thinking: The mode of answers without reasoning, "on" or "off", or None for the template's default.
+        avoids_double_space: Whether the template's space before an answer is left out if the tokenizer adds one too.
     """
 
     def __init__(
-        self, tokenizer: Any, max_length: int, report: Report, stops: Sequence[str], unlearned: Collection[str] = ()
+        self,
+        tokenizer: Any,
+        max_length: int,
+        report: Report,
+        stops: Sequence[str],
+        unlearned: Collection[str] = (),
+        thinking: str | None = None,
+        avoids_double_space: bool = False,
     ):
+        self._thinking, self._avoids_double_space = thinking, avoids_double_space
+        self.has_avoided_space = False
         self.tokenizer, self.max_length, self.report = tokenizer, max_length, report
         self._stops, self._unlearned = [token for token in stops if token and token not in unlearned], unlearned
         #: The markup and the stop token after answers, whether any example was too long, and whether any needed thinking.
@@ -144,7 +155,7 @@ class Encoder:
         finished, ids, trained, text, stop = list[Tokens](), list[int](), list[bool](), "", ""
         needs_thinking = is_cut = is_joined = False
         for index in trained_turns(messages):
-            turn = split_turn(self.template, messages[:index], messages[index], example.get("tools"))
+            turn = split_turn(self.template, messages[:index], messages[index], example.get("tools"), self._thinking)
             if is_joined and turn.prompt.startswith(text) and stop in self._added:
                 # An added token is a boundary for the tokenizer, so the text before it need not be tokenized again.
                 prompt = ids[:-1] + self._ids(stop + turn.prompt[len(text) : most])
@@ -174,6 +185,15 @@ class Encoder:
 
     def _following(self, prompt: str, text: str) -> tuple[list[int], bool]:
         """Return the tokens of ``text`` after those of ``prompt``, and whether the joined strings have the same tokens."""
+        ids, is_joined = self._after(prompt, text)
+        if self._avoids_double_space and text.startswith(" ") and not text.startswith("  "):
+            shorter, _ = self._after(prompt, text[1:])
+            if shorter != ids and shorter == self._after("\ue000", text)[0]:
+                self.has_avoided_space = True
+                return shorter, False
+        return ids, is_joined
+
+    def _after(self, prompt: str, text: str) -> tuple[list[int], bool]:
         for before in (prompt[-256:], "\ue000", "\n"):  # alone, the text might get a leading space from the tokenizer
             start, ids = self._ids(before), self._ids(before + text)
             if ids[: len(start)] == start:

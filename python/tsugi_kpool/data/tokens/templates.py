@@ -21,8 +21,9 @@ PLAIN_TEMPLATE = (
     "{{ eos_token if message.role == 'assistant' else '' }}{{ '\\n\\n' }}{% endfor %}"
     "{{ 'Assistant:' if add_generation_prompt else '' }}"
 )
-#: The variables with which templates turn reasoning on.
+#: The variables with which templates turn reasoning on and off.
 THINKING = {"enable_thinking": True, "thinking": True}
+NO_THINKING = dict.fromkeys(THINKING, False)
 
 #: The files in extensions/, in the order in which they run, with what the user is told.
 _EXTENSIONS = {
@@ -39,6 +40,15 @@ _RESULT = {"role": "tool", "content": "zq0result0qz"}
 _TOOL_USE: list[Any] = [_USER, _ANSWER | {"content": "", "tool_calls": [_CALL]}, _RESULT]
 _SCHEMA = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": ["key"]}
 _TOOLS = [{"type": "function", "function": {"name": "zq0listed0qz", "description": "A tool.", "parameters": _SCHEMA}}]
+
+
+def extended(template: str | dict[str, str], extensions: list[str]) -> str | dict[str, str]:
+    """Put these files of extensions/ before a template, or before each of several named ones."""
+    files = (Path(__file__).parent / "extensions" / f"{name}.jinja" for name in extensions)
+    prefix = "".join(file.read_text(encoding="utf-8") for file in files)
+    if isinstance(template, dict):
+        return {name: prefix + text for name, text in template.items()}
+    return prefix + template
 
 
 class ChatTemplate:
@@ -80,6 +90,10 @@ class ChatTemplate:
             if "zq0thought0qz" in self._probe([_USER, _ANSWER | {key: "zq0thought0qz"}], **THINKING):
                 return key
         return None
+
+    @functools.cached_property
+    def thinks_by_default(self) -> bool:
+        return self._probe([_USER], True) == self._probe([_USER], True, **THINKING)
 
     @functools.cached_property
     def closing(self) -> str:
@@ -124,10 +138,7 @@ class ChatTemplate:
 
     def _set(self, extensions: set[str]) -> None:
         self._added, source = extensions, self._source
-        files = (Path(__file__).parent / "extensions" / f"{name}.jinja" for name in _EXTENSIONS if name in extensions)
-        prefix = "".join(file.read_text(encoding="utf-8") for file in files)
-        is_named = isinstance(source, dict)
-        self._tokenizer.chat_template = {k: prefix + v for k, v in source.items()} if is_named else prefix + source
+        self._tokenizer.chat_template = extended(source, [name for name in _EXTENSIONS if name in extensions])
 
     def _find_dialect(self) -> bool:
         for self._dialect in itertools.product((False, True), repeat=2):  # noqa: B020

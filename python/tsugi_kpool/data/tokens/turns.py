@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from ..rows.messages import Message
-from .templates import THINKING, ChatTemplate
+from .templates import NO_THINKING, THINKING, ChatTemplate
 
 _CONTENT, _REASONING = "zq0content0qz", "zq0reasoning0qz"
 _MARK = re.compile(r"zq0mark\d+qz")
@@ -28,8 +28,18 @@ class Turn(NamedTuple):
     needs_thinking: bool
 
 
-def split_turn(template: ChatTemplate, history: list[Message], answer: Message, tools: Any) -> Turn:
+def has_reasoning(message: Message) -> bool:
+    inline = _INLINE.fullmatch(message["content"])
+    return bool(message.get("reasoning_content") or (inline and inline[1].strip()))
+
+
+def split_turn(
+    template: ChatTemplate, history: list[Message], answer: Message, tools: Any, thinking: str | None = None
+) -> Turn:
     """Return the prompt for ``history``, and ``answer`` as the model should write it.
+
+    Args:
+        thinking: "on" or "off" for an answer without reasoning. With None, every answer first tries the default mode.
 
     Raises:
         ValueError: The template leaves out a part of the conversation. It may also raise errors of its own.
@@ -55,6 +65,8 @@ def split_turn(template: ChatTemplate, history: list[Message], answer: Message, 
         return prompt, extra, rest, not (is_inline and prompt.rstrip().endswith("</think>"))
 
     variables: dict[str, Any] = {}
+    if thinking:
+        variables = THINKING if thinking == "on" or reasoning or is_inline else NO_THINKING
     prompt, extra, rest, fits = attempt(variables)
     if not fits and (other := attempt(THINKING))[3]:
         (prompt, extra, rest, fits), variables = other, THINKING
@@ -72,7 +84,8 @@ def split_turn(template: ChatTemplate, history: list[Message], answer: Message, 
             rest = ("\n</think>\n\n" if prompt.endswith("\n") else "</think>") + rest
     body, tail = _cut(rest, shape)
     body = re.sub(f"{_CONTENT}|{_REASONING}", lambda match: content if match[0] == _CONTENT else reasoning, body)
-    return Turn(template.render(history, tools, True, **variables), body, tail, bool(variables))
+    needs_thinking = variables is THINKING and not (thinking == "on" or (thinking and template.thinks_by_default))
+    return Turn(template.render(history, tools, True, **variables), body, tail, needs_thinking)
 
 
 def _marked(message: Message, index: int) -> Message:
@@ -81,10 +94,13 @@ def _marked(message: Message, index: int) -> Message:
 
 def _check_history(prompt: str, history: list[Message], tools: Any) -> None:
     found = set(_MARK.findall(prompt))
+    # Ollama's templates for Llama and Mistral put the tools or the system prompt only beside a question at the end.
+    is_after_call = bool(history) and history[-1]["role"] == "tool"
+    optional = ("assistant", "system") if is_after_call else ("assistant",)
     for index, message in enumerate(history):
-        if message["role"] != "assistant" and f"zq0mark{index}qz" not in found:
+        if message["role"] not in optional and f"zq0mark{index}qz" not in found:
             raise ValueError(f"it leaves out the {message['role']} message")
-    for tool in tools or ():
+    for tool in () if is_after_call else tools or ():
         if tool["function"]["name"].isascii() and tool["function"]["name"] not in prompt:
             raise ValueError(f"it leaves out the tool {tool['function']['name']!r}")
 

@@ -8,11 +8,13 @@ from peft import PeftModel
 
 from ..config import FinetuneConfig
 from ..console import Console
+from ..dataset import Examples
 from ..errors import FinetuneError
 from ..gguf.write import UnsupportedError, check_family
 from ..models.source import ModelSource
 from ..tasks import writes_text
 from .engines import warn_of_no_file
+from .inheritance import Inheritance
 from .merged import check_folder, check_merge
 from .merged_weights import Merger
 
@@ -20,8 +22,12 @@ from .merged_weights import Merger
 _PACKED = ("aqlm", "awq", "gptq", "hqq")
 
 
-def check_config(options: FinetuneConfig, source: ModelSource, console: Console) -> None:
+def check_config(
+    options: FinetuneConfig, source: ModelSource, console: Console, examples: Examples | None = None
+) -> None:
     """Check what is known before the weights are downloaded."""
+    if source.gguf and examples:  # the adapter may also be merged later
+        console.warn(*Inheritance(source, source.gguf, examples.system).losses(bool(examples.tools)))
     if not options.merge:
         return
 

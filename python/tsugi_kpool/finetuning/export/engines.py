@@ -10,13 +10,15 @@ from typing import TYPE_CHECKING
 from ...data.tokens.templates import THINKING
 from ...util import shell
 from ..console import Console
+from ..gguf.read.manifest import TRAINED_TEMPLATE
 from ..gguf.text.prompts import SAMPLES, render
 from ..gguf.write import GGUF_FILE, UnsupportedError, convert
 from ..models.checkpoint import Checkpoint
 from ..models.source import ModelSource
 from ..scoring.score import sample_rows
 from ..scoring.unseen import TRAINED_ROWS, TrainedRows
-from .modelfile import write_modelfile
+from .inheritance import inheritance_of
+from .modelfile import projector_files, write_modelfile
 
 if TYPE_CHECKING:
     from ..gguf.write.vocabulary import Vocabulary
@@ -38,8 +40,8 @@ def warn_of_no_file(error: UnsupportedError, console: Console) -> None:
 
 def was_trained_without_reasoning(source: ModelSource) -> bool:
     """Servers turn reasoning on, also where the template's default is off."""
-    is_off_by_default = render(source.tokenizer, SAMPLES[0]) != render(source.tokenizer, SAMPLES[0], None, **THINKING)
-    return is_off_by_default and not source.chat_settings().get("enable_thinking")
+    trained = render(source.tokenizer, SAMPLES[0], None, **source.thinking_variables)
+    return trained != render(source.tokenizer, SAMPLES[0], None, **THINKING)
 
 
 class EngineFiles:
@@ -90,6 +92,11 @@ class EngineFiles:
         name, folder = self._name, self._folder
         server: list[str | int | Path] = ["llama-server", "-m", folder / GGUF_FILE, "--alias", name]
         chat = ["ollama", "run", name]
+        if inheritance := inheritance_of(self._source):
+            if projectors := [*projector_files(inheritance.manifest)]:
+                server += ["--mmproj", folder / projectors[0]]
+            if inheritance.needs_template_file(bool(self._source.chat_settings().get("tools"))):
+                server += ["--chat-template-file", folder / TRAINED_TEMPLATE]
         if context := self._context():
             server += ["-c", context]
         if was_trained_without_reasoning(self._source):
@@ -155,7 +162,8 @@ class EngineFiles:
         llama.cpp chooses LongRoPE's frequencies by the length of the context, and transformers by that of the text.
         """
         trained = self._source.chat_settings().get("longest", 0)
-        short = self._model and self._model.decoder.rope.short_context
+        converted = self._model or self._source.gguf
+        short = converted and converted.decoder.rope.short_context
         if short and trained <= short:
             return short
         if trained <= _OLLAMA_CONTEXT:

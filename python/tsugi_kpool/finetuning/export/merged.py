@@ -20,6 +20,7 @@ from ..console import Console
 from ..disk import require_space
 from ..errors import FinetuneError
 from ..folder import CHAT_SETTINGS, LABELS
+from ..gguf.read.manifest import TRAINED_TEMPLATE
 from ..gguf.write import GGUF_FILE
 from ..models.base_weights import require_base_of_merge
 from ..models.checkpoint import Checkpoint
@@ -37,6 +38,7 @@ _COPIED = re.compile(
 )
 #: The files of an earlier model that must not stay beside a new one.
 _REPLACED = ("model*.safetensors*", "chat_template.*", "config.json", "Modelfile", GGUF_FILE, LABELS)
+_REPLACED_IN_GGUF = ("mmproj*.gguf", TRAINED_TEMPLATE)
 
 
 class Merged(NamedTuple):
@@ -88,7 +90,7 @@ def write_merged(
     Args:
         trained: The model that this process has trained. Its GGUF file is still open, whatever has its name now.
     """
-    options = dataclasses.replace(options, base=None if trained else options.base, chat_template=None)
+    options = dataclasses.replace(options, base=None if trained else options.base, chat_template=None, thinking=None)
     source = open_model(dataclasses.replace(options, model=str(adapter)), stored=trained.gguf if trained else None)
     check_folder(folder, adapter, source)
 
@@ -122,7 +124,7 @@ def _replacing(folder: Path) -> Iterator[Path]:
         yield staging
         folder.mkdir(exist_ok=True)
         new = list(staging.iterdir())
-        stale = [file for pattern in _REPLACED for file in folder.glob(pattern)]
+        stale = [file for pattern in (*_REPLACED, *_REPLACED_IN_GGUF) for file in folder.glob(pattern)]
         for file in (*stale, *(folder / each.name for each in new)):
             if system.is_open_elsewhere(file):
                 raise FinetuneError(f"{file} is open in another program. Close it, and run the same command again")

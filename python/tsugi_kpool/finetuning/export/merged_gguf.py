@@ -7,23 +7,28 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ...data import Report
-from ...data.rows.report import counted
+from ...data.rows.formats import CURRENT
+from ...data.rows.report import counted, shorten
+from ...data.tokens.encoder import any_of
 from ..config import FinetuneConfig
 from ..console import Console
 from ..disk import format_size, require_space
 from ..errors import FinetuneError
 from ..gguf.read.location import GGUF_FILE
+from ..gguf.read.manifest import TRAINED_TEMPLATE
 from ..gguf.read.weights import FLOATS
-from ..gguf.text.template import chat_templates
 from ..gguf.write.adapter import read_factors
 from ..gguf.write.requantized import Requantized
 from ..models.model import fast_matmuls, find_device, load_for_inference
 from ..models.source import ModelSource, open_gguf
+from ..scoring.answers import without_reasoning
 from ..scoring.score import Score, sample_rows
 from ..scoring.unseen import TrainedRows
-from ..tasks import task_for
 from ..tasks.base import Row
+from ..tasks.language_modeling import LanguageModeling
 from .gguf_adapter import converting
+from .inheritance import Inheritance
+from .modelfile import projector_files
 
 #: The most rows that are checked.
 _ROWS = 32
@@ -42,6 +47,7 @@ class GgufMerge:
         assert source.gguf is not None
         self._source, self._base = source, source.gguf
         self._options, self._folder, self._console = options, folder, console
+        self._inheritance = Inheritance(source, self._base, source.chat_settings().get("system"))
         with converting(source):
             self._factors = read_factors(str(source.adapter), self._base.decoder)
         self._merged = self._plan({"q8_0": "Q8_0", "16bit": "F16"}.get(options.gguf or ""))
@@ -56,6 +62,8 @@ class GgufMerge:
         if rows:
             self._check(path, rows)
         self._base.file.check()
+        if template := self._inheritance.trained_template:
+            (staging / TRAINED_TEMPLATE).write_text(template, encoding="utf-8", newline="")
         return self._merged.rounding
 
     def _check(self, path: Path, rows: list[Row]) -> None:
@@ -81,7 +89,8 @@ class GgufMerge:
 
     def _plan(self, format: str | None) -> Requantized:
         merged = Requantized(self._base.file, self._factors, format)
-        require_space(self._folder, merged.nbytes, "Free some space")
+        projectors = sum(file.stat().st_size for file in projector_files(self._base.manifest).values())
+        require_space(self._folder, merged.nbytes + projectors, "Free some space")
         return merged
 
     def _use_8_bits(self, cause: str) -> None:
@@ -98,10 +107,10 @@ class GgufMerge:
     def _write(self, path: Path) -> None:
         source = self._source
         changes: dict[str, object] = {"general.sampling.temp": 0.0}
-        if template := chat_templates(source.tokenizer, source.chat_settings().get("system"), "").get("default"):
+        if template := self._inheritance.embedded_template():
             changes["tokenizer.chat_template"] = template
         for token in source.stop_ids:
-            if token not in self._base.generation.eos_token_id:  # training has added it
+            if token not in self._base.stop_ids:  # training has added it
                 changes["tokenizer.ggml.eot_token_id"] = token
 
         with self._console.phase("merging", "tensors", len(self._base.file.tensors)):
@@ -124,15 +133,28 @@ class GgufMerge:
             return self._score(dataclasses.replace(self._source, adapter=None, gguf=stored), rows)
 
     def _score(self, source: ModelSource, rows: list[Row]) -> Score:
-        options, task = self._options, task_for(source, Report())
+        options, task = self._options, LanguageModeling(source, Report(), CURRENT)
         task.labels = []  # an engine may give any answer
         with self._console.phase("checking", "rows", len(rows)), fast_matmuls():
             model, _ = load_for_inference(task.load(options, find_device(options)), source, options)
-            score = task.score(model, rows, options.micro_batch_tokens)
+            examiner = task.examiner(model, options.micro_batch_tokens)
+            examiner.as_returned = self._as_returned
+            score = examiner.score(rows)
 
-        del model
+        for failure in examiner.altered[:1]:
+            expected, reply = shorten(failure.expected, 80), shorten(failure.answer, 80)
+            self._console.warn(
+                f"Ollama will return the trained answer {expected!r} as {reply!r}, because of the template's text "
+                "around it or a stop string in the Modelfile"
+            )
+        del model, examiner
         gc.collect()  # which unmaps its file
         return score
+
+    def _as_returned(self, ids: list[int]) -> str:
+        """An engine prints special tokens, ends a reply at any stop string, and returns the reasoning apart."""
+        text = self._source.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+        return without_reasoning(any_of(filter(None, self._base.manifest.stops)).split(text)[0])
 
     def _has_lost(self, found: Score, expected: Score, rows: list[Row]) -> bool:
         if expected.reproduced - found.reproduced > _LOST_ANSWERS * expected.answers:

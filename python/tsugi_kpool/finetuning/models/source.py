@@ -22,14 +22,16 @@ from transformers import (
 )
 
 from ...data.rows.trained import Trained
-from ...data.tokens.templates import PLAIN_TEMPLATE
+from ...data.tokens.templates import NO_THINKING, PLAIN_TEMPLATE, THINKING
 from ...util.texts import read_text
+from ...util.warn import warn_user
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, trained_in
 from ..gguf.errors import UnsupportedError
 from ..gguf.read.chat import begin_with_bos
 from ..gguf.read.location import is_gguf_name
+from ..gguf.text.prompts import has_thinking_switch
 from .base_location import Recorded, base_of, recorded_in
 from .files import at_revision, find_file
 from .shape import Shape, shape_of
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
 
 #: The length to which conversations may grow if the user has not chosen one.
 _LONGEST_DEFAULT = 8192
+#: The key in the settings of a run and of its adapter, if training has left out a second space before its answers.
+SINGLE_SPACE = "single space"
 
 
 @dataclass
@@ -121,6 +125,28 @@ class ModelSource:
         file = find_file(self.adapter or self.base, CHAT_SETTINGS)
         return json.loads(file.read_bytes()) if file else {}
 
+    @functools.cached_property
+    def thinking(self) -> str | None:
+        """The mode of answers without reasoning: "on", "off", or None for the template's default."""
+        return self.chat_settings().get("thinking")
+
+    @functools.cached_property
+    def reasons(self) -> bool:
+        """Whether new questions are asked with thinking on."""
+        return bool(self.chat_settings().get("enable_thinking"))
+
+    @functools.cached_property
+    def avoids_double_space(self) -> bool:
+        settings = self.chat_settings()
+        return not settings or SINGLE_SPACE in settings
+
+    @property
+    def thinking_variables(self) -> dict[str, bool]:
+        """The template's variables for new questions."""
+        if self.reasons:
+            return THINKING
+        return NO_THINKING if self.thinking == "off" else {}
+
     def trained(self) -> Trained | None:
         """Return how ``train`` has read this model's rows, or None for a model from elsewhere."""
         name = self.adapter or self.base
@@ -139,6 +165,8 @@ def _go_offline_if_unreachable(model: str) -> None:
 
 def open_for_inference(options: FinetuneConfig) -> ModelSource:
     source = open_model(options)
+    if options.thinking and not has_thinking_switch(source.tokenizer):
+        warn_user(f"--thinking {options.thinking} has no effect, because the chat template has no such switch")
     if options.base and source.adapter is None:
         raise FinetuneError(f"--base {options.base} is for an adapter, but {options.model} is a whole model")
     return source
@@ -192,6 +220,9 @@ def open_model(
     source = ModelSource(
         base, adapter, config, tokenizer, template, generation, length, trust, stored, base_name, recorded
     )
+    if options.thinking:
+        source.thinking = options.thinking
+        source.reasons = options.thinking == "on"
     if source.context > 1:
         source.max_length = min(options.max_length, source.context)
     return source
@@ -239,7 +270,7 @@ def _check_gguf(options: FinetuneConfig, base: str, stored: "StoredModel", has_p
         )
     if not has_prompt:
         raise FinetuneError(
-            f"the prompt of {base} is not known, because {stored.template_error}. Pass --chat-template with a Jinja "
+            f"the prompt of {base} is not known, because {stored.chat.error}. Pass --chat-template with a Jinja "
             "file or the name of the original model, or 'plain' for a model that has not learned to chat"
         )
 

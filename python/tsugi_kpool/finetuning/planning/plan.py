@@ -3,7 +3,7 @@
 import dataclasses
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from ..models.base_location import Recorded, recorded_in
 from ..models.source import ModelSource, open_model
 from ..reading import can_read_again, read_data
 from ..tasks import Task, task_for
+from .prompts import choose_prompts
 from .splits import Splits, prepare
 from .steps import batch_size, steps_per_epoch
 
@@ -83,10 +84,18 @@ def recorded_checkpoint(config: FinetuneConfig) -> Recorded | None:
     return recorded_in(str(checkpoint)) if checkpoint else None
 
 
-def make_plan(given: FinetuneConfig, examples: Examples, held_out: Examples | None, console: Console) -> Plan:
+def make_plan(
+    given: FinetuneConfig,
+    examples: Examples,
+    held_out: Examples | None,
+    console: Console,
+    joined: Mapping[str, object] | None = None,
+) -> Plan:
+    """``joined`` has the settings of an elastic run whose prompts are to be kept."""
     source = open_model(given, recorded_checkpoint(given))
     _check(given, source)
     _choose_length(given, source, examples)
+    choose_prompts(source, given, examples, joined or stored_settings(given), console)
 
     task = task_for(source, examples.report, examples.format)
     if can_read_again(given) and (columns := task.better_columns(examples, given)):

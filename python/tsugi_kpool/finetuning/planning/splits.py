@@ -3,8 +3,6 @@
 import dataclasses
 import datetime
 import functools
-import hashlib
-import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +23,7 @@ from ..goal import Content
 from ..scoring.score import identity_of, pairs_of
 from ..tasks import defaults
 from ..tasks.base import RowEncoder, Task
+from .prompts import digest_of
 
 #: More held-out rows would cost time and hardly change the loss.
 MAX_HELD_OUT = 256
@@ -83,10 +82,10 @@ def prepare(
     fraction = config.eval_fraction
     if fraction is None:
         fraction = task.held_out_fraction(content, examples.count) or config.keep_best * defaults.HELD_OUT_FRACTION
-    template = json.dumps(source.template) if examples.texts < examples.count else ""
+    template = source.template if examples.texts < examples.count else ""
     identity: dict[str, object] = {
         "data": examples.digest,
-        "chat template": hashlib.blake2b(template.encode(), digest_size=8).hexdigest(),
+        "chat template": digest_of(template),
         "--eval-fraction": fraction if held_out is None else 0,
         "--max-length": source.max_length if is_cut else "above every row",
         **task.identity(content, holds_out=bool(fraction) and held_out is None),

@@ -2,7 +2,7 @@
 
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -45,6 +45,10 @@ class Examiner:
         self.model, self._encoder, self._stop_ids, self._labels = model, encoder, stop_ids, labels
         self.collator, self.max_length = Collator(model, micro_batch_tokens or 1024), encoder.max_length
         self.tokenizer = encoder.tokenizer
+        #: Returns an engine's reply for generated tokens. With it, an answer is right only if that reply is the answer.
+        self.as_returned: Callable[[list[int]], str] | None = None
+        #: The answers whose trained tokens are generated, but that the engine returns otherwise.
+        self.altered: list[Failure] = []
 
     def score(self, rows: Iterable[tuple[str, Example]], generated: float = 0) -> Score:
         """Score the rows, and generate the whole answer for the first ``generated`` failures."""
@@ -65,11 +69,17 @@ class Examiner:
         self, where: str, example: Example, encoded: list[Tokens], predicted: Iterator[np.ndarray]
     ) -> Iterator[_Check]:
         turns = [turn for tokens in encoded for turn in _turns(tokens, next(predicted))]
-        for pair, (prompt, wanted, likeliest) in zip(pairs_of(example), turns):
+        messages = example.get("messages", [])
+        for index, pair, (prompt, wanted, likeliest) in zip(trained_turns(messages), pairs_of(example), turns):
             wrong = np.flatnonzero(wanted != likeliest)
             last = wrong[0] if len(wrong) else len(wanted) - 1  # a truncated answer has no stop token, and fails
             is_right = wanted[last] in self._stop_ids and likeliest[last] in self._stop_ids
             mistake = None if is_right else self._decode(likeliest[: last + 1].tolist())
+            if is_right and self.as_returned and "tool_calls" not in messages[index]:
+                reply = self.as_returned(wanted[:last].tolist())
+                if reply != without_reasoning(pair.answer):
+                    mistake = reply
+                    self.altered.append(Failure(where, pair.question, pair.answer, reply))
             yield _Check(where, pair, prompt, len(wanted), mistake)
 
     def _add(self, score: Score, checks: list[_Check], generated: float) -> None:
@@ -139,6 +149,11 @@ class Examiner:
         is_complete = bool(ids) and ids[-1] in self._stop_ids
         text = self._encoder.tokenizer.decode(ids[:-1] if is_complete else ids, skip_special_tokens=True)
         return text.strip() + " ..." * (not is_complete)
+
+
+def without_reasoning(text: str) -> str:
+    """Return what follows the reasoning, which Gemma 4 ends with its own token."""
+    return text.rpartition("</think>")[2].rpartition("<channel|>")[2].strip()
 
 
 def _turns(tokens: Tokens, likeliest: np.ndarray) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:

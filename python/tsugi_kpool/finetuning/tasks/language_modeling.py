@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import torch
@@ -22,7 +22,7 @@ from ..goal import Content, read_content
 from ..models.batches import Collator
 from ..models.files import find_file
 from ..models.model import load_base, model_class, unlearned_tokens
-from ..models.source import ModelSource
+from ..models.source import SINGLE_SPACE, ModelSource
 from ..models.targets import add_adapter
 from ..scoring import unseen
 from ..scoring.answers import Examiner
@@ -51,7 +51,12 @@ class LanguageModeling(Task):
     def __init__(self, source: ModelSource, report: Report, run_format: RunFormat):
         self.source, self.format, self._is_training = source, run_format, False
         self.labels = source.labels()
-        self.encoder = Encoder(source.tokenizer, source.max_length, report, source.stops)
+        self.encoder = self._new_encoder(report)
+
+    def _new_encoder(self, report: Report, unlearned: Collection[str] = ()) -> Encoder:
+        source = self.source
+        style = source.thinking, source.avoids_double_space
+        return Encoder(source.tokenizer, source.max_length, report, source.stops, unlearned, *style)
 
     def prepare(self, examples: Examples, config: FinetuneConfig) -> Content:
         source = self.source
@@ -80,6 +85,15 @@ class LanguageModeling(Task):
     def epochs(self, rows: int, steps_per_epoch: int, content: Content) -> float:
         return defaults.epochs(rows, steps_per_epoch, content)
 
+    def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
+        """A run for which these choices make no difference has the settings of earlier releases."""
+        identity = super().identity(content, holds_out)
+        if self.source.thinking:
+            identity["--thinking"] = self.source.thinking
+        if self.encoder.has_avoided_space:
+            identity[SINGLE_SPACE] = True
+        return identity
+
     def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
         runs = itertools.groupby(zip(example.ids.tolist(), example.trained.tolist()), key=lambda token: token[1])
         decode = functools.partial(self.source.tokenizer.decode, clean_up_tokenization_spaces=False)
@@ -103,7 +117,7 @@ class LanguageModeling(Task):
             unlearned = set() if unlearned >= set(source.stops) else unlearned
 
         if unlearned:
-            self.encoder = Encoder(source.tokenizer, source.max_length, self.encoder.report, source.stops, unlearned)
+            self.encoder = self._new_encoder(self.encoder.report, unlearned)
         else:
             self._add_stops()
         return model
@@ -149,7 +163,7 @@ class LanguageModeling(Task):
             return self.score(model, (rows[index] for index in sorted(chosen)), max_tokens, generated)
 
     def answer(self, model: Model, prompts: Sequence[Row], max_new_tokens: int) -> Iterator[tuple[int, Prediction]]:
-        examiner, thinks = self.examiner(model), bool(self.source.chat_settings().get("enable_thinking"))
+        examiner, thinks = self.examiner(model), self.source.reasons
         tokens = {index: ids for index, row in enumerate(prompts) if (ids := examiner.prompt_of(*row, thinks))}
         indexes = list(tokens)
         for position, answer, confidence in examiner.replies(list(tokens.values()), max_new_tokens):
@@ -157,6 +171,12 @@ class LanguageModeling(Task):
 
     def tokenizer_settings(self) -> dict[str, object]:
         return {"eos_token": self.source.tokenizer.eos_token}
+
+    def answer_settings(self) -> dict[str, object]:
+        source = self.source
+        reasons = source.reasons if source.thinking else self.encoder.has_thought
+        settings: dict[str, object] = {"enable_thinking": reasons, "thinking": source.thinking}
+        return settings | ({SINGLE_SPACE: True} if self.encoder.has_avoided_space else {})
 
     def card(self) -> Card:
         name = model_class(self.source, self.format.adapts_text_class).__name__

@@ -277,7 +277,7 @@ class Reporter:
 
     def compare_merged(self, folder: Path, device: torch.device, adapter_loss: float | None, rounding: float) -> None:
         """Print the merged model's loss beside the adapter's, if there is one."""
-        config = dataclasses.replace(self._plan.config, model=str(folder), base=None, chat_template=None)
+        config = dataclasses.replace(self._plan.config, model=str(folder), base=None, chat_template=None, thinking=None)
         line = str(folder)
         if not self._plan.source.gguf:  # whose merge has made its own check
             line += f"\nrounding changed the adapter's update by {rounding:.0%}"

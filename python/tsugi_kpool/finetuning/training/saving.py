@@ -8,7 +8,6 @@ from peft.utils import CONFIG_NAME, SAFETENSORS_WEIGHTS_NAME
 from transformers import TrainerState
 
 from ...comm.base_record import RECORD
-from ...data.tokens.encoder import Encoder
 from ...hf_trainer.shared_run import run_step_of
 from ..console import Console
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in
@@ -21,7 +20,7 @@ def inference_files(plan: Plan, model: PeftModel) -> dict[str, str]:
     task, tokenizer, examples = plan.task, plan.source.tokenizer, plan.data.examples
     settings = {
         "system": examples.system,
-        "enable_thinking": isinstance(task.encoder, Encoder) and task.encoder.has_thought,
+        "enable_thinking": False,
         "tools": examples.tools,
         "columns": plan.config.columns,
         "longest": plan.data.longest,

@@ -10,12 +10,12 @@ from torch import nn
 from transformers import AutoModelForCausalLM, GenerationConfig, PreTrainedModel
 
 from ..errors import UnsupportedError
-from .chat import set_template
+from .chat import Chat
 from .config import read_decoder
 from .corrections import correct, is_only_for_ollama, token_differences
 from .file import GgufFile
 from .location import locate
-from .manifest import Manifest
+from .manifest import manifest_beside
 from .tokenizer import read_tokenizer, stop_ids
 from .weights import Weights
 
@@ -26,7 +26,7 @@ class StoredModel:
     def __init__(self, name: str, revision: str = ""):
         location = locate(name, revision)
         self.revision = location.revision
-        self.manifest = location.manifest or Manifest(location.path)
+        self.manifest = location.manifest or manifest_beside(location.path)
         self.file = file = GgufFile(location.path)
         if (kind := file.get("general.type", str, "model")) != "model":
             raise UnsupportedError(f"its general.type is {kind}, expected a model")
@@ -43,16 +43,14 @@ class StoredModel:
 
         self.tokenizer = tokenizer = read_tokenizer(file, config.vocab_size)
         config.bos_token_id, config.eos_token_id = tokenizer.bos_token_id, tokenizer.eos_token_id
-        stops = stop_ids(file, tokenizer)
-        self.generation = GenerationConfig(bos_token_id=tokenizer.bos_token_id, eos_token_id=stops)
-
-        #: Why the tokenizer has no chat template, which a caller may supply.
-        self.template_error = ""
+        #: The tokens on which the file itself makes an engine stop.
+        self.stop_ids = stop_ids(file, tokenizer)
         embedded = file.get("tokenizer.chat_template", str, "")
-        try:
-            set_template(tokenizer, embedded, self.manifest, tokenizer.convert_ids_to_tokens(stops))
-        except UnsupportedError as error:
-            self.template_error = str(error)
+        self.chat = Chat(tokenizer, embedded, self.manifest, tokenizer.convert_ids_to_tokens(self.stop_ids))
+
+        closing = [tokenizer.convert_tokens_to_ids(self.chat.closing)] if self.chat.closing else []
+        stops = [*dict.fromkeys([*self.stop_ids, *closing])]
+        self.generation = GenerationConfig(bos_token_id=tokenizer.bos_token_id, eos_token_id=stops)
 
     @property
     def format(self) -> str:

@@ -1,146 +1,137 @@
-"""Render a conversation without tools as Ollama's Go template would. Any syntax that is not known here is refused."""
+"""Compile Ollama's Go template to a Jinja template that gives the same prompts, with tools and in both modes.
 
-import ast
-import operator
-import re
+The Go template becomes a macro, statement by statement. ``ollama.jinja`` builds the values that Ollama passes to it.
+"""
+
+import itertools
 from collections import ChainMap
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from ..errors import UnsupportedError
-
-_STRING = r'"(?:\\.|[^"\\])*"|`[^`]*`'
-_ACTION = re.compile(
-    rf'(?:\s*\{{\{{-\s|\{{\{{)(/\*.*?\*/|(?:{_STRING}|[^"`])*?)(?:\s-\}}\}}\s*|\}}\}})', re.DOTALL | re.ASCII
-)
-_WORD = re.compile(rf"{_STRING}|:=|\)[.\w]*|[(=|]|[^\s(),:=|]+")
-_FUNCTIONS: dict[str, Callable[..., object]] = {
-    **{name: getattr(operator, name) for name in ("ne", "lt", "le", "gt", "ge")},
-    "eq": lambda first, *others: first in others,
-    "and": lambda *values: next((value for value in values if not value), values[-1]),
-    "or": lambda *values: next(filter(None, values), values[-1]),
-    "not": operator.not_,
-    "len": len,
-    "index": operator.getitem,
-    "slice": lambda items, start=0, stop=None: items[start:stop],
-}
-_EMPTY = dict.fromkeys(("System", "Prompt", "Response", "Suffix", "Tools", "ToolCalls", "Images", "Thinking"), "")
-_END = "\0"
-#: The variables, and under "." the current value.
-Scope = ChainMap[str, object]
+from .go_expressions import Value, as_text, compile_pipeline
+from .go_syntax import Action, Node, fields_in, parse, reasoning_tags, until_response
+from .template import quoted
 
 
-class _Action(NamedTuple):
-    words: list[str]
-    body: Sequence["str | _Action"] = ()
-    otherwise: Sequence["str | _Action"] = ()
+class Settings(NamedTuple):
+    """What the compiled template needs besides the Go code. Ollama itself never closes the last answer."""
+
+    #: The stop token that closes the last answer.
+    closing: str = ""
+    #: What the Go template prints after the last answer, and the closing replaces.
+    surplus: str = ""
+    #: Whether the Go template prints only the text or only the calls of an answer that has both.
+    drops_text_or_calls: bool = False
+    #: Whether a whole tool is printed as JSON, as in Ollama 0.30 and later, instead of as a Go struct.
+    has_json_tools: bool = False
 
 
-def render(template: str, turns: Sequence[str], system: str | None = None) -> str:
-    """Return the prompt for turns that begin and end with the user's."""
-    try:
-        nodes, _ = _parse(enumerate(_ACTION.split(template)))
-        if ".Messages" in template:
-            roles = ([("system", system)] if system else []) + [*zip(["user", "assistant"] * len(turns), turns)]
-            messages = [_EMPTY | {"Role": role, "Content": text} for role, text in roles]
-            return _execute(nodes, System=system or "", Messages=messages)
+def to_jinja(template: str, settings: Settings) -> str:
+    """Raise ``UnsupportedError`` for syntax that is not known. An unknown function fails only where it is called."""
+    nodes = parse(template)
+    fields = fields_in(nodes)
+    has_messages = "Messages" in fields
+    if has_messages:
+        macros = _macro("go_last", nodes)
+    else:  # such a template describes one exchange, and the last one ends with its response
+        nodes += [] if "Response" in fields else [Action([".Response"])]
+        macros = _macro("go_exchange", nodes) + _macro("go_last", until_response(nodes)[0])
 
-        # An older template describes one exchange, and the last one ends before its response.
-        nodes += [] if ".Response" in template else [_Action([".Response"])]
-        exchanges = zip([system or "", *[""] * len(turns)], turns[::2], [*turns[1::2], _END])
-        texts = (_execute(nodes, System=own, Prompt=prompt, Response=response) for own, prompt, response in exchanges)
-        return "".join(texts).partition(_END)[0]
-    except (LookupError, TypeError, ValueError, SyntaxError) as error:
-        raise UnsupportedError(f"Ollama's template uses {error}, which is not supported") from error
-
-
-def _parse(pieces: Iterator[tuple[int, str]]) -> tuple[list[str | _Action], list[str]]:
-    """Read texts and actions, which alternate, up to ``else`` or ``end``. Return them, and the words of that action."""
-    nodes: list[str | _Action] = []
-    for index, piece in pieces:
-        if index % 2 == 0:
-            nodes.append(piece)
-        elif not piece.startswith("/*"):
-            words = _WORD.findall(piece)
-            if words[0] in ("else", "end"):
-                return nodes, words
-            nodes.append(_parse_block(words, pieces) if words[0] in ("if", "with", "range") else _Action(words))
-    return nodes, []
+    tags = reasoning_tags(nodes) or ("", "")
+    values = {**settings._asdict(), "has_messages": has_messages, "opens": tags[0], "closes": tags[1]}
+    constants = [f"{{%- set go_{name} = {_constant(value)} -%}}" for name, value in values.items()]
+    runtime = Path(__file__).with_name("ollama.jinja").read_text(encoding="utf-8")
+    return "\n".join([*constants, *macros, runtime])
 
 
-def _parse_block(words: list[str], pieces: Iterator[tuple[int, str]]) -> _Action:
-    body, (closing, *chained) = _parse(pieces)
-    if closing == "end":
-        return _Action(words, body)
-    return _Action(words, body, [_parse_block(chained, pieces)] if chained else _parse(pieces)[0])
+def _constant(value: str | bool) -> str:
+    return quoted(value) if isinstance(value, str) else str(value).lower()
 
 
-def _execute(nodes: Sequence[str | _Action], **values: object) -> str:
-    return "".join(_run(nodes, ChainMap(dict.fromkeys("$.", _EMPTY | values))))
+def _macro(name: str, nodes: Sequence[Node]) -> list[str]:
+    scope = ChainMap(dict.fromkeys("$.", Value("root")))
+    body = ["{%- set go = namespace() -%}", *_Compiler().statements(nodes, scope)]
+    return [f"{{%- macro {name}(root) -%}}", *_indented(body), "{%- endmacro -%}"]
 
 
-def _run(nodes: Sequence[str | _Action], scope: Scope) -> Iterator[str]:
-    for node in nodes:
-        if isinstance(node, str):
-            yield node
-            continue
-
-        match node.words:
-            case ["if" | "with" as keyword, *words]:
-                value = _call(iter(words), scope)
-                inner = scope.new_child({".": value} if value and keyword == "with" else {})
-                yield from _run(node.body if value else node.otherwise, inner)
-            case ["range", *words]:
-                yield from _loop(node, words, scope)
-            case [name, ":=", *words]:
-                scope[name] = _call(iter(words), scope)
-            case [name, "=", *words]:
-                owner = [each for each in scope.maps if name in each][0]
-                owner[name] = _call(iter(words), scope)
-            case words:
-                yield str(_call(iter(words), scope))
+def _indented(lines: Sequence[str] | Iterator[str]) -> list[str]:
+    return [f"  {line}" for line in lines]
 
 
-def _loop(node: _Action, words: list[str], scope: Scope) -> Iterator[str]:
-    names = words[: words.index(":=")] if ":=" in words else []
-    items = _call(iter(words[len(names) + bool(names) :]), scope)
-    if not (items and isinstance(items, list)):
-        yield from _run(node.otherwise, scope.new_child())
-        return
+class _Compiler:
+    """Each declaration gets its own attribute of the namespace ``go``, so that Jinja's scopes do not matter."""
 
-    for index, item in enumerate(items):
-        yield from _run(node.body, scope.new_child({".": item, **dict(zip(names[::-1], (item, index)))}))
+    def __init__(self) -> None:
+        self._numbers = itertools.count()
+
+    def statements(self, nodes: Sequence[Node], outer: ChainMap[str, Value]) -> Iterator[str]:
+        scope = outer.new_child()
+        for node in nodes:
+            if isinstance(node, str):
+                yield f"{{{{- {quoted(node)} -}}}}"
+            elif node.words[0] in ("if", "with"):
+                yield from self._condition(node, scope.new_child())
+            elif node.words[0] == "range":
+                yield from self._loop(node, scope.new_child())
+            elif node.words in (["break"], ["continue"]):
+                yield f"{{%- {node.words[0]} -%}}"
+            else:
+                targets, value = _split(node.words, scope)
+                if targets:
+                    yield self._assign(targets[0], targets[-1], value, scope)
+                else:
+                    yield f"{{{{- {as_text(value, 'go_action')} -}}}}"
+
+    def _condition(self, node: Action, scope: ChainMap[str, Value]) -> Iterator[str]:
+        targets, value = _split(node.words[1:], scope)
+        if targets:
+            yield self._assign(targets[0], targets[-1], value, scope)
+            value = scope[targets[0]]
+
+        inner = scope.new_child()
+        if node.words[0] == "with":
+            yield self._assign(".", ":=", value, inner)
+        yield f"{{%- if {value.code} -%}}"
+        yield from _indented(self.statements(node.body, inner))
+        yield from self._otherwise(node, scope)
+
+    def _loop(self, node: Action, scope: ChainMap[str, Value]) -> Iterator[str]:
+        targets, value = _split(node.words[1:], scope)
+        inner = scope.new_child()
+        yield self._assign("items", ":=", value, inner)
+
+        items = inner["items"].code
+        keys = f"{items}.keys() | list | sort(case_sensitive=true) if {items} is mapping else range({items} | length)"
+        element = Value(f"{items}[key]")
+        # The properties of a tool are a map in Go, and a list with their keys here.
+        key = Value(f"{element.code}['#key'] if {element.code} is mapping and '#key' in {element.code} else key")
+
+        body = [self._assign(".", ":=", element, inner)]
+        for name, each in zip(reversed(targets[:-1]), (element, key)):
+            body.append(self._assign(name, targets[-1], each, inner))
+        body += self.statements(node.body, inner)
+
+        yield f"{{%- if {items} -%}}"
+        yield from _indented([f"{{%- for key in ({keys}) -%}}", *_indented(body), "{%- endfor -%}"])
+        yield from self._otherwise(node, scope)
+
+    def _otherwise(self, node: Action, scope: ChainMap[str, Value]) -> Iterator[str]:
+        if node.otherwise:
+            yield "{%- else -%}"
+            yield from _indented(self.statements(node.otherwise, scope))
+        yield "{%- endif -%}"
+
+    def _assign(self, name: str, operator: str, value: Value, scope: ChainMap[str, Value]) -> str:
+        if operator == ":=":
+            scope[name] = Value(f"go.v{next(self._numbers)}", value.field)
+        elif name not in scope:
+            raise UnsupportedError(f"Ollama's template assigns to {name}, which it has not declared")
+        return f"{{%- set {scope[name].code} = {value.code} -%}}"
 
 
-def _call(words: Iterator[str], scope: Scope) -> object:
-    """Evaluate a value, or a function with its arguments, up to a closing parenthesis and the fields after that."""
-    values, fields = [], ""
-    for word in words:
-        if word.startswith(")"):
-            fields = word[1:]
-            break
-        values.append(_call(words, scope) if word == "(" else _value(word, scope))
-
-    first, *arguments = values
-    return _field(first(*arguments) if callable(first) else first, fields)
-
-
-def _value(word: str, scope: Scope) -> object:
-    if word[0] in "$.":
-        name, _, fields = word.partition(".")
-        return _field(scope[name or "."], fields)
-    if word[0] == "`":
-        return word[1:-1]
-    if word[0] == '"':  # in Go, \x gives a byte
-        return ast.literal_eval(f"b{word}").decode() if r"\x" in word else ast.literal_eval(word)
-    if word in ("true", "false"):
-        return word == "true"
-    return int(word) if word.lstrip("-").isdigit() else _FUNCTIONS[word]
-
-
-def _field(value: object, path: str) -> object:
-    for name in filter(None, path.split(".")):
-        if not isinstance(value, dict):
-            raise KeyError(name)
-        value = value[name]
-    return value
+def _split(words: list[str], scope: ChainMap[str, Value]) -> tuple[list[str], Value]:
+    """Return the variables that an action assigns, followed by its operator, and the value of its pipeline."""
+    count = next((index + 1 for index, word in enumerate(words[:3]) if word in (":=", "=")), 0)
+    return words[:count], compile_pipeline(words[count:], scope)

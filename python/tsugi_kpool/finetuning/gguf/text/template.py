@@ -11,17 +11,23 @@ _DEFAULT_SYSTEM = (
 )
 
 
+def quoted(text: str) -> str:
+    """Return a string literal of Jinja."""
+    return "'" + text.translate(_ESCAPES) + "'"
+
+
 def printed(text: str) -> str:
     """Return Jinja code that prints this text."""
-    return "{{ '" + text.translate(_ESCAPES) + "' }}" if text else ""
+    return "{{ " + quoted(text) + " }}" if text else ""
+
+
+def with_default_system(template: str, system: str | None) -> str:
+    """Return a template that adds this system prompt to a conversation without one."""
+    return _DEFAULT_SYSTEM.replace("SYSTEM", system.translate(_ESCAPES)) + template if system else template
 
 
 def chat_templates(tokenizer: PreTrainedTokenizerBase, system: str | None, prompt_prefix: str) -> dict[str, str]:
     """Return the tokenizer's templates by name, with a default system prompt and the text before every prompt."""
-    start = printed(prompt_prefix)
-    if system:
-        start += _DEFAULT_SYSTEM.replace("SYSTEM", system.translate(_ESCAPES))
-
     templates = tokenizer.chat_template or {}
     named = templates if isinstance(templates, dict) else {"default": templates}
-    return {name: start + text for name, text in named.items()}
+    return {name: printed(prompt_prefix) + with_default_system(text, system) for name, text in named.items()}

@@ -30,6 +30,7 @@ from ...console import Console
 from ...dataset import Examples
 from ...errors import FinetuneError
 from ...folder import note_run, noted_run
+from ...models.source import SINGLE_SPACE
 from ...planning.plan import Plan
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
@@ -66,6 +67,20 @@ def earlier_classifier_format(plan: Plan) -> int | None:
     stored = next((_classifier_format(each) for each in reversed(runs) if each.get("data") in digests), None)
     can_continue = (4,) if config.problem_type else (3, 4)  # format 3 has no --problem-type
     return stored if stored in can_continue and stored != own["--run-format"] else None
+
+
+def earlier_prompts(plan: Plan) -> Mapping[str, object] | None:
+    """Return the settings of a run at a new worker's coordinator, if only its prompts differ from this plan's."""
+    config, own = plan.config, plan.settings
+    may_differ = "--thinking" in own or SINGLE_SPACE in own or plan.source.gguf is not None
+    if config.overwrite or plan.is_resumed or not may_differ or not is_elastic(config):
+        return None
+
+    shared = {name: own[name] for name in ("data", "--learning-rate", "--lora-r", "--seed")}
+    runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
+    if runs and any(runs[-1].get(name) != own.get(name) for name in ("chat template", "--thinking", SINGLE_SPACE)):
+        return runs[-1]
+    return None
 
 
 def _classifier_format(settings: Mapping[str, Any]) -> int:
