@@ -49,6 +49,8 @@ SUBJECTS = {
         "targets": "training.targets",
         "scores": "training.scores",
         "export": "training.export",
+        "ollama-library": "training.ollama_library",
+        "ollama-model": "training.ollama_model",
     },
     "Local SGD and pools": {
         "link": "training.link",

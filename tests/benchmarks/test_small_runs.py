@@ -1,6 +1,7 @@
 """Every benchmark runs to its result at a small size. Each gets a new interpreter, because many change global state."""
 
 import csv
+import json
 import re
 import shlex
 import subprocess
@@ -54,6 +55,10 @@ RUNS = [
         "del bench.GPU_CASES[1:]",
     ),
     Run("names --adapters 2 --tokens 2 --features 128 --new-tokens 2 --seconds 0", r"new_tokens 2, .*_ours \d"),
+    Run(
+        "ollama-model --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2 --tokens 8",
+        r"same_prompts: True\nprompts_as_trained: True",
+    ),
     Run("plans --jobs 5", r"\d MB before the first step|are skipped", "bench.POINTS = dict([bench.POINTS.popitem()])"),
     Run(
         "precision --model distilbert/distilgpt2 --steps 3 --seeds 1 --held-out 2",
@@ -79,6 +84,7 @@ OTHERS = {
     "test_encoder_benchmark_checks_its_gradients": "encoders",
     "test_large_writes_a_model_that_opens": "large",
     "test_link_benchmark_resumes": "link",
+    "test_ollama_library_trains_and_refuses": "ollama-library",
     "test_probe_benchmark": "probe",
     "test_scores_trains_each_contender": "scores",
     "test_sets_and_numbers_are_scored": "targets",
@@ -117,6 +123,15 @@ def test_benchmark_prints_its_result(run, tmp_path, monkeypatch):
     arguments = [each.format(folder=tmp_path) for each in shlex.split(run.arguments)]
     output = output_of(arguments, run.shrink)
     assert re.search(run.result, output), output
+
+
+@pytest.mark.exhaustive
+@pytest.mark.long("runs Ollama")
+def test_ollama_library_trains_and_refuses(tmp_path):
+    for name in ("llava", "qwen3-coder"):
+        (tmp_path / f"{name}.json").write_text(json.dumps({"template": "[INST] {{ .Prompt }} [/INST]"}))
+    output = output_of(["ollama-library", str(tmp_path), "--models", "llava", "qwen3-coder"])
+    assert "1 of 2 models work\n1 of 1 templates" in output and "32 experts" in output
 
 
 @pytest.mark.exhaustive
