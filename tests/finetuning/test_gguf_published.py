@@ -57,7 +57,9 @@ def test_every_family_has_a_file_that_opens_without_a_warning():
         ("gemma4", {"vision.block_count": 16, "audio.block_count": 12, "audio.attention.head_count": 8}),
         ("gemma2", {"rope.scaling.type": "linear", "rope.scale_linear": 1.0, "tensor_data_layout": "Meta AI"}),
         ("mistral", {"attention.sliding_window": 4096, "expert_count": 0, "expert_used_count": 0}),
-        ("deepseek-r1", {"rope.scaling.yarn_beta_fast": 32.0, "rope.scaling.finetuned": True}),
+        ("deepseek-r1", {"rope.scaling.yarn_beta_fast": 32.0, "rope.scaling.yarn_attn_factor": 0.878}),
+        ("smollm3", {"attention.rope_pattern": [True, True, True, False]}),
+        ("qwen3.5", {"full_attention_interval": 2}),  # which recurrent_layers overrides
     ],
 )
 @torch.no_grad()
@@ -94,6 +96,7 @@ def test_unknown_keys_give_one_warning():
         ("phi4", {"phi3.rope.scaling.type": "yarn", "phi3.rope.scaling.factor": 2.0}, "RoPE scaling yarn"),
         ("phi3", {"phi3.rope.dimension_count": 32}, "rope_factors_short.weight has 32 values, expected 16"),
         ("ministral-3", {"mistral3.rope.scaling.beta_fast": 4.0}, "beta_fast is 4.0"),
+        ("smollm3", {"smollm3.attention.rope_pattern": [True] * 4}, "rope_pattern is .True, True, True, True."),
         ("granite4:h", {"granitehybrid.ssm.group_count": 2}, "mamba_n_groups is 2"),
         ("lfm2", {"lfm2.attention.sliding_window": 30}, "sliding_window is 30"),
     ],

@@ -1,5 +1,7 @@
 """The families whose layers are all like Llama's."""
 
+from transformers import PretrainedConfig
+
 from ..errors import UnsupportedError
 from .decoder import Decoder, Metadata, NeutralKeys
 from .rope import ORIGINAL_CONTEXT, PARTIAL
@@ -137,6 +139,10 @@ class SmolLM3(Decoder):
     model_types = ("smollm3",)
     architecture = "smollm3"
     interleaves_rope = True
+
+    def __init__(self, config: PretrainedConfig):
+        super().__init__(config)
+        self.neutral_keys = {"attention.rope_pattern": (config.no_rope_layers,)}
 
     def own_metadata(self) -> Metadata:
         has_rope = self.config.no_rope_layers  # in spite of its name

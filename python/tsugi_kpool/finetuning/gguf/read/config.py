@@ -20,7 +20,8 @@ from .weights import values_of
 
 #: Keys that the config has in another form, or that the shapes of the tensors confirm.
 _TRANSLATED = re.compile(
-    r"block_count|nextn_predict_layers|feed_forward_length|attention\.(head_count_kv|sliding_window(_pattern)?)"
+    r"block_count|nextn_predict_layers|feed_forward_length|full_attention_interval"
+    r"|attention\.(head_count_kv|sliding_window(_pattern)?)"
     r"|rope\.(dimension_sections|scale_linear|scaling\.(type|original_context_length))"
 )
 #: Keys that are known to change the computation, with the values at which they do not. Most use 0 for "absent".
@@ -40,7 +41,8 @@ _HARMLESS = re.compile(
     r"(vision|audio|mm|ssm)\..*|expert_.*|.*_token_(id|index)|.*(mrope_sections?|mrope_interleaved|merge_size)"
     r"|vocab_size|use_parallel_residual|tensor_data_layout|deepstack_mapping"
     r"|attention\.(head_dim|layer_norm_epsilon|recurrent_layers|temperature_length)"
-    r"|rope\.((local|global)\.freq_base|freq_base_swa|scaling\.(finetuned|(yarn_)?beta_(fast|slow)))"
+    r"|rope\.((local|global)\.freq_base|freq_base_swa)"
+    r"|rope\.scaling\.(finetuned|(yarn_)?beta_(fast|slow)|yarn_(attn|ext)_factor)"
 )
 #: A file with this key has rotated weights, whose inputs the engine rotates too.
 _ROTATED = "prism.hadamard.version"
