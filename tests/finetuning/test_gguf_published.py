@@ -4,6 +4,7 @@ import re
 import warnings
 from pathlib import Path
 
+import gguf
 import numpy as np
 import peft
 import pytest
@@ -23,11 +24,13 @@ from tsugi_kpool.finetuning.gguf.write.requantized import Requantized
 from tsugi_kpool.finetuning.models.source import open_gguf
 
 IDS = torch.arange(96) * 7 % 200 + 10
+QKV = ("attn_qkv", "attn_q", "attn_k", "attn_v")
 FACTS = {"Where is it?": "Lima", "And tea?": "Oslo"}
 
 
-def adapted(base):
-    config = peft.LoraConfig(target_modules="all-linear", exclude_modules=["per_layer_model_projection"])
+def adapted(base, excluded=("per_layer_model_projection",)):
+    torch.manual_seed(0)
+    config = peft.LoraConfig(target_modules="all-linear", exclude_modules=list(excluded))
     model = peft.get_peft_model(base, config)
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:
@@ -117,6 +120,65 @@ def test_keys_that_change_the_model_are_refused(name, changes, message):
 def test_train_warns_of_an_engine_that_computes_something_else(name, changes, warning, capsys):
     assert main(["train", write_published(name, changes=changes), "builtin:faq", "--out", "faq", "--dry-run"]) == 0
     assert warning in " ".join(capsys.readouterr().err.split())
+
+
+def fused(path, name, *parts):
+    """Rewrite a file as llama.cpp's converter writes it when it stacks these modules."""
+    reader = gguf.GGUFReader(path)
+    arrays = {each.name: (each.data, each.tensor_type) for each in reader.tensors}
+    for first in [each for each in arrays if f".{parts[0]}." in each]:
+        members = [arrays.pop(first.replace(parts[0], part)) for part in parts]
+        arrays[first.replace(parts[0], name)] = np.concatenate([data for data, _ in members]), members[0][1]
+
+    writer = gguf.GGUFWriter(f"{name}.gguf", reader.fields["general.architecture"].contents())
+    for key, field in reader.fields.items():
+        if not key.startswith(("GGUF.", "general.architecture")):
+            writer.add_key_value(key, field.contents(), *field.types)
+    for key, (data, kind) in arrays.items():
+        writer.add_tensor(key, data, raw_dtype=kind)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return f"{name}.gguf"
+
+
+@pytest.mark.parametrize(
+    ("name", "fusions"),
+    [
+        ("qwen3.5", [("attn_qkv_gate", "attn_qkv", "attn_gate"), ("ssm_beta_alpha", "ssm_beta", "ssm_alpha"), QKV]),
+        ("qwen2.5", [QKV]),
+        ("llama3", [QKV]),
+    ],
+)
+@pytest.mark.parametrize("format", ["F16", "Q8_0"])
+@torch.no_grad()
+def test_fused_tensors_are_read_and_merged(name, fusions, format):
+    """The adapter leaves out a part of each fused tensor."""
+    path = write_published(name, format=format)
+    expected = adapted(load_gguf(path, dtype=torch.float32)[0], ["k_proj", "in_proj_b"])(IDS[None]).logits
+    for fusion in fusions:
+        path = fused(path, *fusion)
+    model = adapted(load_gguf(path, dtype=torch.float32)[0], ["k_proj", "in_proj_b"])
+    assert model(IDS[None]).logits.equal(expected)
+
+    model.save_pretrained("lora")
+    assert main(["export", "lora", "merged", "--mode", "merged", "--gguf", "16bit"]) == 0
+    assert GgufFile(Path("merged/model.gguf")).tensors.keys() == GgufFile(Path(path)).tensors.keys()
+    torch.testing.assert_close(
+        load_gguf("merged", dtype=torch.float32)[0](IDS[None]).logits, expected, atol=0.02, rtol=0
+    )
+
+
+@needs_llama_cpp
+@pytest.mark.long("runs llama.cpp")
+def test_llama_cpp_serves_the_adapter_of_a_fused_tensor():
+    path = fused(write_published("llama3"), *QKV)
+    model = adapted(load_gguf(path, dtype=torch.float32)[0], ["k_proj"])
+    model.save_pretrained("lora")
+    assert main(["export", "lora", "out", "--mode", "gguf"]) == 0
+    with llama_server("-m", path, "--lora", "out/adapter.gguf", "-c", 256, "--cache-ram", 0) as server:
+        assert errors_of(server, model).max() < 0.02
 
 
 @torch.no_grad()

@@ -15,6 +15,8 @@ SLIDING, FULL = "sliding_attention", "full_attention"
 #: The keys after ``ARCHITECTURE.``. A list has a value for each layer.
 Metadata = dict[str, int | float | str | Sequence[int]]
 NeutralKeys = Mapping[str, tuple[object, ...]]
+#: For each tensor that stacks others, their names and their numbers of rows.
+Fused = dict[str, dict[str, int]]
 
 
 class Decoder:
@@ -69,6 +71,8 @@ class Decoder:
 
         #: What the user should know.
         self.warnings: list[str] = []
+        #: Those of the file from which the decoder was read. Our writer makes none.
+        self.fused: Fused = {}
         self.context: int = config.max_position_embeddings
         self.metadata = self._common_metadata() | self.own_metadata()
         if self.window and not self.has_same_windows():

@@ -28,7 +28,7 @@ class Llama(Decoder):
     @classmethod
     def own_fields(cls, settings: Settings) -> Fields:
         return {
-            "attention_bias": "blk.0.attn_q.bias" in settings.shapes,
+            "attention_bias": not settings.shapes.keys().isdisjoint(("blk.0.attn_q.bias", "blk.0.attn_qkv.bias")),
             "mlp_bias": "blk.0.ffn_up.bias" in settings.shapes,
         }
 

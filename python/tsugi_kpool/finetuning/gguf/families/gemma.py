@@ -148,6 +148,7 @@ class Gemma4(_Gemma):
         if not 0 <= shared <= len(kinds) - 2:
             raise settings.unexpected("attention.shared_kv_layers", f"a number from 0 to {len(kinds) - 2}")
 
+        with_values = (f"blk.{kinds.index(FULL)}.{module}.weight" for module in ("attn_v", "attn_qkv"))
         heads = dict(zip(kinds, settings.key_value_heads))
         widths = settings.per_layer("feed_forward_length")
         return {
@@ -158,7 +159,7 @@ class Gemma4(_Gemma):
             "global_head_dim": settings.head_dim,
             "num_key_value_heads": heads[SLIDING],
             "num_global_key_value_heads": heads[FULL],
-            "attention_k_eq_v": f"blk.{kinds.index(FULL)}.attn_v.weight" not in settings.shapes,
+            "attention_k_eq_v": settings.shapes.keys().isdisjoint(with_values),
             "num_kv_shared_layers": shared,
             "use_double_wide_mlp": widths[-1] != widths[0],
             "hidden_size_per_layer_input": settings.get("embedding_length_per_layer_input", int, 0),

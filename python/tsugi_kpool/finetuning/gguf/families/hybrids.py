@@ -77,7 +77,7 @@ class Qwen35(_Hybrid):
 
     @classmethod
     def own_fields(cls, settings: Settings) -> Fields:
-        attends = [f"blk.{layer}.attn_q.weight" in settings.shapes for layer in range(settings.layers)]
+        attends = [f"blk.{layer}.attn_output.weight" in settings.shapes for layer in range(settings.layers)]
         rope = {
             PARTIAL: settings.size("rope.dimension_count") / settings.head_dim,
             "mrope_section": settings.get("rope.dimension_sections", list)[:3],

@@ -16,6 +16,7 @@ from ..families import family_of
 from ..families.decoder import Decoder, NeutralKeys
 from ..families.settings import Settings
 from .file import GgufFile
+from .fused import find_fused
 from .weights import values_of
 
 #: Keys that the config has in another form, or that the shapes of the tensors confirm.
@@ -57,6 +58,7 @@ def read_decoder(file: GgufFile) -> Decoder:
     decoder = family(AutoConfig.for_model(**family.fields(settings)))
     _compare_keys(settings, decoder)
     _compare_rope(settings, decoder)
+    decoder.fused = find_fused(file, decoder)
     return decoder
 
 

@@ -1,5 +1,6 @@
 """Open a GGUF file with the ``gguf`` package, and refuse one that is truncated or damaged."""
 
+import copy
 import struct
 from collections.abc import Sequence
 from pathlib import Path
@@ -166,6 +167,13 @@ class StoredTensor:
         self.format = tensor.tensor_type.name
         self.shape = torch.Size(tensor.shape.tolist()[::-1])
         self.offset, self.nbytes = int(tensor.data_offset), int(tensor.n_bytes)
+
+    def narrow(self, start: int, length: int) -> "StoredTensor":
+        """Return some rows of a matrix, or some values of a vector that is not quantized."""
+        part, stride = copy.copy(self), self.nbytes // self.shape[0]
+        part.shape = torch.Size([length, *self.shape[1:]])
+        part.offset, part.nbytes = self.offset + start * stride, length * stride
+        return part
 
     def within(self, mapped: Mapped) -> Tensor:
         return mapped[self._file][self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)

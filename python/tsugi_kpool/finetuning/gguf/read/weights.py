@@ -16,6 +16,7 @@ from ..families.decoder import Decoder
 from ..families.names import OUTPUT, module_of, name_of
 from .corrections import OTHER_MODELS, stored_name
 from .file import GgufFile, Mapped, StoredTensor
+from .fused import separated
 
 FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
@@ -25,26 +26,27 @@ class Weights:
 
     def __init__(self, file: GgufFile, decoder: Decoder):
         self._file, self._decoder = file, decoder
+        self._tensors = separated(file, decoder.fused)
         #: For each weight of transformers, the names of the tensors that have its rows, in equal parts.
         self._names: dict[str, list[str]] = {}
         for weight, empty in decoder.weights.items():
-            if weight != "lm_head.weight" or OUTPUT in file.tensors:
+            if weight != "lm_head.weight" or OUTPUT in self._tensors:
                 parts = decoder.parts(weight, empty)
                 self._names[weight] = [self._find(part, values.shape) for part, values in parts.items()]
 
         used = {name for names in self._names.values() for name in names}
-        others = file.tensors.keys() - used - decoder.rope.tensors.keys()
+        others = self._tensors.keys() - used - decoder.rope.tensors.keys()
         if unknown := sorted(name for name in others if not self._is_unused(name)):
             raise UnsupportedError(f"the tensor {unknown[0]} is unknown")
-        for format in {file.tensors[name].format for name in used}:
+        for format in {self._tensors[name].format for name in used}:
             _check_format(format)
 
     def _find(self, part: str, shape: torch.Size) -> str:
         name = stored_name(self._file, name_of(self._decoder, part))
-        if name not in self._file.tensors:
+        if name not in self._tensors:
             raise UnsupportedError(f"it has no tensor {name}")
 
-        found = self._file.tensors[name].shape
+        found = self._tensors[name].shape
         if [size for size in found if size != 1] != [size for size in shape if size != 1]:
             raise UnsupportedError(f"{name} has the shape {[*found]}, but the metadata implies {[*shape]}")
         return name
@@ -64,7 +66,7 @@ class Weights:
         total = 0
         for weight, names in self._names.items():
             if self._stays_quantized(weight):
-                total += sum(self._file.tensors[name].nbytes for name in names)
+                total += sum(self._tensors[name].nbytes for name in names)
             else:
                 total += self._decoder.weights[weight].numel() * dtype.itemsize
         return total
@@ -72,7 +74,7 @@ class Weights:
     def load(self, dtype: torch.dtype) -> Iterator[tuple[str, Tensor]]:
         mapped = self._file.mapped()
         for weight, names in self._names.items():
-            stored, shape = self._file.tensors[names[0]], self._decoder.weights[weight].shape
+            stored, shape = self._tensors[names[0]], self._decoder.weights[weight].shape
             if self._stays_quantized(weight):
                 blocks = _joined([self._blocks(name, mapped) for name in names])
                 yield weight, GgufWeight(blocks, stored.format, shape[1], dtype)
@@ -90,7 +92,7 @@ class Weights:
                 continue
 
             part, row = divmod(sampled_row(shape[0]), shape[0] // len(names))
-            stored = self._file.tensors[names[part]]
+            stored = self._tensors[names[part]]
             rows, columns = self._orders(names[part])
             if columns is None:
                 values = values_of(stored, stored.read_row(row if rows is None else int(rows[row])))
@@ -99,11 +101,11 @@ class Weights:
 
     def _blocks(self, name: str, mapped: Mapped) -> Tensor:
         """What is copied is read from the file, so that its mapped pages take no memory."""
-        stored, (rows, _) = self._file.tensors[name], self._orders(name)
+        stored, (rows, _) = self._tensors[name], self._orders(name)
         return stored.within(mapped) if rows is None else stored.read()[rows]
 
     def _matrix(self, name: str, mapped: Mapped, dtype: torch.dtype) -> Tensor:
-        stored, (rows, columns) = self._file.tensors[name], self._orders(name)
+        stored, (rows, columns) = self._tensors[name], self._orders(name)
         if rows is None and columns is None and FLOATS.get(stored.format) is dtype:
             return stored.within(mapped).view(dtype)
 
@@ -114,13 +116,13 @@ class Weights:
     def _stays_quantized(self, weight: str) -> bool:
         """Columns cannot move from one block to another, and all rows of a matrix have one type."""
         names = self._names[weight]
-        format, *others = {self._file.tensors[name].format for name in names}
+        format, *others = {self._tensors[name].format for name in names}
         is_matrix = self._decoder.weights[weight].ndim == 2
         return is_matrix and format not in FLOATS and not others and self._orders(names[0])[1] is None
 
     def _orders(self, name: str) -> list[Tensor | None]:
         """Return where the file has each row and each column of a matrix, or None if they are in order."""
-        rows, columns = map(torch.arange, self._file.tensors[name].shape)
+        rows, columns = map(torch.arange, self._tensors[name].shape)
         moved = self._decoder.rearrange_factors(module_of(name), rows[:, None], columns[None])
         orders = (each.flatten() for each in moved)
         return [None if (order.diff() == 1).all() else order.argsort() for order in orders]

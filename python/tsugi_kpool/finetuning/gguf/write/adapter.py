@@ -58,7 +58,16 @@ def read_factors(adapter: str, decoder: Decoder) -> dict[str, Factors]:
 
     if OUTPUT in factors and decoder.config.tie_word_embeddings:
         raise UnsupportedError("it adapts lm_head, which is tied to the embedding")
+    for name, parts in decoder.fused.items():
+        if any(part in factors for part in parts):
+            factors[name] = _stacked({part: factors.pop(part, None) for part in parts}, parts)
     return factors
+
+
+def _stacked(updates: dict[str, Factors | None], rows: dict[str, int]) -> Factors:
+    """Return the update of a fused tensor, whose rank is the sum of the ranks of its parts."""
+    ups = [update.up if update else torch.zeros(rows[part], 0) for part, update in updates.items()]
+    return Factors(torch.block_diag(*ups), torch.cat([update.down for update in updates.values() if update]))
 
 
 def check_served(factors: dict[str, Factors], decoder: Decoder) -> None:
