@@ -379,8 +379,20 @@ def _with_one_unit(first: str, second: str) -> str:
     return f"{number if second.endswith(f' {unit}') else first} / {second}"
 
 
+def gguf_families_table() -> str:
+    from tsugi_kpool.finetuning.gguf.families import DECODERS as FAMILIES
+
+    rows = []
+    for family in FAMILIES:
+        model_types = ", ".join(f"`{name}`" for name in family.model_types)
+        scalings = ", ".join(f"`{name}`" for name in family.rope_types if name != "default")
+        rows.append([family.title, model_types, scalings or "none"])
+    return markdown.table(["Family", "`model_type`", "RoPE scaling"], rows)
+
+
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
+    yield ROOT / "docs" / "gguf.md", gguf_families_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
