@@ -9,6 +9,7 @@ import numpy as np
 import peft
 import pytest
 import torch
+from transformers import AutoTokenizer
 
 from support.engines import Ollama, llama_server, needs_llama_cpp, needs_ollama
 from support.families import conversation
@@ -120,6 +121,25 @@ def test_keys_that_change_the_model_are_refused(name, changes, message):
 def test_train_warns_of_an_engine_that_computes_something_else(name, changes, warning, capsys):
     assert main(["train", write_published(name, changes=changes), "builtin:faq", "--out", "faq", "--dry-run"]) == 0
     assert warning in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.long("trains")
+def test_a_run_of_an_earlier_release_keeps_its_pre_tokenizer(monkeypatch):
+    """Those took the name "default" literally, although Ollama runs Tekken for Mistral."""
+    path = write_published("ministral-3")
+    rows = [{"question": text, "answer": "Lima"} for text in TEXTS]
+
+    def tokens_after(out, steps):
+        finetune(FinetuneConfig(path, rows, out, max_steps=steps, goal="memorize"))
+        return AutoTokenizer.from_pretrained(out).encode(TEXTS[0])
+
+    with monkeypatch.context() as earlier:
+        for module in "model", "tokenizer":
+            earlier.setattr(f"tsugi_kpool.finetuning.gguf.read.{module}.implied_pre_tokenizer", lambda file: None)
+        expected = tokens_after("earlier", 1)
+
+    assert tokens_after("earlier", 2) == expected
+    assert tokens_after("new", 1) == tokens_after("new", 2) == load_gguf(path)[1].encode(TEXTS[0]) != expected
 
 
 def fused(path, name, *parts):

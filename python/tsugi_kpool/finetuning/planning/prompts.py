@@ -35,6 +35,8 @@ def choose_prompts(
 
     is_current = examples.format.chooses_prompts
     source.avoids_double_space = SINGLE_SPACE in begun if begun else is_current
+    if begun and source.gguf and "pre-tokenizer" not in begun:
+        source.gguf.use_named_pre_tokenizer()
     if begun and source.gguf and not (source.adapter or config.chat_template):
         _keep_template(source, begun.get("chat template"))
 

@@ -92,6 +92,8 @@ class LanguageModeling(Task):
             identity["--thinking"] = self.source.thinking
         if self.encoder.has_avoided_space:
             identity[SINGLE_SPACE] = True
+        if self.source.gguf and self.source.gguf.implied_pre_tokenizer:
+            identity["pre-tokenizer"] = self.source.gguf.implied_pre_tokenizer
         return identity
 
     def pieces(self, example: Tokens) -> list[tuple[str, bool]]:

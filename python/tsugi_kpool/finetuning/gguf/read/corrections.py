@@ -35,12 +35,11 @@ def stored_name(file: GgufFile, name: str) -> str:
     return name
 
 
-def pre_tokenizer_of(file: GgufFile) -> str:
+def implied_pre_tokenizer(file: GgufFile) -> str | None:
     """Ollama runs the family's own pre-tokenizer where its converter has named none."""
-    name = file.get("tokenizer.ggml.pre", str, "default")
-    if name != "default":
-        return name
-    return {"mistral3": "tekken", "lfm2": "lfm2"}.get(file.architecture, name)
+    if file.get("tokenizer.ggml.model", str) != "gpt2" or file.get("tokenizer.ggml.pre", str, "default") != "default":
+        return None
+    return {"mistral3": "tekken", "lfm2": "lfm2"}.get(file.architecture)
 
 
 def token_differences(file: GgufFile) -> list[str]:

@@ -10,9 +10,10 @@ from torch import nn
 from transformers import AutoModelForCausalLM, GenerationConfig, PreTrainedModel
 
 from ..errors import UnsupportedError
+from ..text.pre_tokenizers import byte_level_steps
 from .chat import Chat
 from .config import read_decoder
-from .corrections import correct, is_only_for_ollama, token_differences
+from .corrections import correct, implied_pre_tokenizer, is_only_for_ollama, token_differences
 from .file import GgufFile
 from .location import locate
 from .manifest import manifest_beside
@@ -42,6 +43,8 @@ class StoredModel:
         config.name_or_path = os.path.abspath(name) if os.path.exists(name) else name
 
         self.tokenizer = tokenizer = read_tokenizer(file, config.vocab_size)
+        #: The pre-tokenizer, if it is not the one that the file names.
+        self.implied_pre_tokenizer = implied_pre_tokenizer(file)
         config.bos_token_id, config.eos_token_id = tokenizer.bos_token_id, tokenizer.eos_token_id
         #: The tokens on which the file itself makes an engine stop.
         self.stop_ids = stop_ids(file, tokenizer)
@@ -51,6 +54,13 @@ class StoredModel:
         closing = [tokenizer.convert_tokens_to_ids(self.chat.closing)] if self.chat.closing else []
         stops = [*dict.fromkeys([*self.stop_ids, *closing])]
         self.generation = GenerationConfig(bos_token_id=tokenizer.bos_token_id, eos_token_id=stops)
+
+    def use_named_pre_tokenizer(self) -> None:
+        """Split words as earlier releases did, for a run that one of them began."""
+        if self.implied_pre_tokenizer:
+            backend = self.tokenizer.backend_tokenizer
+            backend.pre_tokenizer, backend.model.ignore_merges = byte_level_steps("default")
+            self.implied_pre_tokenizer = None
 
     @property
     def format(self) -> str:

@@ -13,7 +13,7 @@ from transformers.tokenization_utils_base import generate_merges
 
 from ..errors import UnsupportedError
 from ..text.pre_tokenizers import byte_level_steps
-from .corrections import has_gemma4_merges, pre_tokenizer_of
+from .corrections import has_gemma4_merges, implied_pre_tokenizer
 from .file import GgufFile
 
 _SPECIAL = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad_token": "padding"}
@@ -122,7 +122,8 @@ def _with_byte_fallback(vocabulary: dict[str, int], merges: list[tuple[str, str]
 
 
 def _byte_level(file: GgufFile, vocabulary: dict[str, int]) -> Tokenizer:
-    pre_tokenizer, ignores_merges = byte_level_steps(pre_tokenizer_of(file))
+    name = implied_pre_tokenizer(file) or file.get("tokenizer.ggml.pre", str, "default")
+    pre_tokenizer, ignores_merges = byte_level_steps(name)
     backend = Tokenizer(models.BPE(vocabulary, _merges(file, vocabulary), ignore_merges=ignores_merges))
     backend.pre_tokenizer, backend.decoder = pre_tokenizer, decoders.ByteLevel()
     return backend

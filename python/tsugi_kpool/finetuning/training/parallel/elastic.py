@@ -78,7 +78,8 @@ def earlier_prompts(plan: Plan) -> Mapping[str, object] | None:
 
     shared = {name: own[name] for name in ("data", "--learning-rate", "--lora-r", "--seed")}
     runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
-    if runs and any(runs[-1].get(name) != own.get(name) for name in ("chat template", "--thinking", SINGLE_SPACE)):
+    of_prompts = ("chat template", "--thinking", SINGLE_SPACE, "pre-tokenizer")
+    if runs and any(runs[-1].get(name) != own.get(name) for name in of_prompts):
         return runs[-1]
     return None
 
