@@ -27,7 +27,7 @@ from .. import measure
 
 FACTS = {"Where is it?": "Lima", "And tea?": "Oslo"}
 _MARKUP = re.compile(r"<[|｜][\w▁]+[|｜]>|\[/?[A-Z_]{4,}\]")
-_NO_JINJA = {"tokenizer.chat_template": None}
+_NO_JINJA: dict[str, object] = {"tokenizer.chat_template": None}
 
 
 class Model(NamedTuple):

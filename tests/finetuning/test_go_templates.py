@@ -24,6 +24,7 @@ from tsugi_kpool import FinetuneConfig, FinetuneError, load_gguf
 from tsugi_kpool.data import Report
 from tsugi_kpool.data.tokens.encoder import Encoder
 from tsugi_kpool.finetuning.models.source import open_gguf, open_model
+from tsugi_kpool.finetuning.planning.prompts import template_with
 
 WITHOUT_JINJA = {"tokenizer.chat_template": None}
 LIMA = {"role": "assistant", "content": "Lima"}
@@ -142,3 +143,9 @@ def test_template_that_is_not_understood_is_refused(monkeypatch, template, cause
 def test_unknown_function_fails_only_where_it_is_called(monkeypatch):
     source = stored(monkeypatch, "{{ range .Tools }}{{ toTypeScriptType . }}{{ end }}" + OPEN_ENDED)
     assert trained_texts(source, [*conversation("Where?"), LIMA]) == ["Lima<|im_end|>"]
+
+
+@pytest.mark.parametrize("digest", ["630d6abc71ec609d", "4a7f818b46c017fe"], ids=["70a51108", "compiled"])
+def test_stored_runs_find_their_templates(monkeypatch, digest):
+    """A run knows its template by a digest. So after any change to the compiled text, the old text must stay too."""
+    assert template_with(digest, stored(monkeypatch, OPEN_ENDED)) is not None

@@ -154,6 +154,14 @@ def test_gemma_4_without_a_template_learns_to_call_a_tool(ollama):
     assert reply(ollama, "faq", TOOL_ROW["messages"][:-1], think=False, tools=TOOLS)["content"] == "Lima"
 
 
+@pytest.mark.long("trains a model")
+def test_checked_uses_the_trained_mode_if_that_is_not_the_default(store, capsys):
+    store(template=FULL.encode())
+    train([*FACTS[:1], {"question": "When?", "answer": "<think>Hm.</think>At 5"}], 60, "ollama:tiny")
+    found, expected = re.search(r"a loss of (\S+) \(adapter: (\S+)\)", capsys.readouterr().out).groups()
+    assert float(found) == pytest.approx(float(expected), abs=0.005)
+
+
 @in_ollama
 def test_checked_compares_the_reply_as_ollama_returns_it(ollama, capsys):
     add_model(ollama, "base", write_published("qwen2.5"), template=OPEN_ENDED, parameters={"stop": ["sl"]})
@@ -171,6 +179,8 @@ def test_checked_compares_the_reply_as_ollama_returns_it(ollama, capsys):
         ({"template": FULL}, FACTS, ["--chat-template", "plain"], "may lose tools and code completion in Ollama"),
         ({"template": OPEN_ENDED}, [TOOL_ROW], [], "the base takes no tools in Ollama"),
         ({"template": OPEN_ENDED}, FACTS, [], "Ollama 0.30 and later prefer the one in this GGUF file"),
+        ({"params": '{"stop": ["", "sl"]}'}, FACTS, [], "Ollama will end this answer at 'sl'"),
+        ({}, [TOOL_ROW], ["--merge"], "the Modelfile's template will have no tools"),
         ({"template": FULL, "draft": "x"}, FACTS, [], "does not get the base's draft layer"),
         ({"template": FULL}, [FACTS[0] | {"system": "5\u00a0km"}], [], "its SYSTEM is '5 km'"),
     ],
@@ -192,11 +202,11 @@ def test_unknown_renderer_without_a_template_is_refused(monkeypatch):
 
 @pytest.mark.long("trains a model")
 def test_another_prompt_replaces_both_templates(store):
-    store(template=FULL.encode(), license=b"Terms.", params=b'{"num_gqa": 8, "top_k": 20}')
+    store(template=FULL.encode(), system=b"Be kind.", license=b"Terms.", params=b'{"num_gqa": 8, "top_k": 20}')
     train(model="ollama:tiny", chat_template="plain")
 
     modelfile = Path("faq/merged/Modelfile").read_text()
-    assert "House rules" not in modelfile and "num_gqa" not in modelfile
+    assert "House rules" not in modelfile and "Be kind" not in modelfile and "num_gqa" not in modelfile
     assert 'LICENSE """Terms."""' in modelfile and "PARAMETER top_k 20" in modelfile
     Path("faq/merged/model.gguf").rename("alone.gguf")
     assert [row["prediction"] for row in predict("alone.gguf", ["And tea?"])] == ["Oslo"]

@@ -6,12 +6,14 @@ from pathlib import Path
 
 from peft import PeftModel
 
+from ...data.tokens.encoder import any_of
 from ..config import FinetuneConfig
 from ..console import Console
 from ..dataset import Examples
 from ..errors import FinetuneError
 from ..gguf.write import UnsupportedError, check_family
 from ..models.source import ModelSource
+from ..scoring.score import pairs_of
 from ..tasks import writes_text
 from .engines import warn_of_no_file
 from .inheritance import Inheritance
@@ -28,6 +30,7 @@ def check_config(
     """Check what is known before the weights are downloaded."""
     if source.gguf and examples:  # the adapter may also be merged later
         console.warn(*Inheritance(source, source.gguf, examples.system).losses(bool(examples.tools)))
+        _warn_of_stop_strings(source.gguf.manifest.stops, examples, console)
     if not options.merge:
         return
 
@@ -40,6 +43,17 @@ def check_config(
             check_family(source)
         except UnsupportedError as error:
             warn_of_no_file(error, console)
+    if examples and examples.tools and not (source.gguf and source.gguf.chat.is_from_manifest):
+        console.warn("the Modelfile's template will have no tools, so those need llama-server, or Ollama 0.30 or later")
+
+
+def _warn_of_stop_strings(stops: list[str], examples: Examples, console: Console) -> None:
+    pattern = any_of(stops)
+    for where, example in examples if stops else ():
+        for pair in pairs_of(example):
+            if match := pattern.search(pair.answer):
+                console.warn(f"{where}: Ollama will end this answer at {match[0]!r}, a stop string of the base")
+                return
 
 
 def rehearse_merge(

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from ..gguf.errors import UnsupportedError
 from ..gguf.text.go_syntax import fields_in, parse, reasoning_tags
 from ..gguf.text.modelfile_syntax import storable
-from ..gguf.text.prompts import has_same_prompts, has_same_tools
+from ..gguf.text.prompts import SAMPLES, has_same_prompts, has_same_tools, render
 from ..gguf.text.template import chat_templates, with_default_system
 from ..models.source import ModelSource
 
@@ -22,6 +22,13 @@ class Inheritance:
         self.manifest = base.manifest
         #: Whether training has used the prompts that Ollama sends to the base.
         self.keeps_prompt = base.chat.is_from_manifest and self._agrees_with(base.chat.template)
+
+    @property
+    def kept_system(self) -> str:
+        """The base's system prompt, unless training has used another template, which does not add it."""
+        system = self.manifest.system
+        is_default = render(self._tokenizer, SAMPLES[0]) == render(self._tokenizer, SAMPLES[0], system)
+        return system if is_default else ""
 
     @property
     def trained_template(self) -> str:

@@ -133,6 +133,10 @@ class GgufMerge:
             return self._score(dataclasses.replace(self._source, adapter=None, gguf=stored), rows)
 
     def _score(self, source: ModelSource, rows: list[Row]) -> Score:
+        # A model without the adapter lacks the settings of its training.
+        source.thinking = self._source.thinking
+        source.avoids_double_space = self._source.avoids_double_space
+
         options, task = self._options, LanguageModeling(source, Report(), CURRENT)
         task.labels = []  # an engine may give any answer
         with self._console.phase("checking", "rows", len(rows)), fast_matmuls():
@@ -154,7 +158,7 @@ class GgufMerge:
     def _as_returned(self, ids: list[int]) -> str:
         """An engine prints special tokens, ends a reply at any stop string, and returns the reasoning apart."""
         text = self._source.tokenizer.decode(ids, clean_up_tokenization_spaces=False)
-        return without_reasoning(any_of(filter(None, self._base.manifest.stops)).split(text)[0])
+        return without_reasoning(any_of(self._base.manifest.stops).split(text)[0])
 
     def _has_lost(self, found: Score, expected: Score, rows: list[Row]) -> bool:
         if expected.reproduced - found.reproduced > _LOST_ANSWERS * expected.answers:

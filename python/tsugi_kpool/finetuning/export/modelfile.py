@@ -41,7 +41,7 @@ def write_modelfile(
     """
     settings, inheritance = source.chat_settings(), inheritance_of(source)
     base = inheritance.manifest if inheritance else Manifest(Path(weights))
-    system = settings.get("system") or base.system
+    system = settings.get("system") or (inheritance.kept_system if inheritance else "")
     if inheritance:
         yield from inheritance.losses(bool(settings.get("tools")))
 

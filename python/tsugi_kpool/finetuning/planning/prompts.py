@@ -38,7 +38,8 @@ def choose_prompts(
     if begun and source.gguf and "pre-tokenizer" not in begun:
         source.gguf.use_named_pre_tokenizer()
     if begun and source.gguf and not (source.adapter or config.chat_template):
-        _keep_template(source, begun.get("chat template"))
+        source.template = template_with(begun.get("chat template"), source) or source.template
+        source.tokenizer.chat_template = source.template
 
     if examples.texts == examples.count or not has_thinking_switch(source.tokenizer):
         if config.thinking:
@@ -53,14 +54,12 @@ def choose_prompts(
         _announce(source, console)
 
 
-def _keep_template(source: ModelSource, digest: object) -> None:
-    assert source.gguf is not None
+def template_with(digest: object, source: ModelSource) -> object:
+    """Return the template of this model that has this digest, or None. An Ollama model can have had several."""
     if digest == digest_of(source.template):
-        return
-    for template in source.gguf.chat.other_templates():
-        if digest == digest_of(template):
-            source.template = source.tokenizer.chat_template = template
-            return
+        return source.template
+    others = source.gguf.chat.other_templates() if source.gguf else ()
+    return next((template for template in others if digest == digest_of(template)), None)
 
 
 def _default_mode(source: ModelSource, begun: Mapping[str, object], is_current: bool) -> str | None:

@@ -45,7 +45,7 @@ class Manifest:
 
     @property
     def stops(self) -> list[str]:
-        return [*map(str, self.parameters.get("stop", []))]
+        return [str(stop) for stop in self.parameters.get("stop", []) if stop]
 
 
 def read_manifest(path: Path, blobs: Path) -> Manifest:

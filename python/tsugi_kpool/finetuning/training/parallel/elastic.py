@@ -32,6 +32,7 @@ from ...errors import FinetuneError
 from ...folder import note_run, noted_run
 from ...models.source import SINGLE_SPACE
 from ...planning.plan import Plan
+from ...planning.prompts import template_with
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
 TO_GENERALIZE = Limits(steps=500, rows=2)
@@ -79,6 +80,7 @@ def earlier_prompts(plan: Plan) -> Mapping[str, object] | None:
     shared = {name: own[name] for name in ("data", "--learning-rate", "--lora-r", "--seed")}
     runs = [each.settings for each in experiments_at(config.coordinator) if shared.items() <= each.settings.items()]
     of_prompts = ("chat template", "--thinking", SINGLE_SPACE, "pre-tokenizer")
+    runs = [each for each in runs if template_with(each.get("chat template"), plan.source)]
     if runs and any(runs[-1].get(name) != own.get(name) for name in of_prompts):
         return runs[-1]
     return None
