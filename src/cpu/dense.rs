@@ -13,10 +13,11 @@ pub fn dense_product(op: &'static str, product: &DenseProduct) -> Result<()> {
         }
         return crate::torch::dense_product(op, product);
     }
-    own(op, product)
+    own_product(op, product)
 }
 
-fn own(op: &'static str, product: &DenseProduct) -> Result<()> {
+/// Always uses this crate's GEMM.
+pub(crate) fn own_product(op: &'static str, product: &DenseProduct) -> Result<()> {
     let DenseProduct {
         out,
         beta,

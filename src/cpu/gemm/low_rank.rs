@@ -3,12 +3,11 @@
 use super::multiplier::Instruction;
 use super::shallow::Target;
 use super::{Product, narrow, shallow};
-use crate::cpu::simd::Isa;
 use crate::error::Result;
 use crate::tensor::DType;
 
 /// The largest rank, summed over the adapters, that these kernels serve. The other dimension must be larger.
-pub(crate) const MAX_RANK: usize = 128;
+const MAX_RANK: usize = 128;
 /// The same for the narrow kernel in float32. Larger ranks fill the general kernel's tiles, which need no sums across lanes.
 const MAX_NARROW_FLOAT32: usize = 32;
 
@@ -24,7 +23,7 @@ pub(super) fn multiply(product: &Product<'_>) -> Option<Result<()>> {
     if matches!(kernel, Kernel::Narrow) && product.n > MAX_NARROW_FLOAT32 {
         return None;
     }
-    Some(kernel.run(product, Instruction::Float32(Isa::fastest())))
+    Some(kernel.run(product, Instruction::float32(), 1.0))
 }
 
 #[derive(Clone, Copy)]
@@ -47,36 +46,26 @@ impl Kernel {
         }
     }
 
-    fn run(self, product: &Product<'_>, instruction: Instruction) -> Result<()> {
+    /// Computes `scale` times the product.
+    fn run(self, product: &Product<'_>, instruction: Instruction, scale: f32) -> Result<()> {
         match self {
-            Kernel::Narrow => narrow::multiply(product, instruction),
-            Kernel::Shallow(target) => shallow::multiply(product, instruction, target),
+            Kernel::Narrow => narrow::multiply(product, instruction, scale),
+            Kernel::Shallow(target) => shallow::multiply(product, instruction, scale, target),
         }
     }
 
     /// Multiplies two bfloat16 values at a time, if the CPU and both operands allow it.
     #[cfg(target_arch = "x86_64")]
     fn run_on_pairs(self, product: &Product<'_>) -> Option<Result<()>> {
-        let instruction = Instruction::Bfloat16Pairs(super::multiplier::Bfloat16Pairs::new()?);
-        let left = product.left.as_pairs()?;
-        let (right, scale) = product.right.as_pairs()?;
-
-        // Scaling R would round it again, so the factor must apply to the sums.
-        let kernel = match self {
-            Kernel::Narrow if scale != 1.0 => return None,
-            Kernel::Narrow => self,
-            Kernel::Shallow(target) => Kernel::Shallow(Target {
-                scale: scale as f32,
-                ..target
-            }),
-        };
-        let pairs = Product {
-            k: left.mat.cols,
-            left: &left,
-            right: &right,
+        let instruction = Instruction::Bfloat16Pairs(super::multiplier::Avx512Bf16::new()?);
+        let pairs = super::pairs::Pairs::of(product)?;
+        let words = Product {
+            k: product.k / 2,
+            left: &pairs.left,
+            right: &pairs.right,
             ..*product
         };
-        Some(kernel.run(&pairs, instruction))
+        Some(self.run(&words, instruction, pairs.scale))
     }
 }
 
@@ -85,6 +74,7 @@ mod tests {
     use super::*;
     use crate::cpu::gemm::{Axis, Out, Parts, Plain, gemm};
     use crate::cpu::num::Stored;
+    use crate::cpu::simd::Isa;
     use crate::cpu::test_matrix::Matrix;
     use crate::philox::Dropout;
     use half::{bf16, f16};
@@ -171,10 +161,13 @@ mod tests {
 
     #[test]
     fn every_instruction_set_is_exact() {
-        for isa in Isa::supported() {
+        for instruction in Isa::supported()
+            .map(Instruction::Float32)
+            .chain([Instruction::float32()])
+        {
             let run = |product: &Product<'_>| {
                 let kernel = Kernel::of(product).unwrap();
-                kernel.run(product, Instruction::Float32(isa)).unwrap();
+                kernel.run(product, instruction, 1.0).unwrap();
             };
             check::<f32, f32, f32>(1, run);
             check::<bf16, f32, f16>(2, run);
@@ -182,7 +175,7 @@ mod tests {
         }
     }
 
-    /// On a CPU with AVX-512 BF16, this reaches the pairs, and each layout, rank and factor that they decline.
+    /// On a CPU with AVX-512 BF16, this reaches the pairs, and each layout and rank that they decline.
     #[test]
     fn bfloat16_is_exact() {
         let run = |product: &Product<'_>| product.run::<f32>().unwrap();

@@ -14,11 +14,12 @@ mod multiplier;
 mod narrow;
 mod operands;
 mod out;
+#[cfg(target_arch = "x86_64")]
+mod pairs;
 mod shallow;
 mod tiles;
 
 pub(crate) use lines::{load_line, mask_line};
-pub(crate) use low_rank::MAX_RANK;
 pub(super) use operands::Block;
 pub use operands::{Axis, Parts, Plain};
 pub use out::Out;

@@ -1,7 +1,7 @@
 //! The multiply-add of the narrow and the shallow kernel. It works on 32-bit words, so one kernel serves two element types.
 
 use crate::cpu::num::Stored;
-use crate::cpu::simd::Simd;
+use crate::cpu::simd::{Isa, Simd};
 
 /// Multiplies vectors of words, and adds the products to float32 sums.
 pub(super) trait Multiplier: Copy {
@@ -43,7 +43,7 @@ impl<S: Simd> Multiplier for Float32<S> {
 }
 
 #[cfg(target_arch = "x86_64")]
-pub(super) use x86::Bfloat16Pairs;
+pub(super) use x86::Avx512Bf16;
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
@@ -55,15 +55,16 @@ mod x86 {
     use std::arch::x86_64::{__m256bh, __m512, __m512bh, _mm512_cvtneps_pbh, _mm512_dpbf16_ps};
     use std::mem::transmute;
 
-    /// A word is two bfloat16 values, which AVX-512 BF16 multiplies at once. Subnormals become zero, as in torch's matmul.
+    /// AVX-512 BF16, which rounds to bfloat16 in one instruction. A word is two bfloat16 values with `PAIRS`, and else one
+    /// float32 value. Subnormal bfloat16 values become zero, as in torch's matmul.
     #[derive(Clone, Copy)]
-    pub(in crate::cpu::gemm) struct Bfloat16Pairs(Avx512);
+    pub(in crate::cpu::gemm) struct Avx512Bf16<const PAIRS: bool>(Avx512);
 
-    impl Bfloat16Pairs {
-        /// Exists only where it is faster than float32. Intel's CPUs issue the instruction at half the rate.
+    impl<const PAIRS: bool> Avx512Bf16<PAIRS> {
+        /// Intel's CPUs multiply pairs no faster than float32 values, so they have only the latter.
         pub fn new() -> Option<Self> {
-            let is_faster = features().avx512_bf16 && !features().intel;
-            Avx512::new().filter(|_| is_faster).map(Bfloat16Pairs)
+            let pays = features().avx512_bf16 && !(PAIRS && features().intel);
+            Avx512::new().filter(|_| pays).map(Avx512Bf16)
         }
 
         /// Runs `body`, an `#[inline(always)]` closure, compiled for these instructions.
@@ -78,7 +79,7 @@ mod x86 {
         }
     }
 
-    impl Multiplier for Bfloat16Pairs {
+    impl<const PAIRS: bool> Multiplier for Avx512Bf16<PAIRS> {
         type Simd = Avx512;
 
         #[inline(always)]
@@ -88,6 +89,9 @@ mod x86 {
 
         #[inline(always)]
         fn add_products(self, a: __m512, b: __m512, sums: __m512) -> __m512 {
+            if !PAIRS {
+                return self.0.fma(a, b, sums);
+            }
             // SAFETY: `self` exists, so the processor has the instruction. Both types are 512 arbitrary bits.
             unsafe {
                 let a = transmute::<__m512, __m512bh>(a);
@@ -114,9 +118,22 @@ mod x86 {
 /// A [`Multiplier`] that is chosen at run time.
 #[derive(Clone, Copy)]
 pub(super) enum Instruction {
-    Float32(crate::cpu::simd::Isa),
+    Float32(Isa),
     #[cfg(target_arch = "x86_64")]
-    Bfloat16Pairs(Bfloat16Pairs),
+    Float32WithRounding(Avx512Bf16<false>),
+    #[cfg(target_arch = "x86_64")]
+    Bfloat16Pairs(Avx512Bf16<true>),
+}
+
+impl Instruction {
+    /// The fastest one for float32 words.
+    pub fn float32() -> Self {
+        #[cfg(target_arch = "x86_64")]
+        if let Some(multiplier) = Avx512Bf16::new() {
+            return Instruction::Float32WithRounding(multiplier);
+        }
+        Instruction::Float32(Isa::fastest())
+    }
 }
 
 /// Runs `$body` compiled for `$instruction`, with `$multiplier` bound to its [`Multiplier`].
@@ -128,6 +145,10 @@ macro_rules! with_multiplier {
                     let $multiplier = $crate::cpu::gemm::multiplier::Float32(simd);
                     $body
                 })
+            }
+            #[cfg(target_arch = "x86_64")]
+            $crate::cpu::gemm::multiplier::Instruction::Float32WithRounding($multiplier) => {
+                $multiplier.run(#[inline(always)] || $body)
             }
             #[cfg(target_arch = "x86_64")]
             $crate::cpu::gemm::multiplier::Instruction::Bfloat16Pairs($multiplier) => {

@@ -23,13 +23,15 @@ const ROWS: usize = 3;
 const MAX_COLUMNS: usize = 8;
 /// The most words of k in one block. A tile's columns of R stay in L1 while the rows of a block of L pass by.
 const MAX_DEPTH: usize = 640;
+/// The most words of k if there are several blocks. Pieces of rows that divide a page are read faster.
+const USUAL_DEPTH: usize = 512;
 /// Words from one packed column to the next. An odd number of cache lines spreads the columns over all cache sets.
 const COLUMN_STRIDE: usize = MAX_DEPTH + MAX_WIDTH;
 /// Rows of a block of L, which stays in L2 while all columns of R pass by.
 const BLOCK_ROWS: usize = 16 * ROWS;
 
-/// Computes the product, whose left operand has contiguous rows and is not float64.
-pub(super) fn multiply(product: &Product<'_>, instruction: Instruction) -> Result<()> {
+/// Computes `scale` times the product, whose left operand has contiguous rows and is not float64.
+pub(super) fn multiply(product: &Product<'_>, instruction: Instruction, scale: f32) -> Result<()> {
     let Product { op, m, n, k, .. } = *product;
     let right = Packed::new(product)?;
 
@@ -50,6 +52,7 @@ pub(super) fn multiply(product: &Product<'_>, instruction: Instruction) -> Resul
                     _ => block.add_to::<_, f32>(multiplier, &mut results),
                 });
             }
+            results.iter_mut().for_each(|sum| *sum *= scale);
             product
                 .out
                 .store_padded(rows, 0..n, &mut results, right.columns);
@@ -70,9 +73,12 @@ struct Packed {
 impl Packed {
     fn new(product: &Product<'_>) -> Result<Self> {
         let Product { op, n, k, .. } = *product;
-        let depth = k
-            .div_ceil(k.div_ceil(MAX_DEPTH))
-            .next_multiple_of(MAX_WIDTH);
+        let blocks = if k <= MAX_DEPTH {
+            1
+        } else {
+            k.div_ceil(USUAL_DEPTH)
+        };
+        let depth = k.div_ceil(blocks).next_multiple_of(MAX_WIDTH);
         let columns = n.next_multiple_of(MAX_COLUMNS);
         let block_words = columns * COLUMN_STRIDE;
         let mut words = Aligned::new(op, block_words.saturating_mul(k.div_ceil(depth)))?;

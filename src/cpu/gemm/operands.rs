@@ -32,14 +32,6 @@ impl Plain {
         self.mat.dtype == T::DTYPE && self.dropout.is_none()
     }
 
-    /// L with each two neighbors of a row as one word, if it is bfloat16 without dropout.
-    #[cfg(target_arch = "x86_64")]
-    pub(super) fn as_pairs(&self) -> Option<Plain> {
-        pairs_of(self.mat)
-            .filter(|_| self.dropout.is_none())
-            .map(Plain::new)
-    }
-
     /// L[rows, ks] as a strided matrix of the compute type, in place if it is one already.
     pub(in crate::cpu) fn block<T: Real>(
         &self,
@@ -95,25 +87,6 @@ impl Plain {
     }
 }
 
-/// Views each two neighbors in the contiguous rows of a bfloat16 matrix as one word.
-#[cfg(target_arch = "x86_64")]
-fn pairs_of(mat: Mat) -> Option<Mat> {
-    let is_even = mat.cols.is_multiple_of(2) && mat.rs % 2 == 0;
-    if mat.dtype != crate::tensor::DType::BF16 || mat.cs != 1 || !is_even {
-        return None;
-    }
-    // SAFETY: the words cover the same bytes, and an operand of the GEMM may be unaligned.
-    Some(unsafe {
-        Mat::from_raw(
-            mat.data().cast::<f32>(),
-            mat.rows,
-            mat.cols / 2,
-            mat.rs / 2,
-            1,
-        )
-    })
-}
-
 pub(in crate::cpu) struct Block<T> {
     pub(in crate::cpu) data: *const T,
     pub(in crate::cpu) rs: isize,
@@ -130,15 +103,15 @@ pub enum Axis {
 }
 
 pub(super) struct Part {
-    mat: Mat,
+    pub(super) mat: Mat,
     start: usize,
-    scale: f64,
+    pub(super) scale: f64,
 }
 
 /// The right operand: one or more matrices, each with a factor, optionally under dropout.
 pub struct Parts {
-    parts: Vec<Part>,
-    axis: Axis,
+    pub(super) parts: Vec<Part>,
+    pub(super) axis: Axis,
     pub(super) dropout: Option<Dropout>,
 }
 
@@ -185,18 +158,6 @@ impl Parts {
             axis,
             self.parts.iter().map(|part| (part.mat.t(), part.scale)),
         )
-    }
-
-    /// An R without dropout with each two neighbors of a column as one word, and its factor, if it is bfloat16 and has only one.
-    #[cfg(target_arch = "x86_64")]
-    pub(super) fn as_pairs(&self) -> Option<(Parts, f64)> {
-        let scale = self.parts.first()?.scale;
-        let mut mats = Vec::with_capacity(self.parts.len());
-        for part in &self.parts {
-            let pairs = pairs_of(part.mat.t()).filter(|_| part.scale == scale)?;
-            mats.push((pairs.t(), 1.0));
-        }
-        Some((Parts::stacked(self.axis, mats), scale))
     }
 
     /// The address of R[ks.start, cols.start] and the row stride, if a tile can read R without packing.

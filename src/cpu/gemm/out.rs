@@ -85,7 +85,6 @@ impl Out {
         let fits = mat.mat().cs == 1 && mat.mat().dtype != DType::F64;
         (is_plain && fits).then_some(Target {
             mat,
-            scale: 1.0,
             accumulate: self.accumulate,
         })
     }

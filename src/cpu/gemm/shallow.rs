@@ -28,18 +28,18 @@ const TASK_COLUMNS: usize = 16 * PANEL;
 /// Bytes of each row by which the prefetches are ahead.
 const AHEAD: usize = 1024;
 
-/// An output with contiguous rows that is not float64: `mat = scale * C`, or `mat += scale * C` with `accumulate`.
+/// An output with contiguous rows that is not float64, and whether results are added to it.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub mat: MatMut,
-    pub scale: f32,
     pub accumulate: bool,
 }
 
-/// Computes the product into `target`.
+/// Computes `scale` times the product into `target`.
 pub(super) fn multiply(
     product: &Product<'_>,
     instruction: Instruction,
+    scale: f32,
     target: Target,
 ) -> Result<()> {
     let Product { op, m, n, k, .. } = *product;
@@ -69,6 +69,7 @@ pub(super) fn multiply(
                         left: product.left.block(rows.clone(), 0..k, &mut stage),
                         panels: &packed,
                         depth: k,
+                        scale,
                         target: Target {
                             mat: block.row_range(rows),
                             ..target
@@ -94,6 +95,7 @@ struct Strip<'a> {
     left: Block<f32>,
     panels: &'a [f32],
     depth: usize,
+    scale: f32,
     target: Target,
 }
 
@@ -167,11 +169,7 @@ impl Strip<'_> {
     #[inline(always)]
     fn store_whole<M: Multiplier, E: Stored>(&self, multiplier: M, sums: &Sums<M>, column: usize) {
         let simd = multiplier.simd();
-        let Target {
-            mat,
-            scale,
-            accumulate,
-        } = self.target;
+        let Target { mat, accumulate } = self.target;
         for i in 0..MR {
             for v in 0..tile_vectors::<M>() {
                 let cells = mat.at::<E>(i, column).wrapping_add(v * M::Simd::WIDTH);
@@ -182,13 +180,13 @@ impl Strip<'_> {
                     } else {
                         simd.broadcast(0.0)
                     };
-                    multiplier.write(cells, simd.fma(simd.broadcast(scale), sums[i][v], old));
+                    multiplier.write(cells, simd.fma(simd.broadcast(self.scale), sums[i][v], old));
                 }
             }
         }
     }
 
-    /// Stores a tile at an edge, with the arithmetic of [`Strip::store_whole`].
+    /// Stores a tile at an edge.
     #[inline(always)]
     fn store_part<M: Multiplier, E: Stored>(
         &self,
@@ -205,11 +203,7 @@ impl Strip<'_> {
             }
         }
 
-        let Target {
-            mat,
-            scale,
-            accumulate,
-        } = self.target;
+        let Target { mat, accumulate } = self.target;
         for i in 0..mat.mat().rows {
             // SAFETY: these cells are inside the output and contiguous, and belong to this task.
             let cells = unsafe {
@@ -218,7 +212,7 @@ impl Strip<'_> {
             let line = lines[i].as_slice();
             for_vectors!(simd, at in cells.len() => {
                 let old = if accumulate { simd.load(&cells[at]) } else { simd.splat(0.0) };
-                simd.splat(scale).mul_add(simd.load(&line[at]), old).store(&mut cells[at]);
+                simd.splat(self.scale).mul_add(simd.load(&line[at]), old).store(&mut cells[at]);
             });
         }
     }

@@ -5,8 +5,7 @@
 //! fewer tokens than the rank, reading the adapters dominates, so they are used in place, one at a time. Results accumulate
 //! into Y and dX. This path requires no dropout and adapters of x's dtype.
 
-use crate::cpu::dense::dense_product;
-use crate::cpu::gemm::MAX_RANK;
+use crate::cpu::dense::{dense_product, own_product};
 use crate::cpu::num::Stored;
 use crate::cpu::{
     own_thin_product_is_faster, torch_leaves_lanes_idle, torch_product_is_fast,
@@ -25,6 +24,8 @@ const FEW: usize = 4;
 const MAX_FLOAT32_ROWS: usize = 64;
 /// The rank from which the matmuls are no longer skinny, the case that our GEMM is tuned for.
 const WIDE: usize = 32;
+/// The rank up to which this crate's low-rank kernels win at any number of tokens, on the CPUs that prefer them.
+const MAX_OWN_RANK: usize = 64;
 
 /// Whether to process adapters one at a time, because concatenating them costs more than rereading X.
 fn one_by_one(rows: usize, adapters: &Adapters) -> bool {
@@ -57,8 +58,12 @@ pub(crate) fn serves_forward(
     adapters: &Adapters,
     dropout: &[Option<Dropout>],
 ) -> bool {
-    let is_low_rank = rows > FEW && adapters.total_r() <= MAX_RANK;
-    serves(x, rows, adapters, dropout) && !(is_low_rank && own_thin_product_is_faster(x))
+    serves(x, rows, adapters, dropout) && !prefers_own(x, rows, adapters.total_r())
+}
+
+/// Whether this crate's kernels beat torch's matmul of the tokens with an adapter.
+fn prefers_own(dtype: DType, rows: usize, rank: usize) -> bool {
+    rows > FEW && rank <= MAX_OWN_RANK && own_thin_product_is_faster(dtype)
 }
 
 /// `to = factor * from`, element by element, of one dtype and shape.
@@ -156,6 +161,19 @@ pub(crate) fn expand(op: &'static str, h: Mat, adapters: &Adapters, y: MatMut) -
     dense_product(op, &DenseProduct::new(y, h, b.t()).times(alpha).onto(true))
 }
 
+/// Computes dH or dX, which have the shapes of the forward pass.
+fn by_adapter(op: &'static str, product: &DenseProduct) -> Result<()> {
+    let adapter = product.b;
+    if prefers_own(
+        adapter.dtype,
+        product.a.rows,
+        adapter.rows.min(adapter.cols),
+    ) {
+        return own_product(op, product);
+    }
+    dense_product(op, product)
+}
+
 /// All gradients except the frozen term of dX, which `out.x` already holds if `onto_x`.
 pub(crate) fn backward(
     op: &'static str,
@@ -176,7 +194,7 @@ pub(crate) fn backward(
     let dh = dh.mat();
     if needs_dh {
         let (b, alpha) = stack_b(op, adapters, &mut b_scratch)?;
-        dense_product(op, &DenseProduct::new(dh, grad, b).times(alpha))?;
+        by_adapter(op, &DenseProduct::new(dh, grad, b).times(alpha))?;
     }
     let dh = *dh.mat();
     if let (Some(db), Some(h)) = (&out.b, h) {
@@ -199,7 +217,7 @@ pub(crate) fn backward(
     match out.x {
         Some(dx) => {
             let a = stack_a(op, adapters, &mut a_scratch)?;
-            dense_product(op, &DenseProduct::new(dx, dh, a).onto(onto_x))
+            by_adapter(op, &DenseProduct::new(dx, dh, a).onto(onto_x))
         }
         None => Ok(()),
     }
@@ -226,12 +244,12 @@ fn backward_one_by_one(
         }
         let mut scratch = Scratch::new(op, adapters.dtype, grad.rows, span.len())?;
         let dh = scratch.mat();
-        dense_product(op, &DenseProduct::new(dh, grad, b).times(s))?;
+        by_adapter(op, &DenseProduct::new(dh, grad, b).times(s))?;
         if let (Some(da), Some(x)) = (&out.a, x) {
             dense_product(op, &DenseProduct::new(da[k], dh.mat().t(), x))?;
         }
         if let Some(dx) = out.x {
-            dense_product(op, &DenseProduct::new(dx, *dh.mat(), a).onto(onto))?;
+            by_adapter(op, &DenseProduct::new(dx, *dh.mat(), a).onto(onto))?;
             onto = true;
         }
     }
