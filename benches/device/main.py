@@ -32,6 +32,7 @@ from benches.device.layers import LLAMA, TINY, Layer, layer_table, variant_table
 from benches.device.results import OutOfTime, Results
 from tsugi_kpool import _native
 from tsugi_kpool.cli.bench import catalog
+from tsugi_kpool.cli.bench.case import DTYPES
 from tsugi_kpool.cli.bench.command import default_sizes
 from tsugi_kpool.cli.bench.families import verify_families
 from tsugi_kpool.cli.bench.measure import Bench
@@ -85,7 +86,7 @@ def checks(device: str, results: Results) -> dict[str, str]:
 def operators(device: torch.device, tiny: bool, results: Results) -> Iterator[dict[str, Any]]:
     """Check and time every public operator beside eager torch."""
     bench = Bench(device, compile_seconds=0)
-    for entry in catalog.entries([*catalog.OPERATORS], catalog.DTYPES, ["tiny"] if tiny else default_sizes(device)):
+    for entry in catalog.entries([*catalog.OPERATORS], DTYPES, ["tiny"] if tiny else default_sizes(device)):
         row = bench.measure(entry)
         if row.failure:
             results.fail(f"{row.operator} in {row.dtype}, {row.shape}", row.failure)

@@ -14,7 +14,7 @@ from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli.bench import catalog, command, compiler, limits, measure, table, timing
 from tsugi_kpool.cli.bench.accuracy import Expected, WrongResult
 from tsugi_kpool.cli.bench.anonymous import anonymous
-from tsugi_kpool.cli.bench.case import SIZES, Work
+from tsugi_kpool.cli.bench.case import DTYPES, SIZES, Work
 from tsugi_kpool.cli.bench.catalog import Entry
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.ops import reference, selftest
@@ -44,20 +44,15 @@ def test_every_operator_is_checked_and_timed(tmp_path, capsys):
     assert all(f"\n{name} " in printed for name in (*ops.OPERATIONS, "limit", "eager"))
     assert "\ncompiled " not in printed
 
-    # bfloat16 matmuls cannot give float32 results, and torch's variance in bfloat16 is too coarse.
-    excluded = {(row["operator"], row["dtype"], name) for row in results["rows"] for name in row["excluded"]}
-    assert {
-        ("lora_shrink", "bfloat16", "linear in bfloat16"),
-        ("lora_backward", "bfloat16", "mm in bfloat16"),
-    } <= excluded
-    assert all(dtype == "bfloat16" for _, dtype, _ in excluded)
+    # Some CPUs lack oneDNN's bfloat16, and torch's variance in bfloat16 is too coarse. All other peers are right.
+    assert all(row["dtype"] == "bfloat16" for row in results["rows"] if row["excluded"])
 
 
 @pytest.mark.parametrize("operator", sorted(set(ops.OPERATIONS) - {"sparse_pack"}))
 def test_the_peers_for_the_compiler_compute_the_operators(operator):
     for dtype in catalog.OPERATORS[operator].dtypes:
         case = Entry(operator, dtype, "tiny").build(CPU)
-        assert Expected(operator, case.arguments).check(case.compiled(lambda function: function))
+        Expected(operator, case.arguments).check(case.compiled(lambda function: function))
 
 
 @pytest.mark.long("runs Inductor")
@@ -114,11 +109,11 @@ def test_a_wrong_operator_is_not_timed_and_the_others_are(monkeypatch, tmp_path,
     [
         ("lora_shrink", Work(read=16 * 128 * 2 + 16 * 128 * 4, written=16 * 16 * 4, flops=2 * 16 * 128 * 16)),
         ("lora_expand_", Work(read=16 * 16 * 4 + 128 * 16 * 4, updated=16 * 128 * 2, flops=2 * 16 * 128 * 16)),
-        ("sideband_accumulate_", Work(read=9216 * 2, updated=9216 * 4)),
+        ("sideband_accumulate_", Work(read=9216 * 2, updated=9216 * 4, read_again=9216 * 2)),
     ],
 )
-def test_each_operand_counts_once(operator, work):
-    assert Entry(operator, "bfloat16", "tiny").build(CPU).work == work
+def test_the_bytes_that_must_move(operator, work):
+    assert Entry(operator, "mixed", "tiny").build(CPU).work == work
 
 
 @pytest.mark.parametrize("matmul_s, rate, share", [(1e-4, "4.00 GB/s", "25%"), (1e-3, "500 GFLOP/s", "50%")])
@@ -138,7 +133,7 @@ def test_a_slow_device_gets_the_tiny_size(monkeypatch, seconds, sizes):
 
 def test_the_options_accept_every_size_and_dtype():
     assert read_options(["bench", "--sizes", *SIZES]).sizes == [*SIZES]
-    assert [read_options(["bench", "--dtype", dtype]).dtype for dtype in catalog.DTYPES] == [*catalog.DTYPES]
+    assert [read_options(["bench", "--dtype", dtype]).dtype for dtype in DTYPES] == [*DTYPES]
 
 
 def test_the_options_after_a_name_are_the_benchmarks():
@@ -193,7 +188,7 @@ def test_plot(tmp_path):
     "options, message",
     [
         ("--operators lora", "--operators has 'lora'; the operators are lora_shrink, "),
-        ("--operators wire_pack --dtype bfloat16", "--dtype is bfloat16, but wire_pack can take only float32"),
+        ("--operators wire_pack --dtype bfloat16", "--dtype is bfloat16, but wire_pack has no such case"),
         ("--device cuda:99", "--device is 'cuda:99'; the operators can be timed on cpu"),
         ("--json absent/rows.json", "it must be a file in an existing folder"),
         ("--plot plot.txt", "--plot is plot.txt; it must end in .png, .svg or .pdf"),

@@ -468,7 +468,11 @@ def add_bench(parser: argparse.ArgumentParser) -> None:
     parser.allow_abbrev = False  # an option of a named benchmark may be a prefix of these
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="NAME ...", help="benchmark and its options")
     parser.add_argument("--operators", nargs="+", metavar="OPERATOR", help="time only these (default: all)")
-    parser.add_argument("--dtype", choices=("float32", "bfloat16"), help="of activations and gradients (default: both)")
+    parser.add_argument(
+        "--dtype",
+        choices=("float32", "bfloat16", "mixed"),
+        help="of the operands; mixed is bfloat16 activations with float32 adapters (default: all)",
+    )
     parser.add_argument(
         "--sizes",
         nargs="+",
@@ -482,7 +486,7 @@ def add_bench(parser: argparse.ArgumentParser) -> None:
         "--compile-seconds",
         type=from_zero,
         metavar="S",
-        help="time for torch.compile, large cases first; 0 leaves it out (default: 50)",
+        help="time for torch.compile, large cases first; 0 leaves it out (default: 40)",
     )
     parser.add_argument(
         "--verify",

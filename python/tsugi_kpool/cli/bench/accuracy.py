@@ -28,8 +28,8 @@ class Expected:
             arguments = tree_map_only(Tensor, _widened, arguments)
         self._results = self._run(getattr(reference, operator), arguments)
 
-    def check(self, function: Function) -> list[torch.dtype]:
-        """Raise :class:`WrongResult` unless the function agrees. Return the dtypes of its results."""
+    def check(self, function: Function) -> None:
+        """Raise :class:`WrongResult` unless the function agrees."""
         results = self._run(function, self._arguments)
         for position, (found, expected) in enumerate(zip(results, self._results, strict=True)):
             if found.shape != expected.shape:
@@ -39,7 +39,6 @@ class Expected:
             tolerance = TOLERANCES[found.dtype]
             if not error <= tolerance:
                 raise WrongResult(f"result {position} has an error of {error:.1e}, above {tolerance:g}")
-        return [result.dtype for result in results]
 
     def _run(self, function: Function, arguments: tuple[Argument, ...]) -> list[Tensor]:
         """Return what a call returns and what it writes in place, and leave the arguments as they are."""

@@ -84,11 +84,12 @@ def _accumulate(square_of: Function, add: Function, sums: list[Tensor], stats: T
 
 
 def accumulate(inputs: Inputs) -> Case:
+    """No sum may change before all gradients are known to be finite, so those are read twice."""
     sums, stats, grads = _buffer(inputs)
     return Case(
         shape=_shape(sums),
         arguments=(sums, stats, grads),
-        work=Work(read=bytes_of(grads), updated=bytes_of(sums)),
+        work=Work(read=bytes_of(grads), updated=bytes_of(sums), read_again=bytes_of(grads)),
         peers={name: partial(_accumulate, square_of, torch._foreach_add_) for name, square_of in _SQUARES.items()},
         compiled=lambda compile: partial(
             _accumulate,

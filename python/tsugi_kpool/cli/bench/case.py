@@ -37,6 +37,19 @@ SIZES = {
 }
 
 
+class Dtypes(NamedTuple):
+    activations: torch.dtype
+    adapters: torch.dtype
+
+
+#: Autocast makes both bfloat16. Without it, PEFT keeps the adapters of a bfloat16 model in float32.
+DTYPES = {
+    "float32": Dtypes(torch.float32, torch.float32),
+    "bfloat16": Dtypes(torch.bfloat16, torch.bfloat16),
+    "mixed": Dtypes(torch.bfloat16, torch.float32),
+}
+
+
 class Work(NamedTuple):
     """The bytes that must move if every operand is visited once, and the FLOPs of the matmuls."""
 
@@ -45,6 +58,8 @@ class Work(NamedTuple):
     updated: int = 0
     written: int = 0
     flops: int = 0
+    #: Those of the read bytes that the operator's definition makes it read a second time.
+    read_again: int = 0
 
     @property
     def footprint(self) -> int:
@@ -52,7 +67,7 @@ class Work(NamedTuple):
 
     @property
     def traffic(self) -> int:
-        return self.read + 2 * self.updated + self.written
+        return self.read + self.read_again + 2 * self.updated + self.written
 
 
 @dataclass(frozen=True)
@@ -69,9 +84,9 @@ class Case:
 class Inputs:
     """Draws the random operands of a case."""
 
-    def __init__(self, device: torch.device, dtype: torch.dtype, size: Size, rank: int):
+    def __init__(self, device: torch.device, dtypes: Dtypes, size: Size, rank: int):
         self.device = device
-        self.dtype = dtype
+        self.dtype, self.adapter_dtype = dtypes
         self.size = size
         self.rank = rank
         self._generator = torch.Generator(device).manual_seed(0)
@@ -81,8 +96,12 @@ class Inputs:
         return self.float32(*shape).to(self.dtype)
 
     def factor(self, *shape: int) -> Tensor:
-        """Return a matrix that keeps the scale of its input. Adapters are in float32, as PEFT keeps them."""
-        return self.float32(*shape).mul_(shape[-1] ** -0.5)
+        """Return an adapter's matrix that keeps the scale of its input."""
+        return self.float32(*shape).mul_(shape[-1] ** -0.5).to(self.adapter_dtype)
+
+    def low_rank(self) -> Tensor:
+        """Return h, the output of an adapter's A."""
+        return self.float32(self.size.tokens, self.rank).to(self.adapter_dtype)
 
     def float32(self, *shape: int) -> Tensor:
         return torch.randn(shape, generator=self._generator, device=self.device)

@@ -1,15 +1,14 @@
 """Lists the cases of a run: each operator, in its dtypes, at each size."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 import torch
 
 from ...ops.selftest_cases import LORA
 from . import buffers, lora, messages
-from .case import SIZES, Case, Inputs
+from .case import DTYPES, SIZES, Case, Inputs
 
-DTYPES = ("float32", "bfloat16")
 USUAL_RANK = 16
 
 
@@ -17,14 +16,14 @@ class Operator(NamedTuple):
     build: Callable[[Inputs], Case]
     #: The family whose self-test covers its kernels.
     family: str
-    dtypes: Sequence[str] = DTYPES
+    dtypes: Sequence[str] = ("float32", "bfloat16")
     #: The ranks at the last size of a run. The other sizes have the usual rank.
     ranks: Sequence[int] = (USUAL_RANK,)
 
 
 OPERATORS = {
-    "lora_shrink": Operator(lora.shrink, LORA, ranks=(8, 16, 32, 64)),
-    "lora_expand_": Operator(lora.expand, LORA, ranks=(8, 16, 32, 64)),
+    "lora_shrink": Operator(lora.shrink, LORA, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
+    "lora_expand_": Operator(lora.expand, LORA, dtypes=[*DTYPES], ranks=(8, 16, 32, 64)),
     "lora_linear": Operator(lora.linear, LORA),
     "lora_delta": Operator(lora.delta, LORA),
     "lora_experts": Operator(lora.experts, LORA),
@@ -49,11 +48,11 @@ class Entry(NamedTuple):
     rank: int = USUAL_RANK
 
     def build(self, device: torch.device) -> Case:
-        inputs = Inputs(device, getattr(torch, self.dtype), SIZES[self.size], self.rank)
+        inputs = Inputs(device, DTYPES[self.dtype], SIZES[self.size], self.rank)
         return OPERATORS[self.operator].build(inputs)
 
 
-def entries(operators: Sequence[str], dtypes: Sequence[str], sizes: Sequence[str]) -> list[Entry]:
+def entries(operators: Sequence[str], dtypes: Collection[str], sizes: Sequence[str]) -> list[Entry]:
     """Return the selected cases in the order of the table."""
     ordered_sizes = [size for size in SIZES if size in sizes]
     found = []

@@ -14,6 +14,7 @@ from ..._version import version_with_commit
 from ..common import CommandError
 from ..machine import machine
 from . import catalog
+from .case import DTYPES
 from .catalog import Entry
 from .families import verify_families
 from .measure import Bench, Row
@@ -23,7 +24,7 @@ from .table import format_table
 from .timing import seconds_per_call
 
 REPORT_URL = "https://github.com/tsugiai/tsugi-kpool/issues/new?template=gpu.yml"
-DEFAULT_COMPILE_S = 50.0
+DEFAULT_COMPILE_S = 40.0
 #: A GPU gets the huge size if it has this much free memory.
 _HUGE_BYTES = 8e9
 #: A device that needs longer for a small case would need many minutes for the large cases.
@@ -52,7 +53,7 @@ def time_operators(options: argparse.Namespace) -> int:
     results.update(matmul_flop_s=bench.matmul_rates, compiler_problem=bench.compiler.problem)
 
     sizes = options.sizes or default_sizes(device, failed_families)
-    dtypes = [options.dtype] if options.dtype else catalog.DTYPES
+    dtypes = [options.dtype] if options.dtype else DTYPES
     rows = _measure(bench, catalog.entries(options.operators or [*catalog.OPERATORS], dtypes, sizes), results)
 
     print("", format_table(rows), "", *_notes(bench, rows), sep="\n")
@@ -121,7 +122,7 @@ def _check_operators(options: argparse.Namespace) -> None:
 
     if options.operators and options.dtype:
         if not any(options.dtype in catalog.OPERATORS[name].dtypes for name in options.operators):
-            raise CommandError(f"--dtype is {options.dtype}, but {', '.join(options.operators)} can take only float32")
+            raise CommandError(f"--dtype is {options.dtype}, but {', '.join(options.operators)} has no such case")
 
 
 def default_sizes(device: torch.device, failed_families: Collection[str] = ()) -> list[str]:

@@ -1,6 +1,7 @@
 """The cases of the LoRA operators, with one adapter and no dropout.
 
-A peer's ``dtype`` is that of its low-rank matmuls. Both the activations' and the adapters' dtype are tried.
+A peer's ``dtype`` is that of its low-rank matmuls. The adapters' dtype is tried, and float32 for CPUs that only
+emulate bfloat16. No peer rounds the adapters, since the operators do not.
 """
 
 import itertools
@@ -25,7 +26,7 @@ _EXPERT_LOADS = (4, 1, 2, 3, 1, 2, 1, 2)
 
 
 def _in_each_dtype(inputs: Inputs, peers: dict[str, Function]) -> dict[str, Function]:
-    dtypes = dict.fromkeys((inputs.dtype, torch.float32))
+    dtypes = dict.fromkeys((inputs.adapter_dtype, torch.float32))
     return {f"{name} in {dtype_name(dtype)}": partial(peer, dtype) for name, peer in peers.items() for dtype in dtypes}
 
 
@@ -41,16 +42,12 @@ def _linear_by_onednn(x: Tensor, weight: Tensor) -> Tensor:
 
 
 def _shrink(linear: Linear, dtype: torch.dtype, x: Tensor, A: Factors) -> Tensor:
-    return linear(x.to(dtype), A[0].to(dtype)).float()
+    return linear(x.to(dtype), A[0].to(dtype)).to(A[0].dtype)
 
 
 def _shrink_in_chunks(linear: Linear, x: Tensor, A: Factors) -> Tensor:
     """The converted copy of each chunk stays in the CPU's cache."""
-    return torch.cat([linear(chunk.float(), A[0]) for chunk in x.split(_CHUNK_ROWS)])
-
-
-def _shrink_with_float32_output(x: Tensor, A: Factors) -> Tensor:
-    return torch.mm(x, A[0].to(x.dtype).T, out_dtype=torch.float32)
+    return torch.cat([linear(chunk.to(A[0].dtype), A[0]) for chunk in x.split(_CHUNK_ROWS)])
 
 
 def shrink(inputs: Inputs) -> Case:
@@ -60,17 +57,15 @@ def shrink(inputs: Inputs) -> Case:
     a = inputs.factor(rank, width)
 
     peers = _in_each_dtype(inputs, {name: partial(_shrink, linear) for name, linear in _linears(inputs).items()})
-    for_the_compiler: Function = partial(_shrink, F.linear, torch.float32)
-    if x.is_cuda:
-        peers["mm with out_dtype"] = _shrink_with_float32_output
-    elif tokens > _CHUNK_ROWS:
+    for_the_compiler: Function = partial(_shrink, F.linear, a.dtype)
+    if x.is_cpu and tokens > _CHUNK_ROWS:
         peers |= {f"{name} in chunks": partial(_shrink_in_chunks, each) for name, each in _linears(inputs).items()}
         for_the_compiler = peers["linear in chunks"]
 
     return Case(
         shape=f"{tokens}x{width}, r={rank}",
         arguments=(x, [a]),
-        work=Work(read=bytes_of(x, a), written=4 * tokens * rank, flops=2 * tokens * a.numel()),
+        work=Work(read=bytes_of(x, a), written=tokens * rank * a.itemsize, flops=2 * tokens * a.numel()),
         peers=peers,
         compiled=lambda compile: compile(for_the_compiler),
     )
@@ -87,7 +82,7 @@ def expand(inputs: Inputs) -> Case:
     """The adapter of an MLP's up projection."""
     tokens, width, rank = inputs.size.tokens, inputs.size.intermediate, inputs.rank
     y = inputs.values(tokens, width)
-    h = inputs.float32(tokens, rank)
+    h = inputs.low_rank()
     b = inputs.factor(width, rank)
 
     return Case(
@@ -95,7 +90,7 @@ def expand(inputs: Inputs) -> Case:
         arguments=(y, h, [b], _SCALING),
         work=Work(read=bytes_of(h, b), updated=y.nbytes, flops=2 * tokens * b.numel()),
         peers=_in_each_dtype(inputs, {"addmm_": _expand}),
-        compiled=lambda compile: compile(partial(_expand, inputs.dtype)),
+        compiled=lambda compile: compile(partial(_expand, inputs.adapter_dtype)),
     )
 
 
@@ -126,7 +121,7 @@ def _linear(
 
 def linear(inputs: Inputs) -> Case:
     x, a, b = _query_projection(inputs)
-    weight = inputs.factor(inputs.size.hidden, inputs.size.hidden).to(inputs.dtype)
+    weight = inputs.factor(inputs.size.hidden, inputs.size.hidden)
     flops = 2 * len(x) * weight.numel() + _adapter_flops(inputs)
 
     peers: dict[str, Function] = {name: partial(_linear, frozen) for name, frozen in _linears(inputs).items()}
@@ -200,19 +195,19 @@ def _backward(
     dx = dh.to(x.dtype) @ A[0].to(x.dtype)
     da = dh.T @ x.to(dtype)
     db = dy.T @ (h * scaling[0]).to(dtype)
-    return dx, [da.float()], [db.float()]
+    return dx, [da.to(h.dtype)], [db.to(h.dtype)]
 
 
 def backward(inputs: Inputs) -> Case:
     """Without a frozen weight, whose matmul would hide the rest."""
     x, a, b = _query_projection(inputs)
     grad = inputs.values(*x.shape)
-    h = inputs.float32(len(x), inputs.rank)
+    h = inputs.low_rank()
 
     return Case(
         shape=_layer_shape(inputs),
         arguments=(grad, x, h, None, [a], [b], _SCALING),
         work=Work(read=bytes_of(grad, x, h, a, b), written=bytes_of(x, a, b), flops=2 * _adapter_flops(inputs)),
         peers=_in_each_dtype(inputs, {"mm": _backward}),
-        compiled=lambda compile: compile(partial(_backward, torch.float32)),
+        compiled=lambda compile: compile(partial(_backward, inputs.dtype)),
     )

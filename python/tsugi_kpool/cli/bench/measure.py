@@ -6,13 +6,14 @@ from functools import partial
 
 import torch
 
+from ...ops.selftest import dtype_name
 from ...ops.selftest_cases import NO_CODE
 from ...util.texts import first_line
 from . import limits
 from .accuracy import Expected
 from .anonymous import anonymous
-from .case import Case, Function
-from .catalog import DTYPES, OPERATORS, Entry
+from .case import DTYPES, Case, Function
+from .catalog import OPERATORS, Entry
 from .compiler import Compiler, compile_function
 from .timing import Call, seconds_per_call, time_in_turns
 
@@ -61,7 +62,7 @@ class Bench:
         #: The number of cases for which the compiler had no time left.
         self.uncompiled = 0
 
-        self._matmuls = {name: limits.fastest_matmul(getattr(torch, name), device) for name in DTYPES}
+        self._matmuls = {name: limits.fastest_matmul(getattr(torch, name), device) for name in ("float32", "bfloat16")}
         # A CPU without bfloat16 instructions does better by converting to float32.
         self._matmuls["bfloat16"] = max(self._matmuls.values(), key=lambda matmul: matmul.rate)
         #: The highest FLOP/s so far, by dtype.
@@ -87,15 +88,16 @@ class Bench:
         row.shape = case.shape
         operator = getattr(torch.ops.tsugi, row.operator).default
         expected = Expected(row.operator, case.arguments)
-        result_dtypes = expected.check(operator)
+        expected.check(operator)
 
         eager = self._eager_peers(row, case, expected)
         compiled = self._compiled_peer(row, case, expected)
         contenders = {_OURS: operator, **eager, **compiled}
         calls: dict[str, Call] = {name: partial(function, *case.arguments) for name, function in contenders.items()}
 
-        # A CPU needs float32 matmuls for a float32 result. Tensor cores accumulate bfloat16 in float32.
-        matmul_dtype = "float32" if self.device.type == "cpu" and torch.float32 in result_dtypes else row.dtype
+        # The CUDA kernels multiply in the activations' dtype, on the tensor cores.
+        dtypes = DTYPES[row.dtype]
+        matmul_dtype = dtype_name(dtypes.adapters if self.device.type == "cpu" else dtypes.activations)
         if case.work.flops:
             calls[_MATMUL] = self._matmuls[matmul_dtype].call
         streaming = {f"limit {name}": call for name, call in limits.streaming_calls(case.work, self.device).items()}
@@ -106,7 +108,8 @@ class Bench:
         row.compiled_s = times.get(_COMPILED)
         row.bytes = case.work.traffic
         row.flops = case.work.flops
-        row.memory_limit_s = min(times[name] for name in streaming)
+        passes = row.bytes / (row.bytes - case.work.read_again)
+        row.memory_limit_s = passes * min(times[name] for name in streaming)
         if case.work.flops:
             rate = self._matmuls[matmul_dtype].flops / times[_MATMUL]
             row.matmul_limit_s = row.flops / rate

@@ -7,11 +7,12 @@ from .measure import Row
 HEADER = ("operator", "dtype", "shape", "time", "rate", "limit", "eager", "compiled", "best eager torch")
 _LEFT_ALIGNED = ("operator", "dtype", "shape", "best eager torch")
 _LEGEND = {
-    "shape": "tokens x features and the rank, or the number of elements and of tensors. Adapters are in float32.",
+    "dtype": "that of all operands but the float32 sums. Mixed is bfloat16 activations with float32 adapters.",
+    "shape": "tokens x features and the rank, or the number of elements and of tensors.",
     "time": "the shortest time of a call, after its result was checked against the reference.",
-    "rate": "GB/s if memory is the lower limit, counting each operand once, and GFLOP/s if the matmul rate is.",
+    "rate": "GB/s if memory is the lower limit, counting the bytes that must move, and GFLOP/s if the matmul rate is.",
     "limit": "the share of that limit. That of memory is torch's fastest streaming kernel on as many bytes.",
-    "eager": "the time of the best plain torch with the same tolerance, divided by the operator's. Above 1x is faster.",
+    "eager": "the time of the best plain torch with the same result, divided by the operator's. Above 1x is faster.",
     "compiled": "the same for torch.compile.",
 }
 
