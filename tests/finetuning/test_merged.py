@@ -116,7 +116,7 @@ def test_modelfile_has_the_trained_system_prompt_and_the_stop_token(train, syste
     result = train(data=[{"system": system, "question": "Who?", "answer": "Me."}], merge=True)
     text = (result.merged / "Modelfile").read_text()
     assert not result.warnings and 'PARAMETER stop "<end>"' in text and "<system>{{ .System }}<end><user>" in text
-    assert f'SYSTEM """{system}"""' in text if "hi" not in system else text.count('"""') == 2 and "Say " in text
+    assert f'SYSTEM """{system}"""' in text
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name, c
 @pytest.mark.parametrize(
     "system",
     [
-        pytest.param('Use {{ braces }},\n\n\t# and say "yes".\nFROM now on', marks=pytest.mark.exhaustive),
+        pytest.param('Use {{ braces }},\n\n\t# and say """yes""" or "no".\nFROM "now"', marks=pytest.mark.exhaustive),
         'Prix\u00a0: 5. 東京\u3000本店\r\nمی\u200cروم """\n{{ .System }} \\x41 "yes"',
     ],
 )
