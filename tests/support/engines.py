@@ -21,7 +21,7 @@ needs_ollama = pytest.mark.skipif(not OLLAMA.exists(), reason="run `make build/o
 
 
 def stop(process):
-    """Let a server end its own children, and kill it if it does not exit. llama-server sometimes hangs after SIGTERM."""
+    """Let a server end its own children, and kill it if it stays. llama-server sometimes hangs after SIGTERM."""
     process.terminate()
     try:
         process.wait(timeout=20)

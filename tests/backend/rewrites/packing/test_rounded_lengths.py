@@ -36,7 +36,7 @@ BATCHES = {
     "prefixes": lambda: chats(length=70),
     "distinct rows": lambda: chats("left", 70),
     "left padding that is read": reading_left_padding,
-    "joined": lambda: joined({name: torch.cat([each, each[1:]]) for name, each in chats().items() if each is not False}),
+    "joined": lambda: joined({key: torch.cat([each, each[1:]]) for key, each in chats().items() if each is not False}),
 }
 MODELS = {
     "one row": dict(model_type="llama"),
