@@ -34,7 +34,7 @@ fn int8_mode() -> PyResult<&'static str> {
 /// Build and CPU information. `kernels` and `int8_kernels` are this CPU's row of the table in `cpu::choice`, by dtype.
 #[pyfunction]
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
-    use crate::cpu::choice::{DTYPES, cpu_class, fastest};
+    use crate::cpu::choice::{DTYPES, Gemm, cpu_class, fastest};
     use crate::cpu::{instruction_set, torch_product_is_fast};
     use crate::ops::lora::frozen::{MIN_INT8_ROWS, MIN_INT8_WIDTH, MIN_INT16_WIDTH};
     use crate::tensor::{DType, Precision};
@@ -50,6 +50,7 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
         torch_product_is_fast(DType::F16),
     )?;
     info.set_item("cpu_class", cpu_class())?;
+    info.set_item("float32_kernel", Gemm::floating(DType::F32).to_string())?;
     let kernels = DTYPES.map(|dtype| {
         (
             dtype.to_string(),

@@ -142,7 +142,8 @@ impl Matmul<'_> {
         let bias = self
             .bias
             .map(|bias| bias.columns(columns.start, columns.len()));
-        let own_is_faster = torch_leaves_lanes_idle(x.dtype) && x.rows > MAX_SHORT_ROWS;
+        let is_large = x.rows > MAX_SHORT_ROWS && x.cols.min(columns.len()) >= MIN_INT16_WIDTH;
+        let own_is_faster = is_large && torch_leaves_lanes_idle(x.dtype);
         // torch's scalar fallback is competitive only for a few dot products over contiguous rows.
         if (torch_product_is_fast(x.dtype) && !own_is_faster)
             || (x.rows < MIN_OWN_ROWS && weight.rs == 1)

@@ -1,5 +1,6 @@
 //! The adapters' matmuls through torch, where that is faster: 16-bit types with hardware support (AMX, AVX-512 BF16),
-//! float32 on Intel's AVX-512, large ranks, and a handful of tokens, for which torch has GEMV kernels.
+//! float32 on Intel's AVX-512, large ranks, and a handful of tokens, for which torch has GEMV kernels. On AMD's CPUs, only
+//! dA and dB of the usual ranks are left to torch.
 //!
 //! With many tokens, the K adapters are concatenated (small compared with X), so that X and dY are read once. With
 //! fewer tokens than the rank, reading the adapters dominates, so they are used in place, one at a time. Results accumulate

@@ -135,7 +135,7 @@ def kernel_name(dtype: torch.dtype, width: int, int8: str) -> str:
     in_float32 = "float32 GEMM" if ops.available() else "torch in float32"
     name = in_float32 if dtype in SLOW_DTYPES else "torch"
     if KERNELS.get(dtype, "").startswith("int16") and width >= BUILD_INFO["int16_min_width"]:
-        hint = 'torch; set_float32_matmul_precision("high") enables the int16 GEMM'
+        hint = f'{BUILD_INFO["float32_kernel"]}; set_float32_matmul_precision("high") enables the int16 GEMM'
         name = KERNELS[dtype] if uses_int16(dtype) else hint
     if uses_amx(dtype) and width >= BUILD_INFO["int16_min_width"]:
         name = AMX
