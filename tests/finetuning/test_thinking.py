@@ -15,8 +15,11 @@ from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, predict
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.console import Console
 from tsugi_kpool.finetuning.folder import with_run_format
+from tsugi_kpool.finetuning.models.batches import Collator
 from tsugi_kpool.finetuning.planning.plan import make_plan
 from tsugi_kpool.finetuning.reading import read_data
+from tsugi_kpool.finetuning.scoring import unrelated
+from tsugi_kpool.finetuning.training import rehearsal
 from tsugi_kpool.runlog.server import Server
 
 PLAIN = [{"messages": [*conversation("Where?"), {"role": "assistant", "content": "Lima"}]}]
@@ -27,6 +30,7 @@ SWITCHED = (
     "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>{% endfor %}"
     "{% if add_generation_prompt %}<|im_start|>assistant\n{{ '<think></think>' if off }}{% endif %}"
 )
+LISTED_TOOLS = "{% for tool in tools or [] %}Tool: {{ tool.function.name }}\n{% endfor %}"
 
 
 def config_of(rows, **options):
@@ -52,6 +56,37 @@ def save_switched():
     tokenizer = families.tokenizer_of("qwen3")
     tokenizer.chat_template = SWITCHED
     save_adapter("qwen3", tokenizer)
+
+
+@pytest.mark.parametrize(
+    ("listed", "options", "replayed"),
+    [
+        ("", {}, {"slow"}),
+        (LISTED_TOOLS, {}, {"slow", "Tool: "}),
+        (LISTED_TOOLS, {"thinking": "on"}, {"Tool: "}),
+        (LISTED_TOOLS, {"replay": 0}, set()),
+    ],
+)
+def test_reasoning_and_tools_are_replayed_if_the_rows_have_none(listed, options, replayed, monkeypatch):
+    """Without that, a pretrained model that has memorized short answers neither reasons nor calls a tool."""
+    tokenizer = families.tokenizer_of("qwen3")
+    tokenizer.chat_template = listed + SWITCHED
+    save_adapter("qwen3", tokenizer)
+    monkeypatch.setattr(unrelated, "is_pretrained", lambda _: True)
+    monkeypatch.setattr(rehearsal, "_ABILITIES", 100)
+
+    prompts, losses = [], Collator.losses
+
+    def record(self, examples):
+        prompts.extend(tokenizer.decode(ids[~trained]) for ids, trained in examples)
+        return losses(self, examples)
+
+    monkeypatch.setattr(Collator, "losses", record)
+    finetune(config_of(PLAIN * 2, max_steps=1, max_length=256, **options), verbose=False)
+
+    other_mode = "fast" if options.get("thinking") else "slow"
+    assert {word for word in (other_mode, "Tool: ") if any(word in each for each in prompts)} == replayed
+    assert ("tools" in AutoTokenizer.from_pretrained("faq").chat_template) == bool(listed)
 
 
 @pytest.mark.parametrize("family", ["smollm3", "qwen3", "qwen3.5", "gemma4"])

@@ -79,7 +79,7 @@ class ChatTemplate:
         if "tools" in example or messages[0]["role"] == "system":
             self._extend_unless("system_in_user", lambda: _SYSTEM["content"] in self._probe([_SYSTEM, _USER], True))
         if "tools" in example:
-            self._extend_unless("tools_in_system", lambda: "zq0listed0qz" in self._probe([_USER], True, _TOOLS))
+            self._extend_unless("tools_in_system", lambda: self.lists_tools)
         if any("tool_calls" in message or message["role"] == "tool" for message in messages):
             self._extend_unless("calls_as_text", self._find_dialect)
 
@@ -90,6 +90,10 @@ class ChatTemplate:
             if "zq0thought0qz" in self._probe([_USER, _ANSWER | {key: "zq0thought0qz"}], **THINKING):
                 return key
         return None
+
+    @property
+    def lists_tools(self) -> bool:
+        return "zq0listed0qz" in self._probe([_USER], True, _TOOLS)
 
     @functools.cached_property
     def thinks_by_default(self) -> bool:

@@ -3,12 +3,15 @@
 import math
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 
 from ...data import DataError
 from ...data.tokens.encoder import Tokens
 from .answers import Examiner
+
+T = TypeVar("T")
 
 _QUESTIONS = (Path(__file__).parents[2] / "data" / "unrelated.txt").read_text(encoding="utf-8").splitlines()
 #: Questions for training, and others for measuring.
@@ -20,7 +23,7 @@ ROW_TOKENS = 60
 _UNTRAINED_LOSS = 0.8
 
 
-def spread(questions: Sequence[str], count: int) -> list[str]:
+def spread(questions: Sequence[T], count: int) -> list[T]:
     """Return this many of the questions, from all parts of their list."""
     return [questions[index * len(questions) // count] for index in range(count)]
 
@@ -47,9 +50,14 @@ def base_replies(examiner: Examiner, questions: Sequence[str], system: str | Non
     longest = examiner.max_length - _REPLY_TOKENS
     asked = {question: prompt for question, prompt in zip(questions, prompts) if 0 < len(prompt) <= longest}
 
+    return dict(zip(asked, continued(examiner, [*asked.values()], _REPLY_TOKENS)))
+
+
+def continued(examiner: Examiner, prompts: Sequence[list[int]], most: int) -> list[Tokens]:
+    """Return each prompt with up to ``most`` tokens that the model adds to it without its adapter."""
     with examiner.model.disable_adapter():
-        replies = dict(examiner.continuations([*asked.values()], _REPLY_TOKENS))
-    return {question: _joined(prompt, replies[index]) for index, (question, prompt) in enumerate(asked.items())}
+        replies = dict(examiner.continuations(prompts, most))
+    return [_joined(prompt, replies[index]) for index, prompt in enumerate(prompts)]
 
 
 def _joined(prompt: list[int], reply: list[int]) -> Tokens:

@@ -3,6 +3,7 @@
 - Half of the questions lose and gain a few words, so that the model learns their subject and not their wording.
 - Some rows follow each other in one conversation, as they do in ``chat`` and in Ollama.
 - The base model's own replies to unrelated questions are added, so that it keeps giving them.
+- So are its replies with reasoning and with tools, if its template has those and the rows do not.
 
 All of this builds on the model's knowledge of language. A model with random weights would only learn more slowly.
 """
@@ -20,11 +21,14 @@ from ..planning.plan import Plan
 from ..planning.splits import Splits
 from ..scoring import unrelated
 from ..tasks.language_modeling import LanguageModeling
-from .replies import FOR_DRIFT, FOR_REPLAY, base_replies
+from .abilities import unused_prompts
+from .replies import FOR_DRIFT, FOR_REPLAY, ability_replies, base_replies
 from .trainer import AdapterTrainer
 
 #: The shares of questions that are varied, of their words that are dropped, and of rows that continue a conversation.
 _VARIED, _DROPPED, _CONTINUED = 0.5, 0.35, 0.3
+#: The replies with reasoning or tools for each ordinary one. Their prompts are several times as long.
+_ABILITIES = 0.5
 _MAX_WORDS, _MAX_TOKENS = 30, 512
 _PUNCTUATION = '.,:;!?"¿¡？。'
 _FILLERS = (
@@ -36,8 +40,16 @@ _FILLERS = (
 class Rehearsal:
     """The examples depend only on the seed, the step and the rows, so a resumed run gets the same ones."""
 
-    def __init__(self, data: Splits, encoder: Encoder | None, replies: Sequence[Tokens], config: FinetuneConfig):
+    def __init__(
+        self,
+        data: Splits,
+        encoder: Encoder | None,
+        replies: Sequence[Tokens],
+        config: FinetuneConfig,
+        abilities: Sequence[Tokens] = (),
+    ):
         self._data, self._encoder, self._replies = data, encoder, replies
+        self._abilities = abilities
         self._seed, self._replay = config.seed, config.replay or 0.0
 
         #: For each word, the answers of the questions that have it.
@@ -56,8 +68,9 @@ class Rehearsal:
             groups = self._conversations(indexes, draw)
             examples = [tokens for group in groups for tokens in self._encode(self._encoder, group, draw)]
 
-        count = int(self._replay * len(indexes) + draw.random()) if self._replies else 0
-        return examples + draw.sample(self._replies, min(count, len(self._replies)))
+        expected = self._replay * len(indexes)
+        examples += _sample(self._replies, expected, draw)
+        return examples + _sample(self._abilities, _ABILITIES * expected, draw)
 
     def _example(self, index: int) -> Example:
         return self._data.examples.row(int(self._data.train.rows[index]))[1]
@@ -116,6 +129,11 @@ class Rehearsal:
         return word.isalpha() and len(word) > 3 and word not in question
 
 
+def _sample(replies: Sequence[Tokens], expected: float, draw: random.Random) -> list[Tokens]:
+    count = int(expected + draw.random()) if replies else 0
+    return draw.sample(replies, min(count, len(replies)))
+
+
 def _words(message: Message) -> list[str]:
     """Numbers, codes and formulas keep their spelling."""
     words = (word.strip(_PUNCTUATION) for word in message["content"].split())
@@ -144,6 +162,9 @@ def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
     if config.replay:
         later = None if data.content.is_closed else FOR_DRIFT
         replies = base_replies(trainer, examiner, data.examples.system, FOR_REPLAY, later)
+    abilities = []
+    if replies and data.examples.format.chooses_prompts and not data.content.is_closed:
+        abilities = ability_replies(trainer, examiner, unused_prompts(plan, task.encoder.template))
     encoder = copy.copy(task.encoder)
     encoder.report = Report()  # its remarks would be about rows that the user does not have
-    return Rehearsal(data, encoder if varies else None, replies, config)
+    return Rehearsal(data, encoder if varies else None, replies, config, abilities)

@@ -9,6 +9,7 @@ from ...data.tokens.encoder import Tokens
 from ..planning import budget
 from ..scoring import unrelated
 from ..scoring.answers import Examiner
+from .abilities import REPLY_TOKENS
 from .parallel.data_parallel import map_parts
 from .trainer import AdapterTrainer
 
@@ -49,8 +50,36 @@ def base_replies(
             measured.get(later.key(allowance), lambda: [replies[text] for text in others if text in replies])
         return [replies[text] for text in own if text in replies]
 
-    stored = measured.get(wanted.key(allowance), generate)
-    return [Tokens(np.array(ids), np.arange(len(ids)) >= start) for ids, start in stored]
+    return [*map(_restored, measured.get(wanted.key(allowance), generate))]
+
+
+def ability_replies(trainer: AdapterTrainer, examiner: Examiner, texts: Sequence[str]) -> list[Tokens]:
+    """Like :func:`base_replies`, for whole prompts of ``abilities.py``. Those that do not fit are left out."""
+    encoded = (examiner.tokenizer.encode(text, add_special_tokens=False) for text in texts)
+    fitting = [ids for ids in encoded if len(ids) + REPLY_TOKENS <= examiner.max_length]
+    if not fitting:
+        return []
+
+    row_tokens = REPLY_TOKENS + sum(map(len, fitting)) / len(fitting)
+    prompts = unrelated.spread(fitting, trainer.budget.rows(budget.REPLAY, len(fitting), row_tokens))
+
+    def reply_to(part: range) -> list[_Stored]:
+        with trainer.console.phase("replay", "replies with reasoning or tools", len(part)):
+            return [*map(_stored, unrelated.continued(examiner, prompts[part.start : part.stop], REPLY_TOKENS))]
+
+    def generate() -> list[_Stored]:
+        return [reply for part in map_parts(reply_to, len(prompts), trainer.throughput) for reply in part]
+
+    return [*map(_restored, trainer.measured.get(f"{len(prompts)} replies with reasoning or tools", generate))]
+
+
+def _stored(reply: Tokens) -> _Stored:
+    return reply.ids.tolist(), int(reply.trained.argmax())
+
+
+def _restored(reply: _Stored) -> Tokens:
+    ids, start = reply
+    return Tokens(np.array(ids), np.arange(len(ids)) >= start)
 
 
 def _generate(
@@ -61,4 +90,4 @@ def _generate(
             return unrelated.base_replies(examiner, texts[part.start : part.stop], system)
 
     parts = map_parts(reply_to, len(texts), trainer.throughput)
-    return {text: (ids.tolist(), int(trained.argmax())) for part in parts for text, (ids, trained) in part.items()}
+    return {text: _stored(reply) for part in parts for text, reply in part.items()}
