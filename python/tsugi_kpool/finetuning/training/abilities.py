@@ -61,11 +61,11 @@ def unused_prompts(plan: Plan, template: ChatTemplate) -> list[str]:
         prompts += [asking(question, **THINKING) for question in _PROBLEMS]
     if template.lists_tools and not examples.tools:
         for question, names in _REQUESTS:
-            prompts.append(asking(question, tools=[*map(_schema, names)], **source.thinking_variables))
+            prompts.append(asking(question, tools=[*map(_describe_tool, names)], **source.thinking_variables))
     return [prompt for prompt in prompts if prompt]
 
 
-def _schema(name: str) -> dict[str, object]:
+def _describe_tool(name: str) -> dict[str, object]:
     description, arguments = _TOOLS[name]
     properties = {key: {"type": "string", "description": text} for key, text in arguments.items()}
     parameters = {"type": "object", "properties": properties, "required": [*arguments]}
