@@ -5,6 +5,7 @@
 //! for torch's OpenMP pool would deadlock.
 
 use crate::error::{Error, Result};
+use std::cell::Cell;
 use std::ops::Range;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,7 +32,11 @@ pub fn parallel_for(
     if n <= grain || threads() == 1 {
         guarded(0..n);
     } else {
-        run(op, n, grain.max(1), &guarded)?;
+        run(op, n, grain.max(1), &|range| {
+            IS_WORKER.set(true);
+            guarded(range);
+            IS_WORKER.set(false);
+        })?;
     }
     if failed.load(Ordering::Relaxed) {
         return Err(Error::Internal {
@@ -100,11 +105,21 @@ pub(crate) fn parallel_tasks<W>(
     failure.into_inner().map_or(Ok(()), Err)
 }
 
+thread_local! {
+    /// Whether this thread is running a chunk of a parallel loop.
+    static IS_WORKER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The threads that a loop may use. A loop inside another has one, and must not ask torch, which would set up the calling thread.
+pub fn threads() -> usize {
+    if IS_WORKER.get() { 1 } else { host_threads() }
+}
+
 #[cfg(feature = "extension")]
-pub use crate::torch::threads;
+use crate::torch::threads as host_threads;
 
 #[cfg(not(feature = "extension"))]
-pub fn threads() -> usize {
+fn host_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |n| n.get())
 }
 
@@ -186,6 +201,19 @@ impl Pieces {
 mod tests {
     use super::*;
     use std::sync::Mutex;
+
+    #[test]
+    fn nested_loop_stays_on_its_thread() {
+        let check = |_: Range<usize>| {
+            let outer = std::thread::current().id();
+            parallel_for("test", 64, 1, &|_| {
+                assert_eq!(std::thread::current().id(), outer)
+            })
+            .unwrap();
+        };
+        parallel_for("test", 8, 1, &check).unwrap();
+        assert_eq!(threads(), host_threads());
+    }
 
     #[test]
     fn queue_hands_out_every_index_once() {
