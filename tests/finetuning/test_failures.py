@@ -202,7 +202,9 @@ def check_cell(name, failure, command, undisturbed, forks):
                 has_failed, output = any(job.wait()), job.output
 
             (run.hosts[host] / "disk/filler").unlink(missing_ok=True)
-            if has_failed:
+            # If a rank ahead has taken the last step, the run finishes despite a signal, and only torchrun fails.
+            has_finished = failure in SIGNALS and "adapter in disk/out, plot in" in output
+            if has_failed and not has_finished:
                 again = run.resume_as_told(output)
                 assert "open an issue" not in output
                 has_survivor = failure in SIGNALS or plan.training_ranks != [victim]
