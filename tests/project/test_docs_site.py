@@ -14,7 +14,7 @@ import reference
 import torch
 
 import tsugi_kpool
-from tsugi_kpool.backend.frozen.quantized import KERNELS
+from tsugi_kpool.backend.frozen.quantized import BUILD_INFO, KERNELS
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -80,6 +80,7 @@ def test_each_page_is_in_the_navigation():
 def test_a_notebook_runs_and_shows_what_it_showed(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(KERNELS, torch.float32, "int16 GEMM (AVX2)")  # the report depends on the CPU
+    monkeypatch.setitem(BUILD_INFO, "float32_kernel", "torch")
     monkeypatch.setattr("tsugi_kpool.cli.bench.command.default_sizes", lambda *_, **__: ["tiny"])
     monkeypatch.setattr("tsugi_kpool.cli.bench.command.DEFAULT_COMPILE_S", 0)
     notebook = json.loads(path.read_text())
