@@ -38,7 +38,7 @@ _COPIED = re.compile(
 )
 #: The files of an earlier model that must not stay beside a new one.
 _REPLACED = ("model*.safetensors*", "chat_template.*", "config.json", "Modelfile", GGUF_FILE, LABELS)
-_REPLACED_IN_GGUF = ("mmproj*.gguf", TRAINED_TEMPLATE)
+_REPLACED_IN_GGUF = ("mmproj.gguf", "mmproj-[2-9].gguf", TRAINED_TEMPLATE)
 
 
 class Merged(NamedTuple):
