@@ -42,6 +42,7 @@ from ..core.plan import (
 )
 from ..core.refusal import Refusal
 from . import sparse_head, widened
+from .expert_weight import is_grouped_fallback
 from .gguf_weight import GgufWeight
 from .quantized import (
     AMX,
@@ -355,11 +356,6 @@ def fast(function: Callable) -> Callable:
         return function(x, weight, *args, **kwargs)
 
     return matmul
-
-
-def is_grouped_fallback(function: Any) -> bool:
-    """Return whether this is transformers' replacement for ``grouped_mm`` on devices that lack it."""
-    return getattr(function, "_qualified_op_name", None) == "transformers::grouped_mm_fallback"
 
 
 def _linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:

@@ -25,7 +25,8 @@ from ..core.calls import CALLS
 from ..core.plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_context, refuse_hooks, refuse_state
 from ..core.recompute import other_hooks
 from ..core.refusal import Refusal
-from ..frozen.dense import FastMatmulMode, fast, gains_now, is_grouped_fallback
+from ..frozen.dense import FastMatmulMode, fast, gains_now
+from ..frozen.expert_weight import is_grouped_fallback
 from .shared_input import keeps_float32
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
