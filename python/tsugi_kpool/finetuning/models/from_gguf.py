@@ -6,6 +6,7 @@ import torch
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from ...backend.core.plan import FLOATS
+from ...backend.frozen import read_ahead
 from ..errors import loading
 from .decoding import decode_all, decode_if_room
 from .model import choose_dtype
@@ -55,6 +56,7 @@ def load_gguf(
             decode_all(base)
         elif decode is None and not _has_other_ranks():
             decode_if_room(base, _DECODED_SHARE)
+    read_ahead.enable(base, base.get_output_embeddings().weight)
     return base, stored.tokenizer
 
 

@@ -7,6 +7,7 @@ import torch
 from peft import PeftModel
 from transformers import TrainingArguments
 
+from ...backend.frozen import read_ahead
 from ...comm.base_record import BaseRecord
 from ...comm.consistency import describe_values
 from ...comm.job import from_all_ranks
@@ -66,6 +67,7 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
         plan = plan.again(console)
     if source.gguf and source.shape:
         decode_if_room(base, reserve=room_for_training(plan, source.shape, device))
+        read_ahead.enable(base, base.get_output_embeddings().weight)
 
     torch.manual_seed(config.seed)
     with console.phase("preparing", "the adapter"):
