@@ -68,7 +68,14 @@ fn measure(criterion: &mut Criterion, format: Format) {
     // Without this bit, every float16 is finite.
     let bytes =
         (0..WIDTH * WIDTH / format.values() * format.bytes()).map(|_| rng.random::<u8>() & !0x40);
-    let blocks = Vec::from_iter(bytes);
+    let mut blocks = Vec::from_iter(bytes);
+    for block in blocks.chunks_mut(format.bytes()) {
+        match format {
+            Format::Mxfp4 => block[0] = 120 | block[0] & 3,
+            Format::Nf4 => block[..4].copy_from_slice(&rng.random::<f32>().to_le_bytes()),
+            _ => {}
+        }
+    }
 
     let matrix = Quantized::of_blocks(WIDTH, WIDTH, &blocks, format);
     let mut decoded = vec![bf16::ZERO; WIDTH * WIDTH];

@@ -1,16 +1,20 @@
 //! Decoding of GGUF's block formats, to the bits that the `gguf` package gives.
 //!
-//! A block holds the codes of 32 or 256 consecutive values of a row, and their scales. Each format is read in *groups* of 32 values.
+//! A block holds the codes of 32, 64 or 256 consecutive values of a row, and their scales. Each format is read in *groups* of 32
+//! values. `table_blocks.rs` decodes MXFP4 and NF4, whose values are not evenly spaced.
 
 // Indexed loops: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
 use super::arch;
+use super::simd::Isa;
+use super::table_blocks::TableBlocks;
 use bytemuck::{cast, pod_read_unaligned};
 use pulp::{Simd, WithSimd};
 
 const GROUP: usize = 32;
 const HALF: usize = GROUP / 2;
+const HAS_TABLE: &str = "`TableBlocks` decodes this format";
 
 /// The discriminant is the size of a block in bytes.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -23,12 +27,14 @@ pub enum Format {
     Q4K = 144,
     Q5K = 176,
     Q6K = 210,
+    Mxfp4 = 17,
+    Nf4 = 36,
 }
 
 use Format::*;
 
 impl Format {
-    pub const ALL: [Format; 8] = [Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4K, Q5K, Q6K];
+    pub const ALL: [Format; 10] = [Q4_0, Q4_1, Q5_0, Q5_1, Q8_0, Q4K, Q5K, Q6K, Mxfp4, Nf4];
 
     #[inline(always)]
     pub fn bytes(self) -> usize {
@@ -40,6 +46,7 @@ impl Format {
     pub fn values(self) -> usize {
         match self {
             Q4K | Q5K | Q6K => 8 * GROUP,
+            Nf4 => 2 * GROUP,
             _ => GROUP,
         }
     }
@@ -51,7 +58,7 @@ impl Format {
             Q5_0 => 16.0,
             Q6K => 32.0,
             Q8_0 => 128.0,
-            Q4_1 | Q5_1 | Q4K | Q5K => 0.0,
+            Q4_1 | Q5_1 | Q4K | Q5K | Mxfp4 | Nf4 => 0.0,
         }
     }
 
@@ -61,6 +68,9 @@ impl Format {
         blocks: &[u8],
         runs: impl Iterator<Item = (usize, &'a mut [f32])>,
     ) {
+        if let Some(blocks) = TableBlocks::new(blocks, self) {
+            return blocks.decode(Isa::fastest(), runs);
+        }
         arch().dispatch(Decode {
             format: self,
             blocks,
@@ -126,6 +136,7 @@ impl<'a, Runs: Iterator<Item = (usize, &'a mut [f32])>> WithSimd for Decode<'_, 
                     $($format => for (first, out) in self.runs {
                         $format.decode_run(simd, self.blocks, first, out);
                     })+
+                    Mxfp4 | Nf4 => unreachable!("{HAS_TABLE}"),
                 }
             };
         }
@@ -181,6 +192,7 @@ impl<S: Simd> Block<'_, S> {
                 4,
                 group / 2 % 2,
             ),
+            Mxfp4 | Nf4 => unreachable!("{HAS_TABLE}"),
         };
         let high = match self.format {
             Q5_0 | Q5_1 => self.bits_of_word(size - HALF - 4, first),
@@ -237,6 +249,7 @@ pub(super) fn factors_of(format: Format, bytes: &[u8]) -> [f32; HALF] {
                 factors[i] = float16(&bytes[208..]) * f32::from(bytes[192 + i] as i8);
             }
         }
+        Mxfp4 | Nf4 => unreachable!("{HAS_TABLE}"),
     }
     factors
 }
@@ -281,11 +294,12 @@ mod tests {
     //! `tests/ops/test_gguf_blocks.py` compares the values with those of the `gguf` package.
 
     use super::*;
+    use crate::cpu::test_matrix::random_blocks;
 
     #[test]
     fn any_run_has_the_values_of_whole_blocks() {
-        let blocks: Vec<u8> = (0..1000u32).map(|i| (i * i / 7) as u8 & 0xbf).collect();
         for format in Format::ALL {
+            let blocks = random_blocks(format, 768);
             let run = |first, length| {
                 let mut out = vec![f32::NAN; length];
                 format.decode(&blocks, std::iter::once((first, &mut out[..])));

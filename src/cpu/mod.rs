@@ -24,6 +24,7 @@ pub(crate) mod sampled;
 pub mod scan;
 pub mod segments;
 pub mod simd;
+mod table_blocks;
 #[cfg(test)]
 mod test_matrix;
 pub mod weight;

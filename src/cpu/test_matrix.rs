@@ -1,7 +1,10 @@
 //! The operands of the tests of the GEMMs for frozen weights.
 
+use super::gguf::Format;
 use super::num::Stored;
 use crate::tensor::{Mat, MatMut};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
 /// A matrix in one of three layouts: row-major, column-major, or strided in both directions.
 pub struct Matrix<E> {
@@ -43,4 +46,22 @@ impl<E: Stored> Matrix<E> {
         // SAFETY: as above, and the borrow is exclusive.
         unsafe { MatMut::from_raw(self.data.as_mut_ptr(), rows, cols, rs as isize, cs as isize) }
     }
+}
+
+/// The blocks of `count` values, with random codes, and scales that are finite and far from the limits of float32.
+pub fn random_blocks(format: Format, count: usize) -> Vec<u8> {
+    let rng = &mut StdRng::seed_from_u64(0);
+    let length = count / format.values() * format.bytes();
+    let mut blocks: Vec<u8> = (0..length).map(|_| rng.random()).collect();
+    for block in blocks.chunks_mut(format.bytes()) {
+        match format {
+            Format::Mxfp4 => block[0] = rng.random_range(116..132),
+            Format::Nf4 => block[..4].copy_from_slice(&rng.random::<f32>().to_le_bytes()),
+            // Without this bit, every float16 is finite.
+            _ => [1, 3, format.bytes() - 1]
+                .into_iter()
+                .for_each(|at| block[at] &= !0x40),
+        }
+    }
+    blocks
 }

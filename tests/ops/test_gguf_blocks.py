@@ -14,11 +14,12 @@ from tsugi_kpool import ops
 from tsugi_kpool.backend.frozen import gguf_weight
 from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS, TORCH_FORMATS, decode
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
+from tsugi_kpool.backend.frozen.quantizer import nf4_blocks
 from tsugi_kpool.ops.quantized import quantized_linear
 
 
 def weights(format, rows=203, dtype=torch.float32):
-    columns = 768 if format.endswith("K") else 608
+    columns = 768 if format.endswith("K") else 576 if format == "NF4" else 608
     blocks = random_blocks(format, rows, columns)
     return GgufWeight(blocks, format, columns, dtype), reference_values(blocks, format)
 
@@ -32,6 +33,29 @@ def test_values_have_the_bits_of_the_gguf_package(format):
     weight, expected = weights(format)
     assert decode(weight.blocks, format).equal(expected)
     assert F.linear(torch.eye(weight.shape[1]), weight).equal(expected.T)
+
+
+def test_every_exponent_of_mxfp4_has_the_bits_of_the_gguf_package():
+    blocks = random_blocks("MXFP4", 253, 32)  # larger exponents overflow
+    blocks[:, 0] = torch.arange(253)
+    expected = reference_values(blocks, "MXFP4")
+    assert decode(blocks, "MXFP4").view(torch.int32).equal(expected.view(torch.int32))
+    weight = GgufWeight(blocks, "MXFP4", 32, torch.float32)
+    assert torch.stack([F.linear(row, weight) for row in torch.eye(32)]).equal(expected.T)
+
+
+@pytest.mark.parametrize("is_native", [True, False])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_nf4_blocks_have_the_values_of_bitsandbytes(dtype, is_native, monkeypatch):
+    from bitsandbytes.functional import dequantize_4bit, quantize_4bit
+
+    monkeypatch.setattr(ops, "available", lambda: is_native)
+    matrix = torch.randn(2880, 400, dtype=dtype).T
+    matrix[3] = 0
+    expected = dequantize_4bit(*quantize_4bit(matrix.contiguous(), blocksize=64, quant_type="nf4"))
+    assert decode(nf4_blocks(matrix), "NF4", dtype).equal(expected)
+    with pytest.raises(ValueError, match="matrix has 96 columns"):
+        nf4_blocks(matrix[:, :96])
 
 
 @pytest.mark.parametrize("format", [*TORCH_FORMATS, "IQ4_NL"])
@@ -58,7 +82,7 @@ def test_decoding_moves_few_bytes(format):
     blocks = random_blocks(format, 64, 256)
     with Traffic() as traffic:
         values = decode(blocks, format, torch.float16)
-    limit = {"Q8_0": 4, "Q4_0": 6, "Q4_1": 6, "Q4_K": 6, "Q2_K": 9}.get(format, 15)
+    limit = {"Q8_0": 4, "Q4_0": 6, "Q4_1": 6, "Q4_K": 6, "Q2_K": 9, "MXFP4": 22, "NF4": 22}.get(format, 15)
     assert traffic.nbytes < limit * values.numel()
 
 

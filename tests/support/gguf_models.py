@@ -21,20 +21,31 @@ from tsugi_kpool.finetuning.models.source import open_model
 
 #: Where a block has its float16 factors, if not only at its start.
 _FACTORS = {**dict.fromkeys(("Q4_1", "Q5_1", "Q4_K", "Q5_K"), (0, 2)), "Q6_K": (208,), "Q3_K": (108,)}
-_FACTORS["Q2_K"] = 80, 82
+_FACTORS |= {"Q2_K": (80, 82), "MXFP4": (), "NF4": ()}
 
 
 def random_blocks(format, rows, columns, scale=1e-4, seed=0):
     """Every code and small scale can occur. By default, many float16 factors are subnormal."""
     generator = np.random.default_rng(seed)
-    values, nbytes = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[format]]
+    values, nbytes = (64, 36) if format == "NF4" else gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[format]]
     blocks = generator.integers(256, size=(rows * columns // values, nbytes), dtype=np.uint8)
+    if format == "MXFP4":
+        blocks[:, 0] = 128 + round(np.log2(scale)) + generator.integers(-2, 2, len(blocks))
+    if format == "NF4":
+        blocks[:, :4] = generator.uniform(0, 16 * scale, (len(blocks), 1)).astype(np.float32).view(np.uint8)
     for start in _FACTORS.get(format, (0,)):
         blocks[:, start : start + 2] = generator.normal(0, scale, (len(blocks), 1)).astype(np.float16).view(np.uint8)
     return torch.from_numpy(blocks).view(rows, -1)
 
 
 def reference_values(blocks, format):
+    if format == "NF4":
+        from bitsandbytes.functional import get_4bit_type
+
+        scales, groups = blocks.reshape(-1, 36).split([4, 32], 1)
+        codes = torch.cat([groups.unflatten(1, (2, 16)) >> shift & 15 for shift in (0, 4)], 2).flatten(1)
+        values = get_4bit_type("nf4", device="cpu")[codes.int()] * scales.contiguous().view(torch.float32)
+        return values.view(len(blocks), -1)
     return torch.from_numpy(gguf.dequantize(blocks.numpy(), gguf.GGMLQuantizationType[format]))
 
 

@@ -106,11 +106,8 @@ fn gguf_blocks_give_the_bits_of_their_rounded_values() {
     let rng = &mut StdRng::seed_from_u64(0);
     // The backward pass divides these widths at multiples of 256, 128, 64 and 32.
     for cols in [512, 768, 1280, 2304] {
-        // Without this bit, every float16 is finite.
-        let bytes: Vec<u8> = (0..100 * cols)
-            .map(|_| rng.random::<u8>() & !0x04)
-            .collect();
         for format in Format::ALL {
+            let bytes = crate::cpu::test_matrix::random_blocks(format, 50 * cols);
             assert_equals_decoded(amx, &Quantized::of_blocks(50, cols, &bytes, format), rng);
         }
     }

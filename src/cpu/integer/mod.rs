@@ -32,6 +32,8 @@ mod pack;
 #[cfg(target_arch = "x86_64")]
 mod pieces;
 #[cfg(target_arch = "x86_64")]
+mod table_pieces;
+#[cfg(target_arch = "x86_64")]
 mod x86;
 
 pub use kernel::Kernel;

@@ -3,6 +3,7 @@
 use super::bfloat16::Bfloat16;
 use super::k_quants::KQuants;
 use super::nibbles::Nibbles;
+use super::table_pieces::TablePieces;
 use super::{LINES, PIECE};
 use crate::cpu::features::features;
 use crate::cpu::weight::Weight;
@@ -14,6 +15,7 @@ enum Reader<'a> {
     Bfloat16(Bfloat16),
     Nibbles(Nibbles<'a>),
     KQuants(KQuants<'a>),
+    Table(TablePieces<'a>),
 }
 
 impl<'a> Pieces<'a> {
@@ -21,7 +23,8 @@ impl<'a> Pieces<'a> {
         let reader = Bfloat16::new(stored)
             .map(Reader::Bfloat16)
             .or_else(|| Nibbles::new(stored).map(Reader::Nibbles))
-            .or_else(|| KQuants::new(stored).map(Reader::KQuants));
+            .or_else(|| KQuants::new(stored).map(Reader::KQuants))
+            .or_else(|| TablePieces::new(stored).map(Reader::Table));
         reader.filter(|_| features().avx512).map(Pieces)
     }
 
@@ -34,6 +37,7 @@ impl<'a> Pieces<'a> {
                 Reader::Bfloat16(matrix) => matrix.load(row, column, out),
                 Reader::Nibbles(matrix) => matrix.load(row, column, out),
                 Reader::KQuants(matrix) => matrix.load(row, column, out),
+                Reader::Table(matrix) => matrix.load(row, column, out),
             }
         }
     }
@@ -47,6 +51,7 @@ impl<'a> Pieces<'a> {
                 Reader::Bfloat16(matrix) => matrix.load_transposed(row, column, out),
                 Reader::Nibbles(matrix) => matrix.load_transposed(row, column, out),
                 Reader::KQuants(matrix) => matrix.load_transposed(row, column, out),
+                Reader::Table(matrix) => matrix.load_transposed(row, column, out),
             }
         }
     }

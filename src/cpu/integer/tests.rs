@@ -383,20 +383,11 @@ fn a_quantized_weight_gives_the_bits_of_its_values() {
 
 #[test]
 fn gguf_blocks_give_the_bits_of_their_values() {
-    let rng = &mut StdRng::seed_from_u64(0);
-    let (rows, cols) = (2 * NC + 3, 512);
     for format in gguf::Format::ALL {
-        let bytes = format.bytes();
-        let mut blocks: Vec<u8> = (0..rows * cols / format.values() * bytes)
-            .map(|_| rng.random())
-            .collect();
-        // Without this bit, every float16 is finite.
-        for block in blocks.chunks_mut(bytes) {
-            [1, 3, bytes - 1]
-                .into_iter()
-                .for_each(|at| block[at] &= !0x40);
-        }
-
+        // Rows of small blocks may end within a piece.
+        let rows = 2 * NC + 3;
+        let cols = 480usize.next_multiple_of(format.values());
+        let blocks = crate::cpu::test_matrix::random_blocks(format, rows * cols);
         let quantized = Quantized::of_blocks(rows, cols, &blocks, format);
         let mut decoded = vec![0.0; rows * cols];
         quantized.decode_fast(0, 0, &mut decoded);

@@ -12,6 +12,28 @@ impl Neon {
     pub(crate) fn new() -> Option<Self> {
         cfg!(target_feature = "neon").then_some(Neon(()))
     }
+
+    /// Looks up each byte of the values of 32 codes, and then interleaves the bytes.
+    #[inline(always)]
+    fn values_of(self, codes: [uint8x16_t; 2], table: &NibbleTable) -> [Register; 4] {
+        // SAFETY: `self` exists, so the processor has the instructions. A plane has 16 bytes.
+        unsafe {
+            let decode = |codes: uint8x16_t| {
+                let plane = |i: usize| vqtbl1q_u8(vld1q_u8(table.planes[i].as_ptr()), codes);
+                let (low, high) = (vzipq_u8(plane(0), plane(1)), vzipq_u8(plane(2), plane(3)));
+                let values = |low, high| {
+                    let words = vzipq_u16(vreinterpretq_u16_u8(low), vreinterpretq_u16_u8(high));
+                    [
+                        vreinterpretq_f32_u16(words.0),
+                        vreinterpretq_f32_u16(words.1),
+                    ]
+                };
+                [values(low.0, high.0), values(low.1, high.1)]
+            };
+            let ([a, b], [c, d]) = (decode(codes[0]), decode(codes[1]));
+            [a, b, c, d]
+        }
+    }
 }
 
 type Register = [float32x4_t; 2];
@@ -130,6 +152,15 @@ impl Simd for Neon {
             [0, 1].map(|i| unsafe { [vzip1q_f32(a[i], b[i]), vzip2q_f32(a[i], b[i])] })
         });
     }
+
+    #[inline(always)]
+    fn look_up(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [Register; 4] {
+        unsafe {
+            let bytes = vld1q_u8(bytes.as_ptr());
+            let low = vandq_u8(bytes, vdupq_n_u8(15));
+            self.values_of([low, vshrq_n_u8::<4>(bytes)], table)
+        }
+    }
 }
 
 // SAFETY of every block here: `self` exists, so the processor has the instructions; pointers are the callers'.
@@ -137,23 +168,9 @@ impl Lanes for Neon {
     #[inline(always)]
     fn decode_nibbles(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [Register; 4] {
         unsafe {
-            // Look up each byte of 16 values, then interleave the bytes.
-            let decode = |codes: uint8x16_t| {
-                let plane = |i: usize| vqtbl1q_u8(vld1q_u8(table.planes[i].as_ptr()), codes);
-                let (low, high) = (vzipq_u8(plane(0), plane(1)), vzipq_u8(plane(2), plane(3)));
-                let values = |low, high| {
-                    let words = vzipq_u16(vreinterpretq_u16_u8(low), vreinterpretq_u16_u8(high));
-                    [
-                        vreinterpretq_f32_u16(words.0),
-                        vreinterpretq_f32_u16(words.1),
-                    ]
-                };
-                [values(low.0, high.0), values(low.1, high.1)]
-            };
             let bytes = vld1q_u8(bytes.as_ptr());
             let codes = vzipq_u8(vshrq_n_u8::<4>(bytes), vandq_u8(bytes, vdupq_n_u8(15)));
-            let ([a, b], [c, d]) = (decode(codes.0), decode(codes.1));
-            [a, b, c, d]
+            self.values_of([codes.0, codes.1], table)
         }
     }
 }

@@ -36,6 +36,12 @@ impl NibbleTable {
     pub(crate) fn get(&self, bytes: &[u8], index: usize) -> f32 {
         self.values[usize::from(bytes[index / 2] >> (4 - index % 2 * 4) & 15)]
     }
+
+    /// The value of code number `index` in `bytes`, where all low halves come before the high halves.
+    #[inline(always)]
+    pub(crate) fn in_halves(&self, bytes: &[u8; NIBBLES / 2], index: usize) -> f32 {
+        self.values[usize::from(bytes[index % bytes.len()] >> (index / bytes.len() * 4) & 15)]
+    }
 }
 
 /// An instruction set whose vectors have [`LANES`] lanes.

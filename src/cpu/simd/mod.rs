@@ -187,6 +187,8 @@ pub(crate) trait Simd: Copy {
     fn sums(self, vectors: [Self::Register; 4]) -> [f32; 4];
     /// Transposes the square matrix whose rows are the first `WIDTH` registers.
     fn transpose(self, rows: &mut [Self::Register; MAX_WIDTH]);
+    /// The values of the low halves of the bytes, and then of their high halves, in the first `NIBBLES / WIDTH` registers.
+    fn look_up(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [Self::Register; 4];
 
     /// A bit for each lane that is not zero.
     #[inline(always)]

@@ -88,6 +88,11 @@ impl Simd for Portable {
             from_fn(|half| from_fn(|i| [a, b][i % 2][(half * LANES + i) / 2]))
         });
     }
+
+    #[inline(always)]
+    fn look_up(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [Register; 4] {
+        from_fn(|v| from_fn(|i| table.in_halves(bytes, v * LANES + i)))
+    }
 }
 
 impl Lanes for Portable {

@@ -32,6 +32,32 @@ impl Avx2 {
             _mm256_or_si256(rounded, is_nan)
         }
     }
+
+    #[inline(always)]
+    fn in_both_halves(self, bytes: &[u8; 16]) -> __m256i {
+        // SAFETY: `self` exists, so the processor has the instructions.
+        unsafe { _mm256_broadcastsi128_si256(_mm_loadu_si128(bytes.as_ptr().cast())) }
+    }
+
+    /// Looks up the low four bits of each byte. Vector `i` gets word `i` of the first half, and then that of the second half.
+    #[inline(always)]
+    fn values_of(self, codes: __m256i, table: &NibbleTable) -> [__m256; 4] {
+        // SAFETY: `self` exists, so the processor has the instructions.
+        unsafe {
+            let codes = _mm256_and_si256(codes, _mm256_set1_epi8(15));
+            let plane =
+                |i: usize| _mm256_shuffle_epi8(self.in_both_halves(&table.planes[i]), codes);
+            let (a, b, c, d) = (plane(0), plane(1), plane(2), plane(3));
+            let low = [_mm256_unpacklo_epi8(a, b), _mm256_unpackhi_epi8(a, b)];
+            let high = [_mm256_unpacklo_epi8(c, d), _mm256_unpackhi_epi8(c, d)];
+            [
+                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[0], high[0])),
+                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[0], high[0])),
+                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[1], high[1])),
+                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[1], high[1])),
+            ]
+        }
+    }
 }
 
 /// Defines binary operations that are one AVX intrinsic.
@@ -174,6 +200,19 @@ impl Simd for Avx2 {
             }
         }
     }
+
+    #[inline(always)]
+    fn look_up(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [__m256; 4] {
+        unsafe {
+            let order = _mm256_setr_epi32(0, 2, 0, 2, 1, 3, 1, 3);
+            let words = _mm256_castps_si256(_mm256_permutevar_ps(
+                _mm256_castsi256_ps(self.in_both_halves(bytes)),
+                order,
+            ));
+            let shifts = _mm256_setr_epi32(0, 0, 4, 4, 0, 0, 4, 4);
+            self.values_of(_mm256_srlv_epi32(words, shifts), table)
+        }
+    }
 }
 
 // SAFETY of every block here: `self` exists, so the processor has the instructions; pointers are the callers'.
@@ -181,9 +220,6 @@ impl Lanes for Avx2 {
     #[inline(always)]
     fn decode_nibbles(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [__m256; 4] {
         unsafe {
-            let both = |bytes: &[u8; 16]| {
-                _mm256_broadcastsi128_si256(_mm_loadu_si128(bytes.as_ptr().cast()))
-            };
             // One source byte per 16-bit word, in the order that the in-lane unpacking below turns into 0, 1, 2, ...
             const Z: i16 = i16::MIN;
             #[rustfmt::skip]
@@ -191,20 +227,10 @@ impl Lanes for Avx2 {
                 Z, Z | 1, Z | 4, Z | 5, Z | 8, Z | 9, Z | 12, Z | 13,
                 Z | 2, Z | 3, Z | 6, Z | 7, Z | 10, Z | 11, Z | 14, Z | 15,
             );
-            let words = _mm256_shuffle_epi8(both(bytes), order);
+            let words = _mm256_shuffle_epi8(self.in_both_halves(bytes), order);
             let codes =
                 _mm256_or_si256(_mm256_srli_epi16::<4>(words), _mm256_slli_epi16::<8>(words));
-            let codes = _mm256_and_si256(codes, _mm256_set1_epi8(15));
-            let plane = |i: usize| _mm256_shuffle_epi8(both(&table.planes[i]), codes);
-            let (a, b, c, d) = (plane(0), plane(1), plane(2), plane(3));
-            let low = [_mm256_unpacklo_epi8(a, b), _mm256_unpackhi_epi8(a, b)];
-            let high = [_mm256_unpacklo_epi8(c, d), _mm256_unpackhi_epi8(c, d)];
-            [
-                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[0], high[0])),
-                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[0], high[0])),
-                _mm256_castsi256_ps(_mm256_unpacklo_epi16(low[1], high[1])),
-                _mm256_castsi256_ps(_mm256_unpackhi_epi16(low[1], high[1])),
-            ]
+            self.values_of(codes, table)
         }
     }
 
@@ -402,6 +428,16 @@ impl Simd for Avx512 {
                 ]
             },
         );
+    }
+
+    #[inline(always)]
+    fn look_up(self, bytes: &[u8; NIBBLES / 2], table: &NibbleTable) -> [__m512; 4] {
+        // A permutation reads only the lowest four bits of an index.
+        let (f, values) = (self.0.avx512f, bytemuck::cast(*table.values()));
+        let codes = f._mm512_cvtepu8_epi32(bytemuck::cast(*bytes));
+        let low = f._mm512_permutexvar_ps(codes, values);
+        let high = f._mm512_permutexvar_ps(f._mm512_srli_epi32::<4>(codes), values);
+        [low, high, low, high]
     }
 }
 

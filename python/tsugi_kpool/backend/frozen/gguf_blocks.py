@@ -1,7 +1,7 @@
 """GGUF's block formats in torch, for other devices than the CPU, the pure Python build, and merging.
 
 Decoding is bound by memory. So codes stay in bytes until one operator scales them in float32 and rounds them into the
-result. No operator takes a tensor from the host, because that copy would wait for a GPU.
+result. No operator takes a tensor from the host in a blocking copy, which would wait for a GPU.
 """
 
 from collections.abc import Callable
@@ -47,13 +47,17 @@ def _joined(parts: tuple[_Bits, ...], blocks: Tensor) -> Tensor:
 
 
 class BlockFormat(NamedTuple):
-    """A value is ``(code - zero) * step + offset``. Each method takes uint8 blocks of the shape [n, nbytes]."""
+    """A value is ``(code - zero) * step + offset``, or ``table[code] * step`` in a format with a table.
+
+    Each method takes uint8 blocks of the shape [n, nbytes].
+    """
 
     nbytes: int
     #: From the lowest bits of a code to its highest.
     parts: tuple[_Bits, ...]
     zero: int
     factors: Callable[[Tensor], Factors]
+    table: tuple[float, ...] = ()
 
     @property
     def largest_code(self) -> int:
@@ -73,8 +77,11 @@ class BlockFormat(NamedTuple):
         return blocks
 
     def decode(self, blocks: Tensor, into: Target = torch.float32) -> Tensor:
-        """Return the values of each block. Each product is exact in float32, as in llama.cpp."""
+        """Return the values of each block. Each product of GGUF's formats is exact in float32, as in llama.cpp."""
         steps, offsets = self.factors(blocks)
+        if self.table:
+            entries = self._entries(blocks)
+            return torch.mul(entries, steps[..., None, None], out=_output_like(entries, into)).flatten(1)
         if self._sign_bit:
             codes = self.parts[0].runs(blocks).view(torch.int8).flatten(1)
             return torch.mul(codes, steps, out=_output_like(codes, into))
@@ -91,6 +98,13 @@ class BlockFormat(NamedTuple):
 
         offsets = offsets.view(*codes.shape[:2], -1, 1)
         return torch.addcmul(offsets, codes, steps, out=_output_like(codes, into)).flatten(1)
+
+    def _entries(self, blocks: Tensor) -> Tensor:
+        """Return the table's entry for each code, as [n, runs, 2, run]. One lookup serves both codes of a byte."""
+        table = torch.tensor(self.table, dtype=torch.float32, device="cpu")
+        pairs = torch.cartesian_prod(table, table).flip(1).to(blocks.device, non_blocking=True)
+        runs = self.parts[0].runs(blocks)[:, :, 0]
+        return pairs.index_select(0, runs.int().flatten()).view(*runs.shape, 2).mT
 
     @property
     def _sign_bit(self) -> int:
@@ -140,7 +154,25 @@ def _eight_bit_steps(blocks: Tensor) -> Factors:
     return _float16(blocks, 208) * blocks[:, 192:208].view(torch.int8), None
 
 
-#: The formats of ``src/cpu/gguf.rs``, into which an update can also be merged.
+def _power_of_two(blocks: Tensor) -> Factors:
+    """Return 2^(byte - 128), which is subnormal for the first two bytes."""
+    exponents = blocks[:, :1].int()
+    bits = torch.where(exponents < 2, (exponents + 1) << 21, (exponents - 1) << 23)
+    return bits.view(torch.float32), None
+
+
+def _largest_magnitude(blocks: Tensor) -> Factors:
+    return blocks[:, :4].flatten().clone().view(torch.float32)[:, None], None
+
+
+#: Twice the numbers of FP4 with two bits of exponent.
+_MXFP4 = (0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12)
+_NF4 = (
+    *(-1.0, -0.6961928, -0.52507305, -0.3949175, -0.28444138, -0.18477343, -0.091050036, 0.0),
+    *(0.0795803, 0.1609302, 0.2461123, 0.33791524, 0.44070983, 0.562617, 0.72295684, 1.0),
+)
+#: The formats of ``src/cpu/gguf.rs``, into which an update can also be merged. No GGUF file has NF4, in which
+#: ``quantizer.py`` stores the values of bitsandbytes.
 FORMATS = {
     "Q4_0": BlockFormat(18, (_Bits(2, 18, 16, 4),), 8, _step),
     "Q4_1": BlockFormat(20, (_Bits(4, 20, 16, 4),), 0, _step_and_offset),
@@ -150,6 +182,8 @@ FORMATS = {
     "Q4_K": BlockFormat(144, (_Bits(16, 144, 32, 4),), 0, _six_bit_factors),
     "Q5_K": BlockFormat(176, (_Bits(48, 176, 32, 4), _Bits(16, 48, 32, 1)), 0, _six_bit_factors),
     "Q6_K": BlockFormat(210, (_Bits(0, 128, 64, 4), _Bits(128, 192, 32, 2)), 32, _eight_bit_steps),
+    "MXFP4": BlockFormat(17, (_Bits(1, 17, 16, 4),), 0, _power_of_two, _MXFP4),
+    "NF4": BlockFormat(36, (_Bits(4, 36, 16, 4),), 0, _largest_magnitude, _NF4),
 }
 #: The formats that torch decodes, on any device.
 TORCH_FORMATS = FORMATS | {

@@ -88,7 +88,7 @@ class QuantizedPlan(Plan):
     def compute(self, layer: Any, x: Tensor) -> Tensor:
         allows = _computes_in_half(layer) or is_autocast(x), int8_passes(layer, x)
         # bitsandbytes changes the dtype only when it trains in int8.
-        if is_autocast(x) and (self.format in FORMATS or (self.format == "int8" and layer.training)):
+        if is_autocast(x) and (is_gguf(layer) or (self.format == "int8" and layer.training)):
             x = x.to(torch.get_autocast_dtype("cpu"))
         bias, dtype = layer._parameters["bias"], matmul_dtype(layer, x.dtype)
         bias = None if bias is None else bias.to(dtype)

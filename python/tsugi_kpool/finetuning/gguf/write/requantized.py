@@ -96,13 +96,33 @@ def round_stochastically(
     blocks = rows.view(-1, format.nbytes)
     steps = format.factors(blocks)[0][..., None]
     update = update.view(*steps.shape[:2], -1)
-    before = format.codes(blocks).view(update.shape).float()
-
     noise = torch.from_numpy(generator.random(update.shape, np.float32))
+    if format.table:
+        return _round_in_table(format, blocks, update, noise)
+
+    before = format.codes(blocks).view(update.shape).float()
     moves = noise.addcmul_(update, torch.where(steps == 0, 0, 1 / steps)).floor_()
     after = moves.add_(before).clamp_(0, format.largest_code)
     merged = format.with_codes(blocks, after.to(torch.int32).to(torch.uint8).flatten(1))
     return merged, after.sub_(before).mul_(steps).sub_(update)
+
+
+def _round_in_table(format: BlockFormat, blocks: Tensor, update: Tensor, noise: Tensor) -> tuple[Tensor, Tensor]:
+    """Choose between the two entries of the table that are next to each updated value."""
+    table = torch.tensor(format.table, dtype=torch.float32)
+    grid = table.unique()
+    codes_of_grid = torch.tensor([table.tolist().index(entry) for entry in grid.tolist()], dtype=torch.uint8)
+
+    steps = format.factors(blocks)[0][..., None]
+    codes = format.codes(blocks).view(update.shape)
+    before = table[codes.int()]
+    wanted = before + torch.where(steps == 0, 0, update / steps)
+
+    below = torch.bucketize(wanted, grid[1:-1], out_int32=True)
+    chosen = below + (noise * grid.diff()[below] < wanted - grid[below])
+    after = grid[chosen]
+    codes = torch.where(after == before, codes, codes_of_grid[chosen])  # MXFP4 has two codes for zero
+    return format.with_codes(blocks, codes.flatten(1)), after.sub_(before).mul_(steps).sub_(update)
 
 
 def _round_to_nearest(format: str, values: Tensor) -> tuple[Tensor, Tensor]:

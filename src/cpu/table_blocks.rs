@@ -1,0 +1,138 @@
+//! Decoding of the block formats whose 4-bit codes are indices into a table: GGUF's MXFP4, and NF4.
+//!
+//! A block is a scale followed by its *groups*. The 16 bytes of a group hold its first 16 codes in their low halves, and the
+//! other 16 in their high halves. MXFP4 has an exponent byte and one group. NF4 has a float32 and two groups, with the values of
+//! bitsandbytes at its default block size. No GGUF file has that format.
+
+// Indexed loops: iterator adapters may not be inlined into functions with target features.
+#![allow(clippy::needless_range_loop)]
+
+use super::gguf::Format;
+use super::simd::{Isa, NIBBLES, NibbleTable, Simd, with_simd};
+use std::sync::LazyLock;
+
+/// Twice the numbers of FP4 with two bits of exponent.
+const MXFP4: [f32; 16] = [
+    0.0, 1.0, 2.0, 3.0, 4.0, 6.0, 8.0, 12.0, 0.0, -1.0, -2.0, -3.0, -4.0, -6.0, -8.0, -12.0,
+];
+const NF4: [f32; 16] = [
+    -1.0,
+    -0.696_192_8,
+    -0.525_073_05,
+    -0.394_917_5,
+    -0.284_441_38,
+    -0.184_773_43,
+    -0.091_050_036,
+    0.0,
+    0.079_580_3,
+    0.160_930_2,
+    0.246_112_3,
+    0.337_915_24,
+    0.440_709_83,
+    0.562_617,
+    0.722_956_84,
+    1.0,
+];
+
+/// Half of 2^(byte - 127), to match [`MXFP4`]. The first two are subnormal.
+static POWERS: [f32; 256] = {
+    let mut powers = [f32::from_bits(1 << 21); _];
+    let mut byte = 1;
+    while byte < powers.len() {
+        powers[byte] = 2.0 * powers[byte - 1];
+        byte += 1;
+    }
+    powers
+};
+
+/// The codes of `NIBBLES` values.
+pub(super) type Group = [u8; NIBBLES / 2];
+
+#[derive(Clone, Copy)]
+pub(super) struct TableBlocks<'a> {
+    blocks: &'a [u8],
+    is_nf4: bool,
+    pub table: &'static NibbleTable,
+}
+
+impl<'a> TableBlocks<'a> {
+    pub fn new(blocks: &'a [u8], format: Format) -> Option<Self> {
+        static TABLES: LazyLock<[NibbleTable; 2]> =
+            LazyLock::new(|| [MXFP4, NF4].map(NibbleTable::new));
+
+        let is_nf4 = format == Format::Nf4;
+        (is_nf4 || format == Format::Mxfp4).then(|| TableBlocks {
+            blocks,
+            is_nf4,
+            table: &TABLES[usize::from(is_nf4)],
+        })
+    }
+
+    /// The scale and the codes of a group, by its number in the matrix.
+    #[inline(always)]
+    pub fn group(&self, index: usize) -> (f32, &'a Group) {
+        if self.is_nf4 {
+            const BYTES: usize = Format::Nf4 as usize;
+            let (scale, groups) = self.blocks[index / 2 * BYTES..][..BYTES].split_at(4);
+            let scale = f32::from_le_bytes(scale.as_chunks().0[0]);
+            return (scale, &groups.as_chunks().0[index % 2]);
+        }
+        const BYTES: usize = Format::Mxfp4 as usize;
+        let block = &self.blocks[index * BYTES..][..BYTES];
+        (POWERS[usize::from(block[0])], &block[1..].as_chunks().0[0])
+    }
+
+    /// Fills each slice with the values from its index on.
+    pub fn decode<'b>(self, isa: Isa, runs: impl Iterator<Item = (usize, &'b mut [f32])>) {
+        with_simd!(isa, simd => for (first, out) in runs {
+            self.decode_run(simd, first, out);
+        });
+    }
+
+    #[inline(always)]
+    fn decode_run<S: Simd>(self, simd: S, first: usize, out: &mut [f32]) {
+        if !(first | out.len()).is_multiple_of(NIBBLES) {
+            for i in 0..out.len() {
+                out[i] = self.value(first + i);
+            }
+            return;
+        }
+
+        let (table, out) = (*self.table, out.as_chunks_mut::<NIBBLES>().0);
+        for i in 0..out.len() {
+            let (scale, codes) = self.group(first / NIBBLES + i);
+            let values = simd.look_up(codes, &table);
+            for j in 0..NIBBLES / S::WIDTH {
+                let scaled = simd.mul(values[j], simd.broadcast(scale));
+                // SAFETY: these vectors add up to `NIBBLES` values.
+                unsafe { simd.write(out[i].as_mut_ptr().add(j * S::WIDTH), scaled) };
+            }
+        }
+    }
+
+    #[inline(always)]
+    fn value(&self, index: usize) -> f32 {
+        let (scale, codes) = self.group(index / NIBBLES);
+        self.table.in_halves(codes, index % NIBBLES) * scale
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cpu::test_matrix::random_blocks;
+
+    #[test]
+    fn every_instruction_set_gives_the_scalar_values() {
+        for format in [Format::Mxfp4, Format::Nf4] {
+            let bytes = random_blocks(format, 1024);
+            let blocks = TableBlocks::new(&bytes, format).unwrap();
+            let expected: Vec<f32> = (32..1024).map(|index| blocks.value(index)).collect();
+            for isa in Isa::supported() {
+                let mut found = vec![f32::NAN; expected.len()];
+                blocks.decode(isa, std::iter::once((32, &mut found[..])));
+                assert_eq!(found, expected, "{format:?} on {}", isa.name());
+            }
+        }
+    }
+}
