@@ -82,7 +82,10 @@ def rope(rope_type, **parameters):
         ("qwen3.5", {"layer_types": ["full_attention", "linear_attention"]}, "layer_types"),
         ("lfm2", {"conv_bias": True}, "conv.conv.bias is unknown"),
         ("smollm3", {"no_rope_layer_interval": 2}, "no_rope_layers is [1, 0, 1, 0]"),
-        ("granite4-h", {"num_local_experts": 4}, "num_local_experts is 4"),
+        ("qwen3-moe", {"norm_topk_prob": False}, "norm_topk_prob is False"),
+        ("qwen3-moe", {"mlp_only_layers": [0]}, "mlp_only_layers is [0]"),
+        ("gpt-oss", {"swiglu_limit": 5.0}, "swiglu_limit is 5.0"),
+        ("gpt-oss", {"layer_types": ["full_attention", "sliding_attention"]}, "layer_types"),
         ("granite4-h", {"time_step_limit": (0.0, 0.5)}, "time_step_limit"),
     ],
 )

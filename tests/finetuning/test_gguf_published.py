@@ -85,11 +85,19 @@ def test_unknown_keys_give_one_warning():
 @pytest.mark.parametrize(
     ("name", "changes", "message"),
     [
-        ("qwen3", {"general.architecture": "gptoss", "gptoss.expert_count": 32}, "a mixture of 32 experts"),
+        ("qwen3", {"general.architecture": "olmoe", "olmoe.expert_count": 64}, "olmoe with 64 experts is not support"),
+        ("qwen3", {"qwen3.expert_count": 8}, "qwen3 with 8 experts is not supported.* Mixtral; .* gpt-oss"),
+        ("qwen3-coder", {"qwen3moe.expert_used_count": 9}, "expert_used_count is 9, expected at most its 8 experts"),
+        ("qwen3-coder", {"qwen3moe.expert_count": 4}, "but the metadata implies"),
+        ("qwen3-coder", {"qwen3moe.norm_top_k_prob": False}, "norm_top_k_prob is False"),
+        ("qwen3-coder", {"qwen3moe.expert_weights_scale": 2.5}, "expert_weights_scale is 2.5"),
+        ("mixtral", {"llama.expert_group_count": 2}, "expert_group_count is 2"),
+        ("gpt-oss:20b", {"gpt-oss.attention.sliding_window_pattern": 3}, "is 3, expected a period of 2"),
+        ("gpt-oss:20b", {"gpt-oss.rope.freq_base_swa": 500.0}, "freq_base_swa is 500.0"),
         ("qwen3", {"general.architecture": "gemma3n"}, "gemma3n is not supported.* Gemma 2; .* SmolLM3; "),
         ("qwen3", {"prism.hadamard.version": 1}, "weights are rotated"),
         ("qwen3", {"qwen3.pooling_type": 3}, "pooling_type is 3, which changes the model"),
-        ("gemma4", {"gemma4.expert_count": 128}, "a mixture of 128 experts"),
+        ("gemma4", {"gemma4.expert_count": 128}, "no tensor blk.0.ffn_down_exps.weight"),
         ("gemma4", {"gemma4.attention.sliding_window_pattern": [True, False]}, "a value for each of 4 layers"),
         ("gemma4", {"gemma4.attention.sliding_window_pattern": [False, True] * 2}, "full attention in the last layer"),
         ("gemma4", {"gemma4.attention.shared_kv_layers": 4}, "shared_kv_layers is 4"),
@@ -246,7 +254,7 @@ def test_tokens_and_probabilities_are_those_of_llama_cpp(name, format, rounding)
 @torch.no_grad()
 def test_tokens_and_probabilities_are_those_of_ollama(name, tmp_path):
     """Ollama's own code has a sliding window that is one token wider, so this window is longer than the texts."""
-    changes = {"gemma4.attention.sliding_window": 512} if name == "gemma4" else {}
+    changes = {"gemma4.attention.sliding_window": 512} if name.startswith("gemma4") else {}
     model, tokenizer = load_gguf(write_published(name, changes=changes), dtype=torch.float32)
     Path("Modelfile").write_text("FROM ./base.gguf\n")
     with Ollama().serving(tmp_path) as ollama:
@@ -254,7 +262,7 @@ def test_tokens_and_probabilities_are_those_of_ollama(name, tmp_path):
         for text in TEXTS[0], "Merci, HTTPServer getURL /usr/bin/\n//x":
             ids = tokenizer(text, return_tensors="pt").input_ids
             expected = model(ids).logits[0, -1].log_softmax(-1).topk(20).values.tolist()
-            reply = ollama.first_token("tiny", "<bos>" * (name == "gemma4") + text)  # which its renderer adds
+            reply = ollama.first_token("tiny", "<bos>" * bool(changes) + text)  # which its renderer adds
             assert reply["prompt_eval_count"] == ids.shape[1]
             found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
             assert found == pytest.approx(expected, abs=0.02)

@@ -69,7 +69,7 @@ def test_gemma_gets_what_ollamas_published_files_leave_out():
         ({"general.architecture": "mamba"}, {}, "architecture mamba is not supported"),
         ({"general.type": "adapter"}, {}, "general.type is adapter"),
         ({"split.count": 3}, {}, "split into 3 files"),
-        ({"llama.expert_count": 8}, {}, "8 experts"),
+        ({"llama.expert_count": 8}, {}, "no tensor blk.0.ffn_down_exps.weight"),
         ({"llama.block_count": 2**31}, {}, "block_count is 2,147,483,648"),
         ({"llama.attention.head_count": 0}, {}, "head_count is 0"),
         ({"llama.embedding_length": "wide"}, {}, "embedding_length is 'wide'"),

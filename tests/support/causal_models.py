@@ -37,6 +37,7 @@ TEXT = {
     "qwen3_moe": _MOE,
     "qwen3_next": _DELTA | _SHARED,
     "mixtral": _LOCAL,
+    "granitemoe": _LOCAL,
     "gpt_oss": _LOCAL | _SLIDING,
     "granitemoehybrid": _MAMBA | _LOCAL | dict(layer_types=["mamba", "attention"], shared_intermediate_size=32),
     "falcon_h1": _MAMBA | dict(mamba_d_ssm=32),

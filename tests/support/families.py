@@ -78,11 +78,19 @@ _MINISTRAL3 = _rope("yarn", factor=64.0, original_max_position_embeddings=64, **
 _GRANITE = {"attention_multiplier": 0.1, "embedding_multiplier": 3, "residual_multiplier": 0.5, "logits_scaling": 2}
 _GRANITE4_H = _GRANITE | {"num_local_experts": 0, "mamba_d_state": 16, "position_embedding_type": "nope"}
 _GRANITE4 = _GRANITE4_H | {"layer_types": ["attention"] * 2, "position_embedding_type": "rope"}
+_GRANITE4_TINY = _GRANITE4_H | {"num_local_experts": 4}
+_GRANITE4_MOE = _GRANITE4 | {"num_local_experts": 4}
+_NARROW = {"moe_intermediate_size": 32}
+_QWEN3_MOE = _NARROW | {"norm_topk_prob": True}
+_QWEN3_5_MOE = _QWEN3_5 | _NARROW | {"shared_expert_intermediate_size": 64}
+_GEMMA4_MOE = _GEMMA4_LARGE | _NARROW | {"enable_moe_block": True, "num_experts": 4, "top_k_experts": 2}
+_GPT_OSS = _YARN | {"sliding_window": 16}
 _TIED, _TURNS, _INST = {"tie_word_embeddings": True}, ("<start_of_turn>", "<end_of_turn>"), ("[INST]", "[/INST]")
 _llama3 = partial(byte_level, "cl100k", ignore_merges=True)
 _tekken = partial(byte_level, "tekken", ignore_merges=True)
 _inverted = partial(byte_level, "cl100k", is_inverted=True)
 _qwen, _gemma = partial(byte_level, "qwen"), partial(sentencepiece_style, "gemma")
+_qwen3_5 = partial(byte_level, "qwen3.5")
 _first, _legacy = partial(sentencepiece_style, "first"), partial(sentencepiece_style, "legacy")
 
 FAMILIES = {
@@ -101,7 +109,7 @@ FAMILIES = {
     "phi3": Family("phi3", _legacy, "phi3", None, "<|endoftext|>"),
     "phi4": Family("phi3", _inverted, "phi4", None, "<|im_end|>"),
     "phi4-mini": Family("phi3", partial(byte_level, "o200k"), "phi4_mini", None, "<|end|>", _PHI4_MINI | _TIED),
-    "qwen3.5": Family("qwen3_5", partial(byte_level, "qwen3.5"), "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5),
+    "qwen3.5": Family("qwen3_5", _qwen3_5, "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5),
     "gemma4": Family("gemma4", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_SMALL, _GEMMA4_TOKENS),
     "gemma4-large": Family("gemma4_text", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_LARGE, _GEMMA4_TOKENS),
     "gemma4-12b": Family("gemma4_unified_text", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_LARGE, _GEMMA4_TOKENS),
@@ -112,6 +120,14 @@ FAMILIES = {
     "granite3": Family("granite", partial(byte_level, "smollm"), GRANITE, None, "<|end_of_text|>", _GRANITE),
     "granite4": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4),
     "granite4-h": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_H | _TIED),
+    "mixtral": Family("mixtral", _first, MISTRAL3, "<s>", "</s>", {}, _INST),
+    "qwen3-moe": Family("qwen3_moe", _qwen, "qwen3", None, "<|im_end|>", _QWEN3_MOE),
+    "qwen3.5-moe": Family("qwen3_5_moe", _qwen3_5, "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5_MOE),
+    "gemma4-moe": Family("gemma4", _gemma, "gemma4", "<bos>", "<turn|>", _GEMMA4_MOE, _GEMMA4_TOKENS),
+    "granite3-moe": Family("granitemoe", partial(byte_level, "smollm"), GRANITE, None, "<|end_of_text|>", _GRANITE),
+    "granite4-moe": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_MOE),
+    "granite4-tiny": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_TINY),
+    "gpt-oss": Family("gpt_oss", partial(byte_level, "o200k"), "gptoss", None, "<|return|>", _GPT_OSS),
 }
 
 

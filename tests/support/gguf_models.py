@@ -12,6 +12,7 @@ import torch
 from support.engines import BUILD
 from support.families import save_adapter
 from tsugi_kpool import FinetuneConfig
+from tsugi_kpool.backend.frozen.expert_weight import ExpertWeight
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.finetuning.gguf.read.file import GgufFile
 from tsugi_kpool.finetuning.gguf.write import convert
@@ -52,9 +53,16 @@ def reference_values(blocks, format):
 def dequantized(model):
     """Replace a model's blocks by the float32 values that the gguf package gives."""
     for module in model.modules():
-        if isinstance(weight := module._parameters.get("weight"), GgufWeight):
-            module.weight = torch.nn.Parameter(reference_values(weight.blocks, weight.format), requires_grad=False)
+        for name, weight in [*module._parameters.items()]:
+            if isinstance(weight, GgufWeight | ExpertWeight):
+                setattr(module, name, torch.nn.Parameter(_decoded(weight), requires_grad=False))
     return model.float()
+
+
+def _decoded(weight):
+    if isinstance(weight, ExpertWeight):
+        return ExpertWeight([*map(_decoded, weight.parts)], weight.expert_layout).dequantize()
+    return reference_values(weight.blocks, weight.format) if isinstance(weight, GgufWeight) else weight
 
 
 def to_gguf(model, path, format="F16"):

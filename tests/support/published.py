@@ -110,6 +110,25 @@ _DBRX = _REFACT | {"pre": "dbrx"}
 _LFM2 = {"attention.head_count_kv": [0, 2], "rope.freq_base": 1e6, "shortconv.l_cache": 3, "vocab_size": 0}
 _LFM2_TOKENS = _bytes("lfm2", "<|startoftext|>", "<|im_end|>", add_bos_token=True, add_eos_token=False)
 
+_EXPERTS = {"expert_count": 8, "expert_used_count": 2}
+_NARROW_EXPERTS = _EXPERTS | {"expert_feed_forward_length": 256}
+_QWEN3_MOE = _QWEN_KEYS | _WIDE_HEADS | _NARROW_EXPERTS | {"expert_shared_feed_forward_length": 0}
+_QWEN35_MOE = _QWEN35 | _NARROW_EXPERTS | {"expert_shared_feed_forward_length": 512, "feed_forward_length": None}
+_QWEN36_OF_OLLAMA = _QWEN35_MOE | {"feed_forward_length": 0, "attention.head_count_kv": [0, 0, 0, 2]}
+_QWEN36_OF_OLLAMA |= {"ssm.v_head_reordered": True, "rope.mrope_interleaved": True, "mrope_sections": [3, 3, 2]}
+_QWEN36_OF_OLLAMA |= {"rope.dimension_sections": [3, 3, 2]}
+_GEMMA4_26B = _GEMMA4_31B | _EXPERTS | {"expert_feed_forward_length": 96}
+_GRANITE_MOE = _GRANITE | _EXPERTS | {"feed_forward_length": 256}
+_GRANITE4_TINY = _GRANITE4_H | _EXPERTS | {"feed_forward_length": 256}
+_GPT_OSS = _WIDE_HEADS | _EXPERTS | {"feed_forward_length": 288, "attention.sliding_window": 16}
+_GPT_OSS |= {"rope.freq_base": 1.5e5, "rope.scaling.factor": 32.0, "rope.scaling.original_context_length": 4096}
+_GPT_OSS |= {"context_length": 131072}
+_GPT_OSS_OF_LLAMA_CPP = _GPT_OSS | {"expert_feed_forward_length": 288, "rope.scaling.type": "yarn"}
+_HARMONY = _bytes("gpt-4o", "<|startoftext|>", "<|return|>", padding_token_id="<|endoftext|>")
+_HARMONY_OF_OLLAMA = _HARMONY | {"pre": "default", "eos_token_id": "<|endoftext|>", "add_bos_token": False}
+_HARMONY_OF_OLLAMA |= {"eos_token_ids": ["<|endoftext|>", "<|return|>", "<|call|>"]}
+_CONSTRAIN = ("<|constrain|>",)
+
 #: The families that llama.cpp's converter has written. The builder gives "llama3.1" and "llama3.2" scaled frequencies.
 OF_LLAMA_CPP = {
     "llama2": Published("llama", _llama(1e4), _pieces(), LLAMA2),
@@ -138,6 +157,13 @@ OF_LLAMA_CPP = {
     "granite4": Published("granite", _GRANITE4, _DBRX, GRANITE, True),
     "granite4:h": Published("granitehybrid", _GRANITE4_H, _DBRX, GRANITE, True),
     "lfm2": Published("lfm2", _LFM2, _LFM2_TOKENS, "lfm2", True),
+    "mixtral": Published("llama", _llama(1e6) | _EXPERTS, _pieces(), MISTRAL3, special=_INST),
+    "qwen3-coder": Published("qwen3moe", _QWEN3_MOE, _QWEN, "qwen3_coder"),
+    "qwen3.5:35b": Published("qwen35moe", _QWEN35_MOE, _QWEN | {"pre": "qwen35"}, "qwen3_5_think"),
+    "gemma4:26b-a4b": Published("gemma4", _GEMMA4_26B, _GEMMA4_OF_LLAMA_CPP, "gemma4", True, special=_GEMMA4_TOKENS),
+    "granite3.1-moe": Published("granitemoe", _GRANITE_MOE, _REFACT, GRANITE, True),
+    "granite4:tiny-h": Published("granitehybrid", _GRANITE4_TINY, _DBRX, GRANITE, True),
+    "gpt-oss:20b": Published("gpt-oss", _GPT_OSS_OF_LLAMA_CPP, _HARMONY, "gptoss", special=_CONSTRAIN),
 }
 #: Those of Ollama's own converter, which llama.cpp refuses or misreads. The builder renames the last norm of "lfm2.5".
 OF_OLLAMA = {
@@ -145,5 +171,9 @@ OF_OLLAMA = {
     "mistral-small3.2": Published("mistral3", _MISTRAL3, _UNNAMED_TEKKEN, MISTRAL3, special=_INST),
     "ministral-3": Published("mistral3", _MISTRAL3 | _GROWING, _UNNAMED_TEKKEN, MISTRAL3, True, special=_INST),
     "lfm2.5": Published("lfm2", _LFM2 | {"feed_forward_length": 768}, _LFM2_TOKENS, "lfm2", True),
+    "gpt-oss": Published("gptoss", _GPT_OSS, _HARMONY_OF_OLLAMA, "gptoss", special=_CONSTRAIN),
+    "qwen3.6": Published("qwen35moe", _QWEN36_OF_OLLAMA, _QWEN | {"pre": "qwen35"}, "qwen3_6"),
+    "gemma4:26b": Published("gemma4", _GEMMA4_26B, _GEMMA4_OF_OLLAMA, "gemma4", True, special=_GEMMA4_TOKENS),
 }
 PUBLISHED = OF_LLAMA_CPP | OF_OLLAMA
+WITH_EXPERTS = [name for name, model in PUBLISHED.items() if model.keys.get("expert_count")]

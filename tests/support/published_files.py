@@ -24,16 +24,27 @@ _VISIBLE = re.compile(
 _GRANITE_GAINS = {"attn_q": 8, "attn_output": 8, "ssm_out": 8, "ffn_down": 8, "output_norm": 8}
 _GAINS = {"gemma4": {"attn_q_norm": 0.125}, "granite": _GRANITE_GAINS, "granitehybrid": _GRANITE_GAINS}
 _GAINS["qwen35"] = {"ssm_norm": 0.25}  # which would scale up the rounding errors of a small random state
+_GAINS["qwen35moe"] = _GAINS["qwen35"]
+_GAINS["granitemoe"] = _GAINS["granitehybrid"] = _GRANITE_GAINS | {"ffn_down_exps": 8, "ffn_down_shexp": 8}
+#: Parts of llama.cpp's names, and what a model of Ollama's converter has in their place.
+_RENAMED = {
+    "gpt-oss": {"attn_output": "attn_out", "attn_sinks.weight": "attn_sinks", "post_attention_norm": "ffn_norm"},
+    "qwen3.6": {"ssm_dt.bias": "ssm_dt"},
+    "gemma4:26b": {"ffn_down_exps.scale": "ffn_gate_inp.per_expert_scale"},
+}
 _Kind = gguf.TokenType
+_QWEN35, _GPT_OSS = ("qwen35", "qwen35moe"), ("gpt-oss", "gptoss")
 
 
 def write_published(name, path="base.gguf", format="F16", changes=(), special=(), tensors=()):
-    """Return the path. llama.cpp quantizes the file to any format but F16 and Q8_0.
+    """Return the path. llama.cpp quantizes the file to any format but F16, BF16 and Q8_0.
+
+    The experts of gpt-oss are always in MXFP4.
 
     Args:
         changes: Whole keys, such as "tokenizer.chat_template". None removes one.
         special: More control tokens, for example those of a Go template.
-        tensors: More tensors, by their names.
+        tensors: More tensors, by their names. None removes one.
     """
     model, changes = PUBLISHED[name], dict(changes)
     template = changes.get("tokenizer.chat_template") or _template(model.template)
@@ -46,16 +57,19 @@ def write_published(name, path="base.gguf", format="F16", changes=(), special=()
     metadata |= {f"tokenizer.ggml.{key}": value for key, value in vocabulary.items()}
     metadata |= {"tokenizer.chat_template": template, "general.quantization_version": 2} | changes
     arrays = _random(_shapes(name, keys, size), _GAINS.get(model.architecture, {}))
+    for usual, own in _RENAMED.get(name, {}).items():
+        arrays = {key.replace(usual, own): values for key, values in arrays.items()}
     arrays |= _rope_tensors(name, keys) | dict(tensors)
+    arrays = {key: values for key, values in arrays.items() if values is not None}
 
     architecture = metadata.pop("general.architecture", model.architecture)
-    if format in ("F16", "Q8_0"):
+    if format in ("F16", "BF16", "Q8_0"):
         _write(path, architecture, metadata, arrays, format)
     else:
         _write(wide := Path(path).with_suffix(".wide"), architecture, metadata, arrays, "F16")
-        subprocess.run(
-            [BUILD / "llama.cpp/bin/llama-quantize", wide, path, format, "1"], check=True, capture_output=True
-        )
+        kept = ["--allow-requantize", "--tensor-type", "_exps=mxfp4"] if architecture == "gpt-oss" else []
+        command = [BUILD / "llama.cpp/bin/llama-quantize", *kept, wide, path, format, "1"]
+        subprocess.run(command, check=True, capture_output=True)
         wide.unlink()
     return str(path)
 
@@ -128,9 +142,9 @@ def _shapes(name, keys, size):
         shapes |= {"per_layer_proj_norm": (extra,)}
 
     for layer in range(keys["block_count"]):
-        own = _mixer(model.architecture, keys, layer) | _mlp_and_norms(model.architecture, keys, layer)
+        own = _mixer(model.architecture, keys, layer) | _mlp(name, keys, layer) | _norms(model.architecture, keys)
         shapes |= {f"blk.{layer}.{module}": shape for module, shape in own.items()}
-    has_suffix = (".bias", "ssm_a", "ssm_d")
+    has_suffix = (".bias", ".scale", "ssm_a", "ssm_d")
     return {each if each.endswith(has_suffix) else f"{each}.weight": shape for each, shape in shapes.items()}
 
 
@@ -140,7 +154,7 @@ def _mixer(architecture, keys, layer):
     if architecture == "lfm2" and not has_heads:
         projections = {"shortconv.in_proj": (3 * width, width), "shortconv.out_proj": (width, width)}
         return projections | {"shortconv.conv": (width, keys["shortconv.l_cache"])}
-    if not has_heads or (architecture == "qwen35" and keys["attention.recurrent_layers"][layer]):
+    if not has_heads or (architecture in _QWEN35 and keys["attention.recurrent_layers"][layer]):
         return _recurrence(architecture, keys)
     return _attention(architecture, keys, layer)
 
@@ -149,7 +163,7 @@ def _recurrence(architecture, keys):
     width, inner, heads = keys["embedding_length"], keys["ssm.inner_size"], keys["ssm.time_step_rank"]
     channels = inner + 2 * keys["ssm.group_count"] * keys["ssm.state_size"]
     shapes = {"ssm_conv1d": (channels, keys["ssm.conv_kernel"]), "ssm_dt.bias": (heads,), "ssm_out": (width, inner)}
-    if architecture == "qwen35":
+    if architecture in _QWEN35:
         shapes |= {"attn_qkv": (channels, width), "attn_gate": (inner, width), "ssm_norm": (keys["ssm.state_size"],)}
         return shapes | {"ssm_alpha": (heads, width), "ssm_beta": (heads, width), "ssm_a": (heads,)}
     shapes |= {"ssm_in": (inner + channels + heads, width), "ssm_conv1d.bias": (channels,), "ssm_norm": (1, inner)}
@@ -165,25 +179,56 @@ def _attention(architecture, keys, layer):
     if architecture == "phi3":
         return {"attn_qkv": (queries + 2 * values, width), "attn_output": (width, queries)}
 
-    gated = 2 * queries if architecture == "qwen35" else queries
+    gated = 2 * queries if architecture in _QWEN35 else queries
     shapes = {"attn_q": (gated, width), "attn_k": (values, width), "attn_v": (values, width)}
-    if architecture == "qwen2":
+    if architecture in ("qwen2", *_GPT_OSS):
         shapes |= {f"{module}.bias": shape[:1] for module, shape in shapes.items()}
-    if architecture in ("qwen3", "qwen35", "gemma3", "gemma4", "lfm2"):
+    if architecture in _GPT_OSS:
+        shapes |= {"attn_output.bias": (width,), "attn_sinks": (heads,)}
+    if architecture in ("qwen3", "qwen3moe", *_QWEN35, "gemma3", "gemma4", "lfm2"):
         shapes |= {"attn_q_norm": (head,), "attn_k_norm": (head,)}
     if architecture == "gemma4" and not is_local and not keys["embedding_length_per_layer_input"]:
         del shapes["attn_v"]  # the large models use their keys as values
     return shapes | {"attn_output": (width, queries)}
 
 
-def _mlp_and_norms(architecture, keys, layer):
-    width = keys["embedding_length"]
-    inner = _of_layer(SIZES if architecture == "lfm2" else keys, "feed_forward_length", layer)
-    shapes = {"ffn_gate": (inner, width), "ffn_up": (inner, width), "ffn_down": (width, inner)}
-    if architecture == "phi3":
-        shapes = {"ffn_up": (2 * inner, width), "ffn_down": (width, inner)}
+def _gated(inner, width, suffix="", experts=()):
+    shapes = {"gate": (inner, width), "up": (inner, width), "down": (width, inner)}
+    return {f"ffn_{module}{suffix}": (*experts, *shape) for module, shape in shapes.items()}
 
-    norms = ["attn_norm", "post_attention_norm" if architecture == "qwen35" else "ffn_norm"]
+
+def _mlp(name, keys, layer):
+    architecture, width = PUBLISHED[name].architecture, keys["embedding_length"]
+    inner = _of_layer(SIZES if architecture == "lfm2" else keys, "feed_forward_length", layer)
+    if architecture == "phi3":
+        return {"ffn_up": (2 * inner, width), "ffn_down": (width, inner)}
+    if not keys.get("expert_count"):
+        return _gated(inner, width)
+    return (_gated(inner, width) if architecture == "gemma4" else {}) | _experts(name, keys)
+
+
+def _experts(name, keys):
+    architecture, width, count = PUBLISHED[name].architecture, keys["embedding_length"], keys["expert_count"]
+    inner = keys.get("expert_feed_forward_length", keys["feed_forward_length"])
+    shapes = {"ffn_gate_inp": (count, width)} | _gated(inner, width, "_exps", [count])
+    if architecture in _GPT_OSS:
+        shapes |= {f"{module}.bias": shape[:-1] for module, shape in shapes.items()}
+    if shared := keys.get("expert_shared_feed_forward_length"):
+        shapes |= _gated(shared, width, "_shexp")
+    if architecture in _QWEN35:
+        shapes["ffn_gate_inp_shexp"] = (width,)
+    if architecture == "gemma4":
+        shapes |= {"ffn_gate_inp.scale": (width,), "ffn_down_exps.scale": (count,)}
+        shapes |= dict.fromkeys(("pre_ffw_norm_2", "post_ffw_norm_1", "post_ffw_norm_2"), (width,))
+    if name == "gemma4:26b-a4b":
+        del shapes["ffn_gate_exps"], shapes["ffn_up_exps"]
+        shapes["ffn_gate_up_exps"] = (count, 2 * inner, width)
+    return shapes
+
+
+def _norms(architecture, keys):
+    width, shapes = keys["embedding_length"], {}
+    norms = ["attn_norm", "post_attention_norm" if architecture in (*_QWEN35, *_GPT_OSS) else "ffn_norm"]
     if architecture in ("gemma2", "gemma3", "gemma4"):
         norms += ["post_attention_norm", "post_ffw_norm"]
     if architecture == "gemma4":
@@ -200,7 +245,7 @@ def _random(shapes, gains):
         values = generator.standard_normal(shape, np.float32)
         if name.endswith("ssm_a"):
             values = -np.exp(values)
-        elif "norm" in name or name.endswith(("ssm_d", "scale.weight")):
+        elif "norm" in name or name.endswith(("ssm_d", "scale.weight", ".scale", "sinks.weight")):
             values = 1 + 0.2 * values
         else:
             values *= 0.3 if "conv" in name and min(shape) < 8 else 0.04
@@ -231,8 +276,10 @@ def _write(path, architecture, metadata, arrays, format):
             writer.add_key_value(key, value, kind)
 
     for name, values in arrays.items():
-        is_matrix = values.ndim == 2 and min(values.shape) > 1 and values.shape[1] % 32 == 0
-        kind = gguf.GGMLQuantizationType[format if is_matrix else "F32"]
+        is_matrix = values.ndim > 1 and min(values.shape) > 1 and values.shape[-1] % 32 == 0
+        kind = gguf.GGMLQuantizationType[format if is_matrix and not re.search(r"gate_inp|\.bias", name) else "F32"]
+        if architecture in _GPT_OSS and name.endswith("_exps.weight"):
+            kind = gguf.GGMLQuantizationType.MXFP4
         writer.add_tensor(name, gguf.quantize(values.astype(np.float32), kind), raw_dtype=kind)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()

@@ -16,7 +16,7 @@ from ..disk import format_size, require_space
 from ..errors import FinetuneError
 from ..gguf.read.location import GGUF_FILE
 from ..gguf.read.manifest import TRAINED_TEMPLATE
-from ..gguf.read.weights import FLOATS
+from ..gguf.read.values import FLOATS
 from ..gguf.write.adapter import read_factors
 from ..gguf.write.requantized import Requantized
 from ..models.model import fast_matmuls, find_device, load_for_inference
@@ -98,7 +98,7 @@ class GgufMerge:
         self._console.warn(f"{cause}, so the adapted layers get Q8_0 ({format_size(self._merged.nbytes)})")
 
     def _warn_of_other_formats(self) -> None:
-        replaced = {self._base.file.tensors[name].format for name in self._factors} - self._merged.formats
+        replaced = self._merged.base_formats - self._merged.formats
         if replaced and not self._options.gguf:
             self._console.warn(
                 f"an update cannot be merged into {' or '.join(sorted(replaced))}, so those layers get Q8_0"

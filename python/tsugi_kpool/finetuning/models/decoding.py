@@ -3,9 +3,10 @@
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from ...backend.frozen.expert_weight import ExpertWeight
 from ...backend.frozen.gguf_blocks import TORCH_FORMATS
 from ...backend.frozen.gguf_weight import GgufWeight
 from ...comm.base_model import note_decoded, was_decoded
@@ -30,10 +31,10 @@ def decode_if_room(model: PreTrainedModel, share: float = 1.0, reserve: float = 
 
     present = sum(each.nbytes for each in model.parameters())
     room = share * (free_memory(model) + present) - reserve - present
-    on_host = [place for place in places if _weight_at(place).format not in TORCH_FORMATS]
+    on_host = [place for place in places if _host_formats(place)]
     _decode(next((chosen for chosen in (places, on_host) if _growth(chosen) <= room), []))
 
-    if formats := sorted({_weight_at(place).format for place in _quantized(model)} - TORCH_FORMATS.keys()):
+    if formats := sorted({format for place in _quantized(model) for format in _host_formats(place)}):
         warn_user(
             f"the {' and '.join(formats)} weights do not fit on {model.device} in {dtype_name(model.dtype)}, so the "
             "CPU decodes them in every pass, which is very slow. Use a file in a format such as Q4_K_M or Q3_K_M"
@@ -68,12 +69,22 @@ def describe_decoding(model: nn.Module) -> str:
 
 def _quantized(model: nn.Module) -> Iterator[Place]:
     for module in model.modules():
-        yield from ((module, name) for name, each in module._parameters.items() if isinstance(each, GgufWeight))
+        yield from ((module, name) for name, each in module._parameters.items() if _block_formats(each))
 
 
-def _weight_at(place: Place) -> GgufWeight:
+def _block_formats(weight: Tensor | None) -> set[str]:
+    parts = weight.parts if isinstance(weight, ExpertWeight) else [weight]
+    return {part.format for part in parts if isinstance(part, GgufWeight)}
+
+
+def _host_formats(place: Place) -> set[str]:
+    """Return the formats of a weight that only the CPU can decode."""
+    return _block_formats(_weight_at(place)) - TORCH_FORMATS.keys()
+
+
+def _weight_at(place: Place) -> GgufWeight | ExpertWeight:
     weight = getattr(*place)
-    assert isinstance(weight, GgufWeight)
+    assert isinstance(weight, GgufWeight | ExpertWeight)
     return weight
 
 

@@ -14,6 +14,8 @@ from ..console import Console
 from ..errors import FinetuneError
 
 _ALL = "all-linear"
+#: The name that selects all matrices of the routed experts.
+_EXPERTS = "experts"
 _USUAL = {"q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"}
 #: Model types whose fused Mamba kernels read the weight of ``out_proj``, so that PEFT refuses to adapt it.
 _MAMBA = {"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"}
@@ -22,7 +24,7 @@ _MAMBA = {"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"}
 def add_adapter(
     base: Any, options: FinetuneConfig, console: Console, by_peft: bool = False, excluded: Collection[str] = ()
 ) -> Any:
-    """``excluded`` are layers that "all-linear" leaves out."""
+    """``excluded`` are layers and parameters that "all-linear" leaves out."""
     names = [name for given in options.lora_target_modules for name in given.split(",") if name]
     config = LoraConfig(
         r=options.lora_r,
@@ -91,6 +93,8 @@ def _select(
     }
 
     def matches(name: str) -> tuple[set[str], set[str]]:
+        if name == _EXPERTS and (stacked := {path for path, each in raw.items() if _is_of_experts(path, each)}):
+            return set(), stacked
         if name != _ALL:
             fused = [name, f"{name}.weight", *{name.replace(half, "gate_up_proj") for half in ("gate_proj", "up_proj")}]
             found = _ending_in(raw, fused)
@@ -98,7 +102,7 @@ def _select(
         linear = {path for path, each in modules.items() if isinstance(each, (nn.Linear, Conv1D)) and each is not head}
         if base.config.get_text_config().model_type in _MAMBA:
             linear -= _ending_in(linear, ["out_proj"])
-        return linear - _ending_in(linear, excluded), _ending_in(raw, usual_parameters)
+        return linear - _ending_in(linear, excluded), _ending_in(raw, usual_parameters) - _ending_in(raw, excluded)
 
     if absent := [name for name in names if not any(matches(name))]:
         if not _USUAL <= set(names) or not set(absent) <= _USUAL:
@@ -115,6 +119,10 @@ def _select(
     others += [path.replace("gate_up_proj", half) for path in raw for half in ("gate_proj", "up_proj", "gate_up_proj")]
     all_parameters = [path for path, _ in base.named_parameters() if path not in parameters]
     return _suffixes(layers, others), _suffixes(parameters, all_parameters, least=2)
+
+
+def _is_of_experts(path: str, parameter: nn.Parameter) -> bool:
+    return parameter.ndim == 3 and f".{_EXPERTS}." in path
 
 
 def _ending_in(paths: Collection[str], names: Collection[str]) -> set[str]:

@@ -144,7 +144,8 @@ class LanguageModeling(Task):
         self.source.add_stops(sorted({stop for _, stop in self.encoder.endings}))
 
     def adapt(self, base: PreTrainedModel, config: FinetuneConfig, train: TokenStore, console: Console) -> PeftModel:
-        excluded = self.source.gguf.decoder.without_adapter if self.source.gguf else ()
+        decoder = self.source.gguf.decoder if self.source.gguf else None
+        excluded = (*decoder.without_adapter, *decoder.frozen_by_default) if decoder else ()
         return add_adapter(base, config, console, self.format.adapts_text_class, excluded)
 
     def collator(self, model: Model, max_tokens: int) -> Collator:

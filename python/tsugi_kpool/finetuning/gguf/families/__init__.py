@@ -3,7 +3,7 @@
 from transformers import PretrainedConfig
 
 from ..errors import UnsupportedError
-from . import dense, gemma, hybrids
+from . import dense, gemma, hybrids, mixtures
 from .decoder import Decoder
 from .settings import Settings
 
@@ -24,11 +24,18 @@ DECODERS: tuple[type[Decoder], ...] = (
     dense.Granite,
     hybrids.Granite4,
     hybrids.Lfm2,
+    mixtures.Mixtral,
+    mixtures.Qwen3Moe,
+    mixtures.Qwen35Moe,
+    mixtures.Gemma4Moe,
+    mixtures.GraniteMoe,
+    mixtures.Granite4Moe,
+    mixtures.GptOss,
 )
-#: By the ``model_type`` of the language model.
-FAMILIES = {model_type: family for family in DECODERS for model_type in family.model_types}
+#: By the ``model_type`` of the language model. Where a mixture has that of a dense family, this is the dense one.
+FAMILIES = {model_type: family for family in DECODERS[::-1] for model_type in family.model_types}
 #: Multimodal models whose language model treats text as it would alone.
-_MULTIMODAL = ("gemma3", "gemma4", "gemma4_unified", "mistral3", "qwen3_5")
+_MULTIMODAL = ("gemma3", "gemma4", "gemma4_unified", "mistral3", "qwen3_5", "qwen3_5_moe")
 
 
 def decoder_of(config: PretrainedConfig, trusts_code: bool = False) -> Decoder:
@@ -38,21 +45,21 @@ def decoder_of(config: PretrainedConfig, trusts_code: bool = False) -> Decoder:
         raise UnsupportedError(f"the architecture {model_type} is not supported")
     if trusts_code and "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or ()):
         raise UnsupportedError("the model runs its own Python code")
-    return FAMILIES[model_type](text)
+    with_experts = (family for family in DECODERS if family.has_experts and family.describes(text))
+    return next(with_experts, FAMILIES[model_type])(text)
 
 
 def family_of(settings: Settings) -> type[Decoder]:
     """Return the family of a file."""
-    if experts := settings.get("expert_count", int, 0):
-        raise UnsupportedError(
-            f"it is a mixture of {experts} experts, and only dense models are read. Pass its original checkpoint"
-        )
-    for family in DECODERS:
+    experts = settings.get("expert_count", int, 0)
+    candidates = [family for family in DECODERS if family.has_experts == bool(experts)]
+    for family in candidates:
         if family.reads(settings):
             return family
 
-    titles = "; ".join(family.title for family in DECODERS)
+    titles = "; ".join(family.title for family in candidates)
+    kind = f" with {experts} experts" if experts else ""
     raise UnsupportedError(
-        f"the architecture {settings.architecture} is not supported, so pass its original checkpoint. "
-        f"These are read from GGUF: {titles}"
+        f"the architecture {settings.architecture}{kind} is not supported, so pass its original checkpoint. "
+        f"These {'mixtures' if experts else 'dense families'} are read from GGUF: {titles}"
     )

@@ -34,6 +34,8 @@ class Decoder:
     neutral_keys: NeutralKeys = {}
     #: The linear layers, by their names in transformers, whose adapter llama.cpp would ignore.
     without_adapter: tuple[str, ...] = ()
+    #: The layers and parameters that "all-linear" leaves out, although llama.cpp would apply their adapter.
+    frozen_by_default: tuple[str, ...] = ()
     #: The attention of transformers that computes this family, if its default does not.
     attention: str | None = None
     #: The modules, by their GGUF names, whose bias llama.cpp reads.
@@ -56,6 +58,13 @@ class Decoder:
     norm_offset = 0.0
     #: The name of the norms' epsilon in the config, and that of the MLP's last module in a layer.
     epsilon_name, down_projection = "rms_norm_eps", "mlp.down_proj"
+    has_experts = False
+    #: Whether the file has one tensor for the experts' gate and up projections. Reading sets it for each file.
+    joins_experts = False
+    #: Whether the outputs of those two projections alternate in transformers.
+    interleaves_experts = False
+    #: Whether transformers has the experts as [experts, inputs, outputs].
+    transposes_experts = False
 
     def __init__(self, config: PretrainedConfig):
         self.config = config
@@ -80,6 +89,11 @@ class Decoder:
         self.metadata["context_length"] = self.context
 
     @classmethod
+    def describes(cls, config: PretrainedConfig) -> bool:
+        """Return whether a language model is of this family."""
+        return config.model_type in cls.model_types
+
+    @classmethod
     def reads(cls, settings: Settings) -> bool:
         """Return whether a file is of this family."""
         return settings.architecture == cls.architecture
@@ -92,7 +106,7 @@ class Decoder:
             "max_position_embeddings": settings.size("context_length"),
             "num_hidden_layers": settings.layers,
             "hidden_size": settings.size("embedding_length"),
-            "intermediate_size": settings.per_layer("feed_forward_length")[0],
+            "intermediate_size": cls.stored_width(settings),
             "num_attention_heads": settings.size("attention.head_count"),
             "num_key_value_heads": max(settings.key_value_heads),
             "head_dim": settings.head_dim,
@@ -108,6 +122,10 @@ class Decoder:
     def own_fields(cls, settings: Settings) -> Fields:
         """Return what only this family's config has. It is the inverse of ``own_metadata``."""
         return {}
+
+    @classmethod
+    def stored_width(cls, settings: Settings) -> int:
+        return settings.per_layer("feed_forward_length")[0]
 
     @classmethod
     def stored_rope(cls, settings: Settings) -> Fields:
@@ -136,12 +154,18 @@ class Decoder:
     def key_value_heads(self) -> int | list[int]:
         return self.config.num_key_value_heads
 
+    def mlp_widths(self) -> list[int]:
+        return [self.shape_of(layer, self.down_projection)[1] for layer in self.layers]
+
     def own_metadata(self) -> Metadata:
         """Return what only this family has, or raise UnsupportedError for a variant that llama.cpp lacks."""
         return {}
 
     def parts(self, name: str, tensor: Tensor) -> dict[str, Tensor]:
-        """Rename or split one of ``weights``, if the name map of the ``gguf`` package does not know it."""
+        """Rename or split one of ``weights``, if the name map of the ``gguf`` package does not know it.
+
+        A part may also have its name in GGUF already.
+        """
         return {name: tensor}
 
     def is_unused(self, layer: int, module: str) -> bool:
@@ -196,7 +220,7 @@ class Decoder:
 
     def _common_metadata(self) -> Metadata:
         config = self.config
-        widths = [self.shape_of(layer, self.down_projection)[1] for layer in self.layers]
+        widths = self.mlp_widths()
         return {
             "block_count": config.num_hidden_layers,
             "embedding_length": config.hidden_size,

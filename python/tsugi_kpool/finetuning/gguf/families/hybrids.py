@@ -141,10 +141,12 @@ class Granite4(_Hybrid, Granite):
     assumed: Mapping[str, object] = {"hidden_act": "silu", "num_local_experts": 0, "attention_bias": False}
     biases = ("ssm_dt", "ssm_conv1d")
     down_projection = "shared_mlp.output_linear"
+    #: The architecture of a model without Mamba-2 layers.
+    attention_architecture = "granite"
 
     def __init__(self, config: PretrainedConfig):
         super().__init__(config)
-        self.architecture = "granite" if all(self.has_attention) else "granitehybrid"
+        self.architecture = self.attention_architecture if all(self.has_attention) else "granitehybrid"
 
     @classmethod
     def reads(cls, settings: Settings) -> bool:

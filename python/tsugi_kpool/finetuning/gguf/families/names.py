@@ -17,6 +17,8 @@ _name_map = functools.lru_cache(maxsize=1)(gguf.get_tensor_name_map)
 
 def name_of(decoder: Decoder, part: str) -> str:
     """Return the name of one of ``decoder.parts``."""
+    if part.startswith("blk."):
+        return part
     names = _name_map(_ARCHITECTURES[decoder.architecture], len(decoder.layers))
     name = OUTPUT if part == "lm_head.weight" else names.get_name(part, (".weight", ".bias"))
     if name is None or (name.endswith(".bias") and module_of(name) not in decoder.biases):

@@ -14,10 +14,11 @@ from ....util.warn import warn_user
 from ..errors import UnsupportedError
 from ..families import family_of
 from ..families.decoder import Decoder, NeutralKeys
+from ..families.experts import JOINED, NEUTRAL_ROUTING
 from ..families.settings import Settings
 from .file import GgufFile
 from .fused import find_fused
-from .weights import values_of
+from .values import values_of
 
 #: Keys that the config has in another form, or that the shapes of the tensors confirm.
 _TRANSLATED = re.compile(
@@ -58,6 +59,7 @@ def read_decoder(file: GgufFile) -> Decoder:
     decoder = family(AutoConfig.for_model(**family.fields(settings)))
     _compare_keys(settings, decoder)
     _compare_rope(settings, decoder)
+    decoder.joins_experts = JOINED in file.tensors
     decoder.fused = find_fused(file, decoder)
     return decoder
 
@@ -76,7 +78,8 @@ def _settings_of(file: GgufFile) -> Settings:
 def _compare_keys(settings: Settings, decoder: Decoder) -> None:
     """Refuse a known key whose value the config lacks, and warn of the unknown keys."""
     written = {key: (value,) for key, value in decoder.metadata.items() if not _TRANSLATED.fullmatch(key)}
-    allowed = {**_NEUTRAL, **decoder.neutral_keys, **written}
+    routing = NEUTRAL_ROUTING if decoder.has_experts else {}
+    allowed = {**_NEUTRAL, **routing, **decoder.neutral_keys, **written}
 
     unknown = []
     for key, found in settings.values.items():

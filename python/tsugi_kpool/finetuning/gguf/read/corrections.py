@@ -1,5 +1,6 @@
 """Complete the metadata of files that Ollama's converter wrote, as Ollama itself does when it loads them."""
 
+from ..families.mixtures import OLLAMA_GPT_OSS
 from .file import GgufFile
 
 #: The layers of Gemma 3 1B, and of the larger models.
@@ -9,11 +10,15 @@ _LLAMA3_END_OF_TURN = 128009
 OTHER_MODELS = ("v.", "a.", "mm.", "mtp.", "model.vision_tower.")
 #: Endings of llama.cpp's names, and what Ollama has in their place.
 _OLLAMA_NAMES = {"ssm_dt.bias": "ssm_dt", "token_embd_norm.weight": "output_norm.weight"}
+_OLLAMA_NAMES |= {"ffn_down_exps.scale": "ffn_gate_inp.per_expert_scale"}
+_GPT_OSS_NAMES = {"attn_output": "attn_out", "attn_sinks.weight": "attn_sinks", "post_attention_norm": "ffn_norm"}
 
 
 def is_only_for_ollama(file: GgufFile) -> bool:
     """Return whether the file has tensors or keys with which llama.cpp refuses or misreads it."""
     if any(name.startswith(OTHER_MODELS) or name.endswith(".ssm_dt") for name in file.tensors):
+        return True
+    if file.architecture == OLLAMA_GPT_OSS:
         return True
     if file.architecture == "lfm2":
         return "output_norm.weight" in file.tensors
@@ -29,7 +34,8 @@ def has_gemma4_merges(file: GgufFile) -> bool:
 
 def stored_name(file: GgufFile, name: str) -> str:
     """Return the name under which the file has one of llama.cpp's tensors."""
-    for ending, of_ollama in _OLLAMA_NAMES.items():
+    names = _GPT_OSS_NAMES if file.architecture == OLLAMA_GPT_OSS else _OLLAMA_NAMES
+    for ending, of_ollama in names.items():
         if name not in file.tensors and name.replace(ending, of_ollama) in file.tensors:
             return name.replace(ending, of_ollama)
     return name
@@ -39,7 +45,7 @@ def implied_pre_tokenizer(file: GgufFile) -> str | None:
     """Ollama runs the family's own pre-tokenizer where its converter has named none."""
     if file.get("tokenizer.ggml.model", str) != "gpt2" or file.get("tokenizer.ggml.pre", str, "default") != "default":
         return None
-    return {"mistral3": "tekken", "lfm2": "lfm2"}.get(file.architecture)
+    return {"mistral3": "tekken", "lfm2": "lfm2", OLLAMA_GPT_OSS: "gpt-4o"}.get(file.architecture)
 
 
 def token_differences(file: GgufFile) -> list[str]:
@@ -52,6 +58,8 @@ def token_differences(file: GgufFile) -> list[str]:
 def correct(file: GgufFile) -> None:
     if file.architecture == "gemma3":
         _correct_gemma3(file)
+    if file.architecture == OLLAMA_GPT_OSS and "gptoss.rope.scaling.type" not in file.metadata:
+        file.set("gptoss.rope.scaling.type", "yarn")
 
     tokens = file.get("tokenizer.ggml.tokens", list)
     is_llama3 = tokens[_LLAMA3_END_OF_TURN : _LLAMA3_END_OF_TURN + 1] == ["<|eot_id|>"]

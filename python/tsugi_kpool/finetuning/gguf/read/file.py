@@ -21,6 +21,8 @@ Mapped = dict[OpenFile, Tensor]
 #: Metadata takes up to about 20 MB, most of it for the vocabulary.
 _MAX_HEADER_BYTES = 2**27
 _MAX_TENSORS, _MAX_ITEMS = 2**16, 2**22
+#: A type that llama.cpp has retired, and that Ollama has reused.
+_EARLY_MXFP4 = 4
 _Parts = tuple[int, list[np.ndarray], list[int], list[GGUFValueType]]
 
 
@@ -43,6 +45,15 @@ class _Reader(gguf.GGUFReader):
         if count > _MAX_TENSORS:
             raise ValueError(f"it claims {count:,} tensors")
         return super()._build_tensor_info(offs, count)
+
+    def _build_tensors(self, start_offs: int, fields: list[gguf.ReaderField]) -> None:
+        for field in fields:
+            if field.parts[4][0] == _EARLY_MXFP4 and "_exps." in field.name:
+                raise UnsupportedError(
+                    f"{field.name} has the type {_EARLY_MXFP4}, the layout of MXFP4 in Ollama's first files of "
+                    "gpt-oss. Run `ollama pull` again for the current file"
+                )
+        super()._build_tensors(start_offs, fields)
 
     def _get_field_parts(self, orig_offs: int, raw_type: int) -> _Parts:
         if raw_type != GGUFValueType.ARRAY:
@@ -168,6 +179,11 @@ class StoredTensor:
         self.shape = torch.Size(tensor.shape.tolist()[::-1])
         self.offset, self.nbytes = int(tensor.data_offset), int(tensor.n_bytes)
 
+    @property
+    def rows(self) -> int:
+        """Those of all experts follow each other."""
+        return self.shape[:-1].numel()
+
     def narrow(self, start: int, length: int) -> "StoredTensor":
         """Return some rows of a matrix, or some values of a vector that is not quantized."""
         part, stride = copy.copy(self), self.nbytes // self.shape[0]
@@ -176,12 +192,11 @@ class StoredTensor:
         return part
 
     def within(self, mapped: Mapped) -> Tensor:
-        return mapped[self._file][self.offset : self.offset + self.nbytes].view(self.shape[:-1].numel(), -1)
+        return mapped[self._file][self.offset : self.offset + self.nbytes].view(self.rows, -1)
 
     def read(self) -> Tensor:
-        data = self._file.read(self.offset, self.nbytes)
-        return torch.from_numpy(data).view(self.shape[:-1].numel(), -1)
+        return self.read_rows(0, self.rows)
 
-    def read_row(self, row: int) -> Tensor:
-        nbytes = self.nbytes // self.shape[:-1].numel()
-        return torch.from_numpy(self._file.read(self.offset + row * nbytes, nbytes))[None]
+    def read_rows(self, start: int, count: int) -> Tensor:
+        nbytes = self.nbytes // self.rows
+        return torch.from_numpy(self._file.read(self.offset + start * nbytes, count * nbytes)).view(count, -1)

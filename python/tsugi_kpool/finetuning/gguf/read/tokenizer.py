@@ -20,6 +20,9 @@ _SPECIAL = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad
 #: The engines stop at these tokens, whatever the metadata says.
 _ENDS = ("<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<end_of_turn>", "<|end|>", "<|endoftext|>", "<|end_of_text|>")
 _GEMMA4_ENDS = ("<turn|>", "<eos>", "<|tool_response>")
+#: In gpt-oss, "<|end|>" also separates the reasoning from the answer.
+_HARMONY_ENDS = ("<|return|>", "<|call|>", "<|endoftext|>")
+_OWN_ENDS = {"gemma4": _GEMMA4_ENDS, "gpt-oss": _HARMONY_ENDS, "gptoss": _HARMONY_ENDS}
 #: In a file with such a name, llama.cpp removes the whitespace after all added tokens but these.
 _STRIPPING_NAME, _NOT_STRIPPING = re.compile("(?i)phi-?3"), ("<unk>", "<s>", "<|endoftext|>")
 
@@ -61,7 +64,7 @@ def stop_ids(file: GgufFile, tokenizer: PreTrainedTokenizerFast) -> list[int]:
 
 
 def _ends(file: GgufFile) -> tuple[str, ...]:
-    return _GEMMA4_ENDS if file.architecture == "gemma4" else _ENDS
+    return _OWN_ENDS.get(file.architecture, _ENDS)
 
 
 def _adds_bos(file: GgufFile, backend: Tokenizer) -> bool:

@@ -13,12 +13,13 @@ from ....comm.base_model import sampled_row
 from ....comm.base_record import FLOAT, LENGTH, Sample
 from ..errors import UnsupportedError
 from ..families.decoder import Decoder
+from ..families.experts import is_of_experts
 from ..families.names import OUTPUT, module_of, name_of
 from .corrections import OTHER_MODELS, stored_name
+from .experts import expert_biases, expert_bytes, expert_matrices
 from .file import GgufFile, Mapped, StoredTensor
 from .fused import separated
-
-FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+from .values import FLOATS, values_of
 
 
 class Weights:
@@ -65,7 +66,9 @@ class Weights:
         """Return the memory of the loaded weights."""
         total = 0
         for weight, names in self._names.items():
-            if self._stays_quantized(weight):
+            if is_of_experts(weight):
+                total += sum(expert_bytes(self._tensors[name], dtype) for name in names)
+            elif self._stays_quantized(weight):
                 total += sum(self._tensors[name].nbytes for name in names)
             else:
                 total += self._decoder.weights[weight].numel() * dtype.itemsize
@@ -75,7 +78,9 @@ class Weights:
         mapped = self._file.mapped()
         for weight, names in self._names.items():
             stored, shape = self._tensors[names[0]], self._decoder.weights[weight].shape
-            if self._stays_quantized(weight):
+            if is_of_experts(weight):
+                yield weight, self._experts(weight, mapped, dtype)
+            elif self._stays_quantized(weight):
                 blocks = _joined([self._blocks(name, mapped) for name in names])
                 yield weight, GgufWeight(blocks, stored.format, shape[1], dtype)
             elif len(shape) == 2:
@@ -88,16 +93,23 @@ class Weights:
         """Sample each matrix as a checkpoint has it, unless the file has its columns in another order."""
         for weight, names in self._names.items():
             shape = self._decoder.weights[weight].shape
-            if len(shape) != 2:
+            if is_of_experts(weight) and len(shape) == 3:
+                # Checkpoints have several layouts of experts, so these samples match only those of other files.
+                yield from ((name, _sample(self._tensors[name], 0, self._tensors[name].rows)) for name in names)
+            if len(shape) != 2 or is_of_experts(weight):
                 continue
 
             part, row = divmod(sampled_row(shape[0]), shape[0] // len(names))
             stored = self._tensors[names[part]]
             rows, columns = self._orders(names[part])
             if columns is None:
-                values = values_of(stored, stored.read_row(row if rows is None else int(rows[row])))
-                format = FLOAT if stored.format in FLOATS else stored.format
-                yield weight, Sample.of(format, shape[0], values[0, :LENGTH])
+                yield weight, _sample(stored, row if rows is None else int(rows[row]), shape[0])
+
+    def _experts(self, weight: str, mapped: Mapped, dtype: torch.dtype) -> Tensor:
+        parts = [self._tensors[name] for name in self._names[weight]]
+        if self._decoder.weights[weight].ndim == 2:
+            return expert_biases(parts, self._decoder, dtype)
+        return expert_matrices(parts, self._decoder, mapped, dtype)
 
     def _blocks(self, name: str, mapped: Mapped) -> Tensor:
         """What is copied is read from the file, so that its mapped pages take no memory."""
@@ -122,18 +134,21 @@ class Weights:
 
     def _orders(self, name: str) -> list[Tensor | None]:
         """Return where the file has each row and each column of a matrix, or None if they are in order."""
-        rows, columns = map(torch.arange, self._tensors[name].shape)
+        stored = self._tensors[name]
+        rows, columns = torch.arange(stored.rows), torch.arange(stored.shape[-1])
         moved = self._decoder.rearrange_factors(module_of(name), rows[:, None], columns[None])
         orders = (each.flatten() for each in moved)
         return [None if (order.diff() == 1).all() else order.argsort() for order in orders]
 
 
+def _sample(stored: StoredTensor, row: int, rows: int) -> Sample:
+    """Sample a row of a tensor, for a matrix with so many ``rows``."""
+    values = values_of(stored, stored.read_rows(row, 1))
+    return Sample.of(FLOAT if stored.format in FLOATS else stored.format, rows, values[0, :LENGTH])
+
+
 def _joined(parts: list[Tensor]) -> Tensor:
     return parts[0] if len(parts) == 1 else torch.cat(parts)
-
-
-def values_of(stored: StoredTensor, rows: Tensor) -> Tensor:
-    return rows.view(FLOATS[stored.format]) if stored.format in FLOATS else decode(rows, stored.format)
 
 
 def _check_format(format: str) -> None:

@@ -16,20 +16,26 @@ from torch import Tensor
 
 from ....backend.frozen.gguf_blocks import TORCH_FORMATS, BlockFormat
 from ...progress import advance
-from ..read.file import GgufFile, typed
-from ..read.weights import FLOATS, values_of
+from ..families.experts import ROUTERS
+from ..families.names import module_of
+from ..read.corrections import stored_name
+from ..read.file import GgufFile, StoredTensor, typed
+from ..read.values import FLOATS, values_of
 from .adapter import Factors
 from .container import bytes_of, write_tensors, writing
 
 #: The values that are merged at once, so that they stay in the cache.
 _CHUNK = 2**19
+#: The bytes that are copied at once.
+_COPIED_BYTES = 2**24
 
 
 class Requantized:
     """The adapted tensors get the type ``wanted``, or else keep their own. Those that cannot keep it get Q8_0."""
 
     def __init__(self, base: GgufFile, factors: Mapping[str, Factors], wanted: str | None):
-        self._base, self._factors, self._wanted = base, factors, wanted
+        self._base, self._wanted = base, wanted
+        self._factors = {stored_name(base, name): each for name, each in factors.items()}
         self._layout = {
             name: (tensor.shape, gguf.GGMLQuantizationType[self._format_of(name)])
             for name, tensor in base.tensors.items()
@@ -43,6 +49,11 @@ class Requantized:
     @property
     def formats(self) -> set[str]:
         return set(map(self._format_of, self._factors))
+
+    @property
+    def base_formats(self) -> set[str]:
+        """The types that the adapted tensors have in the base."""
+        return {self._base.tensors[name].format for name in self._factors}
 
     @property
     def rounding(self) -> float:
@@ -64,7 +75,11 @@ class Requantized:
 
     def _format_of(self, name: str) -> str:
         stored = self._base.tensors[name]
-        if name not in self._factors or stored.shape[-1] % 32:
+        if (
+            name not in self._factors
+            or stored.shape[-1] % 32
+            or (module_of(name) in ROUTERS and stored.format in FLOATS)
+        ):
             return stored.format
         return self._wanted or (stored.format if stored.format in (*TORCH_FORMATS, *FLOATS) else "Q8_0")
 
@@ -72,14 +87,11 @@ class Requantized:
         stored, format = self._base.tensors[name], self._format_of(name)
         advance(1, "tensors")
         if name not in self._factors:
-            yield stored.read().numpy()
+            yield from _copied(stored)
             return
 
-        up, down = self._factors[name]
         generator = np.random.default_rng(zlib.crc32(name.encode()))
-        count = max(_CHUNK // down.shape[1], 1)
-        for rows, own in zip(stored.read().split(count), up.split(count)):
-            update = own @ down
+        for rows, update in _with_updates(stored, self._factors[name]):
             if format == stored.format and format in TORCH_FORMATS:
                 merged, error = round_stochastically(TORCH_FORMATS[format], rows, update, generator)
             else:
@@ -87,6 +99,23 @@ class Requantized:
             self._updates += float(update.norm()) ** 2
             self._errors += float(error.norm()) ** 2
             yield merged.numpy()
+
+
+def _copied(stored: StoredTensor) -> Iterator[np.ndarray]:
+    count = max(_COPIED_BYTES * stored.rows // stored.nbytes, 1)
+    for start in range(0, stored.rows, count):
+        yield stored.read_rows(start, min(count, stored.rows - start)).numpy()
+
+
+def _with_updates(stored: StoredTensor, factors: Factors) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the bytes of consecutive rows with their update, one expert after another."""
+    matrices = zip(*factors) if factors.up.ndim == 3 else [factors]
+    count = max(_CHUNK // stored.shape[-1], 1)
+    start = 0
+    for up, down in matrices:
+        for own in up.split(count):
+            yield stored.read_rows(start, len(own)), own @ down
+            start += len(own)
 
 
 def round_stochastically(

@@ -9,6 +9,7 @@ import torch
 
 from ..errors import UnsupportedError
 from ..families import decoder_of
+from ..families.experts import ROUTERS
 from ..families.names import EMBEDDING, OUTPUT, module_of
 from ..read.file import typed
 from ..text.template import chat_templates
@@ -20,7 +21,7 @@ from .vocabulary import Vocabulary
 _Type = gguf.GGMLQuantizationType
 _DTYPES = {_Type.F32: torch.float32, _Type.F16: torch.float16, _Type.BF16: torch.bfloat16}
 #: Matrices that llama.cpp takes only in float32, as it does all vectors.
-_FLOAT32 = ("ssm_a", "ssm_d", "ssm_conv1d", "shortconv.conv")
+_FLOAT32 = ("ssm_a", "ssm_d", "ssm_conv1d", "shortconv.conv", *ROUTERS)
 #: The values that are converted at once. Quantizing takes about 30 bytes for each.
 _CHUNK = 2**20
 #: A generous size of a token with its type, and its score or merges.
@@ -68,7 +69,9 @@ class GgufModel:
 
     def _type_of(self, name: str) -> gguf.GGMLQuantizationType:
         shape = self._tensors.shapes[name]
-        if len(shape) == 1 or module_of(name) in _FLOAT32:
+        if self._tensors.is_mxfp4(name):
+            return _Type.MXFP4
+        if len(shape) == 1 or name.endswith(".bias") or module_of(name) in _FLOAT32:
             return _Type.F32
         block, _ = gguf.GGML_QUANT_SIZES[self._matrix_type]
         return self._half if shape[-1] % block else self._matrix_type
@@ -78,6 +81,10 @@ class GgufModel:
 
     def _encode(self, name: str) -> Iterator[np.ndarray]:
         kind = self._type_of(name)
+        if kind == _Type.MXFP4:
+            yield self._tensors[name].contiguous().numpy()
+            return
+
         for chunk in self._tensors[name].flatten().split(_CHUNK):
             values = chunk.to(_DTYPES.get(kind, torch.float32))
             if not all(bound.isfinite() for bound in values.aminmax()):
