@@ -38,10 +38,6 @@ class Model(NamedTuple):
     eos: str | None = None
 
 
-def _with_experts(architecture: str) -> dict[str, object]:
-    return {"general.architecture": architecture, f"{architecture}.expert_count": 32}
-
-
 MODELS = {
     "llama3.1": Model("llama3.1"),
     "deepseek-r1": Model("deepseek-r1", eos="<｜end▁of▁sentence｜>"),
@@ -52,12 +48,12 @@ MODELS = {
     "qwen2.5-coder": Model("qwen2.5"),
     **{name: Model(name) for name in ("qwen3.5", "phi3")},
     "llava": Model("mistral", has_projector=True),
-    "gpt-oss": Model("qwen3", _with_experts("gptoss")),
-    "qwen3-coder": Model("qwen3", _with_experts("qwen3moe")),
+    "gpt-oss": Model("gpt-oss", _NO_JINJA | {"gptoss.attention.sliding_window": 512}),
+    "qwen3-coder": Model("qwen3-coder"),
     **{name: Model(name) for name in ("phi4", "qwen", "llama2", "gemma")},
     "qwen2": Model("qwen2.5"),
     "codellama": Model("llama2", _NO_JINJA),
-    "qwen3.6": Model("qwen3.5", _with_experts("qwen35moe")),
+    "qwen3.6": Model("qwen3.6"),
     **{name: Model(name) for name in ("mistral-nemo", "tinyllama")},
 }
 

@@ -84,7 +84,7 @@ OTHERS = {
     "test_encoder_benchmark_checks_its_gradients": "encoders",
     "test_large_writes_a_model_that_opens": "large",
     "test_link_benchmark_resumes": "link",
-    "test_ollama_library_trains_and_refuses": "ollama-library",
+    "test_ollama_library_trains": "ollama-library",
     "test_probe_benchmark": "probe",
     "test_scores_trains_each_contender": "scores",
     "test_sets_and_numbers_are_scored": "targets",
@@ -127,11 +127,11 @@ def test_benchmark_prints_its_result(run, tmp_path, monkeypatch):
 
 @pytest.mark.exhaustive
 @pytest.mark.long("runs Ollama")
-def test_ollama_library_trains_and_refuses(tmp_path):
+def test_ollama_library_trains(tmp_path):
     for name in ("llava", "qwen3-coder"):
         (tmp_path / f"{name}.json").write_text(json.dumps({"template": "[INST] {{ .Prompt }} [/INST]"}))
     output = output_of(["ollama-library", str(tmp_path), "--models", "llava", "qwen3-coder"])
-    assert "1 of 2 models work\n1 of 1 templates" in output and "32 experts" in output
+    assert "2 of 2 models work\n1 of 1 templates" in output
 
 
 @pytest.mark.exhaustive

@@ -15,7 +15,7 @@ from support.engines import Ollama, llama_server, needs_llama_cpp, needs_ollama
 from support.families import conversation
 from support.family_tokenizers import TEXTS
 from support.published import OF_LLAMA_CPP, OF_OLLAMA, PUBLISHED
-from support.published_files import write_published
+from support.published_files import errors_in_llama_cpp, write_published
 from tsugi_kpool import FinetuneConfig, FinetuneError, finetune, load_gguf
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.finetuning.gguf.families import DECODERS
@@ -39,12 +39,8 @@ def adapted(base, excluded=("per_layer_model_projection",)):
     return model.eval()
 
 
-@torch.no_grad()
 def errors_of(server, model, **more):
-    body = {"n_predict": 1, "n_probs": 50, "grammar": 'root ::= "a"', "cache_prompt": False, **more}
-    (found,) = server.request("/completion", prompt=IDS.tolist(), **body)["completion_probabilities"]
-    expected = model(input_ids=IDS[None]).logits[0, -1].log_softmax(-1)
-    return torch.tensor([abs(each["logprob"] - expected[each["id"]]) for each in found["top_logprobs"]])
+    return errors_in_llama_cpp(server, model, IDS, **more)
 
 
 def test_every_family_has_a_file_that_opens_without_a_warning():
@@ -254,7 +250,8 @@ def test_tokens_and_probabilities_are_those_of_llama_cpp(name, format, rounding)
 @torch.no_grad()
 def test_tokens_and_probabilities_are_those_of_ollama(name, tmp_path):
     """Ollama's own code has a sliding window that is one token wider, so this window is longer than the texts."""
-    changes = {"gemma4.attention.sliding_window": 512} if name.startswith("gemma4") else {}
+    published = PUBLISHED[name]
+    changes = {f"{published.architecture}.{key}": 512 for key in published.keys if key == "attention.sliding_window"}
     model, tokenizer = load_gguf(write_published(name, changes=changes), dtype=torch.float32)
     Path("Modelfile").write_text("FROM ./base.gguf\n")
     with Ollama().serving(tmp_path) as ollama:
@@ -262,7 +259,7 @@ def test_tokens_and_probabilities_are_those_of_ollama(name, tmp_path):
         for text in TEXTS[0], "Merci, HTTPServer getURL /usr/bin/\n//x":
             ids = tokenizer(text, return_tensors="pt").input_ids
             expected = model(ids).logits[0, -1].log_softmax(-1).topk(20).values.tolist()
-            reply = ollama.first_token("tiny", "<bos>" * bool(changes) + text)  # which its renderer adds
+            reply = ollama.first_token("tiny", "<bos>" * name.startswith("gemma4") + text)  # which its renderer adds
             assert reply["prompt_eval_count"] == ids.shape[1]
             found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
             assert found == pytest.approx(expected, abs=0.02)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import gguf
 import numpy as np
+import torch
 
 from support.engines import BUILD
 from support.family_tokenizers import byte_level, sentencepiece_style
@@ -72,6 +73,15 @@ def write_published(name, path="base.gguf", format="F16", changes=(), special=()
         subprocess.run(command, check=True, capture_output=True)
         wide.unlink()
     return str(path)
+
+
+@torch.no_grad()
+def errors_in_llama_cpp(server, model, ids, **more):
+    """Return the differences of the 50 largest log-probabilities after these tokens."""
+    body = {"n_predict": 1, "n_probs": 50, "grammar": 'root ::= "a"', "cache_prompt": False, **more}
+    (found,) = server.request("/completion", prompt=ids.tolist(), **body)["completion_probabilities"]
+    expected = model(input_ids=ids[None]).logits[0, -1].log_softmax(-1)
+    return torch.tensor([abs(each["logprob"] - expected[each["id"]]) for each in found["top_logprobs"]])
 
 
 def write_projector(path="projector.gguf"):

@@ -17,6 +17,7 @@ from .score import Failure, Pair, Score, pairs_of, question_of, text_of
 
 #: The most tokens of a wrong answer that are generated beyond the length of the expected one.
 _SPARE_TOKENS = 16
+_FINAL_CHANNEL = "<|channel|>final<|message|>"
 
 
 class _Check(NamedTuple):
@@ -147,13 +148,27 @@ class Examiner:
 
     def _decode(self, ids: list[int]) -> str:
         is_complete = bool(ids) and ids[-1] in self._stop_ids
-        text = self._encoder.tokenizer.decode(ids[:-1] if is_complete else ids, skip_special_tokens=True)
+        answer = self._in_final_channel(ids[:-1] if is_complete else ids)
+        text = self._encoder.tokenizer.decode(answer, skip_special_tokens=True)
         return text.strip() + " ..." * (not is_complete)
+
+    def _in_final_channel(self, ids: list[int]) -> list[int]:
+        """Without its special tokens, gpt-oss's answer would begin with its reasoning and the names of its channels."""
+        header = self._final_header
+        starts = (start for start in range(len(ids)) if header and ids[start : start + len(header)] == header)
+        return next((ids[start + len(header) :] for start in starts), ids)
+
+    @functools.cached_property
+    def _final_header(self) -> list[int]:
+        has_channels = "<|channel|>" in self.tokenizer.get_added_vocab()
+        return self.tokenizer.encode(_FINAL_CHANNEL, add_special_tokens=False) if has_channels else []
 
 
 def without_reasoning(text: str) -> str:
-    """Return what follows the reasoning, which Gemma 4 ends with its own token."""
-    return text.rpartition("</think>")[2].rpartition("<channel|>")[2].strip()
+    """Return what follows the reasoning, which Gemma 4 and gpt-oss end with their own tokens."""
+    for end in ("</think>", "<channel|>", _FINAL_CHANNEL):
+        text = text.rpartition(end)[2]
+    return text.strip()
 
 
 def _turns(tokens: Tokens, likeliest: np.ndarray) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:

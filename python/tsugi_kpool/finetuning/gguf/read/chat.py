@@ -8,7 +8,7 @@ from ....data.rows.messages import Message
 from ....data.tokens.encoder import any_of
 from ....util.warn import warn_user
 from ..errors import UnsupportedError
-from ..text import renderers
+from ..text import harmony, renderers
 from ..text.go_template import Settings, to_jinja
 from ..text.prompts import CALL, SAMPLES, TOOLS, adds_bos, render, render_messages
 from ..text.template import printed, with_default_system
@@ -91,6 +91,10 @@ class Chat:
 
     def _compiled(self, has_json_tools: bool) -> str:
         """Probe how the Go template ends an answer, and compile it with that knowledge."""
+        if harmony.is_harmony(self.go_template):
+            self.closing = harmony.CLOSING
+            return harmony.with_answer(to_jinja(self.go_template, Settings(has_json_tools=has_json_tools)))
+
         bare = to_jinja(self.go_template, Settings())
 
         def answered(**fields: object) -> str:

@@ -144,5 +144,6 @@ _FUNCTIONS: dict[str, Callable[..., str]] = {
     "index": lambda items, *keys: items + "".join(f"[{key}]" for key in keys),
     "slice": lambda items, start="0", stop="": f"{items}[{start}:{stop}]",
     "json": lambda value: f"go_json({value})",
+    "toTypeScriptType": lambda value: f"go_typescript({value})",
     "currentDate": lambda *format: "strftime_now('%Y-%m-%d')",
 }

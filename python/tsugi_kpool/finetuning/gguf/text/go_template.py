@@ -42,8 +42,10 @@ def to_jinja(template: str, settings: Settings) -> str:
     tags = reasoning_tags(nodes) or ("", "")
     values = {**settings._asdict(), "has_messages": has_messages, "opens": tags[0], "closes": tags[1]}
     constants = [f"{{%- set go_{name} = {_constant(value)} -%}}" for name, value in values.items()]
-    runtime = Path(__file__).with_name("ollama.jinja").read_text(encoding="utf-8")
-    return "\n".join([*constants, *macros, runtime])
+    # A run is resumed only with the same text of its template, so that of the other models must not change.
+    files = ["typescript.jinja", "ollama.jinja"] if "toTypeScriptType" in template else ["ollama.jinja"]
+    runtime = [Path(__file__).with_name(file).read_text(encoding="utf-8") for file in files]
+    return "\n".join([*constants, *macros, *runtime])
 
 
 def _constant(value: str | bool) -> str:
