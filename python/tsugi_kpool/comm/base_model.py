@@ -160,6 +160,8 @@ def _format_of(parameter: Tensor) -> str:
     kind = getattr(parameter, "quant_type", type(parameter).__name__)
     if hasattr(parameter, "SCB"):  # bitsandbytes moves the scales of 8 bits in the first forward pass
         return kind
+    if getattr(parameter, "format", None) == "NF4":  # experts, whose codes depend on the dtype that they had
+        kind += f" {parameter.dtype}"
     return f"{kind} {[part.numel() * part.element_size() for part in stored_parts(parameter)]}"
 
 

@@ -6,7 +6,7 @@ import datetime
 import json
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,8 @@ CHAT_TEMPLATE = "chat_template.jinja"
 #: adapter's folder for a whole model.
 LABELS = "labels.json"
 
+#: The key in the settings of a run with ``--load-in-4bit``, since that option has quantized experts on a CPU too.
+_QUANTIZES_EXPERTS = "quantizes experts"
 _STATE = "trainer_state.json"
 #: The files of a checkpoint from which ``--keep-best`` takes its adapter.
 ADAPTER_FILES = (_STATE, "adapter_config.json", "adapter_model.safetensors")
@@ -80,7 +82,14 @@ def record(out: Path, settings: dict[str, Any]) -> None:
     """Store the settings of a run that has not begun. If it fails, the next may replace an adapter here too."""
     if not has_run(out):
         header = {"format": RUN_FORMAT, "model folder": os.path.abspath(settings.get("model", ""))}
+        if settings.get("--load-in-4bit"):
+            header[_QUANTIZES_EXPERTS] = True
         _write_settings(out, header | settings | ({"failed": True} if has_model(out) else {}))
+
+
+def quantizes_experts(settings: Mapping[str, object]) -> bool:
+    """Return False for the settings of a run that an earlier release began in 4 bits, but with experts in 16 bits."""
+    return _QUANTIZES_EXPERTS in settings or not settings.get("--load-in-4bit")
 
 
 def settings_in(out: Path) -> dict[str, Any]:

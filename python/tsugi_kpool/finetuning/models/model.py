@@ -30,6 +30,8 @@ from .base_weights import warn_of_other_base
 from .decoding import decode_if_room, describe_decoding
 from .hub_kernels import load_recurrent_kernels
 from .limits import cpu_limit, total_host_memory
+from .mxfp4_experts import load_in_mxfp4, stays_in_mxfp4
+from .nf4_experts import quantize_remaining_experts, quantizing_experts
 from .placement import devices_of, placement
 from .source import ModelSource
 
@@ -125,13 +127,35 @@ def _load_weights(
         with loading(source.base):
             return source.gguf.load(device, dtype)
 
+    with loading(source.base):
+        if stays_in_mxfp4(source, device):
+            model, found = load_in_mxfp4(source, dtype)
+        else:
+            model, found = _from_pretrained(cls, source, options, device, dtype)
+    check_weights(source.base, type(model).__name__, found)
+    if _quantizes_experts(source, options, device):
+        quantize_remaining_experts(model, source.base)
+    load_recurrent_kernels(model, device)
+    return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
+
+
+def _quantizes_experts(source: ModelSource, options: FinetuneConfig, device: torch.device) -> bool:
+    return options.load_in_4bit and device.type == "cpu" and source.quantizes_experts
+
+
+def _from_pretrained(
+    cls: type[PreTrainedModel], source: ModelSource, options: FinetuneConfig, device: torch.device, dtype: torch.dtype
+) -> tuple[PreTrainedModel, dict[str, object]]:
     # Kernels from the Hub need the network, and would replace layers that the backend computes.
     arguments: dict[str, Any] = {"dtype": dtype, "use_kernels": False}
     if cls.__name__.startswith("Auto"):
         arguments["trust_remote_code"] = source.trust_remote_code
-    with loading(source.base), fast_quantization() if options.load_in_4bit else contextlib.nullcontext():
+    with contextlib.ExitStack() as stack:
         arguments |= placement(source, options, device, dtype)
+        if _quantizes_experts(source, options, device):
+            stack.enter_context(quantizing_experts())
         if options.load_in_4bit:
+            stack.enter_context(fast_quantization())
             arguments["quantization_config"] = BitsAndBytesConfig(
                 load_in_4bit=True,
                 bnb_4bit_quant_type="nf4",
@@ -143,9 +167,7 @@ def _load_weights(
         )
         if {"cpu", "disk"} & set(getattr(model, "hf_device_map", {}).values()) and device.type == "cuda":
             raise MemoryError  # accelerate offloads what the GPUs cannot hold
-    check_weights(source.base, type(model).__name__, found)
-    load_recurrent_kernels(model, device)
-    return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
+    return model, found
 
 
 def check_weights(checkpoint: str, class_name: str, found: dict[str, Any]) -> None:

@@ -27,7 +27,7 @@ from ...util.texts import read_text
 from ...util.warn import warn_user
 from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
-from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, trained_in
+from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, quantizes_experts, settings_in, trained_in
 from ..gguf.errors import UnsupportedError
 from ..gguf.read.chat import begin_with_bos
 from ..gguf.read.location import is_gguf_name
@@ -139,6 +139,11 @@ class ModelSource:
     def avoids_double_space(self) -> bool:
         settings = self.chat_settings()
         return not settings or SINGLE_SPACE in settings
+
+    @functools.cached_property
+    def quantizes_experts(self) -> bool:
+        """Whether ``--load-in-4bit`` includes the experts on a CPU. An adapter gets them as its run had them."""
+        return self.adapter is None or quantizes_experts(settings_in(Path(self.adapter)))
 
     @property
     def thinking_variables(self) -> dict[str, bool]:

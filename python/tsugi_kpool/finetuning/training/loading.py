@@ -15,7 +15,7 @@ from ...ops.selftest import dtype_name
 from ..config import DefaultLength
 from ..console import Console
 from ..errors import FinetuneError
-from ..folder import record
+from ..folder import quantizes_experts, record, settings_in
 from ..models.base_weights import record_base, require_base_of_run, warn_of_other_base
 from ..models.decoding import decode_if_room
 from ..models.memory import longest_example
@@ -57,6 +57,9 @@ def load(plan: Plan, args: TrainingArguments, device: torch.device, console: Con
     """Return the model with its adapter, and the plan, which its weights and the free memory may have changed."""
     task, source, config = plan.task, plan.source, plan.config
     encoder = task.encoder
+    if config.load_in_4bit:  # not every machine has the run's folder
+        own = quantizes_experts(settings_in(Path(config.out)))
+        source.quantizes_experts = all(from_all_ranks("agree on the experts", own))
     with console.phase("loading", source.base):
         base = task.load(config, device)
         base_record = _checked_base(plan, console)
