@@ -3,9 +3,13 @@
 This package runs as in ``tsugi-kpool chat``, and also under a plain ``generate`` after ``use_backend``. Ollama serves
 the merged model in bfloat16 (``make build/ollama``). It chooses its own instruction set, whatever the variables that
 limit torch's. Prompts are not timed. The first tokens must agree with PEFT's.
+
+For a mixture of experts, PEFT's model is also timed in bfloat16, because either dtype may be faster. On a busy machine,
+``--cpu-time`` with one thread counts only this process, and leaves Ollama out.
 """
 
 import argparse
+import contextlib
 import statistics
 import tempfile
 import time
@@ -29,6 +33,7 @@ from tsugi_kpool.finetuning.models.generation import generate_batch
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PROMPT = "The days of the week: " + "Monday, Tuesday, Wednesday, Thursday, Friday, Saturday, Sunday, " * 2 + "Monday,"
 _CHECKED_WORDS = 3
+_ATTENTION = ["q_proj", "k_proj", "v_proj", "o_proj"]
 #: Generates for this many rows, and returns the text of the first and the tokens per second of all.
 Generate = Callable[[int], tuple[str, float]]
 
@@ -36,11 +41,12 @@ Generate = Callable[[int], tuple[str, float]]
 class Clock(BaseStreamer):
     """Notes the time of the prompt, and of each new token."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
         self.times: list[float] = []
 
     def put(self, value: Tensor) -> None:
-        self.times.append(time.perf_counter())
+        self.times.append(self._now())
 
     def end(self) -> None:
         pass
@@ -49,27 +55,35 @@ class Clock(BaseStreamer):
         return (len(self.times) - 2) / (self.times[-1] - self.times[1])
 
 
+def has_experts(model: torch.nn.Module) -> bool:
+    return any(".experts." in name for name, _ in model.named_parameters())
+
+
 def load(model: str, dtype: torch.dtype) -> PeftModel:
-    """The adapter is small but not zero."""
+    """The adapter is small but not zero. In a mixture of experts, only attention has one."""
     torch.manual_seed(0)
-    lora = LoraConfig(r=16, target_modules="all-linear", task_type="CAUSAL_LM")
-    adapted = get_peft_model(AutoModelForCausalLM.from_pretrained(model, dtype=dtype), lora)
+    base = AutoModelForCausalLM.from_pretrained(model, dtype=dtype)
+    targets = _ATTENTION if has_experts(base) else "all-linear"
+    adapted = get_peft_model(base, LoraConfig(r=16, target_modules=targets, task_type="CAUSAL_LM"))
     generator = torch.Generator().manual_seed(1)
     for parameter in (parameter for parameter in adapted.parameters() if parameter.requires_grad):
         parameter.data.normal_(0, 0.003, generator=generator)
     return adapted.eval()
 
 
-def in_process(model: PeftModel, tokenizer: PreTrainedTokenizerBase, tokens: int, as_chat: bool = False) -> Generate:
-    prompt = tokenizer.encode(PROMPT)
+def in_process(
+    model: PeftModel, tokenizer: PreTrainedTokenizerBase, options: argparse.Namespace, as_chat: bool = False
+) -> Generate:
+    prompt, tokens = tokenizer.encode(PROMPT), options.tokens
+    now = time.process_time if options.cpu_time else time.perf_counter
 
     def run(rows: int) -> tuple[str, float]:
-        clock, ids = Clock(), torch.tensor([prompt] * rows)
+        clock, ids = Clock(now), torch.tensor([prompt] * rows)
         if as_chat:
             reply = generate_batch(model, ids.tolist(), [], tokens, streamer=clock)[0]
         else:
-            options = {"max_new_tokens": tokens, "do_sample": False, "streamer": clock}
-            reply = model.generate(input_ids=ids, attention_mask=torch.ones_like(ids), **options)[0, len(prompt) :]
+            settings = {"max_new_tokens": tokens, "do_sample": False, "streamer": clock}
+            reply = model.generate(input_ids=ids, attention_mask=torch.ones_like(ids), **settings)[0, len(prompt) :]
         return str(tokenizer.decode(reply)), rows * clock.steps_per_second()
 
     return run
@@ -98,8 +112,19 @@ def compare(contenders: dict[str, Generate], rows: int, rounds: int) -> Iterator
     for name in [*contenders] * rounds:
         rates[name].append(contenders[name](rows)[1])
     for name, own in rates.items():
-        ratios = {f"over_{peer}": measure.ratio(own, rates[peer]) for peer in ("PEFT", "llama.cpp")}
+        ratios = {f"over_{peer}": measure.ratio(own, rates[peer]) for peer in ("PEFT", "llama.cpp") if peer in rates}
         yield {"rows": rows, "contender": name, "tokens_per_second": statistics.median(own), **ratios}
+
+
+@contextlib.contextmanager
+def merged_in_ollama(model: PeftModel, rows: int) -> Iterator[Ollama]:
+    with tempfile.TemporaryDirectory() as temporary:
+        adapter, merged = Path(temporary, "adapter"), Path(temporary, "merged")
+        model.save_pretrained(adapter)
+        assert not command(["export", str(adapter), str(merged), "--mode", "merged", "--gguf", "16bit"])
+        with Ollama().serving(temporary, parallel=rows) as server:
+            server.create("merged", merged / "Modelfile")
+            yield server
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -108,24 +133,23 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--rows", type=int, nargs="+", default=[1, 8])
     parser.add_argument("--tokens", type=int, default=24)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--cpu-time", action="store_true", help="count CPU seconds, and leave Ollama out")
+    parser.add_argument("--no-ollama", action="store_true", help="leave Ollama out")
     parser.add_argument("--json", type=Path, help="output file for the results")
     options = parser.parse_args(arguments)
     silence_transformers()
 
     tokenizer, ours = AutoTokenizer.from_pretrained(options.model), load(options.model, torch.bfloat16)
-    with tempfile.TemporaryDirectory() as temporary:
-        adapter, merged = Path(temporary, "adapter"), Path(temporary, "merged")
-        ours.save_pretrained(adapter)
-        assert not command(["export", str(adapter), str(merged), "--mode", "merged", "--gguf", "16bit"])
-        use_backend(ours, "tsugi")
+    use_backend(ours, "tsugi")
+    peers = {"PEFT": torch.float32} | ({"PEFT in bfloat16": torch.bfloat16} if has_experts(ours) else {})
+    models = {name: load(options.model, dtype).merge_and_unload() for name, dtype in peers.items()}
+    contenders = {name: in_process(model, tokenizer, options) for name, model in models.items()}
+    contenders["use_backend"] = in_process(ours, tokenizer, options)
+    contenders["chat"] = in_process(ours, tokenizer, options, as_chat=True)
 
-        with Ollama().serving(temporary, parallel=max(options.rows)) as server:
-            server.create("merged", merged / "Modelfile")
-            contenders = {
-                "PEFT": in_process(load(options.model, torch.float32).merge_and_unload(), tokenizer, options.tokens),
-                "use_backend": in_process(ours, tokenizer, options.tokens),
-                "chat": in_process(ours, tokenizer, options.tokens, as_chat=True),
-                "llama.cpp": in_ollama(server, options.tokens),
-            }
-            found = (row for rows in options.rows for row in compare(contenders, rows, options.rounds))
-            measure.write(options.json, {"rows": measure.print_rows(found)})
+    with contextlib.ExitStack() as stack:
+        if not (options.cpu_time or options.no_ollama):
+            server = stack.enter_context(merged_in_ollama(ours, max(options.rows)))
+            contenders["llama.cpp"] = in_ollama(server, options.tokens)
+        found = (row for rows in options.rows for row in compare(contenders, rows, options.rounds))
+        measure.write(options.json, {"rows": measure.print_rows(found)})

@@ -2,7 +2,7 @@
 
 use super::guard;
 use super::views::{addressable, empty_like, frozen, has_whole_rows, out_rows, row_views};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::ops::decode;
 use crate::torch::{self, Tensor, Tensors};
 
@@ -25,6 +25,13 @@ mod ffi {
 
         #[namespace = "tsugi"]
         type Tensor = crate::torch::Tensor;
+    }
+
+    #[namespace = "tsugi"]
+    unsafe extern "C++" {
+        include!("tsugi-kpool/cpp/top_k.h");
+
+        fn top_k(values: &[f32], indices: &mut [i64]) -> Result<()>;
     }
 
     extern "Rust" {
@@ -68,6 +75,13 @@ fn run_program(op: &'static str, program: &decode::Program<'_>, x: &Tensor) -> R
     }
 
     let rows = states.iter().map(|each| out_rows(op, each));
-    program.run(out_rows(op, &out)?, &rows.collect::<Result<Vec<_>>>()?)?;
+    let rows = rows.collect::<Result<Vec<_>>>()?;
+    let top_k = |values: &[f32], indices: &mut [i64]| {
+        ffi::top_k(values, indices).map_err(|error| Error::Torch {
+            op,
+            what: error.what().to_owned(),
+        })
+    };
+    program.run(out_rows(op, &out)?, &rows, &top_k)?;
     Ok(torch::list([out].into_iter().chain(states)))
 }

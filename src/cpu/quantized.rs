@@ -6,8 +6,10 @@
 use super::few_rows::{Lines, dots_at};
 use super::gemm::{GRAIN, Out};
 use super::gguf::Format;
+use super::prefetch;
 pub use super::simd::NibbleTable;
-use super::simd::{LANES, Lanes, NIBBLES, on_lanes};
+use super::simd::{Isa, LANES, Lanes, NIBBLES, on_lanes};
+use super::table_blocks::TableBlocks;
 use crate::error::Result;
 use crate::host::{parallel_for, parallel_queue};
 use crate::tensor::{Mat, MatMut};
@@ -18,6 +20,8 @@ pub const NESTED_BLOCK: usize = 256;
 
 /// Rows that are decoded at once for a few tokens.
 const GROUP: usize = 4;
+/// Up to this many tokens, decoding a table's codes for each token is faster than storing their values.
+const MAX_UNBUFFERED: usize = 2;
 
 /// How the elements are stored, in row-major order.
 #[derive(Clone, Copy)]
@@ -220,6 +224,16 @@ impl<'a> Quantized<'a> {
                     self.nibble_dots((bytes, table), tokens.line(0), rows.start, out);
                 }
             }
+            Codes::Blocks(blocks, format) if tokens.count() <= MAX_UNBUFFERED => {
+                match TableBlocks::new(blocks, *format) {
+                    Some(blocks) => {
+                        for (token, out) in sums.iter_mut().enumerate() {
+                            blocks.dots(Isa::fastest(), tokens.line(token), rows.start, out);
+                        }
+                    }
+                    None => self.buffered_dots(tokens, rows, &mut sums),
+                }
+            }
             _ => self.buffered_dots(tokens, rows, &mut sums),
         }
         sums
@@ -231,6 +245,11 @@ impl<'a> Quantized<'a> {
         let mut decoded = vec![0.0f32; GROUP * k];
         for first in rows.clone().step_by(GROUP) {
             let count = GROUP.min(rows.end - first);
+            // The hardware prefetcher stops at each page, and nothing is read while the rows are multiplied.
+            let (next, _, bytes) = self.memory(first + GROUP, 0..k);
+            for line in (0..GROUP * bytes).step_by(64) {
+                prefetch(next.wrapping_add(line));
+            }
             self.decode_fast(first, 0, &mut decoded[..count * k]);
             // SAFETY: `decoded` holds `count` rows of `k` values and is not written while the view is used.
             let weight = unsafe { Mat::from_raw(decoded.as_ptr(), count, k, k as isize, 1) };

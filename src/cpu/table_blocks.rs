@@ -8,6 +8,7 @@
 #![allow(clippy::needless_range_loop)]
 
 use super::gguf::Format;
+use super::prefetch;
 use super::simd::{Isa, NIBBLES, NibbleTable, Simd, with_simd};
 use std::sync::LazyLock;
 
@@ -44,6 +45,9 @@ static POWERS: [f32; 256] = {
     }
     powers
 };
+
+/// The bytes between a group that is multiplied and the one that is prefetched.
+const AHEAD: usize = 4096;
 
 /// The codes of `NIBBLES` values.
 pub(super) type Group = [u8; NIBBLES / 2];
@@ -110,6 +114,39 @@ impl<'a> TableBlocks<'a> {
         }
     }
 
+    /// Multiplies the rows from `first` on by one token, decoding in registers. A row is as long as the token.
+    pub fn dots(self, isa: Isa, token: &[f32], first: usize, out: &mut [f32]) {
+        let token = token.as_chunks::<NIBBLES>().0;
+        with_simd!(isa, simd => for i in 0..out.len() {
+            let index = (first + i) * token.len();
+            // Each format gets a loop of its own, in which its sizes are constants.
+            out[i] = match self.is_nf4 {
+                true => Self { is_nf4: true, ..self }.dot(simd, token, index),
+                false => Self { is_nf4: false, ..self }.dot(simd, token, index),
+            };
+        });
+    }
+
+    #[inline(always)]
+    fn dot<S: Simd>(self, simd: S, token: &[[f32; NIBBLES]], first: usize) -> f32 {
+        let (table, zero) = (*self.table, simd.broadcast(0.0));
+        // Alternating between two sums hides the latency of the addition.
+        let (mut older, mut newer) = (zero, zero);
+        for i in 0..token.len() {
+            let (scale, codes) = self.group(first + i);
+            prefetch(codes.as_ptr().wrapping_add(AHEAD));
+            let values = simd.look_up(codes, &table);
+            let mut dot = zero;
+            for j in 0..NIBBLES / S::WIDTH {
+                // SAFETY: these vectors add up to `NIBBLES` values.
+                let x = unsafe { simd.read(token[i].as_ptr().add(j * S::WIDTH)) };
+                dot = simd.fma(values[j], x, dot);
+            }
+            (older, newer) = (newer, simd.fma(dot, simd.broadcast(scale), older));
+        }
+        simd.sums([simd.add(older, newer), zero, zero, zero])[0]
+    }
+
     #[inline(always)]
     fn value(&self, index: usize) -> f32 {
         let (scale, codes) = self.group(index / NIBBLES);
@@ -132,6 +169,14 @@ mod tests {
                 let mut found = vec![f32::NAN; expected.len()];
                 blocks.decode(isa, std::iter::once((32, &mut found[..])));
                 assert_eq!(found, expected, "{format:?} on {}", isa.name());
+
+                let (token, mut dots) = (&expected[..64], [f32::NAN; 3]);
+                blocks.dots(isa, token, 1, &mut dots);
+                for (dot, row) in dots.into_iter().zip(expected[32..].chunks(64)) {
+                    let terms = row.iter().zip(token).map(|(a, b)| a * b);
+                    let bound = 1e-5 * terms.clone().map(f32::abs).sum::<f32>();
+                    assert!((dot - terms.sum::<f32>()).abs() <= bound);
+                }
             }
         }
     }

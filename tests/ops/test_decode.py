@@ -6,7 +6,17 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from tsugi_kpool.backend.rewrites.generation.program import SIGMOID, SILU, Input, Linear, Program, X
+from tsugi_kpool.backend.rewrites.generation.program import (
+    SIGMOID,
+    SILU,
+    Clamped,
+    Input,
+    Layout,
+    Linear,
+    Program,
+    Stacked,
+    X,
+)
 
 ROWS, WIDTH = 2, 24
 
@@ -19,15 +29,28 @@ def every_step():
         adapters = [torch.randn(3, inputs)], [torch.randn(outputs, 3)], [0.1], 0.2
         return Linear(torch.randn(outputs, inputs) / inputs**0.5, torch.randn(outputs), adapters)
 
+    def stacked(layout, outputs, inputs, experts=10):
+        shapes = {Layout.ROWS: [(outputs, inputs)], Layout.COLUMNS: [(inputs, outputs)]}
+        parts = [torch.randn(experts * p, q) / 5 for p, q in shapes.get(layout, [(outputs // 2, inputs)] * 2)]
+        adapters = [torch.randn(experts * 2, inputs)], [torch.randn(outputs, 2 * experts)], [0.1], 0.0
+        return Stacked(layout, parts, torch.randn(experts, outputs), adapters)
+
     program = Program()
     q, kv, a, b, wide = program.project(
         program.norm(X, 8, torch.ones(8), True, 1e-3), [*map(linear, (16, 16, 2, 2, 9000))]
     )
-    attended = program.attend(program.rotate(q, 8), program.split(kv, 8, 2), 0.3)
+    attended = program.attend(program.rotate(q, 8), program.split(kv, 8, 2), 0.3, sinks=torch.randn(2))
     convolved = program.convolve(attended, torch.randn(16, 1, 3), torch.randn(16), SILU)
     mixed = program.delta_rule(convolved, a, b, 1, torch.randn(2), torch.randn(2))
     gated = program.multiply(mixed, program.load(Input.EMBEDDING, mixed), SIGMOID)
     total = program.add(*program.project(gated, [linear(WIDTH, 10)]), *program.project(wide, [linear(WIDTH, 9000)]))
+    weights = program.route(program.round(program.times(gated, 0.5), torch.bfloat16), 3, normalizes=True)
+    total = program.weigh(program.scale(total, torch.rand(WIDTH)), *program.project(total, [linear(1)]))
+    for gate, first, second in [
+        (SILU, Layout.HALVES, Layout.ROWS),
+        (Clamped(2, 1), Layout.INTERLEAVED, Layout.COLUMNS),
+    ]:
+        total = program.experts(total, weights, 900, gate, [stacked(first, 1800, WIDTH), stacked(second, WIDTH, 900)])
     program.scale(total, torch.ones(1))
 
     shapes = [(1, 4), (1, 4), (1, 5, 8), (1, 5, 8), (6,), (48,), (2, 3, 5), (1, 10)]

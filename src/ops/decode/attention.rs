@@ -1,5 +1,6 @@
 //! Attention of one new token over a cache.
 
+use super::rowwise::row_of;
 use crate::cpu::few_rows::{Lines, dots, sums};
 use crate::cpu::gemm::GRAIN;
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
@@ -18,6 +19,8 @@ pub(super) struct Attention {
     /// [rows, keys], added to the scores.
     pub bias: Option<Mat>,
     pub scale: f32,
+    /// [1, heads], a further score of each head that has no value.
+    pub sinks: Option<Mat>,
 }
 
 impl Attention {
@@ -33,6 +36,11 @@ impl Attention {
         let group = queries.mat().cols / width / self.kv_heads;
         let mut attended = Lines::new(op, rows, queries.mat().cols)?;
         let out = attended.mat_mut();
+
+        let sinks = match &self.sinks {
+            Some(sinks) => row_of(sinks, 0),
+            None => vec![f32::NEG_INFINITY; self.kv_heads * group],
+        };
 
         let grain = GRAIN.div_ceil(8 * keys * width);
         parallel_for(op, rows * self.kv_heads, grain, &|tasks| {
@@ -59,7 +67,9 @@ impl Attention {
                 if let Some(bias) = &self.bias {
                     scores.add(&bias.at_row(row), 0);
                 }
-                scores.iter_mut().for_each(softmax);
+                for (scores, &sink) in scores.iter_mut().zip(&sinks[kv_head * group..]) {
+                    softmax(scores, sink);
+                }
 
                 let mut values = Lines::piece(group, width);
                 sums(&v, &scores, 0..width, &mut values);
@@ -99,13 +109,16 @@ fn append(old: &Mat, new: &Lines, all: MatMut) -> Mat {
 }
 
 /// As in torch, scores that are all -inf give zeros.
-fn softmax(scores: &mut [f32]) {
-    let max = scores.iter().fold(f32::MIN, |max, score| score.max(max));
+fn softmax(scores: &mut [f32], sink: f32) {
+    let max = scores
+        .iter()
+        .fold(f32::MIN.max(sink), |max, score| score.max(max));
     with_simd!(Isa::fastest(), simd => {
         for_vectors!(simd, at in scores.len() => {
             (simd.load(&scores[at]) - max).exp().store(&mut scores[at]);
         });
         let sum = simd.sum(scores.len(), #[inline(always)] |at| simd.load(&scores[at]));
+        let sum = sum + (sink - max).exp();
         let factor = if sum == 0.0 { 0.0 } else { sum.recip() };
         scores.iter_mut().for_each(|score| *score *= factor);
     });

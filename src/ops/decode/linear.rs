@@ -8,6 +8,7 @@ use crate::error::Result;
 use crate::host::parallel_queue;
 use crate::philox::Dropout;
 use crate::tensor::Mat;
+use std::ops::Range;
 
 /// Output features per task.
 const BLOCK: usize = 64;
@@ -29,6 +30,18 @@ impl Frozen<'_> {
         match self {
             Frozen::Dense(weight) => weight.rows,
             Frozen::Quantized(weight) => weight.rows,
+        }
+    }
+
+    /// Returns the dot products of `rows` with each line of x.
+    pub fn dots(&self, x: &Lines, rows: Range<usize>) -> Lines {
+        match self {
+            Frozen::Dense(weight) => {
+                let mut products = Lines::piece(x.count(), rows.len());
+                dots(&[(*weight, x)], rows, &mut products);
+                products
+            }
+            Frozen::Quantized(weight) => weight.dots(x, rows),
         }
     }
 }

@@ -2,22 +2,27 @@
 //!
 //! A step reads each weight once, which also empties the caches. Separate operator calls would spend more time on reloading
 //! their own code than on the weights. So the caller composes a layer from the steps here, and passes them as one program.
-//! Everything stays in float32, except what the model's cache stores. No argument is changed.
+//! Everything stays in float32, except what the model's cache stores and what a step rounds. No argument is changed.
 
 mod attention;
+mod experts;
 mod linear;
 mod parse;
 mod recurrence;
+mod routing;
 mod rowwise;
 
 pub use parse::{Args, check};
+pub use routing::TopK;
 
 use crate::cpu::few_rows::Lines;
 use crate::error::Result;
 use crate::tensor::{DType, Mat, MatMut};
 use attention::Attention;
+use experts::Experts;
 use linear::Linear;
 use recurrence::{Convolution, DeltaRule};
+use routing::Routing;
 use rowwise::{Gate, Norm, Rotation, Slice};
 
 pub const OP: &str = "_decode";
@@ -27,10 +32,16 @@ type Value = usize;
 
 enum Step<'a> {
     Load(Mat),
+    /// By one factor, or by one for each feature.
     Scale(Value, Mat),
+    Times(Value, f32),
+    /// To the nearest values of a 16-bit dtype.
+    Round(Value, DType),
     Add(Value, Value),
     /// The gate applies to the first factor.
     Multiply(Value, Value, Gate),
+    /// Multiplies each row by the sigmoid of its one number in the second value.
+    Weigh(Value, Value),
     Slice(Value, Slice),
     Norm(Value, Norm),
     /// Adds one value for each layer.
@@ -41,6 +52,9 @@ enum Step<'a> {
     Convolve(Value, Convolution),
     /// q, k and v side by side, and the inputs of the decay and of beta.
     DeltaRule([Value; 3], DeltaRule),
+    Route(Value, Routing),
+    /// The input, and the weight of each expert.
+    Experts(Value, Value, Box<Experts<'a>>),
 }
 
 /// A validated call.
@@ -74,6 +88,11 @@ impl<'a> Program<'a> {
             }
             Step::DeltaRule(_, rule) => widths.push(rule.heads * rule.state.cols),
             Step::Scale(x, _)
+            | Step::Times(x, _)
+            | Step::Round(x, _)
+            | Step::Weigh(x, _)
+            | Step::Route(x, _)
+            | Step::Experts(x, ..)
             | Step::Add(x, _)
             | Step::Multiply(x, ..)
             | Step::Norm(x, _)
@@ -108,7 +127,7 @@ impl<'a> Program<'a> {
     }
 
     /// Writes the last value to `out`, and fills the contiguous tensors that [`Program::states`] describes.
-    pub fn run(&self, out: MatMut, states: &[MatMut]) -> Result<()> {
+    pub fn run(&self, out: MatMut, states: &[MatMut], top_k: TopK<'_>) -> Result<()> {
         let op = self.op;
         let copy = |mat: &Mat| Lines::of(op, mat, 1.0, None);
         let mut values = vec![copy(&self.x)?];
@@ -123,6 +142,13 @@ impl<'a> Program<'a> {
             let result = match step {
                 Step::Load(input) => copy(input)?,
                 Step::Scale(x, factor) => rowwise::scale(own(x)?, factor),
+                Step::Times(x, factor) => rowwise::times(own(x)?, *factor),
+                Step::Round(x, dtype) => rowwise::round(own(x)?, *dtype),
+                Step::Weigh(x, logits) => rowwise::weigh(own(x)?, &values[*logits]),
+                Step::Route(logits, routing) => routing.apply(own(logits)?, top_k)?,
+                Step::Experts(x, weights, experts) => {
+                    experts.run(op, &values[*x], &values[*weights])?
+                }
                 Step::Add(x, other) => rowwise::add(own(x)?, &values[*other]),
                 Step::Multiply(x, other, gate) => {
                     rowwise::multiply(gate.apply(own(x)?), &values[*other])

@@ -3,8 +3,10 @@
 //! A step is its number in `code`, followed by its operands. It takes what else it needs from the front of the other lists.
 
 use super::attention::Attention;
+use super::experts::{Activation, Experts, Projection, Stacked, StackedAdapter};
 use super::linear::{Adapter, Frozen, Linear};
 use super::recurrence::{Convolution, DeltaRule};
+use super::routing::Routing;
 use super::rowwise::{Gate, Norm, Rotation, Slice};
 use super::{OP, Program, Step, Value};
 use crate::cpu::few_rows::reads;
@@ -76,11 +78,11 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn step(&mut self) -> Result<Step<'a>> {
-        let number = self.operand("the number of a step", |number| number <= 10)?;
+        let number = self.operand("the number of a step", |number| number <= 16)?;
         let (x, width) = self.value()?;
         Ok(match number {
             0 => Step::Load(sized(INPUT, &self.input()?, [self.rows, 1, width])?),
-            1 => Step::Scale(x, self.weight([1])?),
+            1 => Step::Scale(x, self.factors(width)?),
             2 => Step::Add(x, self.value_of_width(width)?),
             3 => Step::Multiply(x, self.value_of_width(width)?, self.gate()?),
             4 => Step::Slice(x, self.slice(width)?),
@@ -90,10 +92,116 @@ impl<'a> Parser<'a> {
                 Step::Project(x, layers.collect::<Result<_>>()?)
             }
             7 => Step::Rotate(x, self.rotation(width)?),
-            8 => self.attention(x, width)?,
+            8 => self.attention(x, width, false)?,
             9 => Step::Convolve(x, self.convolution(width)?),
-            _ => self.delta_rule(x, width)?,
+            10 => self.delta_rule(x, width)?,
+            11 => Step::Times(x, self.number()? as f32),
+            12 => Step::Round(
+                x,
+                if self.flag()? {
+                    DType::F16
+                } else {
+                    DType::BF16
+                },
+            ),
+            13 => Step::Weigh(x, self.value_of_width(1)?),
+            14 => Step::Route(x, self.routing(width)?),
+            15 => self.experts(x, width)?,
+            _ => self.attention(x, width, true)?,
         })
+    }
+
+    fn factors(&mut self, width: usize) -> Result<Mat> {
+        let has_one = self.args.weights.first().map(TensorRef::numel) == Some(1);
+        self.weight([if has_one { 1 } else { width }])
+    }
+
+    fn routing(&mut self, experts: usize) -> Result<Routing> {
+        let is_valid = |count| (1..=experts).contains(&count);
+        Ok(Routing {
+            count: self.operand("a number of experts, from 1 to all", is_valid)?,
+            normalizes: self.flag()?,
+        })
+    }
+
+    fn experts(&mut self, x: Value, width: usize) -> Result<Step<'a>> {
+        let (weights, count) = self.value()?;
+        let inner = self.operand("an expert's positive width", |inner| {
+            (1..1 << 30).contains(&inner)
+        })?;
+        let experts = Experts {
+            activation: self.activation()?,
+            gate_up: self.projection([count, 2 * inner, width])?,
+            down: self.projection([count, width, inner])?,
+        };
+        Ok(Step::Experts(x, weights, Box::new(experts)))
+    }
+
+    fn activation(&mut self) -> Result<Activation> {
+        if !self.flag()? {
+            return self.gate().map(Activation::Halves);
+        }
+        let (alpha, limit) = (self.number()? as f32, self.number()? as f32);
+        if !(alpha.is_normal() && limit >= 0.0) {
+            refuse!(
+                OP,
+                "numbers has the alpha {alpha} and the limit {limit}; alpha must be finite and not 0, and the limit at least 0"
+            );
+        }
+        Ok(Activation::Clamped { alpha, limit })
+    }
+
+    fn projection(&mut self, [experts, outputs, inputs]: [usize; 3]) -> Result<Projection<'a>> {
+        let layouts = if outputs.is_multiple_of(2) { 4 } else { 2 };
+        let rows = experts.saturating_mul(outputs);
+        let weight = match self.operand("the number of a layout", |number| number < layouts)? {
+            0 => Stacked::Rows(self.frozen_of([rows, inputs])?),
+            1 => Stacked::Columns(self.weight([experts.saturating_mul(inputs), outputs])?),
+            2 => Stacked::Halves(self.two_frozen([rows / 2, inputs])?),
+            _ => Stacked::Interleaved(self.two_frozen([rows / 2, inputs])?),
+        };
+        let bias = self.flag()?.then(|| self.weight([experts, outputs]));
+        let bias = bias.transpose()?;
+
+        let mut adapters = Vec::new();
+        for _ in 0..self.count()? {
+            let a = self.weight_with_columns(inputs)?;
+            if !a.rows.is_multiple_of(experts) {
+                refuse!(
+                    OP,
+                    "{WEIGHT} has {} rows; it must have as many for each of {experts} experts",
+                    a.rows
+                );
+            }
+            adapters.push(StackedAdapter {
+                a,
+                b: self.weight([outputs, a.rows])?,
+                scaling: self.number()? as f32,
+            });
+        }
+        Ok(Projection {
+            experts,
+            outputs,
+            weight,
+            bias,
+            adapters,
+        })
+    }
+
+    fn two_frozen(&mut self, sizes: [usize; 2]) -> Result<[Frozen<'a>; 2]> {
+        Ok([self.frozen_of(sizes)?, self.frozen_of(sizes)?])
+    }
+
+    fn frozen_of(&mut self, [rows, columns]: [usize; 2]) -> Result<Frozen<'a>> {
+        let weight = self.frozen(columns)?;
+        if weight.rows() != rows {
+            refuse!(
+                OP,
+                "{WEIGHT} has {} rows; it must have {rows}",
+                weight.rows()
+            );
+        }
+        Ok(weight)
     }
 
     fn slice(&mut self, total: usize) -> Result<Slice> {
@@ -182,7 +290,7 @@ impl<'a> Parser<'a> {
     }
 
     /// An empty mask stands for none.
-    fn attention(&mut self, queries: Value, width: usize) -> Result<Step<'a>> {
+    fn attention(&mut self, queries: Value, width: usize, has_sinks: bool) -> Result<Step<'a>> {
         let (keys, values, mask) = (self.input()?, self.input()?, self.input()?);
         let [_, kv_heads, length, head_dim] = sizes_of("keys", &keys)?;
         if keys.numel() == 0 || !width.is_multiple_of(kv_heads * head_dim) {
@@ -211,6 +319,9 @@ impl<'a> Parser<'a> {
                 .then(|| sized("mask", &mask, of_mask))
                 .transpose()?,
             scale: self.number()? as f32,
+            sinks: has_sinks
+                .then(|| self.weight([width / head_dim]))
+                .transpose()?,
         };
         Ok(Step::Attend(queries, new, attention))
     }

@@ -5,10 +5,46 @@ use crate::cpu::gemm::load_line;
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
 use crate::ops::layers::gated::Activation;
-use crate::tensor::Mat;
+use crate::tensor::{DType, Mat};
+use half::{bf16, f16};
 
 pub(super) fn scale(mut x: Lines, factor: &Mat) -> Lines {
-    x.scale(row_of(factor, 0)[0]);
+    let factors = row_of(factor, 0);
+    if let [factor] = factors[..] {
+        return times(x, factor);
+    }
+    for line in x.iter_mut() {
+        for (value, factor) in line.iter_mut().zip(&factors) {
+            *value *= factor;
+        }
+    }
+    x
+}
+
+pub(super) fn times(mut x: Lines, factor: f32) -> Lines {
+    x.scale(factor);
+    x
+}
+
+pub(super) fn round(mut x: Lines, dtype: DType) -> Lines {
+    with_simd!(Isa::fastest(), simd => for line in x.iter_mut() {
+        for_vectors!(simd, at in line.len() => {
+            let values = simd.load(&line[at]);
+            let rounded = match dtype {
+                DType::F16 => values.round::<f16>(),
+                _ => values.round::<bf16>(),
+            };
+            rounded.store(&mut line[at]);
+        });
+    });
+    x
+}
+
+pub(super) fn weigh(mut x: Lines, logits: &Lines) -> Lines {
+    for (row, line) in x.iter_mut().enumerate() {
+        let weight = sigmoid(logits.line(row)[0]);
+        line.iter_mut().for_each(|value| *value *= weight);
+    }
     x
 }
 

@@ -86,8 +86,8 @@ class BackboneDecisions(Decisions):
             self._other_attention = Refusal("the model has attention or a recurrence of its own")
         self.no_packing = self._refuse_packing(config, layers) or refuse_adapters(survey)
         has_only_sinks = on_cpu and any(map(SINKS.matches, layers)) and not any(map(ATTENTION.matches, layers))
-        needs_rows = None if has_only_sinks else self._other_attention
-        self.no_packed_row = self.no_packing or needs_rows or self._refuse_layers(declared, mixers)
+        self._unknown_attention = None if has_only_sinks else self._other_attention
+        self.no_packed_row = self.no_packing or self._unknown_attention or self._refuse_layers(declared, mixers)
 
         self.refusals: dict[str, Refusal] = {}
         indexes = {module: index for index, module in enumerate(modules)}
@@ -111,7 +111,7 @@ class BackboneDecisions(Decisions):
 
     def refuse_generation(self, decoder: PreTrainedModel) -> Refusal | None:
         probe = functools.partial(GENERATION.verify, decoder, self.windows)
-        return self.no_packing or self._other_attention or self.probe(GENERATION, decoder, None, probe)
+        return self.no_packing or self._unknown_attention or self.probe(GENERATION, decoder, None, probe)
 
     def apply(self, modules: list[nn.Module]) -> None:
         for index, grant in self._grants.items():

@@ -43,7 +43,10 @@ from .probing.survey import Survey
 
 _LLAMAS = ("llama", "mistral", "qwen2", "qwen3")
 #: The families whose layers are known to have no effect, such as clamping, that a probe of generation could miss.
-_WITH_FUSED_STEPS = (*_LLAMAS, "gemma3", "gemma4", "lfm2", "qwen3_5", "qwen3_vl")
+_WITH_FUSED_STEPS = (
+    *(*_LLAMAS, "gemma3", "gemma4", "granite", "lfm2", "qwen3_5", "qwen3_vl"),
+    *("gpt_oss", "granitemoe", "mixtral", "qwen3_moe", "qwen3_5_moe"),
+)
 #: The entries of a config's ``layer_types`` whose behavior does not change with the length, except for their windows.
 DENSE_LAYERS = frozenset({"full_attention", "sliding_attention", "mlp", "moe"})
 RECURRENT_LAYERS = frozenset({"linear_attention", "conv", "hybrid"})
@@ -73,7 +76,14 @@ _NAMES_OF_ROLES = {
     "attention": ("self_attn",),
     "delta net": ("linear_attn",),
     "convolution": ("conv", "conv1d"),
-    "mlp": ("mlp", "feed_forward"),
+    "mlp": ("mlp", "feed_forward", "block_sparse_moe"),
+    "router": ("router",),
+    "experts": ("experts",),
+    "shared expert": ("shared_expert",),
+    "shared gate": ("shared_expert_gate",),
+    "mlp norm": ("post_feedforward_layernorm_1",),
+    "experts' input norm": ("pre_feedforward_layernorm_2",),
+    "experts' output norm": ("post_feedforward_layernorm_2",),
     "embedding gate": ("per_layer_input_gate",),
     "q": ("q_proj",),
     "k": ("k_proj",),
@@ -84,10 +94,10 @@ _NAMES_OF_ROLES = {
     "input": ("in_proj", "in_proj_qkv"),
     "beta": ("in_proj_b",),
     "decay": ("in_proj_a",),
-    "gate": ("gate_proj", "w1", "in_proj_z"),
+    "gate": ("gate_proj", "w1", "in_proj_z", "gate"),
     "up": ("up_proj", "w3"),
     "activation": ("act_fn",),
-    "output": ("o_proj", "out_proj", "down_proj", "w2", "per_layer_projection"),
+    "output": ("o_proj", "out_proj", "down_proj", "w2", "per_layer_projection", "proj"),
     "output norm": ("norm", "post_per_layer_input_norm"),
 }
 
@@ -215,7 +225,9 @@ LAYER_NAMES = layers.Names(
     find_layers=_layers_of,
     roles={name: role for role, names in _NAMES_OF_ROLES.items() for name in names},
     gates={"silu": program.SILU, "SiLU": program.SILU, "SiLUActivation": program.SILU, "GELUTanh": program.GELU},
-    centered_norms=("Gemma3RMSNorm", "Qwen3_5RMSNorm"),
+    centered_norms=("Gemma3RMSNorm", "Qwen3_5RMSNorm", "Qwen3_5MoeRMSNorm"),
+    with_half_angles=("GptOssAttention",),
+    clamped_experts=("GptOssExperts",),
 )
 
 # ---- rewrites of a layer ---------------------------------------------------------------------------------------------

@@ -82,13 +82,7 @@ def test_16_bit_steps_are_as_close_to_float32_as_pefts(model_type, autocast, lay
     ("model_type", "fields", "lora", "reason"),
     [
         ("llama", dict(hidden_act="gelu"), {}, "no fused step for the activation GELUActivation"),
-        (
-            "gemma4_text",
-            dict(enable_moe_block=True, num_experts=2, top_k_experts=1, moe_intermediate_size=8),
-            {},
-            "no fused step for a layer with router",
-        ),
-        ("granite", dict(residual_multiplier=0.5), {}, "no fused step for GraniteModel"),
+        ("olmo2", {}, {}, "no fused step for Olmo2Model"),
         ("llama", {}, dict(use_dora=True), "an adapter is not plain LoRA; call merge_and_unload()"),
     ],
 )

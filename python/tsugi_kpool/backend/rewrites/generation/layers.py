@@ -7,10 +7,11 @@ import torch
 from torch import nn
 
 from ...core.calls import Calls
-from ...core.plan import FLOATS
+from ...core.plan import FLOATS, compute_dtype
 from ..probing.copies import Path
+from .experts import inner_width, read_projections, read_router, unwrap
 from .modules import Unfit, check_module, parts_of, read_linear
-from .program import IDENTITY, SIGMOID, SILU, Input, Program, Value, X
+from .program import IDENTITY, SIGMOID, SILU, Clamped, Input, Program, Value, X
 
 
 class Names(NamedTuple):
@@ -24,6 +25,10 @@ class Names(NamedTuple):
     gates: Mapping[str, int]
     #: The classes of the norms that multiply by one plus their weight.
     centered_norms: Collection[str]
+    #: The classes of the attention layers that get one angle for each pair of features.
+    with_half_angles: Collection[str]
+    #: The classes of the experts that have gpt-oss's activation.
+    clamped_experts: Collection[str]
 
 
 class Layer:
@@ -32,6 +37,7 @@ class Layer:
     Attributes:
         counters: Of the LoRA layers that have an active adapter.
         kind: That of its attention. A layer without keys of its own reads those of the latest that ``shares_keys``.
+        has_half_angles: Whether its cosines and sines must be repeated for the second half of a head.
     """
 
     def __init__(self, names: Names, module: nn.Module):
@@ -39,6 +45,7 @@ class Layer:
         self.program = Program()
         self.counters: list[Calls] = []
         self.kind, self.shares_keys = None, False
+        self.has_half_angles = False
 
         self._compose(module)
         if not all(each.is_cpu and each.dtype in (*FLOATS, torch.uint8) for each in self.program.weights):
@@ -57,9 +64,12 @@ class Layer:
         # With four norms, each block has one before it and one after it.
         if "third norm" in parts:
             mixed = self._norm(mixed, parts["second norm"])
-        x = program.add(X, mixed)
-        output = self._mlp(self._norm(x, parts.get("third norm", parts["second norm"])), parts["mlp"])
-        x = program.add(x, self._norm(output, parts.get("fourth norm")))
+        multiplier = vars(module).get("residual_multiplier", 1)
+        x = program.add(X, program.times(mixed, multiplier))
+        output = self._feed_forward(self._norm(x, parts.get("third norm", parts["second norm"])), parts["mlp"])
+        if "experts" in parts:
+            output = program.add(self._norm(output, parts["mlp norm"]), self._experts_of_layer(x, parts))
+        x = program.add(x, program.times(self._norm(output, parts.get("fourth norm")), multiplier))
 
         if "embedding gate" in parts:
             x = program.add(x, self._embedding_of_layer(x, parts))
@@ -71,6 +81,7 @@ class Layer:
         if own["training"] and own.get("attention_dropout"):
             raise Unfit("attention has dropout", "call model.eval()")
         self.kind, self.shares_keys = own.get("layer_type"), own.get("store_full_length_kv", False)
+        self.has_half_angles = type(module).__name__ in self._names.with_half_angles
 
         width, gate = own["head_dim"], None
         q, *new = self._project(x, *(parts[role] for role in "qkv" if role in parts))
@@ -81,7 +92,7 @@ class Layer:
             k = program.rotate(self._norm(new[0], parts.get("k norm"), width), width)
             new = [k, self._norm(new[-1], parts.get("v norm"), width)]
 
-        attended = program.attend(q, new, own["scaling"])
+        attended = program.attend(q, new, own["scaling"], own["_parameters"].get("sinks"))
         if gate is not None:
             attended = program.multiply(gate, attended, SIGMOID)
         return self._project(attended, parts["output"])[0]
@@ -103,8 +114,56 @@ class Layer:
         mixed = self._convolve(program.multiply(before, x), parts["convolution"], IDENTITY)
         return self._project(program.multiply(after, mixed), parts["output"])[0]
 
-    def _mlp(self, x: Value, module: nn.Module) -> Value:
-        parts = parts_of(module, self._names.roles)
+    def _feed_forward(self, x: Value, module: nn.Module) -> Value:
+        parts, own = parts_of(module, self._names.roles), vars(module)
+        if "experts" not in parts:
+            return self._mlp(x, parts)
+        if own["training"] and own.get("jitter_noise"):
+            raise Unfit("the router adds noise", "call model.eval()")
+
+        weights = self._route(x, parts["router"] if "router" in parts else parts["gate"])
+        output = self._experts(x, weights, parts["experts"])
+        if "shared expert" not in parts:
+            return output
+        shared = self._feed_forward(x, parts["shared expert"])
+        (logit,) = self._project(x, parts["shared gate"])
+        return self.program.add(output, self.program.weigh(shared, logit))
+
+    def _route(self, x: Value, module: nn.Module) -> Value:
+        """Round the router's input and its logits as the model's own code does, because that decides near ties."""
+        program, (router, adapters) = self.program, unwrap(module, self.counters)
+        own, linear = vars(router), read_router(router, adapters)
+        dtype = compute_dtype(own["_parameters"]["weight"])
+        (logits,) = program.project(program.round(x, dtype), [linear])
+        return program.route(program.round(logits, dtype), own["top_k"], own.get("norm_topk_prob", True))
+
+    def _experts_of_layer(self, x: Value, parts: Mapping[str, nn.Module]) -> Value:
+        """These run beside the MLP, and their router has a norm and scales of its own, as in Gemma 4."""
+        program, router = self.program, parts["router"]
+        of_router, own = parts_of(router, self._names.roles), vars(router)
+        scale, of_experts = (own["_parameters"][name] for name in ("scale", "per_expert_scale"))
+        dtype = compute_dtype(scale)
+
+        scaled = program.scale(self._norm(x, of_router["output norm"], len(scale)), scale)
+        scaled = program.round(program.times(scaled, own["scalar_root_size"]), dtype)
+        (logits,) = self._project(scaled, of_router["output"])
+        weights = program.route(program.round(logits, dtype), own["config"].top_k_experts, normalizes=True)
+
+        weights = program.scale(weights, of_experts)
+        output = self._experts(self._norm(x, parts["experts' input norm"]), weights, parts["experts"])
+        return self._norm(output, parts["experts' output norm"])
+
+    def _experts(self, x: Value, weights: Value, module: nn.Module) -> Value:
+        experts, adapters = unwrap(module, self.counters)
+        own, layers = vars(experts), read_projections(experts, adapters)
+        gate: int | Clamped
+        if type(experts).__name__ in self._names.clamped_experts:
+            gate = Clamped(own["alpha"], own["limit"])
+        else:
+            gate = self._gate(parts_of(experts, self._names.roles)["activation"])
+        return self.program.experts(x, weights, inner_width(experts), gate, layers)
+
+    def _mlp(self, x: Value, parts: Mapping[str, nn.Module]) -> Value:
         gate, up = self._project(x, parts["gate"], parts["up"])
         product = self.program.multiply(gate, up, self._gate(parts.get("activation", "silu")))
         return self._project(product, parts["output"])[0]

@@ -16,8 +16,11 @@ from ..probing.provenance import only_captures
 from ..probing.twin import LowRankLinear
 from .program import Linear
 
-_HOOKED = "a layer has a hook or a forward of its own"
-_NO_ADAPTERS: Adapters = [], [], [], 0.0
+HOOKED = "a layer has a hook or a forward of its own"
+NOT_PLAIN = "an adapter is not plain LoRA", "call merge_and_unload()"
+UNMERGES = "PEFT is about to unmerge the disabled adapters"
+UNKNOWN_WEIGHT = "a weight is sharded, or has an unknown format"
+NO_ADAPTERS: Adapters = [], [], [], 0.0
 
 
 class Unfit(Exception):
@@ -29,7 +32,7 @@ def check_module(module: nn.Module) -> None:
     if not type(module).__module__.startswith(("transformers.", "torch.nn.modules.")):
         raise Unfit(f"a layer has a {type(module).__name__}")
     if is_hooked(module) and not only_captures(module):
-        raise Unfit(_HOOKED)
+        raise Unfit(HOOKED)
 
 
 def parts_of(module: nn.Module, roles: Mapping[str, str]) -> dict[str, nn.Module]:
@@ -60,7 +63,7 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
         zeros = down.new_zeros(linear.in_features).expand(linear.out_features, -1)
         return Linear(zeros, own["bias"], ([down], [up], [1.0], 0.0))
 
-    base, adapters = cast(nn.Module, own["_modules"].get("base_layer", linear)), _NO_ADAPTERS
+    base, adapters = cast(nn.Module, own["_modules"].get("base_layer", linear)), NO_ADAPTERS
     if base is not linear:
         plan = plan_of(linear)
         if type(plan) is LinearPlan and plan.is_plain:
@@ -68,15 +71,15 @@ def read_linear(linear: nn.Module, counters: list[Calls]) -> Linear:
             counters.append(own[CALLS])
         elif not is_idle(plan):
             if is_hooked(linear):
-                raise Unfit(_HOOKED)
-            raise Unfit("an adapter is not plain LoRA", "call merge_and_unload()")
+                raise Unfit(HOOKED)
+            raise Unfit(*NOT_PLAIN)
         elif own["_disable_adapters"] and own["merged_adapters"]:
-            raise Unfit("PEFT is about to unmerge the disabled adapters")
+            raise Unfit(UNMERGES)
 
     if is_quantized(base) and not is_hooked(base):
         return Linear(_read_quantized(base), base._parameters["bias"], adapters)
     if not is_dense(base, may_train=True):
-        raise Unfit(_HOOKED if is_hooked(base) else "a weight is sharded, or has an unknown format")
+        raise Unfit(HOOKED if is_hooked(base) else UNKNOWN_WEIGHT)
     return Linear(weight_of(base), base._parameters["bias"], adapters)
 
 

@@ -4,6 +4,7 @@ import enum
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from ...core.plan import Adapters
@@ -14,6 +15,7 @@ Value = int
 #: The layer's input.
 X: Value = 0
 _LOAD, _SCALE, _ADD, _MULTIPLY, _SLICE, _NORM, _PROJECT, _ROTATE, _ATTEND, _CONVOLVE, _DELTA_RULE = range(11)
+_TIMES, _ROUND, _WEIGH, _ROUTE, _EXPERTS, _ATTEND_WITH_SINKS = range(11, 17)
 #: The gates. GELU is its tanh approximation.
 SILU, GELU, SIGMOID, IDENTITY = range(4)
 
@@ -36,6 +38,35 @@ class Linear(NamedTuple):
     weight: Tensor | QuantizedPlan
     bias: Tensor | None
     adapters: Adapters
+
+
+class Layout(enum.IntEnum):
+    """How the matrices of all experts are stored."""
+
+    #: [experts * outputs, inputs]
+    ROWS = 0
+    #: [experts * inputs, outputs]
+    COLUMNS = 1
+    #: Two parts of [experts * outputs / 2, inputs]. The outputs of the first come first.
+    HALVES = 2
+    #: The same with outputs that alternate.
+    INTERLEAVED = 3
+
+
+class Stacked(NamedTuple):
+    """One linear layer of every expert. The adapters have the factors of PEFT's ``ParamWrapper``."""
+
+    layout: Layout
+    parts: Sequence[Tensor | QuantizedPlan]
+    bias: Tensor | None
+    adapters: Adapters
+
+
+class Clamped(NamedTuple):
+    """The activation of gpt-oss."""
+
+    alpha: float
+    limit: float
 
 
 class Program:
@@ -82,6 +113,19 @@ class Program:
         self.weights.append(factor)
         return self._step(_SCALE, x)
 
+    def times(self, x: Value, factor: float) -> Value:
+        if factor == 1:
+            return x
+        self.numbers.append(factor)
+        return self._step(_TIMES, x)
+
+    def round(self, x: Value, dtype: torch.dtype) -> Value:
+        return x if dtype.itemsize > 2 else self._step(_ROUND, x, int(dtype is torch.float16))
+
+    def weigh(self, x: Value, logit: Value) -> Value:
+        """Multiply each row by the sigmoid of its one ``logit``."""
+        return self._step(_WEIGH, x, logit)
+
     def add(self, x: Value, y: Value) -> Value:
         return self._step(_ADD, x, y)
 
@@ -114,13 +158,13 @@ class Program:
         self.inputs += Input.COS, Input.SIN
         return self._step(_ROTATE, x, head_dim)
 
-    def attend(self, q: Value, new: Sequence[Value], scale: float) -> Value:
+    def attend(self, q: Value, new: Sequence[Value], scale: float, sinks: Tensor | None = None) -> Value:
         """``new`` has the token's key and value, unless the inputs include them."""
         self.inputs += Input.KEYS, Input.VALUES, Input.MASK
         if new:
             self.states += Input.KEYS, Input.VALUES
         self.numbers.append(scale)
-        return self._step(_ATTEND, q, int(bool(new)), *new)
+        return self._step(_ATTEND_WITH_SINKS if self._optional(sinks) else _ATTEND, q, int(bool(new)), *new)
 
     def convolve(self, x: Value, weight: Tensor, bias: Tensor | None, gate: int) -> Value:
         self.inputs.append(Input.CONVOLUTION)
@@ -133,3 +177,30 @@ class Program:
         self.states.append(Input.RECURRENCE)
         self.weights += a_log, dt_bias
         return self._step(_DELTA_RULE, qkv, a, b, key_heads)
+
+    def route(self, logits: Value, count: int, normalizes: bool) -> Value:
+        """Compute the softmax of the ``count`` largest logits, and zeros. If it ``normalizes``, they add up to 1."""
+        return self._step(_ROUTE, logits, count, int(normalizes))
+
+    def experts(self, x: Value, weights: Value, inner: int, gate: int | Clamped, layers: Sequence[Stacked]) -> Value:
+        """``layers`` are the gate and up projections, of ``2 * inner`` outputs, and the down projections."""
+        value = self._step(_EXPERTS, x, weights, inner, int(isinstance(gate, Clamped)))
+        if isinstance(gate, Clamped):
+            self.numbers += gate
+        else:
+            self.code.append(gate)
+
+        for layer in layers:
+            self._stacked(layer)
+        return value
+
+    def _stacked(self, layer: Stacked) -> None:
+        self.code.append(layer.layout.value)
+        for part in layer.parts:
+            self._frozen(part)
+
+        A, B, scaling, _ = layer.adapters
+        self.code += self._optional(layer.bias), len(A)
+        for factors in zip(A, B):
+            self.weights += factors
+        self.numbers += scaling

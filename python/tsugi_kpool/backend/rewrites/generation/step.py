@@ -24,6 +24,7 @@ from ..probing.copies import can_replace, part_at, replacing
 from ..probing.probe import Mismatch, agree
 from ..probing.twin import TwinBuilder
 from . import caches
+from .expert_twins import add_expert_twins
 from .layers import Layer, Names
 from .modules import Unfit
 from .program import Input
@@ -35,6 +36,8 @@ _UNUSED = ("image_grid_thw", "video_grid_thw")
 _MAX_ROWS, _MAX_EMULATED_ROWS = 16, 32
 #: Those further rows pay off only while they stay in the L2 cache. At twice this width, they halve the speed.
 _MAX_EMULATED_WIDTH = 1024
+#: How many sets of weights a probe tries for the experts.
+_ATTEMPTS = 3
 _OTHER_LAYERS = Refusal("the cache has other layers than the model")
 
 _readings: ContextVar[dict[tuple[nn.Module, int], list[Layer] | Refusal] | None] = ContextVar("readings", default=None)
@@ -112,6 +115,7 @@ class _Step:
         #: What each layer's program takes. The last layers have no cache if they share the keys of others.
         self._inputs = [*map(caches.read, cache.layers), *({} for _ in layers[len(cache.layers) :])]
         self._biases = {id(None): torch.empty(0, dtype=torch.float32, device="cpu")}
+        self._repeated = functools.cache(lambda cos, sin: (cos.repeat(1, 1, 2), sin.repeat(1, 1, 2)))
 
     def refuse(self) -> Refusal | None:
         if any([*states] != layer.program.states for layer, states in zip(self._layers, self._inputs)):
@@ -129,14 +133,18 @@ class _Step:
         **unused: object,
     ) -> Tensor:
         inputs = self._inputs[index]
+        if self._layers[index].has_half_angles:
+            position_embeddings = self._repeated(*position_embeddings)
         inputs[Input.COS], inputs[Input.SIN] = position_embeddings
         if per_layer_input is not None:
             inputs[Input.EMBEDDING] = per_layer_input
 
         if Input.MASK in self._layers[index].program.inputs:
             if attention_mask is not None and id(attention_mask) not in self._biases:
-                bias = torch.where(attention_mask.flatten(1), 0.0, -math.inf).float()
-                self._biases[id(attention_mask)] = bias.expand(len(hidden_states), -1)
+                bias = attention_mask.flatten(1)
+                if not bias.is_floating_point():  # eager attention gets a bias already
+                    bias = torch.where(bias, 0.0, -math.inf)
+                self._biases[id(attention_mask)] = bias.float().expand(len(hidden_states), -1)
             inputs[Input.MASK] = self._biases[id(attention_mask)]
         return self._compute(hidden_states) if index == len(self._layers) - 1 else hidden_states
 
@@ -168,8 +176,18 @@ class _Step:
 @torch.no_grad()
 def verify(names: Names, decoder: PreTrainedModel, windows: Sequence[int]) -> None:
     """Compare two steps of the decoder's twin with :func:`run`, or raise :class:`Mismatch`."""
-    twin: PreTrainedModel = TwinBuilder(windows).twin_of(decoder).eval()
-    inputs = probe_batch(decoder, CallForm(options=(("use_cache", True), ("return_dict", True))))
+    for attempt in range(_ATTEMPTS):
+        builder = TwinBuilder(windows)
+        has_experts = add_expert_twins(builder, decoder, seed=attempt)
+        if _steps_agree(names, builder.twin_of(decoder).eval()):
+            return
+        if not has_experts:  # with experts, rounding may have decided between two nearly equal logits
+            break
+    raise Mismatch
+
+
+def _steps_agree(names: Names, twin: PreTrainedModel) -> bool:
+    inputs = probe_batch(twin, CallForm(options=(("use_cache", True), ("return_dict", True))))
     ids, mask = inputs["input_ids"], inputs["attention_mask"]
 
     before = twin.forward(**inputs | {"input_ids": ids[:, :6], "attention_mask": mask[:, :6]})
@@ -188,6 +206,5 @@ def verify(names: Names, decoder: PreTrainedModel, windows: Sequence[int]) -> No
     # The model's own code continues from the cache that the first step has left.
     for column, got in ((6, first), (7, twin.forward(**at(7, ours)))):
         if not agree(got.last_hidden_state, twin.forward(**at(column, theirs)).last_hidden_state, TOLERANCE):
-            raise Mismatch
-    if int(ours.get_seq_length()) != int(theirs.get_seq_length()):
-        raise Mismatch
+            return False
+    return int(ours.get_seq_length()) == int(theirs.get_seq_length())
