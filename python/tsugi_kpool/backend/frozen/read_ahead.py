@@ -64,8 +64,8 @@ def enable(model: nn.Module, head: Tensor) -> None:
     for index, weights in enumerate(layers.values()):
         experts = [weight for weight in weights if isinstance(weight, ExpertWeight)]
         if sum(weight.nbytes for weight in experts) >= _LEAST_BYTES:
-            for weight in experts:
-                _places[_stored(weight)[0]] = reader, index
+            for each in experts:
+                _places[stored_tensors(each)[0]] = reader, index
 
 
 def note_use(weights: Sequence[Tensor], rows: int, is_backward: bool) -> None:
@@ -74,20 +74,33 @@ def note_use(weights: Sequence[Tensor], rows: int, is_backward: bool) -> None:
     if not isinstance(weight, ExpertWeight) or rows < _LEAST_ROWS * weight.expert_layout.experts:
         return
 
-    if place := _places.get(_stored(weight)[0]):
+    if place := _places.get(stored_tensors(weight)[0]):
         reader, index = place
         is_recomputed = torch._C._current_graph_task_id() >= 0
         reader.start(index, -1 if is_backward or is_recomputed else 1)
 
 
-def _stored(weight: Tensor) -> list[Tensor]:
+def evictable_bytes(mapped: float, layers: int) -> float:
+    """Return how many of a model's mapped bytes need not be in memory at once."""
+    return mapped * max(1 - (LAYERS_AHEAD + 2) / layers, 0)
+
+
+def mapped_bytes(model: nn.Module) -> int:
+    """Return the bytes of the experts and the blocks that are parts of a mapped file, which torch has not allocated."""
+    weights = [each for each in model.parameters() if isinstance(each, ExpertWeight | GgufWeight) and each.is_cpu]
+    storages = [(stored.untyped_storage(), stored.nbytes) for each in weights for stored in stored_tensors(each)]
+    return sum(nbytes for storage, nbytes in storages if not storage.resizable() and storage.nbytes() > nbytes)
+
+
+def stored_tensors(weight: Tensor) -> list[Tensor]:
+    """Return the plain tensors that hold a weight."""
     parts = weight.parts if isinstance(weight, ExpertWeight) else [weight]
     return [part.blocks if isinstance(part, GgufWeight) else part for part in parts]
 
 
 def _spans(weights: list[Tensor]) -> Iterator[range]:
     for weight in weights:
-        for stored in _stored(weight):
+        for stored in stored_tensors(weight):
             if stored.is_cpu and stored.numel():
                 last = sum((size - 1) * stride for size, stride in zip(stored.shape, stored.stride()))
                 yield range(stored.data_ptr(), stored.data_ptr() + (last + 1) * stored.itemsize)

@@ -15,10 +15,10 @@ from ...backend.rewrites.head.chunks import chunk_rows
 from ...backend.rewrites.planning import can_pack
 from ...data.tokens.encoder import Tokens
 from ..progress import advance
+from . import passes
+from .shape import sparsity_of
 
-#: A forward and backward pass has a fixed cost, mostly to read the weights, of about this many tokens.
-_CPU_PASS_TOKENS = 100
-#: On a GPU, the fixed cost is the host's time for the launches.
+#: On a GPU, the fixed cost of a pass is the host's time for the launches.
 _GPU_PASS_TOKENS = 4000
 #: The most positions of a pass for each real token.
 _MAX_PADDED = 3
@@ -32,9 +32,10 @@ class Collator:
         self._base = model.get_base_model() if hasattr(model, "get_base_model") else model
         self.packs = _can_pack(self._base)
         is_cpu = model.device.type == "cpu"
-        self._pass_tokens = _CPU_PASS_TOKENS if is_cpu else _GPU_PASS_TOKENS
+        self.sparsity = sparsity_of(self._base)
+        self._pass_tokens = passes.fixed_tokens(self.sparsity) if is_cpu else _GPU_PASS_TOKENS
         #: The positions that a pass may have, however few of them are real.
-        self._free_positions = 0 if is_cpu else 2 * _GPU_PASS_TOKENS
+        self._free_positions = 0 if is_cpu and self.sparsity == 1 else 2 * self._pass_tokens
         rope = getattr(model.config.get_text_config(), "rope_parameters", None) or {}
         #: LongRoPE rotates a whole forward pass differently once one position exceeds this length.
         self._short = rope.get("original_max_position_embeddings", 0) if rope.get("rope_type") == "longrope" else 0

@@ -9,28 +9,28 @@ from typing import Any, NamedTuple
 
 import psutil
 import torch
+from peft import PeftModel
 from torch import Tensor
 
+from ...backend.frozen import read_ahead
 from ...backend.frozen.gguf_weight import GgufWeight
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...comm.base_model import was_decoded
 from ..config import FinetuneConfig
+from . import passes
 from .batches import Collator
 from .limits import free_host_memory, total_host_memory
 from .placement import devices_of, free_bytes_on
+from .shape import sparsity_of
 
-#: Beyond this many tokens, a pass is no faster per token. A fast GPU needs about 4,000 to hide the host's time.
-_MAX_TOKENS = {"cpu": 1024, "other": 8192}
-#: A shorter pass on a CPU mostly waits for the weights. With checkpointing, this one takes a few percent of their memory.
-_MIN_CPU_TOKENS = 256
 #: Bytes per trained parameter for its gradient, Adam's moments, two earlier weights and the buffers of a sync.
 _PER_PARAMETER = 28
 #: The share of the free memory that is planned. The rest is for temporary tensors and fragmentation.
 _PLANNED = 0.85
 
 
-def max_pass_tokens(device: torch.device) -> int:
-    return _MAX_TOKENS.get(device.type, _MAX_TOKENS["other"])
+def max_pass_tokens(device: torch.device, sparsity: float) -> int:
+    return passes.most_tokens(sparsity) if device.type == "cpu" else passes.MAX_TOKENS
 
 
 def reserved_bytes(trained: int, vocabulary: int, longest: int, device: torch.device) -> int:
@@ -46,23 +46,26 @@ def free_bytes_for(planned: float) -> float:
 class MemoryPlan:
     """Sets the size of a collator's passes and the model's checkpointing, and reduces them if they do not fit after all."""
 
-    def __init__(self, collator: Collator, config: FinetuneConfig, longest: int):
+    def __init__(self, collator: Collator, config: FinetuneConfig, longest: int, step_tokens: float):
         model, self._collator, self._config, self._longest = collator.model, collator, config, longest
-        device = model.device
-        capacity = _capacity(model, longest)
+        device, sparsity = model.device, collator.sparsity
+        needed = max(longest, config.micro_batch_tokens or 0)
+        capacity = _capacity(model, longest, needed)
         self.free, saved, fitting = capacity.free, capacity.saved_per_token, capacity.plain
         self._most = max(capacity.checkpointed, capacity.offloaded)
         self.is_checkpointed = self.is_offloaded = False
 
-        needed = max(longest, config.micro_batch_tokens or 0)
-        if (config.gradient_checkpointing or fitting < needed) and self._checkpoint():
-            fitting = max(capacity.checkpointed, _MIN_CPU_TOKENS if device.type == "cpu" else 0)
+        is_cpu = device.type == "cpu"
+        may_gain = is_cpu and not config.micro_batch_tokens
+        gains = may_gain and passes.gains_by_checkpointing(step_tokens, fitting, capacity.checkpointed, sparsity)
+        if (config.gradient_checkpointing or fitting < needed or gains) and self._checkpoint():
+            fitting = max(capacity.checkpointed, passes.least_tokens(sparsity) if is_cpu else 0)
         if fitting < needed and self._offload():
             fitting = capacity.offloaded
-        # A power of two does not follow every change of the free memory, which would change the rounding.
-        tokens = min(2 ** (max(fitting, 1).bit_length() - 1), max_pass_tokens(device))
+        tokens = min(passes.rounded_down(fitting), max_pass_tokens(device, sparsity))
         collator.max_tokens = config.micro_batch_tokens or tokens
-        if device.type == "cpu" and platform.libc_ver()[0] == "glibc" and saved * longest > 2**30:
+        usual = longest if sparsity == 1 else max(longest, min(step_tokens, collator.max_tokens))
+        if is_cpu and platform.libc_ver()[0] == "glibc" and saved * usual > 2**30:
             # glibc cannot reuse a freed tensor's aligned memory for one of the same size, which wastes a third of its heap.
             ctypes.CDLL(None).mallopt(-3, 2**22)  # M_MMAP_THRESHOLD: map large tensors instead
 
@@ -118,19 +121,36 @@ class _Capacity(NamedTuple):
     offloaded: int
 
 
-def _capacity(model: Any, longest: int) -> _Capacity:
+def _capacity(model: Any, longest: int, needed: int) -> _Capacity:
     text, free = model.config.get_text_config(), free_memory(model)
     trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
     fixed = reserved_bytes(trained, text.vocab_size, longest, model.device)
     head = getattr(model.get_output_embeddings(), "weight", None)
     if isinstance(head, GgufWeight) and not head.is_cpu:  # which is decoded for the loss
         fixed += head.numel() * head.itemsize
-    room, saved = max(_PLANNED * free - fixed, 0), saved_per_token(model, longest)
+    saved = saved_per_token(model, longest)
 
     # A checkpointed model keeps each layer's input, and one layer's activations with their gradients.
     inputs, layer = _input_bytes(model), 2 * saved / text.num_hidden_layers
+    planned: float = free
+    if evicting := _free_by_evicting(model):
+        tokens = passes.evicting_tokens(sparsity_of(model.get_base_model()), needed, fits=free > 0)
+        planned = max(free, min(evicting, free_bytes_for(fixed + (tokens + 1) * (saved + layer))))
+        free = evicting if planned > free else free
+
+    room = max(_PLANNED * planned - fixed, 0)
     offloaded = min(int(room / (inputs / text.num_hidden_layers + layer)), _offloadable_tokens(model))
     return _Capacity(free, saved, int(room / (saved + layer)), int(room / (inputs + layer)), offloaded)
+
+
+def _free_by_evicting(model: PeftModel) -> int:
+    """Return the free memory if only a few layers of a mapped file stay in it, or 0 if no file is mapped."""
+    mapped = read_ahead.mapped_bytes(model)
+    evictable = int(read_ahead.evictable_bytes(mapped, model.config.get_text_config().num_hidden_layers))
+    if not evictable:
+        return 0
+    unmapped = sum(p.nbytes for p in model.parameters()) - mapped
+    return max(_free_host_memory(unmapped) - (mapped - evictable), 0)
 
 
 def _input_bytes(model: Any) -> int:
@@ -151,7 +171,7 @@ def _offloadable_tokens(model: Any) -> int:
 
 def longest_example(model: Any) -> int:
     """Return the tokens of the longest example that can be trained in the free memory."""
-    capacity = _capacity(model, _MAX_TOKENS["other"])
+    capacity = _capacity(model, passes.MAX_TOKENS, passes.MAX_TOKENS)
     return max(capacity.checkpointed, capacity.offloaded) if model.supports_gradient_checkpointing else capacity.plain
 
 
@@ -177,11 +197,13 @@ def _free_host_memory(weight_bytes: int) -> int:
 def saved_per_token(model: Any, longest: int) -> float:
     """Measure the bytes per token that the decoder saves for the backward pass. The probe keeps none of them."""
     # On a GPU, only long passes drop the products of their MLPs.
-    tokens, sizes = 64 if model.device.type == "cpu" else min(max(longest, 1024), _MAX_TOKENS["other"]), []
+    tokens, sizes = 64 if model.device.type == "cpu" else min(max(longest, 1024), passes.MAX_TOKENS), []
     text = model.config.get_text_config()
     positions = getattr(text, "max_position_embeddings", None) or 0
     tokens = min(tokens, positions - 2) if positions > 2 else tokens  # RoBERTa's positions start at 2
-    seen = weakref.WeakSet(each.untyped_storage() for each in (*model.parameters(), *model.buffers()))
+    weights = [*model.parameters(), *model.buffers()]
+    weights += [stored for each in weights for stored in read_ahead.stored_tensors(each)]
+    seen = weakref.WeakSet(each.untyped_storage() for each in weights)
 
     def count(tensor: Tensor) -> None:
         if (storage := tensor.untyped_storage()) not in seen:

@@ -1,5 +1,6 @@
 """Estimate how long a run takes on this CPU, from a second of timing one layer of the model's width."""
 
+import math
 import time
 import warnings
 
@@ -10,9 +11,12 @@ from torch import nn
 from ...backend import use_backend
 from ...backend.frozen import quantized
 from ..models.model import dtype_for
+from ..models.passes import CHECKPOINTING_COST
 from ..models.shape import Shape
-from .footprint import step_tokens
+from .disk_rate import disk_rate
+from .footprint import Passes
 from .plan import Plan
+from .steps import step_tokens
 
 _CPU = torch.device("cpu")
 _TIMED_S = 1.0
@@ -24,20 +28,30 @@ _SHORT, _SLOW_RATE = 5e11, 1e10
 _OUTPUT_RATE = 2.3e8
 #: Python's time for a layer in a step, and the tokens that take as long as loading and probing a model.
 _LAYER_S, _START_TOKENS = 0.005, 2000
+#: The tokens that take as long as packing an expert, and the passes that pack them as often as the probes and checks.
+_PACKING_TOKENS, _START_PASSES = 70, 3
 #: The seconds of the imports, and the bytes that a merge writes in a second.
 _IMPORTS_S, _MERGED_RATE = 10, 2e8
 
 
-def seconds_of(plan: Plan, shape: Shape, steps: int, merged_bytes: float) -> float:
+def seconds_of(plan: Plan, shape: Shape, steps: int, merged_bytes: float, passes: Passes) -> float:
     """Return the time of a run that has this many steps left."""
-    tokens, lengths = step_tokens(plan), plan.data.train.lengths
+    tokens, lengths = step_tokens(plan.config, plan.data), plan.data.train.lengths
     attention = 3 * shape.layers * plan.source.width * float((lengths**2).sum() / lengths.sum())
-    all_tokens = (steps * tokens + _START_TOKENS) * (1.5 if plan.config.gradient_checkpointing else 1)
-    work = all_tokens * (shape.active + shape.head / 2 + attention)
+    recomputing = CHECKPOINTING_COST if passes.is_checkpointed else 1
+    all_tokens = (steps * tokens + _START_TOKENS) * recomputing
+    all_passes = steps * math.ceil(tokens / passes.tokens)
+    packing = (all_passes * recomputing + _START_PASSES) * _PACKING_TOKENS * shape.experts
+    work = all_tokens * (shape.active + shape.head / 2 + attention) + packing
 
     rate = _SLOW_RATE if work < _SHORT else _time_layer(plan, int(min(tokens, _MAX_TOKENS)))
+    computing = work / rate + all_tokens * shape.outputs / _OUTPUT_RATE
+    reading = 0.0
+    if passes.read and (stored := plan.source.gguf):
+        reading = (all_passes + _START_PASSES) * passes.read / disk_rate(stored.file.path)
+
     others = _IMPORTS_S + merged_bytes / _MERGED_RATE + steps * shape.layers * _LAYER_S
-    return work / rate + all_tokens * shape.outputs / _OUTPUT_RATE + others
+    return others + (max(computing, reading) if shape.experts else computing + reading)  # only experts are read ahead
 
 
 def _time_layer(plan: Plan, tokens: int) -> float:

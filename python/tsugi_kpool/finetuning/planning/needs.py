@@ -23,7 +23,8 @@ from ..models.placement import free_bytes_on, usable_gpus
 from ..models.shape import Shape
 from .command import how_to_run
 from .duration import seconds_of
-from .footprint import Disk, Memory, disk_of, memory_of
+from .footprint import Disk, Memory, Passes, disk_of, memory_of, passes_of
+from .growth import larger_batch
 from .plan import Plan
 
 _OVERRIDE = "To try anyway, pass --ignore-estimates"
@@ -39,7 +40,11 @@ def check_needs(plan: Plan, console: Console) -> None:
 
     memory, disk = memory_of(plan, shape, device), disk_of(plan, shape)
     if console.is_printing:
-        lines = _describe_memory(plan, memory, device), _describe_disk(disk), _describe_time(plan, shape, disk, device)
+        lines = [_describe_memory(plan, memory, device), _describe_disk(disk)]
+        if device.type == "cpu":
+            lines += _describe_speed(plan, shape, disk, _free_memory(plan, device, memory.planned))
+        else:
+            lines.append(f"a time that the first steps on {device} will show")
         console.say("needs", "\n".join(lines))
 
     if not plan.config.ignore_estimates:
@@ -61,13 +66,20 @@ def _describe_disk(disk: Disk) -> str:
     return f"{format_size(disk.adapter + disk.merged)} of disk space for the results{download}"
 
 
-def _describe_time(plan: Plan, shape: Shape, disk: Disk, device: torch.device) -> str:
-    if device.type != "cpu":
-        return f"a time that the first steps on {device} will show"
+def _describe_speed(plan: Plan, shape: Shape, disk: Disk, free: int) -> Iterator[str]:
+    passes = passes_of(plan, shape, free)
+    yield _describe_time(plan, shape, disk, passes)
+    if passes.read:
+        yield f"{format_size(free)} is free, so each pass reads about {format_size(passes.read)} of the file again"
+    if advice := larger_batch(plan.config, shape, plan.data):
+        size, speedup = advice
+        yield f"--global-batch-size {size} would give about {speedup:.1f}x the speed, in fewer steps"
 
+
+def _describe_time(plan: Plan, shape: Shape, disk: Disk, passes: Passes) -> str:
     done = last_checkpoint(Path(plan.config.out))[1] if stored_settings(plan.config) else 0
     with fast_matmuls():
-        minutes = seconds_of(plan, shape, max(plan.steps - done, 0), disk.merged) / 60
+        minutes = seconds_of(plan, shape, max(plan.steps - done, 0), disk.merged, passes) / 60
         threads = counted(torch.get_num_threads(), "thread")
 
     time = counted(max(round(minutes), 1), "minute") if minutes < 100 else f"{minutes / 60:,.1f} hours"

@@ -20,6 +20,7 @@ from ..models.base_location import Recorded, recorded_in
 from ..models.source import ModelSource, open_model
 from ..reading import can_read_again, read_data
 from ..tasks import Task, task_for
+from .growth import batch_growth
 from .prompts import choose_prompts
 from .splits import Splits, prepare
 from .steps import batch_size, steps_per_epoch
@@ -173,13 +174,17 @@ def _complete(
     data = prepare(given, examples, held_out, task, content, console)
     source, content, rows = task.source, data.content, len(data.train)
 
-    rate = given.learning_rate or stored_settings(given).get("--learning-rate") or task.learning_rate(content)
     epochs = given.num_train_epochs
     if not (epochs or given.max_steps):
         epochs = task.epochs(rows, steps_per_epoch(given, rows), content)
 
+    growth = batch_growth(given, source.shape, data, epochs)
+    default_rate = task.learning_rate(content) * round(math.sqrt(growth), 1)
+    rate = given.learning_rate or stored_settings(given).get("--learning-rate") or default_rate
+
     config = dataclasses.replace(
         given,
+        global_batch_size=growth * batch_size(given) if growth > 1 else given.global_batch_size,
         learning_rate=rate,
         num_train_epochs=epochs,
         eval_fraction=data.eval_fraction,

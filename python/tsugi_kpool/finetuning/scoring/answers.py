@@ -10,6 +10,7 @@ import numpy as np
 from ...data import Example
 from ...data.rows.layouts import trained_turns
 from ...data.tokens.encoder import Encoder, Tokens
+from ..models import passes
 from ..models.batches import Collator
 from ..models.generation import OnlyLabels, batches_of, generate, generate_batch
 from ..progress import advance
@@ -45,6 +46,8 @@ class Examiner:
     ):
         self.model, self._encoder, self._stop_ids, self._labels = model, encoder, stop_ids, labels
         self.collator, self.max_length = Collator(model, micro_batch_tokens or 1024), encoder.max_length
+        if not micro_batch_tokens:
+            self.collator.max_tokens = max(self.collator.max_tokens, passes.least_tokens(self.collator.sparsity))
         self.tokenizer = encoder.tokenizer
         #: Returns an engine's reply for generated tokens. With it, an answer is right only if that reply is the answer.
         self.as_returned: Callable[[list[int]], str] | None = None

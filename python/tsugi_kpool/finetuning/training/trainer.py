@@ -30,7 +30,7 @@ from ..models.batches import count_trained
 from ..models.memory import MemoryPlan
 from ..planning.budget import HELD_OUT, Budget
 from ..planning.plan import Plan
-from ..planning.steps import steps_per_epoch
+from ..planning.steps import step_tokens, steps_per_epoch
 from ..tasks.base import Calibration, Variation
 from .callbacks import Checkpoints, HeldOutSchedule, Progress
 from .checkpoints import delete_old_checkpoints, write_checkpoint
@@ -84,7 +84,8 @@ class AdapterTrainer(Trainer):
         self.measured = Measured(plan, folders.is_owner)
         self.collator = plan.task.collator(model, 0)
         with self.accelerator.autocast():
-            self.memory = MemoryPlan(self.collator, plan.config, plan.data.longest)
+            tokens = step_tokens(plan.config, plan.data)
+            self.memory = MemoryPlan(self.collator, plan.config, plan.data.longest, tokens)
 
         # This also waits for the rank that prepares the folder.
         dtypes = from_all_ranks("load the model", model.get_input_embeddings().weight.dtype)

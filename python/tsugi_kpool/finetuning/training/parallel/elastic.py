@@ -33,9 +33,10 @@ from ...folder import note_run, noted_run
 from ...models.source import SINGLE_SPACE
 from ...planning.plan import Plan
 from ...planning.prompts import template_with
+from ...planning.steps import LEAST_GROWN_STEPS
 
 #: Within these limits, local SGD stays close to one process. docs/benchmark.md has the measurements.
-TO_GENERALIZE = Limits(steps=500, rows=2)
+TO_GENERALIZE = Limits(steps=LEAST_GROWN_STEPS, rows=2)
 _WITH_FIXED_BATCH = TO_GENERALIZE._replace(steps=math.inf)
 
 
