@@ -37,6 +37,7 @@ SUBJECTS = {
         "memory": "training.memory",
         "needs": "training.needs",
         "large": "training.large",
+        "mixtures": "training.mixtures",
     },
     "Precision": {
         "precision": "training.precision",

@@ -37,6 +37,7 @@ TRAINER_STEPS = {
     "checkpointing": "337 tokens, gradient checkpointing",
     "avx2": "337 tokens, limited to AVX2",
 }
+MIXTURES = {"dense": "dense, Q4_K_M", "qwen3-30b-a3b": "Qwen3-30B-A3B, Q4_K_M", "gpt-oss-20b": "gpt-oss-20b, MXFP4"}
 BUILDS = {"linux": "Linux, native", "wine": "Windows, native", "python": "Linux, pure Python"}
 ENCODERS = {
     "minilm": "MiniLM, 16 short rows",
@@ -379,6 +380,21 @@ def _with_one_unit(first: str, second: str) -> str:
     return f"{number if second.endswith(f' {unit}') else first} / {second}"
 
 
+def mixtures_table() -> str:
+    header = ["Passes of 2,048 tokens", "File GB", "Free GB", "Peak GB", "GB read per step (GB/s of the disk)"]
+    header += ["ms per token (over dense)", "GB with the whole file (estimate)", "Minutes (estimate)"]
+    file = RESULTS / "train" / "mixtures.json"
+    if not file.exists():
+        return table(header, [["not run", *[""] * (len(header) - 1)]])
+
+    results = json.loads(file.read_text())
+    formats = ["{file_gb:.1f}", "{free_gb:g}", "{peak_gb:.1f}", "{read_gb_per_step:.1f} ({disk_gb_per_s:.1f})"]
+    formats += ["{ms_per_token:.1f} ({over_dense:.2f}×)", "{with_whole_file_gb:.1f} ({estimated_gb:.1f})"]
+    formats += ["{minutes:.1f} ({estimated_minutes:g})"]
+    rows = [[MIXTURES[row["model"]], *(each.format(**row) for each in formats)] for row in results["rows"]]
+    return table(header, rows)
+
+
 def gguf_families_table() -> str:
     from tsugi_kpool.finetuning.gguf.families import DECODERS as FAMILIES
 
@@ -397,6 +413,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
     yield ROOT / "docs" / "benchmark.md", variants_table()
+    yield ROOT / "docs" / "benchmark.md", mixtures_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table, stragglers_table, straggler_loss_table
     for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:

@@ -54,6 +54,12 @@ RUNS = [
         "bench.step.SHAPES['full'] = 2, 32\n"
         "del bench.GPU_CASES[1:]",
     ),
+    Run(
+        "mixtures {folder} --layers 2 --cases dense,999 qwen3-30b-a3b,999 gpt-oss-20b,999",
+        r"gpt-oss-20b, .* load_busiest \d.* over_dense \d",
+        "models, bench.LENGTH = bench.mixture_files.MODELS, 32\n"
+        "for name in models: models[name] = models[name]._replace(width=256, inner=256, vocabulary=49_152)",
+    ),
     Run("names --adapters 2 --tokens 2 --features 128 --new-tokens 2 --seconds 0", r"new_tokens 2, .*_ours \d"),
     Run(
         "ollama-model --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2 --tokens 8",
