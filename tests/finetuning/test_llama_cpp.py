@@ -13,7 +13,7 @@ from transformers import AutoTokenizer
 
 from support import families, sampling
 from support.engines import llama_server, needs_llama_cpp
-from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
+from support.families import FAMILIES, MIXTURES, conversation, export, log_probabilities, save_adapter
 from support.family_tokenizers import REAL, TEXTS
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.__main__ import main
@@ -26,6 +26,8 @@ pytestmark = [pytest.mark.long("runs llama.cpp"), needs_llama_cpp]
 
 #: llama.cpp rounds activations, keys and values to 16 bits.
 ROUNDING = 0.03
+#: Options of llama-server without which the rounding of keys and values sends some tokens to other experts.
+EXACT_CACHE = ("-ctk", "f32", "-ctv", "f32", "-fa", "off")
 HINDI = "दफ़्तर कितने बजे खुलता है?"
 THAI = "สำนักงานอยู่ที่ไหน"
 CASED = "Где мойДом и твойСад?"
@@ -36,12 +38,12 @@ def serve(*options):
     return llama_server("-m", "merged/model.gguf", "-c", 256, *options)
 
 
-def export_and_serve(capsys):
+def export_and_serve(capsys, *options):
     """Start the server with the printed options."""
     assert export() == 0
     out, err = capsys.readouterr()
     assert "llama.cpp" not in err and "Modelfile" not in err
-    return serve(*re.search(r"llama-server -m merged/model.gguf (.*)", out)[1].split())
+    return serve(*re.search(r"llama-server -m merged/model.gguf (.*)", out)[1].split(), *options)
 
 
 def prompt_tokens(server, messages, **more):
@@ -80,7 +82,7 @@ def largest_error(server, lengths):
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_has_the_tokens_and_probabilities_of_transformers(name, capsys):
     save_adapter(name)
-    with export_and_serve(capsys) as server:
+    with export_and_serve(capsys, *(EXACT_CACHE if name in MIXTURES else ())) as server:
         assert_same_tokens(server, TEXTS)
         assert differing_questions(server, TEXTS) == []
         assert largest_error(server, [5, 96]) < ROUNDING

@@ -40,8 +40,9 @@ def prompt_of(tokenizer, messages, **variables):
 def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name, capsys):
     """Ollama 0.24 has its own code for newer families. It differs in whitespace, marks and at a window's edge."""
     fields = {"gemma3": {"sliding_window": 512, "rope_parameters": None}, "gemma4": {"sliding_window": 512}}
+    fields["gpt"] = {"sliding_window": 512}
     save_adapter(name, **fields.get(name.partition("-")[0], {}))
-    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[0 if name == "qwen3.5" else 3])
+    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[0 if "qwen3.5" in name else 3])
     think = False if "--think=false" in capsys.readouterr().out else None
     ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
     reply = ollama.first_token(name, ollama.render(name, messages, think=think))

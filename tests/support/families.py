@@ -120,6 +120,8 @@ FAMILIES = {
     "granite3": Family("granite", partial(byte_level, "smollm"), GRANITE, None, "<|end_of_text|>", _GRANITE),
     "granite4": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4),
     "granite4-h": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_H | _TIED),
+}
+MIXTURES = {
     "mixtral": Family("mixtral", _first, MISTRAL3, "<s>", "</s>", {}, _INST),
     "qwen3-moe": Family("qwen3_moe", _qwen, "qwen3", None, "<|im_end|>", _QWEN3_MOE),
     "qwen3.5-moe": Family("qwen3_5_moe", _qwen3_5, "qwen3_5_nothink", None, "<|im_end|>", _QWEN3_5_MOE),
@@ -129,6 +131,7 @@ FAMILIES = {
     "granite4-tiny": Family("granitemoehybrid", _inverted, GRANITE, None, "<|end_of_text|>", _GRANITE4_TINY),
     "gpt-oss": Family("gpt_oss", partial(byte_level, "o200k"), "gptoss", None, "<|return|>", _GPT_OSS),
 }
+FAMILIES |= MIXTURES
 
 
 def tokenizer_of(name, **arguments):

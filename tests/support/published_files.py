@@ -75,9 +75,18 @@ def write_published(name, path="base.gguf", format="F16", changes=(), special=()
     return str(path)
 
 
-@torch.no_grad()
 def errors_in_llama_cpp(server, model, ids, **more):
-    """Return the differences of the 50 largest log-probabilities after these tokens."""
+    """Return the differences of the 50 largest log-probabilities after these tokens.
+
+    Rounding sends an occasional token to another expert, so a mixture gets the median of 5 prompts.
+    """
+    prompts = 5 if any("experts" in name for name, _ in model.named_modules()) else 1
+    errors = [_errors(server, model, ids[: len(ids) - cut], more) for cut in range(0, 4 * prompts, 4)]
+    return sorted(errors, key=torch.max)[prompts // 2]
+
+
+@torch.no_grad()
+def _errors(server, model, ids, more):
     body = {"n_predict": 1, "n_probs": 50, "grammar": 'root ::= "a"', "cache_prompt": False, **more}
     (found,) = server.request("/completion", prompt=ids.tolist(), **body)["completion_probabilities"]
     expected = model(input_ids=ids[None]).logits[0, -1].log_softmax(-1)

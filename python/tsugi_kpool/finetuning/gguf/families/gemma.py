@@ -130,7 +130,7 @@ class Gemma4(_Gemma):
     """Its two kinds of layer have heads of different sizes, and its last layers reuse earlier keys and values."""
 
     title = "Gemma 4"
-    model_types = ("gemma4_text", "gemma4_unified_text")
+    model_types: tuple[str, ...] = ("gemma4_text", "gemma4_unified_text")
     architecture = "gemma4"
     assumed: Mapping[str, object] = {**_GELU, "enable_moe_block": False}
     rope_types = ("proportional",)

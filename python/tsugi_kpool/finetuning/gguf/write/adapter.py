@@ -37,7 +37,7 @@ def read_factors(adapter: str, decoder: Decoder) -> dict[str, Factors]:
     _check_config(config)
     weights = {plain_key(name): name for name in decoder.weights}
 
-    factors = {}
+    factors: dict[str, Factors] = {}
     for key in sorted(stored):
         module, _, kind = key.removeprefix("base_model.model.").rpartition(".lora_")
         module = module.replace(".base_layer", "")  # PEFT nests the adapters of one module's parameters
