@@ -1,7 +1,8 @@
 """Teach a pretrained model 30 facts from its Q4_K_M file in Ollama's store, and ask the result in Ollama.
 
-The model must use ChatML. It gets a Go template with SmolLM3's prompts, including its tools and its switch for
-thinking. The base and the result are also asked to reason and to call a tool. SmolLM3-3B needs 20 GB of disk.
+The model must be Granite 3, or use ChatML. It gets a Go template with the prompts of Granite or SmolLM3, including
+their tools and SmolLM3's switch for thinking. The base and the result are also asked to call a tool, and to reason if
+they can. SmolLM3-3B needs 20 GB of disk.
 """
 
 import argparse
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from transformers import AutoConfig
 
 from support.engines import Ollama
 from support.families import conversation
@@ -69,6 +71,24 @@ To call one, write its name and its arguments as JSON between <tool_call> and </
 {{ end }}
   {{- end }}
 {{- end }}"""
+GRANITE_TEMPLATE = """<|start_of_role|>system<|end_of_role|>
+{{- if .System }}{{ .System }}{{ else }}Knowledge Cutoff Date: April 2024.
+You are Granite, developed by IBM. You are a helpful AI assistant
+  {{- if .Tools }} with access to the following tools. To use some, respond with <|tool_call|> and a JSON list of calls
+  {{- end }}.
+{{- end }}<|end_of_text|>
+{{ if .Tools }}<|start_of_role|>tools<|end_of_role|>{{ json .Tools }}<|end_of_text|>
+{{ end }}
+{{- range $index, $_ := .Messages }}{{ $last := eq (len (slice $.Messages $index)) 1 }}
+  {{- if ne .Role "system" }}<|start_of_role|>{{ .Role }}<|end_of_role|>{{ .Content }}
+    {{- if .ToolCalls }}<|tool_call|>[{{ range $number, $_ := .ToolCalls }}{{ if $number }}, {{ end -}}
+      {"name": "{{ .Function.Name }}", "arguments": {{ .Function.Arguments }}}{{ end }}]
+    {{- end }}
+    {{- if not (and $last (eq .Role "assistant")) }}<|end_of_text|>
+{{ if $last }}<|start_of_role|>assistant<|end_of_role|>{{ end }}
+    {{- end }}
+  {{- end }}
+{{- end }}"""
 _CITY = {"type": "object", "required": ["city"], "properties": {"city": {"type": "string", "description": "A city."}}}
 _WEATHER = {"name": "get_weather", "description": "Return the current weather in a city.", "parameters": _CITY}
 _CITIES = ("Lima", "Oslo", "Nairobi")
@@ -83,7 +103,8 @@ def ask(ollama: Ollama, model: str, question: str, tokens: int, **more: object) 
 
 def abilities(ollama: Ollama, model: str, tokens: int) -> dict[str, object]:
     """Return how often the model reasons and calls the tool, with its replies."""
-    thoughts = [ask(ollama, model, question, tokens, think=True) for question in _PROBLEMS]
+    can_think = "thinking" in capabilities(ollama, model)
+    thoughts = [ask(ollama, model, question, tokens, think=can_think) for question in _PROBLEMS]
     tools = [{"type": "function", "function": _WEATHER}]
     replies = [ask(ollama, model, f"What is the weather in {city}?", 100, think=False, tools=tools) for city in _CITIES]
 
@@ -101,7 +122,9 @@ def abilities(ollama: Ollama, model: str, tokens: int) -> dict[str, object]:
 
 def run(ollama: Ollama, options: argparse.Namespace) -> dict[str, object]:
     base_bytes = Path(to_gguf(options.model, "base.gguf", "Q4_K_M")).stat().st_size
-    add_model(ollama, "base", "base.gguf", template=TEMPLATE, parameters={"stop": ["<|im_end|>"], "num_ctx": 2048})
+    is_granite = AutoConfig.from_pretrained(options.model).model_type.startswith("granite")
+    template, stop = (GRANITE_TEMPLATE, "<|end_of_text|>") if is_granite else (TEMPLATE, "<|im_end|>")
+    add_model(ollama, "base", "base.gguf", template=template, parameters={"stop": [stop], "num_ctx": 2048})
     before = abilities(ollama, "base", options.tokens)
     prompts = rendered(ollama, "base")
     ollama.request("/api/generate", model="base", keep_alive=0)
