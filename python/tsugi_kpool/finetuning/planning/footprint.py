@@ -11,6 +11,7 @@ from ..models import passes
 from ..models.checkpoint import bytes_to_download
 from ..models.memory import free_bytes_for, max_pass_tokens, reserved_bytes
 from ..models.model import dtype_for
+from ..models.mxfp4_experts import stays_in_mxfp4
 from ..models.shape import Matrix, Shape
 from .plan import Plan
 from .steps import step_tokens
@@ -23,7 +24,7 @@ _CONTEXT = 0.4e9
 #: A GGUF model is decoded only if a pass of so many tokens still fits.
 _ROOMY_TOKENS = 2048
 #: Bytes per weight, with its scales.
-_NF4, _Q8_0, _NF4_OF_EXPERTS = 0.516, 1.0625, 0.5625
+_NF4, _Q8_0, _NF4_OF_EXPERTS, _MXFP4 = 0.516, 1.0625, 0.5625, 0.53125
 #: Bytes per trained parameter: itself, its gradient, Adam's moments and two earlier values.
 _TRAINED = 24
 #: On the disk: itself, and with Adam's moments in two checkpoints and in the one that is being written.
@@ -170,6 +171,8 @@ def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.de
     """Weights that need no conversion are mapped from their file, and take memory only if they are read."""
     if plan.source.gguf:
         return plan.source.gguf.weights.nbytes(dtype)
+    if stays_in_mxfp4(plan.source, device):
+        return _MXFP4 * shape.experts + dtype.itemsize * (shape.total - shape.unread - shape.experts)
 
     size = _stored_weight_size(plan) or (_NF4 if plan.config.load_in_4bit else dtype.itemsize)
     is_mapped = device.type == "cpu" and _stored_dtype(plan) in (dtype, None)
@@ -177,7 +180,8 @@ def _weight_bytes(plan: Plan, shape: Shape, dtype: torch.dtype, device: torch.de
     quantized = min(shape.quantizable, counted)
     if plan.source.quantization.get("quant_method", "bitsandbytes") != "bitsandbytes":  # which may include the experts
         quantized = shape.total - shape.unread - shape.head
-    experts = shape.experts if plan.config.load_in_4bit and device.type == "cpu" else 0
+    has_nf4_experts = plan.config.load_in_4bit and device.type == "cpu" and plan.source.quantizes_experts
+    experts = shape.experts if has_nf4_experts else 0
     return size * quantized + _NF4_OF_EXPERTS * experts + dtype.itemsize * (counted - quantized - experts)
 
 
