@@ -24,6 +24,7 @@ from tsugi_kpool.comm.base_record import BaseRecord, base_difference
 from tsugi_kpool.finetuning.gguf.errors import UnsupportedError
 from tsugi_kpool.finetuning.gguf.read.file import GgufFile, StoredTensor
 from tsugi_kpool.finetuning.gguf.write import requantized
+from tsugi_kpool.finetuning.gguf.write.adapter import Factors
 from tsugi_kpool.finetuning.models.decoding import decode_all
 from tsugi_kpool.finetuning.models.source import open_gguf
 
@@ -152,6 +153,21 @@ def test_merge_has_the_update_of_each_expert(name, monkeypatch):
     expected = adapted(dequantized(load(path))).merge_and_unload().state_dict()
     for key, found in dequantized(load("merged")).state_dict().items():
         torch.testing.assert_close(found, expected[key], atol=1e-3, rtol=0)
+
+
+def test_merge_reads_the_experts_in_pieces(monkeypatch):
+    file, read, sizes = GgufFile(Path(write_published("qwen3-coder", format="Q8_0"))), StoredTensor.read_rows, []
+
+    def read_rows(tensor, start, count):
+        sizes.append(count * tensor.nbytes // tensor.rows)
+        return read(tensor, start, count)
+
+    monkeypatch.setattr(requantized, "_COPIED_BYTES", 80_000)
+    monkeypatch.setattr(StoredTensor, "read_rows", read_rows)
+    unchanged = Factors(torch.zeros(8, 256, 1), torch.zeros(8, 1, 256))
+    requantized.Requantized(file, {"blk.0.ffn_up_exps.weight": unchanged}, None).write(Path("copy.gguf"), {})
+    assert max(sizes) <= 80_000
+    assert not changed_tensors("base.gguf", "copy.gguf")
 
 
 @needs_llama_cpp

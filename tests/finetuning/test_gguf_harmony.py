@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 from support.engines import Ollama, needs_ollama
 from support.families import conversation
@@ -13,6 +14,7 @@ from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.data import Report
 from tsugi_kpool.data.tokens.encoder import Encoder
 from tsugi_kpool.finetuning.models.source import open_model
+from tsugi_kpool.finetuning.models.streaming import ReplyStreamer
 
 #: Like the library's, it closes no answer if the last message is one, because the model then continues that.
 TEMPLATE = """<|start|>system<|message|>{{ if or (not .IsThinkSet) .Think }}Reasoning: medium{{ end }}{{ .System }}
@@ -68,6 +70,19 @@ def test_earlier_answers_are_closed(source):
     messages = [*conversation("Hi", "Yes.", "Where?"), {"role": "assistant", "content": "Oslo"}]
     text = source.tokenizer.apply_chat_template(messages, tokenize=False)
     assert "Yes.<|end|><|start|>user" in text and text.endswith("Oslo<|return|>")
+
+
+@pytest.mark.parametrize(
+    ("last", "answer"),
+    [("<|channel|>final<|message|>Oslo<|return|>", "Oslo"), (CALLED, 'functions.look_up_tide {"city":"Lima"}')],
+)
+def test_chat_prints_no_headers_and_keeps_only_the_last_message(source, last, answer, capsys):
+    streamer = ReplyStreamer(source.tokenizer)
+    streamer.put(torch.tensor([[5, 6]]))
+    for token in source.tokenizer.encode(f"<|channel|>analysis<|message|>Hm.{NEXT}{last}"):
+        streamer.put(torch.tensor([token]))
+    streamer.end()
+    assert (capsys.readouterr().out, streamer.answer) == (f"Hm.\n\n{answer}", answer)
 
 
 @needs_ollama

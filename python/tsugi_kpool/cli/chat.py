@@ -70,9 +70,8 @@ class Conversation:
 
     def answer(self, text: str) -> None:
         """Print the answer as it is generated, and add both to the conversation."""
-        from transformers import TextStreamer
-
         from ..finetuning.models.generation import generate
+        from ..finetuning.models.streaming import ReplyStreamer
 
         source, options, question = self._source, self._options, {"role": "user", "content": text}
         stops = list({*source.stop_ids, source.tokenizer.eos_token_id} - {None})
@@ -84,17 +83,10 @@ class Conversation:
             raise CommandError(
                 f"the message has {len(prompt):,} tokens, and the model takes {source.context:,}. Shorten it"
             )
-        pieces: list[str] = []
 
-        def show(piece: str, stream_end: bool = False) -> None:
-            piece = piece if any(pieces) else piece.lstrip()
-            pieces.append(piece)
-            print(piece, end="", flush=True)
-
-        streamer = TextStreamer(source.tokenizer, skip_prompt=True, skip_special_tokens=True)
-        streamer.on_finalized_text = show
+        streamer = ReplyStreamer(source.tokenizer)
         ids = generate(self._model, prompt, stops, options.max_new_tokens, options.temperature, streamer, self._cache)
-        self.turns += [question, {"role": "assistant", "content": "".join(pieces)}]
+        self.turns += [question, {"role": "assistant", "content": streamer.answer}]
         print(" ..." * (ids[-1] not in stops), end="", file=sys.stderr, flush=True)
 
     def _prompt(self, question: dict[str, str]) -> list[int]:
