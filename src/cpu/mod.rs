@@ -18,6 +18,7 @@ pub mod integer;
 pub(crate) mod matrix;
 pub mod num;
 mod prefetcher;
+mod q4k_dots;
 pub mod quantized;
 pub mod rows;
 pub(crate) mod sampled;

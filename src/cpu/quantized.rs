@@ -6,10 +6,10 @@
 use super::few_rows::{Lines, dots_at};
 use super::gemm::{GRAIN, Out};
 use super::gguf::Format;
-use super::prefetch;
 pub use super::simd::NibbleTable;
 use super::simd::{Isa, LANES, Lanes, NIBBLES, on_lanes};
 use super::table_blocks::TableBlocks;
+use super::{prefetch, q4k_dots};
 use crate::error::Result;
 use crate::host::{parallel_for, parallel_queue};
 use crate::tensor::{Mat, MatMut};
@@ -222,6 +222,11 @@ impl<'a> Quantized<'a> {
             Codes::Nibbles(bytes, table) if tokens.count() == 1 && self.is_aligned_to(NIBBLES) => {
                 for out in sums.iter_mut() {
                     self.nibble_dots((bytes, table), tokens.line(0), rows.start, out);
+                }
+            }
+            Codes::Blocks(blocks, Format::Q4K) if tokens.count() == 1 => {
+                for out in sums.iter_mut() {
+                    q4k_dots::dots(Isa::fastest(), blocks, tokens.line(0), rows.start, out);
                 }
             }
             Codes::Blocks(blocks, format) if tokens.count() <= MAX_UNBUFFERED => {

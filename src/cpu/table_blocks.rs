@@ -47,7 +47,9 @@ static POWERS: [f32; 256] = {
 };
 
 /// The bytes between a group that is multiplied and the one that is prefetched.
-const AHEAD: usize = 4096;
+pub(super) const AHEAD: usize = 4096;
+const MXFP4_BYTES: usize = Format::Mxfp4 as usize;
+const NF4_BYTES: usize = Format::Nf4 as usize;
 
 /// The codes of `NIBBLES` values.
 pub(super) type Group = [u8; NIBBLES / 2];
@@ -76,14 +78,16 @@ impl<'a> TableBlocks<'a> {
     #[inline(always)]
     pub fn group(&self, index: usize) -> (f32, &'a Group) {
         if self.is_nf4 {
-            const BYTES: usize = Format::Nf4 as usize;
-            let (scale, groups) = self.blocks[index / 2 * BYTES..][..BYTES].split_at(4);
-            let scale = f32::from_le_bytes(scale.as_chunks().0[0]);
-            return (scale, &groups.as_chunks().0[index % 2]);
+            let (scale, groups) = split::<NF4_BYTES>(self.block(index / 2));
+            return (scale, &groups[index % 2]);
         }
-        const BYTES: usize = Format::Mxfp4 as usize;
-        let block = &self.blocks[index * BYTES..][..BYTES];
-        (POWERS[usize::from(block[0])], &block[1..].as_chunks().0[0])
+        let (scale, groups) = split::<MXFP4_BYTES>(self.block(index));
+        (scale, &groups[0])
+    }
+
+    #[inline(always)]
+    fn block<const BYTES: usize>(&self, index: usize) -> &'a [u8; BYTES] {
+        &self.blocks[index * BYTES..][..BYTES].as_chunks().0[0]
     }
 
     /// Fills each slice with the values from its index on.
@@ -116,41 +120,59 @@ impl<'a> TableBlocks<'a> {
 
     /// Multiplies the rows from `first` on by one token, decoding in registers. A row is as long as the token.
     pub fn dots(self, isa: Isa, token: &[f32], first: usize, out: &mut [f32]) {
-        let token = token.as_chunks::<NIBBLES>().0;
-        with_simd!(isa, simd => for i in 0..out.len() {
-            let index = (first + i) * token.len();
-            // Each format gets a loop of its own, in which its sizes are constants.
-            out[i] = match self.is_nf4 {
-                true => Self { is_nf4: true, ..self }.dot(simd, token, index),
-                false => Self { is_nf4: false, ..self }.dot(simd, token, index),
-            };
+        with_simd!(isa, simd => match self.is_nf4 {
+            true => self.dots_of::<_, NF4_BYTES, 2>(simd, token, first, out),
+            false => self.dots_of::<_, MXFP4_BYTES, 1>(simd, token, first, out),
         });
     }
 
     #[inline(always)]
-    fn dot<S: Simd>(self, simd: S, token: &[[f32; NIBBLES]], first: usize) -> f32 {
+    fn dots_of<S: Simd, const BYTES: usize, const GROUPS: usize>(
+        self,
+        simd: S,
+        token: &[f32],
+        first: usize,
+        out: &mut [f32],
+    ) {
+        let token: &[[[f32; NIBBLES]; GROUPS]] = token.as_chunks().0.as_chunks().0;
+        let blocks = self.blocks.as_chunks::<BYTES>().0;
         let (table, zero) = (*self.table, simd.broadcast(0.0));
-        // Alternating between two sums hides the latency of the addition.
-        let (mut older, mut newer) = (zero, zero);
-        for i in 0..token.len() {
-            let (scale, codes) = self.group(first + i);
-            prefetch(codes.as_ptr().wrapping_add(AHEAD));
-            let values = simd.look_up(codes, &table);
-            let mut dot = zero;
-            for j in 0..NIBBLES / S::WIDTH {
-                // SAFETY: these vectors add up to `NIBBLES` values.
-                let x = unsafe { simd.read(token[i].as_ptr().add(j * S::WIDTH)) };
-                dot = simd.fma(values[j], x, dot);
+        for row in 0..out.len() {
+            let blocks = &blocks[(first + row) * token.len()..][..token.len()];
+            // Alternating between two sums hides the latency of the addition.
+            let (mut older, mut newer) = (zero, zero);
+            for i in 0..token.len() {
+                prefetch(blocks[i].as_ptr().wrapping_add(AHEAD));
+                let (scale, groups) = split(&blocks[i]);
+                let mut dot = zero;
+                for group in 0..GROUPS {
+                    let values = simd.look_up(&groups[group], &table);
+                    for j in 0..NIBBLES / S::WIDTH {
+                        // SAFETY: these vectors add up to `NIBBLES` values.
+                        let x = unsafe { simd.read(token[i][group].as_ptr().add(j * S::WIDTH)) };
+                        dot = simd.fma(values[j], x, dot);
+                    }
+                }
+                (older, newer) = (newer, simd.fma(dot, simd.broadcast(scale), older));
             }
-            (older, newer) = (newer, simd.fma(dot, simd.broadcast(scale), older));
+            out[row] = simd.sums([simd.add(older, newer), zero, zero, zero])[0];
         }
-        simd.sums([simd.add(older, newer), zero, zero, zero])[0]
     }
 
     #[inline(always)]
     fn value(&self, index: usize) -> f32 {
         let (scale, codes) = self.group(index / NIBBLES);
         self.table.in_halves(codes, index % NIBBLES) * scale
+    }
+}
+
+/// The scale and the groups of a block, whose size tells its format.
+#[inline(always)]
+fn split<const BYTES: usize>(block: &[u8; BYTES]) -> (f32, &[Group]) {
+    let (scale, groups) = block.as_rchunks();
+    match BYTES {
+        NF4_BYTES => (f32::from_le_bytes(scale.as_chunks().0[0]), groups),
+        _ => (POWERS[usize::from(scale[0])], groups),
     }
 }
 

@@ -27,6 +27,7 @@ impl NibbleTable {
         NibbleTable { values, planes }
     }
 
+    #[inline(always)]
     pub fn values(&self) -> &[f32; 16] {
         &self.values
     }
