@@ -20,9 +20,9 @@ inline void top_k(rust::Slice<const float> values, rust::Slice<int64_t> indices)
   const auto count = static_cast<int64_t>(indices.size());
   const int64_t stride = 1;
   AtenTensorHandle handle = nullptr;
-  TORCH_ERROR_CODE_CHECK(aoti_torch_create_tensor_from_blob(
-      const_cast<float*>(values.data()), 1, &size, &stride, 0, aoti_torch_dtype_float32(), aoti_torch_device_type_cpu(),
-      0, &handle));
+  TORCH_ERROR_CODE_CHECK(aoti_torch_create_tensor_from_blob(const_cast<float*>(values.data()), 1, &size, &stride, 0,
+                                                            aoti_torch_dtype_float32(), aoti_torch_device_type_cpu(), 0,
+                                                            &handle));
   const torch::stable::Tensor borrowed(handle);
 
   std::array<StableIValue, 5> stack{from(borrowed), from(count), from(int64_t{0}), from(true), from(true)};
@@ -33,4 +33,4 @@ inline void top_k(rust::Slice<const float> values, rust::Slice<int64_t> indices)
   std::copy_n(static_cast<const int64_t*>(found.data_ptr()), count, indices.data());
 }
 
-} // namespace tsugi
+}  // namespace tsugi

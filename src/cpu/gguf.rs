@@ -8,7 +8,7 @@
 
 use super::arch;
 use super::simd::Isa;
-use super::table_blocks::TableBlocks;
+use super::table_blocks::{MXFP4_BYTES, NF4_BYTES, TableBlocks};
 use bytemuck::{cast, pod_read_unaligned};
 use pulp::{Simd, WithSimd};
 
@@ -27,8 +27,8 @@ pub enum Format {
     Q4K = 144,
     Q5K = 176,
     Q6K = 210,
-    Mxfp4 = 17,
-    Nf4 = 36,
+    Mxfp4 = MXFP4_BYTES as isize,
+    Nf4 = NF4_BYTES as isize,
 }
 
 use Format::*;
@@ -68,7 +68,7 @@ impl Format {
         blocks: &[u8],
         runs: impl Iterator<Item = (usize, &'a mut [f32])>,
     ) {
-        if let Some(blocks) = TableBlocks::new(blocks, self) {
+        if let Some(blocks) = TableBlocks::new(blocks, self.bytes()) {
             return blocks.decode(Isa::fastest(), runs);
         }
         arch().dispatch(Decode {

@@ -230,7 +230,7 @@ impl<'a> Quantized<'a> {
                 }
             }
             Codes::Blocks(blocks, format) if tokens.count() <= MAX_UNBUFFERED => {
-                match TableBlocks::new(blocks, *format) {
+                match TableBlocks::new(blocks, format.bytes()) {
                     Some(blocks) => {
                         for (token, out) in sums.iter_mut().enumerate() {
                             blocks.dots(Isa::fastest(), tokens.line(token), rows.start, out);

@@ -7,7 +7,6 @@
 // Indexed loops: iterator adapters may not be inlined into functions with target features.
 #![allow(clippy::needless_range_loop)]
 
-use super::gguf::Format;
 use super::prefetch;
 use super::simd::{Isa, NIBBLES, NibbleTable, Simd, with_simd};
 use std::sync::LazyLock;
@@ -48,8 +47,8 @@ static POWERS: [f32; 256] = {
 
 /// The bytes between a group that is multiplied and the one that is prefetched.
 pub(super) const AHEAD: usize = 4096;
-const MXFP4_BYTES: usize = Format::Mxfp4 as usize;
-const NF4_BYTES: usize = Format::Nf4 as usize;
+pub(super) const MXFP4_BYTES: usize = 17;
+pub(super) const NF4_BYTES: usize = 36;
 
 /// The codes of `NIBBLES` values.
 pub(super) type Group = [u8; NIBBLES / 2];
@@ -62,12 +61,13 @@ pub(super) struct TableBlocks<'a> {
 }
 
 impl<'a> TableBlocks<'a> {
-    pub fn new(blocks: &'a [u8], format: Format) -> Option<Self> {
+    /// `bytes` is the size of a block, which tells its format.
+    pub fn new(blocks: &'a [u8], bytes: usize) -> Option<Self> {
         static TABLES: LazyLock<[NibbleTable; 2]> =
             LazyLock::new(|| [MXFP4, NF4].map(NibbleTable::new));
 
-        let is_nf4 = format == Format::Nf4;
-        (is_nf4 || format == Format::Mxfp4).then(|| TableBlocks {
+        let is_nf4 = bytes == NF4_BYTES;
+        (is_nf4 || bytes == MXFP4_BYTES).then(|| TableBlocks {
             blocks,
             is_nf4,
             table: &TABLES[usize::from(is_nf4)],
@@ -179,18 +179,22 @@ fn split<const BYTES: usize>(block: &[u8; BYTES]) -> (f32, &[Group]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cpu::test_matrix::random_blocks;
 
     #[test]
     fn every_instruction_set_gives_the_scalar_values() {
-        for format in [Format::Mxfp4, Format::Nf4] {
-            let bytes = random_blocks(format, 1024);
-            let blocks = TableBlocks::new(&bytes, format).unwrap();
+        for size in [MXFP4_BYTES, NF4_BYTES] {
+            let mut bytes: Vec<u8> = (0..32 * size).map(|i| (i * 37 % 251) as u8).collect();
+            // Both kinds of scale are then near 1.
+            for block in bytes.chunks_mut(size) {
+                block[0] = 124 + block[0] % 4;
+                block[3] = 0x3f;
+            }
+            let blocks = TableBlocks::new(&bytes, size).unwrap();
             let expected: Vec<f32> = (32..1024).map(|index| blocks.value(index)).collect();
             for isa in Isa::supported() {
                 let mut found = vec![f32::NAN; expected.len()];
                 blocks.decode(isa, std::iter::once((32, &mut found[..])));
-                assert_eq!(found, expected, "{format:?} on {}", isa.name());
+                assert_eq!(found, expected, "{size} bytes on {}", isa.name());
 
                 let (token, mut dots) = (&expected[..64], [f32::NAN; 3]);
                 blocks.dots(isa, token, 1, &mut dots);

@@ -28,7 +28,7 @@ impl<'a> TablePieces<'a> {
             return None;
         };
         Some(TablePieces {
-            blocks: TableBlocks::new(blocks, format)?,
+            blocks: TableBlocks::new(blocks, format.bytes())?,
             groups_per_row: matrix.cols / NIBBLES,
         })
     }

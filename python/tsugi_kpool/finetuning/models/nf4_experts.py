@@ -28,7 +28,7 @@ def quantizing_experts() -> Iterator[None]:
             return _quantized(module, name, parameter)
         return None
 
-    with register_module_parameter_registration_hook(replace):
+    with register_module_parameter_registration_hook(replace):  # type: ignore[arg-type]
         yield
 
 
