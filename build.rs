@@ -368,6 +368,7 @@ fn bridge() {
     let mut build = cxx_build::bridges([
         "src/torch.rs",
         "src/bridge/decode.rs",
+        "src/bridge/experts.rs",
         "src/bridge/head.rs",
         "src/bridge/layers.rs",
         "src/bridge/lora.rs",

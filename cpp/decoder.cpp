@@ -7,6 +7,7 @@
 #include "tsugi-kpool/cpp/register.h"
 #include "tsugi-kpool/cpp/torch.h"
 #include "tsugi-kpool/src/bridge/decode.rs.h"
+#include "tsugi-kpool/src/bridge/experts.rs.h"
 #include "tsugi-kpool/src/bridge/head.rs.h"
 #include "tsugi-kpool/src/bridge/layers.rs.h"
 #include "tsugi-kpool/src/bridge/lora.rs.h"
@@ -154,6 +155,25 @@ List _mamba2_scan_backward(
       BORROW(grad)));
 }
 
+std::tuple<Torch, Torch> _experts(
+    Torch x, Torch indices, Torch weights, List matrices, Integers block_sizes, List biases, List factors, int64_t kind,
+    Floats constants, bool interleaved, bool allow_int16, bool allow_int8, Maybe column_scales, Maybe exact_rows) {
+  return pair(*bridge::experts(
+      {BORROW(x), BORROW(indices), BORROW(weights), BORROW_ALL(matrices), borrow(block_sizes), BORROW_ALL(biases),
+       BORROW_ALL(factors), kind, borrow(constants), interleaved, allow_int16, allow_int8, BORROW_ALL(column_scales),
+       BORROW_ALL(exact_rows)}));
+}
+
+List _experts_backward(
+    Torch grad, Torch projected, Torch x, Torch indices, Torch weights, List matrices, Integers block_sizes,
+    List biases, List factors, int64_t kind, Floats constants, bool interleaved, bool allow_int16, bool allow_int8) {
+  const std::vector<Tensor> absent;
+  return list(*bridge::experts_backward(
+      {BORROW(x), BORROW(indices), BORROW(weights), BORROW_ALL(matrices), borrow(block_sizes), BORROW_ALL(biases),
+       BORROW_ALL(factors), kind, borrow(constants), interleaved, allow_int16, allow_int8, absent, absent},
+      BORROW(grad), BORROW(projected)));
+}
+
 List _decode(Torch x, Integers code, Floats numbers, List weights, List inputs, Integers rng) {
   return list(
       *bridge::decode({BORROW(x), borrow(code), borrow(numbers), BORROW_ALL(weights), BORROW_ALL(inputs), borrow(rng)}));
@@ -195,6 +215,8 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_delta_rule_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
   m.def("_mamba2_scan(Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents, bool with_states=False) -> (Tensor, Tensor)");
   m.def("_mamba2_scan_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor g, Tensor beta, Tensor? initial, int[] ends, int[] parents) -> Tensor[]");
+  m.def("_experts(Tensor x, Tensor indices, Tensor weights, Tensor[] matrices, int[] block_sizes, Tensor[] biases, Tensor[] factors, int kind, float[] constants, bool interleaved, bool allow_int16=False, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> (Tensor, Tensor)");
+  m.def("_experts_backward(Tensor grad, Tensor projected, Tensor x, Tensor indices, Tensor weights, Tensor[] matrices, int[] block_sizes, Tensor[] biases, Tensor[] factors, int kind, float[] constants, bool interleaved, bool allow_int16=False, bool allow_int8=False) -> Tensor[]");
   m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
   m.def("_head_backward(Tensor grad, Tensor weight) -> Tensor");
   m.def("_head_loss(Tensor hidden, Tensor weight, Tensor? bias, Tensor targets, float scale) -> (Tensor, Tensor)");
@@ -224,6 +246,8 @@ STABLE_TORCH_LIBRARY_IMPL(tsugi, CPU, m) {
   TSUGI_OP(m, _delta_rule_backward);
   TSUGI_OP(m, _mamba2_scan);
   TSUGI_OP(m, _mamba2_scan_backward);
+  TSUGI_OP(m, _experts);
+  TSUGI_OP(m, _experts_backward);
   TSUGI_OP(m, _decode);
   TSUGI_OP(m, _dropout);
   TSUGI_OP(m, _head_backward);

@@ -16,6 +16,7 @@
 
 mod decode;
 mod device;
+mod experts;
 mod head;
 mod layers;
 mod lora;

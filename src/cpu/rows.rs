@@ -108,6 +108,19 @@ impl<'a, const N: usize> Rows<'a, N> {
 }
 
 impl Rows<'_, 1> {
+    /// Views a matrix whose rows are contiguous and aligned.
+    pub(crate) fn of(mat: Mat) -> Self {
+        assert!(mat.cs == 1 && mat.data().addr().is_multiple_of(mat.dtype.size()));
+        Rows {
+            data: mat.data(),
+            dtype: mat.dtype,
+            sizes: [mat.rows],
+            strides: [mat.rs],
+            width: mat.cols,
+            tensor: PhantomData,
+        }
+    }
+
     pub fn mat(&self) -> Mat {
         let ([rows], [stride]) = (self.sizes, self.strides);
         // SAFETY: these are the tensor's own dtype, sizes and strides.
@@ -191,6 +204,11 @@ impl<'a, const N: usize> RowsMut<'a, N> {
 }
 
 impl RowsMut<'_, 1> {
+    /// See [`Rows::of`].
+    pub(crate) fn of(mat: MatMut) -> Self {
+        RowsMut(Rows::of(*mat.mat()))
+    }
+
     pub fn mat(&mut self) -> MatMut {
         let (data, [rows], [stride]) = (self.0.data.cast_mut(), self.0.sizes, self.0.strides);
         // SAFETY: as in `Rows::mat`, and the tensor is borrowed exclusively.

@@ -23,6 +23,8 @@ pub struct Matmul<'a> {
     /// Whether the caller accepts an error of about 1%. A dense float32 weight also needs torch's setting `"medium"`.
     pub allow_int8: bool,
     pub balance: Option<&'a Balance>,
+    /// Whether it must not call torch's matmul, as on a thread of a parallel loop.
+    pub avoids_torch: bool,
 }
 
 /// Makes an int8 GEMM more accurate (`integer/balance.rs`). Other kernels have no use for it.
@@ -47,6 +49,7 @@ impl<'a> Matmul<'a> {
             allow_int16: false,
             allow_int8: false,
             balance: None,
+            avoids_torch: false,
         }
     }
 

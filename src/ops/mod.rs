@@ -9,6 +9,7 @@
 pub(crate) mod activations;
 pub mod arguments;
 pub mod decode;
+pub mod experts;
 pub mod head;
 pub mod layers;
 pub mod lora;

@@ -17,6 +17,7 @@ FLOATS = (torch.float32, torch.float32, torch.float64, torch.bfloat16, torch.flo
 #: The internal operators of a decoder layer. The tests of each have its arguments.
 CPU_ONLY = ("_attention", "_attention_backward", "_rms_norm", "_rms_norm_backward")
 CPU_ONLY += ("_activation", "_activation_backward", "_dropout", "_decode", "_quantize_4bit")
+CPU_ONLY += ("_experts", "_experts_backward")
 RECURRENT = tuple(op + end for op in ("_causal_conv", "_delta_rule", "_mamba2_scan") for end in ("", "_backward"))
 OF_HEAD = ("_head_backward", "_head_loss")
 CPU_ONLY += RECURRENT + OF_HEAD

@@ -20,7 +20,7 @@ from .core import replay
 from .core.calls import CALLS, Calls, DecoderCalls, warned
 from .core.options import NOT_GIVEN, Options
 from .core.refusal import Refusal
-from .frozen.dense import frozen_layers
+from .frozen.dense import frozen_layers, is_experts
 from .frozen.prepacking import set_prepacked
 from .frozen.quantized import BUILD_INFO
 from .report.backend_report import BackendReport
@@ -99,8 +99,8 @@ def _wrap_replace_module(original: Callable) -> Callable:
 
 def _swap_new_layer(tuner: Any, layer: nn.Module, name: str) -> None:
     """Apply the model's backend, or the process-wide default, to a layer that PEFT just created."""
-    if hasattr(layer, "parameter_name"):
-        restore_layer(cast(LoraLayer, layer).get_base_layer())  # ParamWrapper needs the original forward
+    if hasattr(layer, "parameter_name") and not is_experts(type(base := cast(LoraLayer, layer).get_base_layer())):
+        restore_layer(base)  # ParamWrapper needs the original forward
     backend, default = tuner.__dict__.get(_MARK) or tuner.model.__dict__.get(_MARK), None
     if backend is None and _default is not None:
         backend, default = _default.backend, _default
@@ -149,7 +149,7 @@ def swap_other_layers(model: nn.Module, default: _Default | None = None) -> None
     _warn_of_missing_kernels()
     replay.install()
     _with_frozen_layers.update(_marked_modules(model))
-    heads = _heads(model)
+    heads = _heads(model) | _routers(model)
     for _, layer in frozen_layers(model):
         swap(layer, default.frozen_calls[layer in heads] if default else Calls(is_head=layer in heads))
 
@@ -179,6 +179,17 @@ def _heads(model: Any) -> set[nn.Module]:
     with contextlib.suppress(AttributeError, NotImplementedError):
         heads.extend(m.get_output_embeddings() for m in model.modules() if hasattr(type(m), "get_output_embeddings"))
     return set(nn.ModuleList(heads).modules())
+
+
+def _routers(model: nn.Module) -> set[nn.Module]:
+    """Return the linear layers beside experts that have one output for each of them."""
+    routers: set[nn.Module] = set()
+    for block in model.modules():
+        for child in block.children():
+            experts = child.get_base_layer() if isinstance(child, BaseTunerLayer) else child
+            if is_experts(type(experts)) and (count := vars(experts).get("num_experts")):
+                routers.update(each for each in block.modules() if vars(each).get("out_features") == count)
+    return routers
 
 
 def _patch_resizing(model_class: Any) -> None:

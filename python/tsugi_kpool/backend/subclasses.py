@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from .core.calls import CALLS, Calls
 from .core.plan import LINEAR, Plan, class_name, original_class
 from .core.refusal import Refusal
-from .frozen.dense import experts_forward, is_experts, linear_forward
+from .frozen.dense import linear_forward
 from .lora import projections
 from .lora.kinds import KINDS, SUBCLASSES, Kind
 from .lora.rows import XLORA, xlora_of
@@ -81,9 +81,7 @@ def _accelerated_class(layer: nn.Module) -> Any:
         return new
 
     members: dict[str, Any]
-    if is_experts(peft_class):
-        members = {"forward": experts_forward(peft_class)}
-    elif class_name(peft_class) not in KINDS:
+    if class_name(peft_class) not in KINDS:
         members = installation.methods_for(layer)
     else:
         fast, read_plan = _accelerated_methods(peft_class, KINDS[class_name(peft_class)])

@@ -13,7 +13,7 @@ pub struct Args<'a> {
     pub exact_rows: Option<TensorRef<'a>>,
 }
 
-pub(super) fn check(op: &'static str, args: &Args<'_>, x: &Mat) -> Result<Option<Balance>> {
+pub(crate) fn check(op: &'static str, args: &Args<'_>, x: &Mat) -> Result<Option<Balance>> {
     let (scales, rows) = match (&args.column_scales, &args.exact_rows) {
         (None, None) => return Ok(None),
         (Some(scales), Some(rows)) => (scales, rows),

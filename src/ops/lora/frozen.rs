@@ -27,37 +27,31 @@ pub(crate) const MIN_INT16_WIDTH: usize = 64;
 pub(crate) const MIN_INT8_ROWS: usize = 64;
 pub(crate) const MIN_INT8_WIDTH: usize = 128;
 /// Most rows for which a quantized weight is multiplied straight from its codes.
-const MAX_DECODE_ROWS: usize = 8;
+pub(crate) const MAX_DECODE_ROWS: usize = 8;
 /// Elements of a quantized weight that are decoded at once for a floating-point GEMM.
 const PANEL_ELEMENTS: usize = 1 << 19;
 
-impl Matmul<'_> {
-    /// Runs on the fastest kernel that the caller, the dtype and torch's precision setting allow.
-    pub fn run(&self) -> Result<()> {
-        self.run_on(self.kernel())
-    }
+/// What the choice of a kernel depends on. See [`Matmul`].
+pub(crate) struct Demand {
+    pub dtype: DType,
+    pub is_dense: bool,
+    pub rows: usize,
+    /// The smaller size of the weight.
+    pub width: usize,
+    pub allow_int16: bool,
+    pub allow_int8: bool,
+}
 
-    /// [`Matmul::run`] for a caller that has called [`Matmul::kernel`], which may have to take the GIL.
-    pub(crate) fn run_on(&self, kernel: Gemm) -> Result<()> {
-        if self.x.rows == 0 {
-            return Ok(());
-        }
-        match kernel {
-            Gemm::Torch | Gemm::Float32 => self.in_floating_point(0..self.out.mat().cols),
-            Gemm::Integer(kernel) => {
-                let mut skipped = integer::gemm(kernel, self)?.into_iter();
-                skipped
-                    .try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
-            }
-            #[cfg(target_arch = "x86_64")]
-            Gemm::Amx(amx) => amx.gemm(self),
-        }
-    }
-
+impl Demand {
     /// The fastest kernel that is allowed, and for which the matrices are large enough to pay for packing them.
-    pub(crate) fn kernel(&self) -> Gemm {
-        let (dtype, is_dense) = (self.x.dtype, matches!(self.weight, Weight::Dense(_)));
-        let (rows, width) = (self.x.rows, self.x.cols.min(self.out.mat().cols));
+    pub fn kernel(&self) -> Gemm {
+        let Demand {
+            dtype,
+            is_dense,
+            rows,
+            width,
+            ..
+        } = *self;
         let min_rows = if is_dense {
             MIN_INT16_ROWS
         } else {
@@ -90,6 +84,42 @@ impl Matmul<'_> {
             true => high,
             false => Gemm::floating(dtype),
         }
+    }
+}
+
+impl Matmul<'_> {
+    /// Runs on the fastest kernel that the caller, the dtype and torch's precision setting allow.
+    pub fn run(&self) -> Result<()> {
+        self.run_on(self.kernel())
+    }
+
+    /// [`Matmul::run`] for a caller that has called [`Matmul::kernel`], which may have to take the GIL.
+    pub(crate) fn run_on(&self, kernel: Gemm) -> Result<()> {
+        if self.x.rows == 0 {
+            return Ok(());
+        }
+        match kernel {
+            Gemm::Torch | Gemm::Float32 => self.in_floating_point(0..self.out.mat().cols),
+            Gemm::Integer(kernel) => {
+                let mut skipped = integer::gemm(kernel, self)?.into_iter();
+                skipped
+                    .try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
+            }
+            #[cfg(target_arch = "x86_64")]
+            Gemm::Amx(amx) => amx.gemm(self),
+        }
+    }
+
+    pub(crate) fn kernel(&self) -> Gemm {
+        let demand = Demand {
+            dtype: self.x.dtype,
+            is_dense: matches!(self.weight, Weight::Dense(_)),
+            rows: self.x.rows,
+            width: self.x.cols.min(self.out.mat().cols),
+            allow_int16: self.allow_int16,
+            allow_int8: self.allow_int8,
+        };
+        demand.kernel()
     }
 
     /// Computes these output columns in floating point.
@@ -145,13 +175,16 @@ impl Matmul<'_> {
         let is_large = x.rows > MAX_SHORT_ROWS && x.cols.min(columns.len()) >= MIN_INT16_WIDTH;
         let own_is_faster = is_large && torch_leaves_lanes_idle(x.dtype);
         // torch's scalar fallback is competitive only for a few dot products over contiguous rows.
-        if (torch_product_is_fast(x.dtype) && !own_is_faster)
-            || (x.rows < MIN_OWN_ROWS && weight.rs == 1)
-        {
+        let is_few = x.rows < MIN_OWN_ROWS && weight.rs == 1;
+        let is_fast = torch_product_is_fast(x.dtype) && !own_is_faster && !self.avoids_torch;
+        if is_fast || is_few {
             if let Some(bias) = bias {
                 copy_rows(op, out, |_| bias)?;
             }
             let accumulate = self.accumulate || bias.is_some();
+            if self.avoids_torch {
+                return dot_products(op, x, weight, out, accumulate);
+            }
             let is_short = x.rows <= MAX_SHORT_ROWS && !torch_thin_product_is_faster();
             if is_short && x.dtype == DType::F32 && weight.rs == 1 && out.mat().cs == 1 {
                 return short_float32(op, x, weight, out, accumulate);
@@ -186,6 +219,17 @@ fn short_float32(
         return Ok(());
     }
     let (x, out) = (x.row_range(tail.clone()), out.row_range(tail));
+    dot_products(op, x, weight, out, accumulate)
+}
+
+/// `out = x weight` for a few rows and a column-major weight.
+fn dot_products(
+    op: &'static str,
+    x: Mat,
+    weight: Mat,
+    out: MatMut,
+    accumulate: bool,
+) -> Result<()> {
     let none = Adapters {
         a: vec![],
         b: vec![],

@@ -19,9 +19,10 @@ from ..rewrites.base.arguments import Inputs
 from .result import Comparison
 
 _INT8, _OTHER_GEMM = "int8 GEMM", "frozen GEMM"
+_INT8_EXPERTS, _OTHER_EXPERTS = "int8 experts", "experts"
 _SPARSE, _SCREENED = "sparse output layer", "screened logits"
 #: The relative errors up to which a call agrees. docs/layers.md has those of pretrained models.
-_BOUNDS = {_INT8: 0.06, _OTHER_GEMM: 0.02, _SPARSE: 0.04, _SCREENED: 0.04}
+_BOUNDS = {_INT8: 0.06, _OTHER_GEMM: 0.02, _INT8_EXPERTS: 0.08, _OTHER_EXPERTS: 0.03, _SPARSE: 0.04, _SCREENED: 0.04}
 #: The rows of a weight that are converted to float32 at a time.
 _CHUNK = 4096
 
@@ -35,13 +36,15 @@ class Audit:
             "tsugi::_lora_backward": self._check_lora_backward,
             "tsugi::_lora_backward_onto_": self._check_lora_backward,
             "tsugi::_quantized_linear": self._check_quantized_linear,
+            "tsugi::_experts": self._check_experts,
+            "tsugi::_experts_backward": self._check_experts,
             "tsugi::_head_backward": self._check_head_backward,
             "tsugi::_head_loss": self._check_head_loss,
         }
 
     @property
     def has_approximated(self) -> bool:
-        return bool(self._worst.keys() - {_OTHER_GEMM})
+        return bool(self._worst.keys() - {_OTHER_GEMM, _OTHER_EXPERTS})
 
     def comparisons(self) -> list[Comparison]:
         return [Comparison(f"worst {subject}", error, _BOUNDS[subject]) for subject, error in self._worst.items()]
@@ -105,6 +108,21 @@ class Audit:
             want = op(**alone | {"x": named["x"].float(), "allow_int16": False, "allow_int8": False})
         self._record_gemm(lambda int8: op(**alone | {"allow_int8": int8}), want, named.get("allow_int8", False))
         return op(**named | {"allow_int8": False})
+
+    def _check_experts(self, op: OpOverload, named: Inputs) -> object:
+        """As above, the operator itself gives the result in float32. A call has three matmuls in a row."""
+        activations = {name: named[name].float() for name in named.keys() & {"x", "grad", "projected"}}
+        exact = {"biases": [bias.float() for bias in named["biases"]], "allow_int16": False, "allow_int8": False}
+        with _in_float32():
+            wanted = op(**named | activations | exact)
+
+        finer = op(**named | {"allow_int8": False})
+        coarser = op(**named) if named["allow_int8"] else finer
+        for fine, coarse, want in zip(finer, coarser, wanted):
+            self._record(_OTHER_EXPERTS, fine, want)
+            if not coarse.equal(fine):
+                self._record(_INT8_EXPERTS, coarse, want)
+        return finer
 
     def _check_head_backward(self, op: OpOverload, named: Inputs) -> Tensor:
         """The operator marks the rows that it leaves to its caller with NaN, as does the next."""

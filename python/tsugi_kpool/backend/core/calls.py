@@ -23,7 +23,7 @@ class Calls:
 
     ``strict`` makes a fallback an error unless the layer is idle. ``shared`` marks the one instance that counts for all
     layers swapped by ``use_backend()`` without a model. ``is_head`` marks a frozen output layer, which never
-    multiplies in int8: in its backward pass, that cost 1/8 of what a model learned.
+    multiplies in int8: in its backward pass, that cost 1/8 of what a model learned. It also marks a router of experts.
     """
 
     __slots__ = ("strict", "shared", "is_head", "options", "fast", "fallback", "rewrites")

@@ -7,7 +7,7 @@ LoRA layers for when no adapter is active. That covers
 - large float32 layers, which skip zero gradient rows and use an integer GEMM if torch's precision setting allows;
 - bitsandbytes and GGUF layers (``quantized.py``).
 
-MoE experts keep their forward; while it runs, :class:`FastMatmulMode` replaces the matmuls in it.
+Experts that ``experts.py`` cannot compute keep their forward. :class:`FastMatmulMode` then replaces the matmuls in it.
 
 Without the native library, only the emulated dtypes are covered, and torch multiplies them in float32.
 """
@@ -42,7 +42,7 @@ from ..core.plan import (
 )
 from ..core.refusal import Refusal
 from . import sparse_head, widened
-from .expert_weight import is_grouped_fallback
+from .expert_weight import ExpertWeight, is_grouped_fallback
 from .gguf_weight import GgufWeight
 from .quantized import (
     AMX,
@@ -113,15 +113,21 @@ def refuse_product(x: Tensor) -> Refusal | None:
 
 def frozen_weights(layer: nn.Module) -> list[Tensor]:
     """Return the weights of a plain linear layer or of MoE experts for which :func:`can_gain` holds."""
-    if is_gguf(layer):
+    if is_gguf(layer) or quantized_experts(layer) is not None:
         return []
     ndim = 2 if is_linear(layer) else 3 if is_experts(type(layer)) else None
     return [p for p in layer._parameters.values() if p is not None and p.ndim == ndim and can_gain(p)]
 
 
+def quantized_experts(layer: nn.Module) -> ExpertWeight | None:
+    """Return the first weight of experts that stay in their blocks."""
+    return next((each for each in layer._parameters.values() if isinstance(each, ExpertWeight)), None)
+
+
 def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield the layers that this module covers, by name. Inside PEFT's layers only the base layer counts."""
-    if frozen_weights(model) or (ops.available() and is_quantized(model) and any(p.is_cpu for p in model.parameters())):
+    has_blocks = is_quantized(model) or quantized_experts(model) is not None
+    if frozen_weights(model) or (ops.available() and has_blocks and any(p.is_cpu for p in model.parameters())):
         yield name, model
         return
     if hasattr(model, "parameter_name"):  # lora.ParamWrapper intercepts how its base layer uses a parameter
@@ -154,14 +160,25 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
         compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
         kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
         return f"{plan.format} decoded into {kernel}"
+    if (experts := quantized_experts(layer)) is not None:
+        kernel = _kernel_of_experts(experts, setting_of_layer(layer, experts))
+        return f"{experts.format} decoded into {kernel}" if experts.is_cpu else ""
     weight = layer._parameters.get("weight") if is_linear(layer) else None
     weight = max(frozen_weights(layer), key=Tensor.numel, default=weight)
     if weight is None or not weight.is_cpu or weight.requires_grad or type(weight) not in (Tensor, nn.Parameter):
         return ""
-    has_int8 = weight.ndim == 2 and (weight.dtype in HALF or _float32_precision() == "bf16")
-    name = kernel_name(weight.dtype, min(weight.shape[-2:]), setting_of_layer(layer, weight) if has_int8 else "off")
+    int8 = setting_of_layer(layer, weight) if weight.dtype in HALF or _float32_precision() == "bf16" else "off"
+    if weight.ndim == 3:
+        return _kernel_of_experts(weight, int8)
+    name = kernel_name(weight.dtype, min(weight.shape), int8)
     is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype, layer)
     return f"{name}; backward: sparse, with small gradients sampled" if is_sparse else name
+
+
+def _kernel_of_experts(weight: Tensor, int8: str) -> str:
+    """Where torch would multiply in bfloat16, experts use the kernels of float16 (``src/ops/experts/projection.rs``)."""
+    is_replaced = weight.dtype is torch.bfloat16 and KERNELS.get(weight.dtype) == "torch" and uses_int16(torch.float16)
+    return kernel_name(torch.float16 if is_replaced else weight.dtype, min(weight.shape[1:]), int8)
 
 
 class FrozenPlan(Plan):
@@ -313,21 +330,6 @@ def is_experts(cls: type) -> bool:
     return named and cls.__module__.startswith("transformers.models.")
 
 
-def experts_forward(plain: Any) -> Callable:
-    """Wrap the forward of an experts class to replace its matmuls."""
-
-    def forward(self: Any, *args: Any, **kwargs: Any) -> Any:
-        calls = self.__dict__.get(CALLS)
-        is_off = calls is None or torch.compiler.is_compiling() or refuse_hooks()
-        if is_off or not any(map(gains_now, frozen_weights(self))):
-            return plain.forward(self, *args, **kwargs)
-        calls.fast += 1
-        with FastMatmulMode():
-            return plain.forward(self, *args, **kwargs)
-
-    return forward
-
-
 class FastMatmulMode(TorchFunctionMode):
     """Routes matmuls with frozen weights to the operators where they are faster."""
 
@@ -345,7 +347,7 @@ def fast(function: Callable) -> Callable:
     def matmul(x: Any, weight: Any, *args: Any, **kwargs: Any) -> Any:
         frozen = (
             isinstance(weight, Tensor)
-            and type(weight) is not GgufWeight
+            and not isinstance(weight, GgufWeight | ExpertWeight)
             and not weight.requires_grad
             and gains_now(weight)
         )

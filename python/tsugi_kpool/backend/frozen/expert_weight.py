@@ -67,7 +67,8 @@ class ExpertWeight(Tensor):
     def parts_of(self, expert: int) -> list[Tensor]:
         """Return one expert's rows of each part, without decoding them."""
         rows = len(self.parts[0]) // self.expert_layout.experts
-        return [part[expert * rows : (expert + 1) * rows] for part in self.parts]
+        # Assigning to ``.data`` changes the dtype of the tensor alone.
+        return [part[expert * rows : (expert + 1) * rows].to(self.dtype) for part in self.parts]
 
     def decode_expert(self, expert: int) -> Tensor:
         parts = [part.dequantize() if isinstance(part, GgufWeight) else part for part in self.parts_of(expert)]

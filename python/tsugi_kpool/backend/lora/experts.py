@@ -2,7 +2,8 @@
 
 PEFT materializes that sum for all experts on every call. Here the module sees a :class:`FactoredWeight` proxy instead.
 Its matmuls (transformers' ``grouped_mm``, ``batched_mm`` and eager experts, Llama4, gpt-oss) run on the original W, and
-``lora_experts`` adds the adapters to each result. Any other use materializes the sum and counts as a fallback.
+``lora_experts`` adds the adapters to each result. Any other use materializes the sum and counts as a fallback. On the
+CPU, the operator for a layer's experts takes the factors from the proxy instead (``rewrites/layers/experts.py``).
 """
 
 import contextlib
@@ -26,7 +27,7 @@ from ..core.plan import ADAPTER_DTYPES, INACTIVE, PARAMETER, Plan, refuse_contex
 from ..core.recompute import other_hooks
 from ..core.refusal import Refusal
 from ..frozen.dense import FastMatmulMode, fast, gains_now
-from ..frozen.expert_weight import is_grouped_fallback
+from ..frozen.expert_weight import ExpertWeight, is_grouped_fallback
 from .shared_input import keeps_float32
 
 # Modules whose forward is safe with the proxy. A custom autograd.Function would hide how the weight is used.
@@ -106,7 +107,7 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | Refusal:
     while "base_layer" in module._modules:
         module = module._modules["base_layer"]
     weight = module._parameters.get(layer.parameter_name)
-    if type(weight) is not Parameter or weight.layout is not torch.strided:
+    if type(weight) not in (Parameter, ExpertWeight) or weight.layout is not torch.strided:
         return Refusal(
             "the parameter is not a plain nn.Parameter of its module (parametrised, quantised, sharded or offloaded)"
         )
@@ -145,6 +146,11 @@ def _refuse_now(module: Any) -> Refusal | None:
         proxy = getattr(peft_layer, name, None)  # PEFT 0.20 has only the first
         if proxy is not None and not proxy.forward.__module__.startswith("peft."):
             return Refusal(f"PEFT's {name}.forward was replaced by {proxy.forward.__module__}")
+    return refuse_implementation(module)
+
+
+def refuse_implementation(module: Any) -> Refusal | None:
+    """Return a refusal if these experts are set to a kernel of another package."""
     if not hasattr(module, "_apply_gate"):
         return None
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
@@ -412,7 +418,7 @@ def _accumulating(
     """Like :func:`_grouped`, but from one autograd node where that is possible."""
     has_options = bool(others) or any(value is not None for value in named.values())
     is_usual = isinstance(weight, FactoredWeight) and weight.ndim == 3 and weight.ids is None and not has_options
-    if is_usual and offs is not None and can_accumulate(x, weight.base):
+    if is_usual and offs is not None and type(weight.base) is not ExpertWeight and can_accumulate(x, weight.base):
         return weight.multiply_groups(x, offs)
     return _grouped(function, x, weight, offs, *others, **named)
 

@@ -121,7 +121,9 @@ def _describe(layer: TunerLayer, dtype: torch.dtype) -> LayerReport:
 
 def _describe_frozen(name: str, layer: Any, dtype: torch.dtype) -> LayerReport:
     op, outputs, inputs = "lora_linear" if CALLS in layer.__dict__ else None, None, None
-    if not is_experts(type(layer)):
+    if is_experts(type(layer)):
+        op = op and "experts"
+    else:
         op = op and getattr(read_plan(layer)[1], "op", None)
         outputs, inputs = (layer.out_features, layer.in_features) if is_quantized(layer) else weight_of(layer).shape
     kernel = kernel_of(layer, dtype, is_called=True) if CALLS in layer.__dict__ else ""

@@ -59,7 +59,9 @@ def _candidates(parent: nn.Module) -> Iterator[nn.Module]:
         if rewrites := _rewrites_of(module):
             yield module
         # An adapter's dropout and a gated MLP's activation are parts of their operators.
-        if not (isinstance(module, BaseTunerLayer) or table.MLP in rewrites):
+        if isinstance(module, BaseTunerLayer):
+            yield from filter(table.EXPERTS.matches, [module.get_base_layer()])
+        elif table.MLP not in rewrites:
             yield from _candidates(module)
 
 

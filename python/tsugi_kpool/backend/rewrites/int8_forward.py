@@ -11,18 +11,22 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from ..core.calls import DecoderCalls
-from ..core.plan import is_linear, is_plain
+from ..core.plan import is_linear, is_plain, original_class
 from ..core.refusal import Refusal
 from ..frozen import balancing, precision
-from ..frozen.dense import is_experts
+from ..frozen.dense import is_experts, quantized_experts
+from ..frozen.experts import Experts
 from ..frozen.quantized import BUILD_INFO, HALF, INT8_KERNELS, int8_setting, is_quantized, matmul_dtype
 from .base.arguments import Inputs
+from .base.grants import verdict_of
 from .base.outer_call import note_forward
 from .decisions import decide_backbone
+from .layers import experts
 from .packing.batch import NOT_PADDING, OUTPUTS, marks_padding, option, other_inputs
 from .probing.calibration import Calibration, calibrate
 from .probing.probe import run_probe
 from .probing.survey import SHARED_CODE, modules_of
+from .table import EXPERTS
 
 #: The most millinats by which int8 may move the probe's predictions.
 BOUND = 5.0
@@ -69,6 +73,8 @@ def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]
     dtype = model.dtype
 
     def gains(layer: nn.Module) -> bool:
+        if is_experts(type(layer)):
+            return dtype in INT8_KERNELS and (dtype in HALF or quantized_experts(layer) is not None)
         weight = layer._parameters.get("weight")
         if weight is None or weight.requires_grad:
             return False
@@ -82,7 +88,8 @@ def _layers_that_gain(model: PreTrainedModel, inputs: Inputs) -> list[nn.Module]
 def _decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
     """The probe has only text, and runs only the libraries' code."""
     backbone = model.base_model
-    others = other_inputs(inputs) + [name for name in OUTPUTS if option(backbone, inputs, name)]
+    outputs = (name for name in OUTPUTS if name != "output_router_logits")  # TRL adds their auxiliary loss
+    others = other_inputs(inputs) + [name for name in outputs if option(backbone, inputs, name)]
     if others:
         return Refusal(f"the pass has {others[0]}")
     if not marks_padding(inputs):
@@ -91,22 +98,36 @@ def _decline(model: PreTrainedModel, inputs: Inputs) -> Refusal | None:
 
 
 def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: float) -> Calibration | Refusal:
-    weights = [layer.get_parameter("weight") for layer in layers]
-    if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(layers, weights)):
+    mixtures = _mixtures_of(model)
+    if isinstance(mixtures, Refusal):
+        return mixtures
+    linear = [layer for layer in layers if layer not in mixtures]
+    weights = [layer.get_parameter("weight") for layer in linear]
+    if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(linear, weights)):
         return Refusal("the weights are sharded or offloaded")
 
+    weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
     identity = bound, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
-        refusal = _refuse_model(model)
-        _calibrations[model] = identity, refusal if refusal else run_probe(functools.partial(calibrate, model, bound))
+        probe = functools.partial(calibrate, model, mixtures, bound)
+        _calibrations[model] = identity, _refuse_model(model) or run_probe(probe)
     return _calibrations[model][1]
+
+
+def _mixtures_of(model: PreTrainedModel) -> dict[nn.Module, Experts] | Refusal:
+    """Return the operands of each layer's experts, without their adapters."""
+    mixtures = {}
+    for module in filter(EXPERTS.matches, modules_of(model.base_model)):
+        form = verdict_of(EXPERTS, original_class(module), module)
+        found = form if isinstance(form, Refusal) else experts.read(form, module)
+        if isinstance(found, Refusal):
+            return Refusal(f"the experts keep their own code: {found}")
+        mixtures[module] = found
+    return mixtures
 
 
 def _refuse_model(model: PreTrainedModel) -> Refusal | None:
     """Return why a probe of the base model would say little about the model that is trained, or None."""
-    if any(is_experts(type(module)) for module in model.modules()):
-        return Refusal("an int8 forward pass could route tokens to other experts")
-
     for config in getattr(model, "peft_config", {}).values():
         if (method := str(getattr(config, "init_lora_weights", "")).lower()).startswith(_SPLIT_WEIGHTS):
             return Refusal(f"the base model cannot be probed without its {method} adapter")

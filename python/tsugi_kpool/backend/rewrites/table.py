@@ -15,6 +15,7 @@ from transformers import PreTrainedModel
 from ..core.calls import has_swapped_child
 from ..core.plan import original_class
 from ..core.refusal import Refusal
+from ..frozen.dense import is_experts
 from .base.arguments import parameters_of
 from .base.grants import block
 from .base.rewrite import Rewrite, family_of
@@ -25,6 +26,7 @@ from .layers import (
     attention,
     elementwise,
     emulated,
+    experts,
     gated_norm,
     grouping,
     mlp,
@@ -63,6 +65,12 @@ _MLPS = (
     mlp.Parts(gate="w1", up="w3", down="w2", activation=None),
     mlp.Parts(gate="gate_up_proj", up="gate_up_proj", down="down_proj", activation="activation_fn"),
     mlp.Parts(gate="input_linear", up="input_linear", down="output_linear", activation="activation"),
+)
+_OF_EXPERTS = experts.Names(
+    weights=("gate_up_proj", "down_proj"),
+    biases=("gate_up_proj_bias", "down_proj_bias"),
+    alphas=("alpha", "swiglu_alpha"),
+    limits=("limit", "swiglu_limit"),
 )
 #: The function that the attention layers of a family call with the cosines and sines.
 ROPE_FUNCTION = "apply_rotary_pos_emb"
@@ -248,6 +256,14 @@ MLP = LayerRewrite(
     forward=block(mlp.compute, mlp.compute),
     expected_in=_LLAMAS,
 )
+EXPERTS = LayerRewrite(
+    "experts",
+    matches=lambda module: is_experts(type(module)),
+    verify=partial(experts.verify, _OF_EXPERTS),
+    decline=experts.decline,
+    forward=experts.forward_of,
+    expected_in=("gemma4", "gpt_oss", "granitemoe", "mixtral", "qwen3_moe", "qwen3_5_moe"),
+)
 ROPE = LayerRewrite(
     "RoPE",
     matches=_named("RotaryEmbedding"),
@@ -336,7 +352,7 @@ RECURRENCES = [
 ]
 #: ``installation.py`` swaps the layers that these match, and ``decisions.py`` verifies them.
 OF_LAYERS: tuple[LayerRewrite, ...] = (
-    *(NORM, GATED_NORM, MLP, ROPE, ATTENTION, SINKS, *RECURRENCES),
+    *(NORM, GATED_NORM, MLP, EXPERTS, ROPE, ATTENTION, SINKS, *RECURRENCES),
     *(GROUPS, GELU, DROPOUT, CONVOLUTION, EMULATED),
 )
 

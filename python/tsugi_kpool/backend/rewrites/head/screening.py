@@ -1,5 +1,6 @@
 """The loss of a training pass without most of its exact logits (``src/ops/head/head_loss.rs``)."""
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -20,13 +21,15 @@ _MIN_ROWS = 128
 _MIN_CLASSES = 30_000
 #: Autograd nodes that change no value. With the right shape at the end, they select no features either.
 _VIEWS = ("AliasBackward0", "SelectBackward0", "SliceBackward0", "ToCopyBackward0", "UnsqueezeBackward0")
-CHANGED = Refusal("the model scales, caps or selects its logits")
+CHANGED = Refusal("the model caps or selects its logits")
 _COARSE = Refusal("some rows need all exact logits")
 
 
 class Head(NamedTuple):
     weight: Tensor
     bias: Tensor | None
+    #: What the hidden states are multiplied by, for a model that scales them or its logits.
+    factor: float = 1.0
 
 
 def decline(rows: int, classes: int) -> Refusal | None:
@@ -41,32 +44,48 @@ def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | Refu
         logits = logits_of(hidden.detach()[:0].requires_grad_())
 
     heads, others = [], []
+    factors = [1.0, 1.0]  # after the layer, and before it
     node = logits.grad_fn
     while node is not None and node.next_functions:
         if weights := sparse_head.weights_of(node):
             heads.append(Head(*weights))
+        elif (factor := _factor_of(node)) is not None:
+            factors[bool(heads)] *= factor
         elif node.name() not in _VIEWS:
             others.append(node)
         node = node.next_functions[0][0]
 
     if len(heads) != 1:  # the layer is trained or quantized, or its precision may not be lowered
         return NOT_NEEDED
-    return CHANGED if others or heads[0].weight.shape != (logits.shape[1], hidden.shape[1]) else heads[0]
+    if others or heads[0].weight.shape != (logits.shape[1], hidden.shape[1]):
+        return CHANGED
+    weight, bias, _ = heads[0]
+    return Head(weight, None if bias is None else bias * factors[0], math.prod(factors))
+
+
+def _factor_of(node: torch.autograd.graph.Node) -> float | None:
+    """Return the constant that a node has multiplied by, or None for any other node."""
+    if node.name() not in ("MulBackward0", "DivBackward0") or node.next_functions[1][0] is not None:
+        return None
+    other = getattr(node, "_saved_other", None)
+    if not (isinstance(other, Tensor) and other.ndim == 0 and 0 < other < math.inf):
+        return None
+    return float(other) if node.name() == "MulBackward0" else 1 / float(other)
 
 
 def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
     """Return each row's loss, its entropy, and 1 if its target is the likeliest class."""
-    rows = hidden.detach().to(head.weight.dtype)
-    gradient, statistics = below_autograd(overload("_head_loss"), rows, *head, targets, SCALE)
+    rows = (hidden.detach() * head.factor).to(head.weight.dtype)
+    gradient, statistics = below_autograd(overload("_head_loss"), rows, head.weight, head.bias, targets, SCALE)
     left = statistics[:, 0].isnan().nonzero()[:, 0]
     count(_COARSE if len(left) else None)
 
     for part in left.split((len(rows) + 1) // 2) if len(left) else ():  # exact logits take twice the memory
         gradient[part], statistics[part] = _exactly(head, rows[part], targets[part])
-    return Chunk(hidden, gradient, statistics.unbind(1))
+    return Chunk(hidden, gradient.mul_(head.factor), statistics.unbind(1))
 
 
 def _exactly(head: Head, rows: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    logits = frozen.head_product(rows.requires_grad_(), *head)
+    logits = frozen.head_product(rows.requires_grad_(), head.weight, head.bias)
     of_logits, statistics = loss.softmax_gradient(logits, targets, SCALE)
     return torch.autograd.grad(logits, rows, of_logits)[0].float(), statistics[:, [0, 1, 4]]

@@ -7,8 +7,8 @@ must stay out of int8. None of this depends on the user's data or on the trainin
 
 import math
 import weakref
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 
 import torch
 import torch.nn.functional as F
@@ -18,10 +18,12 @@ from transformers import PretrainedConfig, PreTrainedModel
 
 from ....ops.int8 import Balanced, Passes
 from ....ops.quantized import quantized_linear
+from ...core.calls import CALLS
 from ...core.plan import is_linear, weight_of
 from ...core.refusal import Refusal
 from ...frozen import dense
-from ...frozen.quantized import INT8_KERNELS, is_quantized, read_layout
+from ...frozen.experts import Experts, Routing
+from ...frozen.quantized import HALF, INT8_KERNELS, is_quantized, read_layout
 from ...frozen.widened import product_of
 from .probe import Mismatch, noise
 from .twin import MAX_ELEMENTS, TwinBuilder
@@ -37,6 +39,10 @@ _MAX_SCALE = 2**10
 _BLOCK = 64
 #: A layer stays out of int8 if its relative error would be this many times that of random operands.
 _MAX_AMPLIFICATION = 2.5
+#: The relative error of experts whose three matmuls have random operands.
+_ERROR_OF_EXPERTS = 0.025
+#: The rows of all experts from which the sizes of their columns are estimated.
+_SAMPLED_ROWS = 256
 #: Flatter logits than a trained model's would hide their errors, so they are scaled to this standard deviation.
 _MIN_SPREAD = 2.0
 #: A sensitive model's layers are measured in this many groups, of which up to half may stay out of int8.
@@ -54,9 +60,9 @@ class Calibration:
 
 
 @torch.no_grad()
-def calibrate(model: PreTrainedModel, bound: float) -> Calibration:
+def calibrate(model: PreTrainedModel, mixtures: Mapping[nn.Module, Experts], bound: float) -> Calibration:
     """Return the scales of as many layers as keep the divergence within ``bound``, or else of all."""
-    builder = _RealTwinBuilder(model.get_output_embeddings())
+    builder = _RealTwinBuilder(model.get_output_embeddings(), mixtures)
     twin = builder.twin_of(model).eval()
     passes = _Passes(twin, builder.layers, seed=0)
     for each in builder.layers:
@@ -79,21 +85,21 @@ def calibrate(model: PreTrainedModel, bound: float) -> Calibration:
 class _Passes:
     """Passes of a twin over one set of tokens. The first one has no layer in int8."""
 
-    def __init__(self, twin: PreTrainedModel, layers: list["_Linear"], seed: int):
+    def __init__(self, twin: PreTrainedModel, layers: list["_Layer"], seed: int):
         self._twin, self._layers = twin, layers
         self._tokens = _tokens(twin.config.get_text_config(), seed)
         self._exact = self._predict([])
 
-    def divergence_with(self, in_int8: list["_Linear"]) -> float:
+    def divergence_with(self, in_int8: list["_Layer"]) -> float:
         return _divergence(self._predict(in_int8), self._exact)
 
-    def _predict(self, in_int8: list["_Linear"]) -> Tensor:
+    def _predict(self, in_int8: list["_Layer"]) -> Tensor:
         for each in self._layers:
             each.uses_int8 = each in in_int8
         return self._twin.forward(input_ids=self._tokens, use_cache=False, return_dict=True).logits.float()
 
 
-def _without_most_sensitive(layers: list["_Linear"], passes: _Passes) -> Iterator[list["_Linear"]]:
+def _without_most_sensitive(layers: list["_Layer"], passes: _Passes) -> Iterator[list["_Layer"]]:
     """Yield the layers without one group of consecutive ones, then without two, and so on."""
     count = min(_GROUPS, len(layers))
     groups = [layers[index * len(layers) // count : (index + 1) * len(layers) // count] for index in range(count)]
@@ -105,7 +111,7 @@ def _without_most_sensitive(layers: list["_Linear"], passes: _Passes) -> Iterato
 def _sensitive_in_backward(twin: nn.Module) -> Iterator[nn.Module]:
     """If large inputs of a layer cancel, so do their gradients in the other layers of its block."""
     for block in twin.modules():
-        layers = [each for each in block.children() if isinstance(each, _Linear)]
+        layers = [each for each in block.children() if isinstance(each, _Layer)]
         cancels = any(each.is_sensitive for each in layers)
         yield from (each.layer for each in layers if cancels or each.has_uneven_rows)
 
@@ -123,27 +129,52 @@ def _tokens(config: PretrainedConfig, seed: int) -> Tensor:
     return (classes / 64**spread).long()
 
 
-class _Linear(nn.Module):
-    """Multiplies by a frozen layer's weight with the kernels of training. Its result is in float32."""
+class _Layer(nn.Module):
+    """Computes a frozen layer with the kernels of training. Its result is in float32."""
 
     layer: nn.Module
-    bias: Tensor | None
 
     def __init__(self, layer: nn.Module):
         super().__init__()
-        vars(self).update(layer=layer, weight=layer.weight, bias=layer._parameters["bias"])
+        vars(self).update(layer=layer)
         self.scales: Tensor | None = None
         self.is_sensitive = self.has_uneven_rows = False
         self.is_calibrating, self.uses_int8 = True, False
 
+    def _passes(self) -> Passes:
+        return _in_int8(self.scales) if self.uses_int8 and self.scales is not None else "off"
+
+
+def _in_int8(scales: Tensor) -> Balanced:
+    return Balanced(scales, torch.arange(_ROWS) * _LENGTH, "off")
+
+
+def _dtype_for_blocks() -> torch.dtype:
+    return torch.float32 if torch.float32 in INT8_KERNELS else torch.float16  # with AMX, only the latter has int8
+
+
+def _balanced_scales(of_input: Tensor, of_weight: Tensor) -> Tensor:
+    """Give each column the same norm in both operands. One that is idle here may be active on other tokens."""
+    scales = (of_input.hypot(of_input.median() / 2) / of_weight).sqrt()
+    return (scales / scales.nanmedian()).nan_to_num(1).clamp(1 / _MAX_SCALE, _MAX_SCALE)
+
+
+class _Linear(_Layer):
+    bias: Tensor | None
+
+    def __init__(self, layer: nn.Module):
+        super().__init__(layer)
+        vars(self).update(weight=layer.weight, bias=layer._parameters["bias"])
+
     def forward(self, x: Tensor) -> Tensor:
-        has_tokens = x.shape[:-1] == (_ROWS, _LENGTH)
-        if has_tokens and self.is_calibrating:
-            y = self._calibrate(x.float())
-        elif has_tokens and self.uses_int8 and self.scales is not None:
-            y = self._multiply(x, Balanced(self.scales, torch.arange(_ROWS) * _LENGTH, "off"))
-        else:
+        is_router = CALLS in vars(self.layer) and vars(self.layer)[CALLS].is_head
+        has_tokens = x.shape[:-1] in ((_ROWS, _LENGTH), (_ROWS * _LENGTH,))  # the latter in a shared expert
+        if is_router or not has_tokens:
             y = self._multiply(x)
+        elif self.is_calibrating:
+            y = self._calibrate(x.float().reshape(_ROWS, _LENGTH, -1)).view(*x.shape[:-1], -1)
+        else:
+            y = self._multiply(x, self._passes())
         return y if self.bias is None else y + self.bias
 
     def _calibrate(self, x: Tensor) -> Tensor:
@@ -165,18 +196,15 @@ class _Linear(nn.Module):
         plan = read_layout(self.layer)
         if isinstance(plan, Refusal):
             raise Mismatch(plan)
-        dtype = torch.float32 if torch.float32 in INT8_KERNELS else torch.float16  # with AMX, only the latter has int8
-        return quantized_linear(x.to(dtype), plan.weight, None, plan.sizes, (True, int8), is_backward).float()
+        x = x.to(_dtype_for_blocks())
+        return quantized_linear(x, plan.weight, None, plan.sizes, (True, int8), is_backward).float()
 
     def _balance(self, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the scales for which the error is least, or None if even that is too large."""
         of_input = x.norm(dim=0)
         combinations = self._multiply(noise(_COMBINATIONS, y.shape[1]), is_backward=True)
         of_weight = combinations.square().mean(0).sqrt()
-
-        # Each column gets the same norm in both operands. One that is idle here may be active on other tokens.
-        scales = (of_input.hypot(of_input.median() / 2) / of_weight).sqrt()
-        scales = (scales / scales.nanmedian()).nan_to_num(1).clamp(1 / _MAX_SCALE, _MAX_SCALE)
+        scales = _balanced_scales(of_input, of_weight)
 
         # A block's error is proportional to the norms of its operands, however much their products cancel.
         errors = _norms_of_blocks(of_input / scales) * _norms_of_blocks(of_weight * scales) / math.sqrt(_BLOCK)
@@ -198,19 +226,54 @@ class _Head(_Linear):
         return logits if self.bias is None else logits + self.bias[:_CLASSES]
 
 
+class _Experts(_Layer):
+    """All experts of a layer share the column scales of their input."""
+
+    def __init__(self, layer: nn.Module, experts: Experts):
+        super().__init__(layer)
+        dtype = experts.matrices[-1].dtype
+        self._dtype = _dtype_for_blocks() if experts.is_quantized or dtype not in HALF else dtype
+        self._experts = replace(experts, biases=[bias.to(self._dtype) for bias in experts.biases], allows_int16=True)
+
+    def forward(self, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
+        def compute(int8: Passes) -> Tensor:
+            routing = Routing(top_k_index, top_k_weights)
+            return self._experts.compute(hidden_states.to(self._dtype), routing, int8).float()
+
+        y = compute(self._passes())
+        if self.is_calibrating and len(y) == _ROWS * _LENGTH:
+            is_later = torch.arange(len(y)) % _LENGTH > 0
+            scales = _balanced_scales(hidden_states[is_later].float().norm(dim=0), self._sizes_of_columns())
+            error = (compute(_in_int8(scales)) - y)[is_later].norm()
+            self.is_sensitive = not error <= _MAX_AMPLIFICATION * _ERROR_OF_EXPERTS * y[is_later].norm()
+            self.scales = None if self.is_sensitive else scales
+        return y
+
+    def _sizes_of_columns(self) -> Tensor:
+        samples = []
+        for matrix in self._experts.matrices[:-1]:
+            step = matrix.shape[:-1].numel() // _SAMPLED_ROWS | 1
+            rows = matrix[::step] if matrix.ndim == 2 else matrix[:, ::step]
+            samples.append(rows.float().square().reshape(-1, matrix.shape[-1]))
+        return torch.cat(samples).mean(0).sqrt()
+
+
 class _RealTwinBuilder(TwinBuilder):
     """Builds a twin that shares the model's large weights, and computes in float32 between them."""
 
-    def __init__(self, head: nn.Module):
+    def __init__(self, head: nn.Module, mixtures: Mapping[nn.Module, Experts]):
         super().__init__()
-        self._of_head = set(head.modules())
-        self.layers: list[_Linear] = []
+        self._of_head, self._mixtures = set(head.modules()), mixtures
+        self.layers: list[_Layer] = []
 
     def _build(self, module: nn.Module) -> nn.Module:
         if isinstance(module, BaseTunerLayer):
             return self.twin_of(module.get_base_layer())
         if is_linear(module) or is_quantized(module):
             self.layers.append(_Head(module) if module in self._of_head else _Linear(module))
+            return self.layers[-1]
+        if module in self._mixtures:
+            self.layers.append(_Experts(module, self._mixtures[module]))
             return self.layers[-1]
         if isinstance(module, nn.Embedding):
             return self._embedding(module)
