@@ -114,10 +114,15 @@ def weighted(rank):
 
 def bounded(rank, folder):
     """The last rank stalls until the others wait. Return how far they had come, and what they said."""
+
+    def notice(*arguments):
+        if f"rank {LAST} on" in arguments[-1]:
+            reach(folder, rank, 1000)
+
     log = logging.getLogger("tsugi_kpool.sync.ahead")
     with (
         mock.patch.multiple(lead, MAX_LEAD_STEPS=20, _FIRST_LEAD_STEPS=20),
-        mock.patch.object(log, "warning", side_effect=lambda *_: reach(folder, rank, 1000)) as said,
+        mock.patch.object(log, "warning", side_effect=notice) as said,
     ):
         run, furthest = Run(), None
         for step in range(200):
@@ -313,8 +318,8 @@ def test_a_rank_waits_beyond_its_lead_and_says_for_whom(results):
     furthest, said, weights = zip(*results["bounded"])
     assert 20 <= furthest[LAST] < 100 and all_equal(weights)
     for rank in range(LAST):
-        (message,) = said[rank]
-        assert message.startswith(f"rank {rank} is ") and f"rank {LAST} on {os.uname().nodename}" in message
+        assert len(said[rank]) <= 2 and all(message.startswith(f"rank {rank} is ") for message in said[rank])
+        assert any(f"rank {LAST} on {os.uname().nodename}" in message for message in said[rank])
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -34,7 +34,7 @@ class AheadSync(CollectiveSync):
 
     def __init__(self, *args: Any, **kwargs: Any):
         super().__init__(*args, **kwargs)
-        self._noticed_at = -math.inf
+        self._noticed_at = {False: -math.inf, True: -math.inf}  # by whether the reports showed a slow rank
         self._is_alone = False
         self._deferred: list[Callable[[], None]] = []  # by the stand-in
         self._stand_in = StandIn(self._answer, self.device)
@@ -93,12 +93,18 @@ class AheadSync(CollectiveSync):
             self._undo_if_nonfinite()
 
     def _notice_lead(self, step: int) -> None:
-        if self._transfer is None or time.monotonic() < self._noticed_at + _LEAD_NOTICE_S:
+        """Say for whom this rank waits. The reports may show a slow rank only after the sync that is now late."""
+        if self._transfer is None:
             return
-        self._noticed_at = time.monotonic()
         slowest, late = self._pacing.slowest_step, []
         if self._reports and slowest < self._reports[self.rank].step - self._pacing.span:
             late = [name for name, report in zip(self._ranks.names, self._reports) if report.step == slowest]
+
+        is_reported = bool(late)
+        if time.monotonic() < self._noticed_at[is_reported] + _LEAD_NOTICE_S:
+            return
+        self._noticed_at[False] = self._noticed_at[is_reported] = time.monotonic()
+
         late = late or self._transfer.late_ranks()
         whom = ", ".join(map(self._ranks.label, late)) or "the network"
         _log.warning("rank %d is %d steps ahead, and waits for %s", self._ranks.me, step - slowest, whom)
