@@ -93,5 +93,6 @@ def test_a_notebook_runs_and_shows_what_it_showed(path, tmp_path, monkeypatch):
 
 
 def without_numbers(outputs: list[dict]) -> str:
-    """Mask numbers, because timings and the last digits of losses depend on the machine."""
-    return re.sub(r"[\d.]+", "0", re.sub(r" +", " ", json.dumps(outputs)))
+    """Mask what depends on the machine: timings, the last digits of losses, and whether a rank was waited for."""
+    text = re.sub(r', " +waited for [^"]*"', "", json.dumps(outputs))
+    return re.sub(r"[\d.]+", "0", re.sub(r" +", " ", text))
