@@ -31,6 +31,7 @@ TEXT = {
     **dict.fromkeys(("gemma2", "olmo3"), _SLIDING),
     "gpt2": dict(resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0),
     "gpt_neox": {},
+    "cohere": {},
     "gemma4_text": _GEMMA4,
     "gemma4_unified_text": _GEMMA4,
     "lfm2": dict(layer_types=["conv", "full_attention"]),

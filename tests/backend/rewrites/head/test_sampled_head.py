@@ -71,7 +71,8 @@ def compare(model, loss_of=own_loss, limit=0.01):
         ("llama", {}, SCREENED),
         ("phi", {}, SCREENED),  # with a bias
         ("gemma2", dict(final_logit_softcapping=30.0), SPARSE),
-        ("granite", dict(logits_scaling=0.7), SPARSE),
+        ("granite", dict(logits_scaling=0.7), SCREENED),  # which divides its logits
+        ("cohere", dict(logit_scale=1.3), SCREENED),  # which multiplies them
     ],
 )
 @pytest.mark.parametrize("is_reentrant", [False, True])

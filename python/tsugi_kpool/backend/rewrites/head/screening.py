@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -68,9 +68,13 @@ def _factor_of(node: torch.autograd.graph.Node) -> float | None:
     if node.name() not in ("MulBackward0", "DivBackward0") or node.next_functions[1][0] is not None:
         return None
     other = getattr(node, "_saved_other", None)
-    if not (isinstance(other, Tensor) and other.ndim == 0 and 0 < other < math.inf):
+    if not (isinstance(other, Tensor) and other.ndim == 0):
         return None
-    return float(other) if node.name() == "MulBackward0" else 1 / float(other)
+
+    constant = cast(float, other.tolist())  # under a dispatch mode, no operator takes a wrapped Python number
+    if not 0 < constant < math.inf:
+        return None
+    return constant if node.name() == "MulBackward0" else 1 / constant
 
 
 def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
