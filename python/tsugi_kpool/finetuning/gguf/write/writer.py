@@ -85,7 +85,7 @@ class GgufModel:
             yield self._tensors[name].contiguous().numpy()
             return
 
-        for chunk in self._tensors[name].flatten().split(_CHUNK):
+        for chunk in self._tensors[name].contiguous().flatten().split(_CHUNK):
             values = chunk.to(_DTYPES.get(kind, torch.float32))
             if not all(bound.isfinite() for bound in values.aminmax()):
                 raise UnsupportedError(f"{name} has values that are not finite in {kind.name}")
