@@ -165,6 +165,7 @@ def _largest_magnitude(blocks: Tensor) -> Factors:
     return blocks[:, :4].flatten().clone().view(torch.float32)[:, None], None
 
 
+_LOW_HALVES = 0x0F0F0F0F0F0F0F0F
 #: Twice the numbers of FP4 with two bits of exponent.
 _MXFP4 = (0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12)
 _NF4 = (
@@ -201,3 +202,15 @@ def decode(rows: Tensor, format: str, into: Target = torch.float32) -> Tensor:
 
     values = torch.from_numpy(gguf.dequantize(rows.cpu().numpy(), gguf.GGMLQuantizationType[format]))
     return into.copy_(values) if isinstance(into, Tensor) else values.to(rows.device, into)
+
+
+def mxfp4_blocks(codes: Tensor, scales: Tensor) -> Tensor:
+    """Return GGUF's rows for a checkpoint's uint8 ``codes``, [..., blocks, 16], and ``scales``, [..., blocks].
+
+    A checkpoint has the codes 2 i and 2 i + 1 of a block in its byte i, where GGUF has the codes i and 16 + i.
+    """
+    first, second = codes.view(torch.int64).unbind(-1)
+    even = (first & _LOW_HALVES) | (second & _LOW_HALVES) << 4
+    odd = (first >> 4 & _LOW_HALVES) | (second & ~_LOW_HALVES)
+    pairs = even.view(torch.uint8).short() | odd.view(torch.uint8).short() << 8
+    return torch.cat([scales[..., None], pairs.view(torch.uint8).view(codes.shape)], -1).flatten(-2)

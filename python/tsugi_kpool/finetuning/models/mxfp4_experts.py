@@ -3,11 +3,11 @@
 import copy
 
 import torch
-from torch import Tensor
 from transformers import GptOssForCausalLM, PreTrainedModel
 
 from ... import ops
 from ...backend.frozen.expert_weight import ExpertLayout, ExpertWeight
+from ...backend.frozen.gguf_blocks import mxfp4_blocks
 from ...backend.frozen.gguf_weight import GgufWeight
 from ..errors import FinetuneError
 from .checkpoint import Checkpoint
@@ -15,7 +15,6 @@ from .source import ModelSource
 
 #: The values in a block.
 _BLOCK = 32
-_LOW_HALVES = 0x0F0F0F0F0F0F0F0F
 
 
 def stays_in_mxfp4(source: ModelSource, device: torch.device) -> bool:
@@ -54,21 +53,11 @@ def _experts(checkpoint: Checkpoint, name: str, dtype: torch.dtype) -> ExpertWei
 
     experts, rows, blocks_per_row = scales.shape
     count = 2 if name.endswith("gate_up_proj") else 1
-    stored = torch.empty(count, experts, rows // count, blocks_per_row, 1 + _BLOCK // 2, dtype=torch.uint8)
+    stored = torch.empty(count, experts, rows // count, blocks_per_row * (1 + _BLOCK // 2), dtype=torch.uint8)
     for expert in range(experts):
-        reordered = _in_gguf_order(codes[expert])
+        blocks = mxfp4_blocks(codes[expert], scales[expert])
         for index, part in enumerate(stored):
-            part[expert, ..., 0] = scales[expert, index::count]
-            part[expert, ..., 1:] = reordered[index::count]
+            part[expert] = blocks[index::count]
 
-    parts = [GgufWeight(part.flatten(0, 1).flatten(1), "MXFP4", blocks_per_row * _BLOCK, dtype) for part in stored]
+    parts = [GgufWeight(part.flatten(0, 1), "MXFP4", blocks_per_row * _BLOCK, dtype) for part in stored]
     return ExpertWeight(parts, ExpertLayout(experts, is_interleaved=count == 2, is_transposed=True))
-
-
-def _in_gguf_order(codes: Tensor) -> Tensor:
-    """A checkpoint has the codes 2 i and 2 i + 1 of a block in its byte i, where GGUF has the codes i and 16 + i."""
-    first, second = codes.view(torch.int64).unbind(-1)
-    even = (first & _LOW_HALVES) | (second & _LOW_HALVES) << 4
-    odd = (first >> 4 & _LOW_HALVES) | (second & ~_LOW_HALVES)
-    pairs = even.view(torch.uint8).short() | odd.view(torch.uint8).short() << 8
-    return pairs.view(torch.uint8).view(codes.shape)

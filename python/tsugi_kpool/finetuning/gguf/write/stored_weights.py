@@ -5,6 +5,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ....backend.frozen.gguf_blocks import mxfp4_blocks
 from ..errors import UnsupportedError
 from .inputs import Checkpoint
 
@@ -36,7 +37,7 @@ class StoredWeight(NamedTuple):
             scales = checkpoint[self.keys[1]]
             _check_shape(self.keys[1], scales, (experts, outputs, inputs // _MXFP4_VALUES))
             _check_shape(self.keys[0], first, (*scales.shape, _MXFP4_VALUES // 2))
-            return torch.stack([*map(_mxfp4_blocks, first, scales)]).mT
+            return torch.stack([*map(mxfp4_blocks, first, scales)]).mT
         if len(self.keys) == 1:
             _check_shape(self.keys[0], first, shape)
             return first
@@ -69,12 +70,6 @@ def _keys_of_experts(name: str, experts: int) -> list[list[str]]:
         [f"{module}.{expert}.{projection}.weight" for expert in range(experts) for projection in projections]
         for projections in _PROJECTIONS.get(parameter, ())
     ]
-
-
-def _mxfp4_blocks(codes: Tensor, scales: Tensor) -> Tensor:
-    """A checkpoint has neighboring codes in one byte. A block has its scale, and then the codes i and i + 16."""
-    low, high = torch.stack([codes & 15, codes >> 4], -1).flatten(-2).chunk(2, -1)
-    return torch.cat([scales[..., None], low | (high << 4)], -1).flatten(-2)
 
 
 def _check_shape(key: str, tensor: Tensor, expected: tuple[int, ...]) -> None:
