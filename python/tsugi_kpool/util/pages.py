@@ -8,7 +8,7 @@ import functools
 import mmap
 import sys
 
-_MADV_WILLNEED, _MADV_HUGEPAGE, _MADV_POPULATE_READ = 3, 14, 22
+_MADV_NORMAL, _MADV_SEQUENTIAL, _MADV_WILLNEED, _MADV_HUGEPAGE, _MADV_POPULATE_READ = 0, 2, 3, 14, 22
 #: Linux cuts each MADV_WILLNEED to the disk's read-ahead size, which is at least this by default.
 _WILLNEED_BYTES = 2**17
 _CURRENT_PROCESS = ctypes.c_void_p(-1)
@@ -28,7 +28,12 @@ def fetch_pages(address: int, size: int) -> None:
 def _populate(start: int, end: int) -> bool:
     """Read and map the pages, which Linux can since 5.14. In huge pages, 1 GB took 0.03 CPU seconds instead of 0.3."""
     _advise(start, end, _MADV_HUGEPAGE)
-    return _advise(start, end, _MADV_POPULATE_READ)
+
+    # Once many faults have missed the cache, Linux reads single pages, unless the access is declared sequential.
+    _advise(start, end, _MADV_SEQUENTIAL)
+    is_read = _advise(start, end, _MADV_POPULATE_READ)
+    _advise(start, end, _MADV_NORMAL)  # sequential pages would be evicted however recently they were used
+    return is_read
 
 
 def _advise(start: int, end: int, advice: int) -> bool:
