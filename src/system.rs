@@ -4,11 +4,11 @@ use std::ffi::{CStr, c_void};
 
 /// Asks for huge pages behind a large new tensor, as NumPy does for its arrays.
 ///
-/// From 32 MiB on, glibc maps every allocation anew, so that the logits of each step would fault in one small page at a time.
+/// glibc maps each allocation anew from 32 MiB on, and from 4 MiB in `train`. It would then fault in one small page at a time.
 #[cfg(target_os = "linux")]
 pub fn advise_huge_pages(data: *const u8, bytes: usize) {
     const HUGE_PAGE: usize = 2 << 20;
-    if bytes >= 16 * HUGE_PAGE {
+    if bytes >= 2 * HUGE_PAGE {
         let skipped = data.align_offset(HUGE_PAGE);
         let length = (bytes - skipped) / HUGE_PAGE * HUGE_PAGE;
         // SAFETY: the range is inside the allocation, and the advice changes no data. It fails harmlessly without huge pages.

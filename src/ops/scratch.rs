@@ -1,8 +1,7 @@
 //! Temporary matrices, and copies between the rows of matrices.
 
 use crate::cpu::num::Stored;
-use crate::cpu::zeros;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::host::parallel_for;
 use crate::tensor::{DType, Mat, MatMut};
 use crate::with_float;
@@ -19,8 +18,16 @@ pub(crate) struct Scratch {
 impl Scratch {
     pub fn new(op: &'static str, dtype: DType, rows: usize, cols: usize) -> Result<Self> {
         let bytes = rows.saturating_mul(cols).saturating_mul(dtype.size());
+        // New pages are zero already. The threads that use them then fault them in, instead of this one.
+        let data = bytemuck::try_zeroed_vec(bytes.div_ceil(8)).map_err(|()| Error::Internal {
+            op,
+            what: format!("no memory for {bytes} bytes of an intermediate result"),
+        })?;
+        #[cfg(feature = "extension")]
+        crate::system::advise_huge_pages(<*const u64>::cast(data.as_ptr()), bytes);
+
         Ok(Scratch {
-            data: zeros(op, bytes.div_ceil(8))?,
+            data,
             dtype,
             rows,
             cols,
