@@ -31,6 +31,7 @@ ALWAYS = {
 OPERATORS = {
     "RMSNorm": ("_rms_norm", 1),
     "gated MLP": ("_gated", 1),
+    "experts": ("_experts", 1),
     "RoPE": ("_rope", 2),
     "attention": ("_attention", 1),
     "GELU": ("_activation", 1),

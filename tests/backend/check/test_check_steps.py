@@ -25,6 +25,9 @@ PATHS = {
     "int8 forward": ("_lora_apply", {"int8": "all"}, "worst int8 GEMM"),
     "int8 forward with a balance": ("_lora_apply", {"int8": "all", "logits": False}, "worst int8 GEMM"),
     "int16": ("_lora_backward", {"int8": "off"}, "worst frozen GEMM"),
+    "int8 backward of experts": ("_experts_backward", {}, "worst int8 experts"),
+    "int8 forward of experts": ("_experts", {"int8": "all"}, "worst int8 experts"),
+    "experts": ("_experts_backward", {"int8": "off"}, "gradient"),
     "sparse head": ("_head_backward", {}, "worst sparse output layer"),
     "screened logits": ("_head_loss", {"logits": False}, "worst screened logits"),
 }
@@ -43,7 +46,7 @@ class Faulty:
     def __call__(self, **named):
         result = self._op(**named)
         if named.get("allow_int8") or not self._only_int8:
-            first = result[0] if isinstance(result, tuple) else result
+            first = result[0] if isinstance(result, tuple | list) else result
             first *= 1 + 0.1 * torch.randn(first.shape, generator=torch.Generator().manual_seed(0))
         return result
 
@@ -53,7 +56,8 @@ class Faulty:
 def test_a_fault_in_a_kernel(path, monkeypatch, precision):
     name, options, subject = PATHS[path]
     precision("medium")
-    model = wide_llama(vocab_size=30_011 if "head" in name else 256)
+    fields = dict(model_type="mixtral", num_local_experts=2) if "experts" in name else {}  # no token is rerouted
+    model = wide_llama(vocab_size=30_011 if "head" in name else 256, **fields)
     model.get_output_embeddings().weight *= 8  # as in a pretrained model, few tokens are likely
     use_backend(model, **options)
     right = check_backend(model, BATCH)

@@ -196,7 +196,7 @@ def test_a_model_that_becomes_sensitive_is_declined():
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"model_type": "mixtral"}, "other experts"),
+        ({"model_type": "mixtral", "hidden_act": "relu"}, "the experts keep their own code"),
         ({"lora": {"init_lora_weights": "pissa"}}, "without its pissa adapter"),
         ({"lora": {"bias": "all"}, "attention_bias": True}, "bias is trained"),
     ],

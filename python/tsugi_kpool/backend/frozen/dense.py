@@ -121,7 +121,8 @@ def frozen_weights(layer: nn.Module) -> list[Tensor]:
 
 def quantized_experts(layer: nn.Module) -> ExpertWeight | None:
     """Return the first weight of experts that stay in their blocks."""
-    return next((each for each in layer._parameters.values() if isinstance(each, ExpertWeight)), None)
+    weights: list[Tensor | None] = [*layer._parameters.values()]
+    return next((each for each in weights if isinstance(each, ExpertWeight)), None)
 
 
 def frozen_layers(model: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:

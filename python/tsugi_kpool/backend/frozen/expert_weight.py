@@ -82,7 +82,7 @@ class ExpertWeight(Tensor):
             target.copy_(self.decode_expert(expert))
         return values
 
-    def multiply(self, x: Tensor, expert: int) -> Tensor:
+    def project(self, x: Tensor, expert: int) -> Tensor:
         """Return an expert's outputs for the inputs x. No decoded weight is kept for the backward pass."""
         return self._joined([F.linear(x, part) for part in self.parts_of(expert)], dim=1)
 
@@ -177,5 +177,5 @@ def _grouped_matmul(
     bounds = [0, *offs.tolist(), len(x)]
     *groups, rest = x.split([end - start for start, end in itertools.pairwise(bounds)])
     with torch.autocast(x.device.type, enabled=False):
-        products = [weight.multiply(rows, expert) for expert, rows in enumerate(groups) if len(rows)]
+        products = [weight.project(rows, expert) for expert, rows in enumerate(groups) if len(rows)]
     return torch.cat([*products, rest.new_zeros(len(rest), weight.shape[2])])

@@ -160,10 +160,10 @@ class _Experts(torch.autograd.Function):
 
         routing = Routing(indices, weights)
         if must_be_composed(grad, None):
-            of_x, *of_others = _gradients_by_torch(experts, grad, x, routing)
+            gradients: Sequence[Tensor | None] = _gradients_by_torch(experts, grad, x, routing)
         else:
-            of_x, *of_others = experts.backward(grad, projected, x, routing, ctx.int8)
-        return None, None, of_x, None, *of_others
+            gradients = experts.backward(grad, projected, x, routing, ctx.int8)
+        return None, None, gradients[0], None, *gradients[1:]
 
 
 _apply = eager_apply(_Experts)

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from contextlib import AbstractContextManager
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from ..core.calls import DecoderCalls
@@ -102,15 +102,15 @@ def _calibration_of(model: PreTrainedModel, layers: list[nn.Module], bound: floa
     if isinstance(mixtures, Refusal):
         return mixtures
     linear = [layer for layer in layers if layer not in mixtures]
-    weights = [layer.get_parameter("weight") for layer in linear]
+    weights: list[Tensor] = [layer.get_parameter("weight") for layer in linear]
     if not all(is_quantized(layer) or is_plain(weight) and weight.is_cpu for layer, weight in zip(linear, weights)):
         return Refusal("the weights are sharded or offloaded")
 
     weights += (matrix for each in mixtures.values() for matrix in each.matrices if is_plain(matrix))
     identity = bound, *((each.data_ptr(), each.is_inference() or each._version) for each in weights)
     if model not in _calibrations or _calibrations[model][0] != identity:
-        probe = functools.partial(calibrate, model, mixtures, bound)
-        _calibrations[model] = identity, _refuse_model(model) or run_probe(probe)
+        refusal, probe = _refuse_model(model), functools.partial(calibrate, model, mixtures, bound)
+        _calibrations[model] = identity, refusal if refusal else run_probe(probe)
     return _calibrations[model][1]
 
 

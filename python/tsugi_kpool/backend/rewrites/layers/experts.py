@@ -9,7 +9,7 @@ import functools
 import itertools
 import math
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -74,8 +74,11 @@ def verify(names: Names, layer: Candidate) -> Form | Refusal:
     refusals = (layer.refuse_code("transformers.activations", part=part) for part in module.children())
     if reason := layer.refuse_code("transformers.integrations.moe") or next(filter(None, refusals), None):
         return reason
+    if reason := refuse_implementation(module):
+        return reason
+
     form = Form(names, Gate(0), len(tensors) > len(names.weights), own["is_transposed"])
-    return refuse_implementation(module) or layer.probe(functools.partial(_probe, form, module), *module.children())
+    return layer.probe(functools.partial(_probe, form, module), *module.children())
 
 
 def _probe(form: Form, module: nn.Module) -> Form:
@@ -137,9 +140,10 @@ def _possible_gates(names: Names, module: nn.Module) -> Iterator[Gate]:
 
 def read(form: Form, module: nn.Module) -> Experts | Refusal:
     """Return the operands as they are now, with the adapters that are active in this call."""
-    weights = [vars(module).get(name, module._parameters.get(name)) for name in form.names.weights]
+    own = module._parameters | vars(module)  # getattr would compute a parametrized weight
+    weights = cast(list[Tensor | FactoredWeight], [own.get(name) for name in form.names.weights])
     bases = [each.base if isinstance(each, FactoredWeight) else each for each in weights]
-    biases = [vars(module).get(name, module._parameters.get(name)) for name in form.names.biases if form.has_biases]
+    biases = cast(list[Tensor], [own.get(name) for name in form.names.biases if form.has_biases])
     if reason := next(filter(None, (_refuse_tensor(form, each) for each in (*bases, *biases))), None):
         return reason
 
