@@ -383,15 +383,15 @@ def _with_one_unit(first: str, second: str) -> str:
 def mixtures_table() -> str:
     header = ["Passes of 2,048 tokens", "File GB", "Free GB", "Peak GB", "GB read per step (GB/s of the disk)"]
     header += ["ms per token (over dense)", "GB with the whole file (estimate)", "Minutes (estimate)"]
-    file = RESULTS / "train" / "mixtures.json"
-    if not file.exists():
-        return table(header, [["not run", *[""] * (len(header) - 1)]])
-
-    results = json.loads(file.read_text())
+    results = json.loads((RESULTS / "train" / "mixtures.json").read_text())
     formats = ["{file_gb:.1f}", "{free_gb:g}", "{peak_gb:.1f}", "{read_gb_per_step:.1f} ({disk_gb_per_s:.1f})"]
     formats += ["{ms_per_token:.1f} ({over_dense:.2f}×)", "{with_whole_file_gb:.1f} ({estimated_gb:.1f})"]
     formats += ["{minutes:.1f} ({estimated_minutes:g})"]
-    rows = [[MIXTURES[row["model"]], *(each.format(**row) for each in formats)] for row in results["rows"]]
+
+    rows = []
+    for row in results["rows"]:
+        label = MIXTURES[row["model"]] + (", checkpointing" if "checkpointing" in row["passes"] else "")
+        rows.append([label, *(each.format(**row) for each in formats)])
     return table(header, rows)
 
 

@@ -3,6 +3,7 @@
 The files have random weights, and take 33 GB. The dense one has the active weights of Qwen3-30B-A3B. Each run begins
 with its file on the disk, while this process holds all memory but the stated amount, so turn swapping off.
 A step has 8 rows of 256 tokens. The last one is timed, because the first includes the probes.
+A case is MODEL,GB or MODEL,GB,OPTION. Its time is compared with that of the latest dense case.
 """
 
 import argparse
@@ -26,12 +27,15 @@ from torch import Tensor, nn
 from benches import measure
 from benches.training import mixture_files, needs
 from benches.training.trainer import MODEL
-from tsugi_kpool import load_gguf
+from tsugi_kpool import load_gguf, use_backend
 from tsugi_kpool.finetuning.models.limits import free_host_memory
 
 ROWS, LENGTH = 8, 256
-#: Each has a model, and the free memory in GB.
-CASES = ("dense,22", "qwen3-30b-a3b,22", "qwen3-30b-a3b,12", "gpt-oss-20b,15")
+#: Each has a model, the free memory in GB, and any options of the command.
+CASES = (
+    *("dense,22,--gradient-checkpointing", "qwen3-30b-a3b,22,--gradient-checkpointing"),
+    *("dense,22", "qwen3-30b-a3b,22", "qwen3-30b-a3b,12", "gpt-oss-20b,15"),
+)
 #: Linux can find a little more memory than it calls available.
 _UNDERSTATED = 0.25e9
 #: The dense model gets the passes and the adapters that the others have by default.
@@ -67,14 +71,16 @@ def prepare(folder: Path, name: str, layers: int | None) -> tuple[Path, Row]:
 def routing_of(path: Path, experts: int) -> Row:
     """Return the rows of some experts relative to the mean, averaged over the layers."""
     model, tokenizer = load_gguf(path)
+    use_backend(model)
     loads = []
 
-    def count(_: nn.Module, arguments: tuple[Tensor, ...]) -> None:
-        rows = arguments[1].flatten().bincount(minlength=experts)
+    def count(router: nn.Module, arguments: object, outputs: tuple[Tensor, ...]) -> None:
+        rows = outputs[-1].flatten().bincount(minlength=experts)
         loads.append(np.quantile(rows / rows.float().mean(), [0.1, 0.9, 1]))
 
-    for layer in model.model.layers:
-        layer.mlp.experts.register_forward_pre_hook(count)
+    for name, module in model.named_modules():
+        if name.endswith((".gate", ".router")):
+            module.register_forward_hook(count)
     hidden = model.model(torch.tensor(tokenizer(random_rows(ROWS // 2)).input_ids)).last_hidden_state
     assert hidden.isfinite().all()
     return dict(zip(("load_10th_percentile", "load_90th_percentile", "load_busiest"), np.mean(loads, 0).tolist()))
@@ -134,12 +140,12 @@ def train(path: Path, free_gb: float, steps: int, options: list[str]) -> Row:
 
 def run(options: argparse.Namespace) -> Iterator[Row]:
     dense_ms = None
-    for name, free_gb in (case.split(",") for case in options.cases):
+    for name, free_gb, *given in (case.split(",") for case in options.cases):
         path, routing = prepare(options.folder, name, options.layers)
         row: Row = {"model": name, "file_gb": path.stat().st_size / 1e9, **routing}
         if not options.only_write:
             row |= {"free_gb": float(free_gb), "disk_gb_per_s": disk_rate(path) / 1e9}
-            row |= train(path, float(free_gb), options.steps, _AS_A_MIXTURE if name == "dense" else [])
+            row |= train(path, float(free_gb), options.steps, given + (_AS_A_MIXTURE if name == "dense" else []))
             dense_ms = row["ms_per_token"] if name == "dense" else dense_ms
             row |= {"over_dense": float(row["ms_per_token"]) / float(dense_ms)} if dense_ms else {}
         yield row
@@ -148,7 +154,7 @@ def run(options: argparse.Namespace) -> Iterator[Row]:
 def main(arguments: list[str]) -> None:
     parser = argparse.ArgumentParser(prog="python -m benches mixtures", description=__doc__)
     parser.add_argument("folder", type=Path, help="where the files are written, or were written before")
-    parser.add_argument("--cases", nargs="+", default=CASES, metavar="MODEL,GB", help=f"default: {' '.join(CASES)}")
+    parser.add_argument("--cases", nargs="+", default=CASES, metavar="CASE", help=f"default: {' '.join(CASES)}")
     parser.add_argument("--layers", type=int, help="default: those of each model")
     parser.add_argument("--steps", type=int, default=2, help="default: %(default)s")
     parser.add_argument("--only-write", action="store_true", help="write the files, and print their routing")

@@ -22,18 +22,22 @@ FAMILIES = {
     "Llama, SmolLM2": ("llama", {}),
     "SmolLM3": ("smollm3", {"num_hidden_layers": 4}),
     "Mistral": ("mistral", {}),
+    "Mixtral": ("mixtral", {}),
     "Ministral 3": ("ministral3", {}),
     "Qwen2.5": ("qwen2", {}),
     "Qwen3": ("qwen3", {}),
-    "Qwen3-MoE": ("qwen3_moe", {}),
+    "Qwen3-MoE": ("qwen3_moe", {"norm_topk_prob": True}),
     "Qwen3-VL, on text": ("qwen3_vl", {}),
     "Qwen3.5": ("qwen3_5", {}),
+    "Qwen3.5 MoE": ("qwen3_5_moe", {}),
     "Gemma 2": ("gemma2", {}),
     "Gemma 3": ("gemma3_text", {"num_hidden_layers": 6}),
     "Gemma 4, dense": ("gemma4", {}),
+    "Gemma 4 MoE": ("gemma4", dict(enable_moe_block=True, num_experts=4, top_k_experts=2, moe_intermediate_size=16)),
     "Phi-3 and 4": ("phi3", {}),
     "LFM2": ("lfm2", {}),
     "Granite 3": ("granite", {}),
+    "Granite 3 MoE": ("granitemoe", {}),
     "Granite 4 H, dense": ("granitemoehybrid", {"num_local_experts": 0}),
     "gpt-oss": ("gpt_oss", {}),
     "GPT-2": ("gpt2", {}),
@@ -44,7 +48,7 @@ FAMILIES = {
     "DeBERTa-v3": ("deberta-v2", {"relative_attention": True, "pos_att_type": ["p2c", "c2p"]}),
 }
 KERNELS = (
-    *("attention", "attention with sinks", "RoPE", "RMSNorm", "gated MLP", "GELU"),
+    *("attention", "attention with sinks", "RoPE", "RMSNorm", "gated MLP", "experts", "GELU"),
     *("causal convolution", "delta rule", "Mamba-2 scan"),
 )
 
