@@ -93,7 +93,7 @@ def test_unknown_keys_give_one_warning():
         ("qwen3", {"general.architecture": "gemma3n"}, "gemma3n is not supported.* Gemma 2; .* SmolLM3; "),
         ("qwen3", {"prism.hadamard.version": 1}, "weights are rotated"),
         ("qwen3", {"qwen3.pooling_type": 3}, "pooling_type is 3, which changes the model"),
-        ("gemma4", {"gemma4.expert_count": 128}, "no tensor blk.0.ffn_down_exps.weight"),
+        ("gemma4", {"gemma4.expert_count": 128}, "has no gemma4.expert_used_count"),
         ("gemma4", {"gemma4.attention.sliding_window_pattern": [True, False]}, "a value for each of 4 layers"),
         ("gemma4", {"gemma4.attention.sliding_window_pattern": [False, True] * 2}, "full attention in the last layer"),
         ("gemma4", {"gemma4.attention.shared_kv_layers": 4}, "shared_kv_layers is 4"),

@@ -365,7 +365,12 @@ def test_results_do_not_depend_on_the_thread_count(set_threads):
 def good_arguments(op):
     q, k, x, angles = torch.ones(5, 4, 8), torch.ones(5, 2, 8), torch.ones(3, 8), torch.ones(2, 5, 8)
     attend = {"q": q, "k": k, "v": k, "ends": [2, 5], "parents": [-1, 0], "scale": 1.0, "window": 0}
+    routed = {"x": x, "indices": torch.tensor([[0], [1], [0]]), "weights": torch.ones(3, 1)}
+    routed |= {"matrices": [torch.ones(2, 6, 8), torch.ones(2, 8, 3)], "block_sizes": [0, 0], "biases": []}
+    routed |= {"factors": [], "kind": 0, "constants": [1.0, 7.0, 0.0], "interleaved": False}
     return {
+        "_experts": routed,
+        "_experts_backward": {**routed, "grad": x, "projected": torch.ones(3, 6)},
         "_attention": attend,
         "_attention_backward": {**attend, "grad": q, "out": q, "logsumexp": torch.ones(5, 4)},
         "_rms_norm": {"x": x, "weight": x[0], "eps": 1e-5, "add_one": False},
@@ -417,5 +422,5 @@ def test_every_tensor_is_checked(op):
         if not isinstance(tensor, torch.Tensor):
             continue
         for bad in (tensor.double(), tensor.int(), tensor.bool(), tensor.flatten()[0], tensor[..., :0]):
-            with pytest.raises(RuntimeError, match=rf"{op}: \S+ (is|has) "):
+            with pytest.raises(RuntimeError, match=rf"{op}: \S+ (is|has|holds) "):
                 getattr(native, op)(**good | {name: bad})

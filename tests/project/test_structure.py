@@ -45,7 +45,7 @@ PARTS = {
     "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
     "other_models passes hint int8_forward model installation",
     "data.": "rows files tokens examples",
-    "ops::": "scratch arguments activations lora layers head decode sync",
+    "ops::": "scratch arguments activations lora layers experts head decode sync",
 }
 UTILITIES = {"util", "_version"}
 #: The modules of ``compat`` that import nothing else, so that any package may use them.

@@ -6,7 +6,8 @@ Nothing here touches a page, so neither a truncated file nor an address that is 
 import ctypes
 import functools
 import mmap
-import sys
+
+from .system import is_linux, is_windows
 
 _MADV_NORMAL, _MADV_SEQUENTIAL, _MADV_WILLNEED, _MADV_HUGEPAGE, _MADV_POPULATE_READ = 0, 2, 3, 14, 22
 #: Linux cuts each MADV_WILLNEED to the disk's read-ahead size, which is at least this by default.
@@ -17,10 +18,11 @@ _CURRENT_PROCESS = ctypes.c_void_p(-1)
 def fetch_pages(address: int, size: int) -> None:
     """This is only advice, so failures are ignored. It may wait for the disk, but without the GIL."""
     start, end = address - address % mmap.PAGESIZE, address + size
-    if sys.platform == "win32":
+    if is_windows():
         span = (ctypes.c_size_t * 2)(start, end - start)
-        ctypes.WinDLL("kernel32").PrefetchVirtualMemory(_CURRENT_PROCESS, ctypes.c_size_t(1), span, 0)
-    elif not (sys.platform == "linux" and _populate(start, end)):
+        kernel32 = ctypes.WinDLL("kernel32")  # type: ignore[attr-defined]
+        kernel32.PrefetchVirtualMemory(_CURRENT_PROCESS, ctypes.c_size_t(1), span, 0)
+    elif not (is_linux() and _populate(start, end)):
         for part in range(start, end, _WILLNEED_BYTES):
             _advise(part, min(part + _WILLNEED_BYTES, end), _MADV_WILLNEED)
 

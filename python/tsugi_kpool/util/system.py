@@ -37,6 +37,10 @@ def is_windows() -> bool:
     return sys.platform == "win32"
 
 
+def is_linux() -> bool:
+    return sys.platform == "linux"
+
+
 def is_apple() -> bool:
     return sys.platform == "darwin"
 

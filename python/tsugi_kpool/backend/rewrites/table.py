@@ -236,6 +236,7 @@ LAYER_NAMES = layers.Names(
     centered_norms=("Gemma3RMSNorm", "Qwen3_5RMSNorm", "Qwen3_5MoeRMSNorm"),
     with_half_angles=("GptOssAttention",),
     clamped_experts=("GptOssExperts",),
+    expert_weights=_OF_EXPERTS.weights,
 )
 
 # ---- rewrites of a layer ---------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ _INNER = 4
 _LIMIT = 0.5
 
 
-def add_expert_twins(builder: TwinBuilder, decoder: nn.Module, seed: int) -> bool:
+def add_expert_twins(builder: TwinBuilder, decoder: nn.Module, names: tuple[str, str], seed: int) -> bool:
     """Make these the twins that the builder uses for the experts. Return whether the decoder has any."""
 
     @functools.cache
@@ -32,7 +32,7 @@ def add_expert_twins(builder: TwinBuilder, decoder: nn.Module, seed: int) -> boo
             own["limit"] = _LIMIT
 
         count, width, parameters = own["num_experts"], own["config"].hidden_size, own["_parameters"]
-        for name, (outputs, inputs) in {"gate_up_proj": (2 * _INNER, width), "down_proj": (width, _INNER)}.items():
+        for name, (outputs, inputs) in zip(names, [(2 * _INNER, width), (width, _INNER)]):
             shape = (inputs, outputs) if own["is_transposed"] else (outputs, inputs)
             parameters[name] = weight(count, *shape, inputs)
             if f"{name}_bias" in parameters:

@@ -46,13 +46,13 @@ def read_router(router: nn.Module, adapters: dict[str, Adapters]) -> Linear:
     return Linear(weight, parameters.get("bias"), adapters.get("weight", NO_ADAPTERS))
 
 
-def read_projections(experts: nn.Module, adapters: dict[str, Adapters]) -> tuple[Stacked, Stacked]:
+def read_projections(experts: nn.Module, names: tuple[str, str], adapters: dict[str, Adapters]) -> list[Stacked]:
     """Return the experts' gate and up projections, and their down projections."""
     own = vars(experts)
     implementation = own["config"]._experts_implementation
     if moe.ALL_EXPERTS_FUNCTIONS.get(implementation, moe.batched_mm_experts_forward).__module__ != moe.__name__:
         raise Unfit(f"the experts implementation is {implementation!r}")
-    if adapters and (own["num_experts"] == 1 or adapters.keys() - {"gate_up_proj", "down_proj"}):
+    if adapters and (own["num_experts"] == 1 or adapters.keys() - {*names}):
         raise Unfit("no fused step for an adapter of a bias or of a single expert")
 
     def read(name: str) -> Stacked:
@@ -60,12 +60,12 @@ def read_projections(experts: nn.Module, adapters: dict[str, Adapters]) -> tuple
         bias = own["_parameters"].get(f"{name}_bias")
         return Stacked(layout, parts, bias, adapters.get(name, NO_ADAPTERS))
 
-    return read("gate_up_proj"), read("down_proj")
+    return [*map(read, names)]
 
 
-def inner_width(experts: nn.Module) -> int:
+def inner_width(experts: nn.Module, down: str) -> int:
     own = vars(experts)
-    return cast(int, own["_parameters"]["down_proj"].shape[1 if own["is_transposed"] else 2])
+    return cast(int, own["_parameters"][down].shape[1 if own["is_transposed"] else 2])
 
 
 def _parts(weight: object, is_transposed: bool) -> tuple[Layout, list[Tensor | QuantizedPlan]]:

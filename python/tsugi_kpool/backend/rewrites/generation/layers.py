@@ -29,6 +29,8 @@ class Names(NamedTuple):
     with_half_angles: Collection[str]
     #: The classes of the experts that have gpt-oss's activation.
     clamped_experts: Collection[str]
+    #: The experts' parameter for the gate and up projections, and that for the down projections.
+    expert_weights: tuple[str, str]
 
 
 class Layer:
@@ -155,13 +157,14 @@ class Layer:
 
     def _experts(self, x: Value, weights: Value, module: nn.Module) -> Value:
         experts, adapters = unwrap(module, self.counters)
-        own, layers = vars(experts), read_projections(experts, adapters)
+        own, names = vars(experts), self._names.expert_weights
+        layers = read_projections(experts, names, adapters)
         gate: int | Clamped
         if type(experts).__name__ in self._names.clamped_experts:
             gate = Clamped(own["alpha"], own["limit"])
         else:
             gate = self._gate(parts_of(experts, self._names.roles)["activation"])
-        return self.program.experts(x, weights, inner_width(experts), gate, layers)
+        return self.program.experts(x, weights, inner_width(experts, names[1]), gate, layers)
 
     def _mlp(self, x: Value, parts: Mapping[str, nn.Module]) -> Value:
         gate, up = self._project(x, parts["gate"], parts["up"])

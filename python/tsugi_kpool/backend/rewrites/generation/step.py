@@ -178,7 +178,7 @@ def verify(names: Names, decoder: PreTrainedModel, windows: Sequence[int]) -> No
     """Compare two steps of the decoder's twin with :func:`run`, or raise :class:`Mismatch`."""
     for attempt in range(_ATTEMPTS):
         builder = TwinBuilder(windows)
-        has_experts = add_expert_twins(builder, decoder, seed=attempt)
+        has_experts = add_expert_twins(builder, decoder, names.expert_weights, seed=attempt)
         if _steps_agree(names, builder.twin_of(decoder).eval()):
             return
         if not has_experts:  # with experts, rounding may have decided between two nearly equal logits
