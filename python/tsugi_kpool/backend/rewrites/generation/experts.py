@@ -4,7 +4,6 @@ from typing import cast
 
 from peft.tuners.lora import ParamWrapper
 from torch import Tensor, nn
-from transformers.integrations import moe
 
 from ...core.calls import CALLS, Calls
 from ...core.plan import Adapters, is_hooked, is_idle, is_plain, read_adapters
@@ -13,6 +12,7 @@ from ...frozen.expert_weight import ExpertWeight
 from ...frozen.gguf_blocks import FORMATS
 from ...frozen.gguf_weight import GgufWeight
 from ...frozen.quantized import QuantizedPlan
+from ...lora.experts import refuse_implementation
 from .modules import HOOKED, NO_ADAPTERS, NOT_PLAIN, UNKNOWN_WEIGHT, UNMERGES, Unfit, check_module
 from .program import Layout, Linear, Stacked
 
@@ -49,9 +49,8 @@ def read_router(router: nn.Module, adapters: dict[str, Adapters]) -> Linear:
 def read_projections(experts: nn.Module, names: tuple[str, str], adapters: dict[str, Adapters]) -> list[Stacked]:
     """Return the experts' gate and up projections, and their down projections."""
     own = vars(experts)
-    implementation = own["config"]._experts_implementation
-    if moe.ALL_EXPERTS_FUNCTIONS.get(implementation, moe.batched_mm_experts_forward).__module__ != moe.__name__:
-        raise Unfit(f"the experts implementation is {implementation!r}")
+    if refusal := refuse_implementation(experts):
+        raise Unfit(refusal.reason, refusal.remedy)
     if adapters and (own["num_experts"] == 1 or adapters.keys() - {*names}):
         raise Unfit("no fused step for an adapter of a bias or of a single expert")
 
