@@ -146,4 +146,8 @@ def _compare_dropout(runner: Runner, accelerate: Accelerate, plain: _Plain, peft
     if error > gradient_bound(uncertainty):  # under some masks, a token is about to change its expert
         with accelerate(int8="off"):
             error = min(error, compare_derivative(runner, runner.step(1), plain.dense, plain.loss_rounding).error)
+    for seed in range(1, _LOSSES):  # a model's approximate gradient, such as YOSO's, has another error under each mask
+        if error > gradient_bound(uncertainty):
+            of_peft = compare_derivative(runner, runner.step(seed), plain.peft, plain.loss_rounding)
+            uncertainty = max(uncertainty, sum(of_peft))
     yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty), _WIDEST_SLOPE)
