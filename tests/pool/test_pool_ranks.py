@@ -153,7 +153,10 @@ def with_sideband(rank: int, ports: list[int], key: str):
             optimizer.zero_grad()
             time.sleep(0.03 if rank else 0.0)
             decisions.append([(d.fired, d.reason) for d in pool.decisions])
-        snapshot = pool.sideband.snapshot()
+        # A busy machine can delay a few heartbeats, and the other rank must not stop them yet.
+        while STATES[(snapshot := pool.sideband.snapshot())["state"][0]] != "alive":
+            time.sleep(0.01)
+        torch.distributed.barrier()
         sideband = pool.sideband
     assert sideband.stop() and sideband.snapshot()["node"].size == 0
     return (
