@@ -23,6 +23,8 @@ _LOSSES = 4
 _WORST_MARGIN = 2
 #: Wrong masks in attention or in the residual stream move the slope by 0.2 to 0.5.
 _WIDEST_SLOPE = 0.2
+#: Only an error far below that of a wrong mask is compared with more of PEFT's masks.
+_NO_WRONG_MASK = 0.02
 #: The most that the approximations may move a gradient: about as far as bfloat16 can.
 _MOST_BY_INT8 = 0.25
 #: The share of a gradient's rounding that may lie along the gradient, and the change of its size that always agrees.
@@ -147,7 +149,7 @@ def _compare_dropout(runner: Runner, accelerate: Accelerate, plain: _Plain, peft
         with accelerate(int8="off"):
             error = min(error, compare_derivative(runner, runner.step(1), plain.dense, plain.loss_rounding).error)
     for seed in range(1, _LOSSES):  # a model's approximate gradient, such as YOSO's, has another error under each mask
-        if error > gradient_bound(uncertainty):
+        if gradient_bound(uncertainty) < error < _NO_WRONG_MASK:
             of_peft = compare_derivative(runner, runner.step(seed), plain.peft, plain.loss_rounding)
             uncertainty = max(uncertainty, sum(of_peft))
     yield Comparison("dropout: slope of the loss", error, gradient_bound(uncertainty), _WIDEST_SLOPE)
