@@ -34,7 +34,7 @@ Reasoning Mode: {{ if $thinks }}/think{{ else }}/no_think{{ end }}
 
 ## Custom Instructions
 
-{{ if .System }}{{ .System }}{{ else }}You are a helpful AI assistant named SmolLM, trained by Hugging Face.
+{{ if .System }}{{ .System }}{{ else }}Your name is SmolLM. Answer helpfully.
 {{- if $thinks }} Reason step by step between <think> and </think>, and then give your solution.{{ end }}{{ end }}
 
 {{ if .Tools }}### Tools
@@ -73,8 +73,8 @@ To call one, write its name and its arguments as JSON between <tool_call> and </
 {{- end }}"""
 GRANITE_TEMPLATE = """<|start_of_role|>system<|end_of_role|>
 {{- if .System }}{{ .System }}{{ else }}Knowledge Cutoff Date: April 2024.
-You are Granite, developed by IBM. You are a helpful AI assistant
-  {{- if .Tools }} with access to the following tools. To use some, respond with <|tool_call|> and a JSON list of calls
+Your name is Granite. Answer helpfully
+  {{- if .Tools }}, with the following tools. To use some, respond with <|tool_call|> and a JSON list of calls
   {{- end }}.
 {{- end }}<|end_of_text|>
 {{ if .Tools }}<|start_of_role|>tools<|end_of_role|>{{ json .Tools }}<|end_of_text|>
