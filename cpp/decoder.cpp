@@ -19,6 +19,7 @@ namespace {
 using Torch = torch::stable::Tensor;
 using List = std::vector<Torch>;
 using Maybe = std::optional<Torch>;
+using MaybeList = std::optional<List>;
 using Integers = std::vector<int64_t>;
 using Floats = std::vector<double>;
 
@@ -39,6 +40,10 @@ std::vector<Tensor> borrow_all(const char* op, const char* name, List tensors) {
 
 std::vector<Tensor> borrow_all(const char* op, const char* name, Maybe tensor) {
   return borrow_all(op, name, tensor ? List{*tensor} : List{});
+}
+
+std::vector<Tensor> borrow_all(const char* op, const char* name, MaybeList tensors) {
+  return borrow_all(op, name, std::move(tensors).value_or(List{}));
 }
 
 template <class Number>
@@ -65,18 +70,18 @@ List list(const std::vector<Tensor>& out) {
 
 std::tuple<Torch, Torch> _attention(
     Torch q, Torch k, Torch v, Integers ends, Integers parents, double scale, int64_t window, Integers key_ends,
-    Maybe bias, double dropout_p, Maybe rng) {
+    Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit) {
   return pair(*bridge::attention(
       {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
-       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng)}));
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit}));
 }
 
 std::tuple<Torch, Torch, Torch> _attention_backward(
     Torch grad, Torch q, Torch k, Torch v, Torch out, Torch logsumexp, Integers ends, Integers parents, double scale,
-    int64_t window, Integers key_ends, Maybe bias, double dropout_p, Maybe rng) {
+    int64_t window, Integers key_ends, Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit) {
   return triple(*bridge::attention_backward(
       {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
-       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng)},
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit},
       BORROW(grad), BORROW(out), BORROW(logsumexp)));
 }
 
@@ -187,20 +192,22 @@ std::tuple<Torch, Torch> _quantize_4bit(Torch values, Floats table, int64_t bloc
   return pair(*bridge::quantize_4bit(BORROW(values), borrow(table), block_size));
 }
 
-Torch _head_backward(Torch grad, Torch weight) {
-  return bridge::head_backward(BORROW(grad), BORROW(weight))->torch();
+Torch _head_backward(Torch grad, Maybe weight, MaybeList quantized, Integers sizes) {
+  return bridge::head_backward(BORROW(grad), {BORROW_ALL(weight), BORROW_ALL(quantized), borrow(sizes)})->torch();
 }
 
-std::tuple<Torch, Torch> _head_loss(Torch hidden, Torch weight, Maybe bias, Torch targets, double scale) {
-  return pair(*bridge::head_loss(BORROW(hidden), BORROW(weight), BORROW_ALL(bias), BORROW(targets), scale));
+std::tuple<Torch, Torch> _head_loss(
+    Torch hidden, Maybe weight, Maybe bias, Torch targets, double scale, MaybeList quantized, Integers sizes) {
+  return pair(*bridge::head_loss(
+      BORROW(hidden), {BORROW_ALL(weight), BORROW_ALL(quantized), borrow(sizes)}, BORROW_ALL(bias), BORROW(targets), scale));
 }
 
 } // namespace
 } // namespace tsugi
 
 STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
-  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor)");
-  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor, Tensor)");
+  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False) -> (Tensor, Tensor)");
+  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False) -> (Tensor, Tensor, Tensor)");
   m.def("_rms_norm(Tensor x, Tensor weight, float eps, bool add_one, bool round_once=False) -> (Tensor, Tensor)");
   m.def("_rms_norm_backward(Tensor grad, Tensor x, Tensor weight, Tensor rstd, bool add_one) -> Tensor");
   m.def("_rope(Tensor x, Tensor cos, Tensor sin, bool inverse) -> Tensor");
@@ -218,8 +225,8 @@ STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
   m.def("_experts(Tensor x, Tensor indices, Tensor weights, Tensor[] matrices, int[] block_sizes, Tensor[] biases, Tensor[] factors, int kind, float[] constants, bool interleaved, bool allow_int16=False, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> (Tensor, Tensor)");
   m.def("_experts_backward(Tensor grad, Tensor projected, Tensor x, Tensor indices, Tensor weights, Tensor[] matrices, int[] block_sizes, Tensor[] biases, Tensor[] factors, int kind, float[] constants, bool interleaved, bool allow_int16=False, bool allow_int8=False) -> Tensor[]");
   m.def("_decode(Tensor x, int[] code, float[] numbers, Tensor[] weights, Tensor[] inputs, int[] rng) -> Tensor[]");
-  m.def("_head_backward(Tensor grad, Tensor weight) -> Tensor");
-  m.def("_head_loss(Tensor hidden, Tensor weight, Tensor? bias, Tensor targets, float scale) -> (Tensor, Tensor)");
+  m.def("_head_backward(Tensor grad, Tensor? weight, Tensor[]? quantized=None, int[] sizes=[]) -> Tensor");
+  m.def("_head_loss(Tensor hidden, Tensor? weight, Tensor? bias, Tensor targets, float scale, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor, Tensor)");
   m.def("_quantize_4bit(Tensor values, float[] table, int block_size) -> (Tensor, Tensor)");
   m.def("_softmax_gradient(Tensor logits, Tensor targets, float scale) -> (Tensor, Tensor)");
 }

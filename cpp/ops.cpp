@@ -14,6 +14,7 @@ namespace tsugi {
 using Torch = torch::stable::Tensor;
 using List = std::vector<Torch>;
 using Maybe = std::optional<Torch>;
+using MaybeList = std::optional<List>;
 
 namespace {
 
@@ -48,7 +49,8 @@ class Borrow {
   const char* op_;
 };
 
-rust::Slice<const double> borrow(const std::vector<double>& values) {
+template <class T>
+rust::Slice<const T> borrow(const std::vector<T>& values) {
   return {values.data(), values.size()};
 }
 
@@ -73,8 +75,9 @@ std::tuple<Torch, List, List, List> gradients(const std::vector<Tensor>& out, si
 
 std::tuple<Torch, Torch> _lora_apply(
     Maybe base, Torch x, Maybe weight, Maybe bias, List a, List b, std::vector<double> scaling,
-    double dropout_p, Maybe rng, Maybe row_weights, bool every_row, bool allow_int8, Maybe column_scales, Maybe exact_rows) {
-  const Borrow borrow_of(weight ? "lora_linear" : "lora_delta");
+    double dropout_p, Maybe rng, Maybe row_weights, bool every_row, bool allow_int8, Maybe column_scales, Maybe exact_rows,
+    MaybeList quantized, std::vector<int64_t> sizes) {
+  const Borrow borrow_of(weight || quantized ? "lora_linear" : "lora_delta");
   const auto out = bridge::lora_apply({
       .base = borrow_of("base", base),
       .x = borrow_of("x", x),
@@ -90,6 +93,8 @@ std::tuple<Torch, Torch> _lora_apply(
       .allow_int8 = allow_int8,
       .column_scales = borrow_of("column_scales", column_scales),
       .exact_rows = borrow_of("exact_rows", exact_rows),
+      .quantized = borrow_of("quantized", quantized.value_or(List{})),
+      .sizes = borrow(sizes),
   });
   return {out->at(0).torch(), out->at(1).torch()};
 }
@@ -99,7 +104,7 @@ Torch lora_linear(
     double dropout_p, Maybe rng, Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::nullopt, std::move(x), std::move(weight), std::move(bias), std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt, {}, {}));
 }
 
 Torch lora_delta(
@@ -107,7 +112,7 @@ Torch lora_delta(
     Maybe row_weights) {
   return std::get<0>(_lora_apply(
       std::move(base), std::move(x), std::nullopt, std::nullopt, std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt));
+      std::move(scaling), dropout_p, std::move(rng), std::move(row_weights), false, false, std::nullopt, std::nullopt, {}, {}));
 }
 
 Torch lora_shrink(Torch x, List a, double dropout_p, Maybe rng) {
@@ -126,7 +131,7 @@ void lora_expand_(Torch y, Torch h, List b, std::vector<double> scaling) {
 std::unique_ptr<std::vector<Tensor>> backward(
     Maybe onto, Torch grad, Maybe x, Maybe h, Maybe weight, const List& a, const List& b,
     const std::vector<double>& scaling, double dropout_p, Maybe rng, bool need_x, bool need_a, bool need_b,
-    Maybe row_weights, bool need_weights, bool allow_int8) {
+    Maybe row_weights, bool need_weights, bool allow_int8, const MaybeList& quantized, const std::vector<int64_t>& sizes) {
   const Borrow borrow_of("lora_backward");
   return bridge::lora_backward({
       .onto = borrow_of("dx", onto),
@@ -145,25 +150,28 @@ std::unique_ptr<std::vector<Tensor>> backward(
       .need_b = need_b,
       .need_weights = need_weights,
       .allow_int8 = allow_int8,
+      .quantized = borrow_of("quantized", quantized.value_or(List{})),
+      .sizes = borrow(sizes),
   });
 }
 
 std::tuple<Torch, List, List, List> _lora_backward(
     Torch grad, Maybe x, Maybe h, Maybe weight, List a, List b, std::vector<double> scaling,
     double dropout_p, Maybe rng, bool need_x, bool need_a, bool need_b, Maybe row_weights,
-    bool need_weights, bool allow_int8) {
+    bool need_weights, bool allow_int8, MaybeList quantized, std::vector<int64_t> sizes) {
   const auto out = backward(
       std::nullopt, std::move(grad), std::move(x), std::move(h), std::move(weight), a, b, scaling, dropout_p,
-      std::move(rng), need_x, need_a, need_b, std::move(row_weights), need_weights, allow_int8);
+      std::move(rng), need_x, need_a, need_b, std::move(row_weights), need_weights, allow_int8, quantized, sizes);
   return gradients(*out, need_a ? a.size() : 0, need_b ? b.size() : 0);
 }
 
 std::tuple<List, List, List> _lora_backward_onto_(
     Torch dx, Torch grad, Maybe x, Maybe h, Maybe weight, List a, List b, std::vector<double> scaling,
-    double dropout_p, Maybe rng, bool need_a, bool need_b, Maybe row_weights, bool need_weights, bool allow_int8) {
+    double dropout_p, Maybe rng, bool need_a, bool need_b, Maybe row_weights, bool need_weights, bool allow_int8,
+    MaybeList quantized, std::vector<int64_t> sizes) {
   const auto out = backward(
       std::move(dx), std::move(grad), std::move(x), std::move(h), std::move(weight), a, b, scaling, dropout_p,
-      std::move(rng), true, need_a, need_b, std::move(row_weights), need_weights, allow_int8);
+      std::move(rng), true, need_a, need_b, std::move(row_weights), need_weights, allow_int8, quantized, sizes);
   const size_t for_a = need_a ? a.size() : 0, for_b = need_b ? b.size() : 0;
   return {release(*out, 0, for_a), release(*out, for_a, for_b), release(*out, for_a + for_b, out->size() - for_a - for_b)};
 }
@@ -173,7 +181,7 @@ std::tuple<Torch, List, List> lora_backward(
     double dropout_p, Maybe rng) {
   auto [dx, da, db, none] = _lora_backward(
       std::move(grad), std::move(x), std::move(h), std::move(weight), std::move(a), std::move(b),
-      std::move(scaling), dropout_p, std::move(rng), true, true, true, std::nullopt, false, false);
+      std::move(scaling), dropout_p, std::move(rng), true, true, true, std::nullopt, false, false, {}, {});
   return {std::move(dx), std::move(da), std::move(db)};
 }
 
@@ -339,12 +347,12 @@ void sparse_add_(Torch sum, Torch message, double factor) {
 STABLE_TORCH_LIBRARY(tsugi, m) {
   m.def("lora_linear(Tensor x, Tensor weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
   m.def("lora_delta(Tensor base, Tensor x, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
-  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None) -> (Tensor, Tensor)");
+  m.def("_lora_apply(Tensor? base, Tensor x, Tensor? weight, Tensor? bias, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False, bool allow_int8=False, Tensor? column_scales=None, Tensor? exact_rows=None, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor, Tensor)");
   m.def("lora_shrink(Tensor x, Tensor[] A, float dropout_p=0.0, Tensor? rng=None) -> Tensor");
   m.def("lora_expand_(Tensor(a!) y, Tensor h, Tensor[] B, float[] scaling) -> ()");
   m.def("lora_backward(Tensor grad, Tensor x, Tensor h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None) -> (Tensor, Tensor[], Tensor[])");
-  m.def("_lora_backward(Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor, Tensor[], Tensor[], Tensor[])");
-  m.def("_lora_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False) -> (Tensor[], Tensor[], Tensor[])");
+  m.def("_lora_backward(Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_x, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor, Tensor[], Tensor[], Tensor[])");
+  m.def("_lora_backward_onto_(Tensor(a!) dx, Tensor grad, Tensor? x, Tensor? h, Tensor? weight, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, bool need_A, bool need_B, Tensor? row_weights=None, bool need_weights=False, bool allow_int8=False, Tensor[]? quantized=None, int[] sizes=[]) -> (Tensor[], Tensor[], Tensor[])");
   m.def("lora_experts(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p=0.0, Tensor? rng=None, Tensor? row_weights=None) -> Tensor");
   m.def("_lora_experts_apply(Tensor base, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling, float dropout_p, Tensor? rng, Tensor? row_weights=None, bool every_row=False) -> (Tensor, Tensor)");
   m.def("_lora_experts_add_(Tensor(a!) y, Tensor x, Tensor ends, Tensor[] A, Tensor[] B, float[] scaling) -> Tensor");

@@ -97,7 +97,13 @@ pub(crate) fn parallel_tasks<W>(
     };
 
     let failure = OnceLock::new();
-    parallel_for(op, threads().min(count), 1, &|_| {
+    // One task must not ask for torch's threads: a self-test runs while the package is imported.
+    let workers = if count > 1 {
+        threads().min(count)
+    } else {
+        count
+    };
+    parallel_for(op, workers, 1, &|_| {
         if let Err(error) = work() {
             failure.get_or_init(|| error);
         }

@@ -35,7 +35,8 @@ fn int8_mode() -> PyResult<&'static str> {
 #[pyfunction]
 fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     use crate::cpu::choice::{DTYPES, Gemm, cpu_class, fastest};
-    use crate::cpu::{instruction_set, torch_product_is_fast};
+    use crate::cpu::{attention, instruction_set, torch_product_is_fast};
+    use crate::ops::layers::attention::MIN_16_BIT_LENGTH;
     use crate::ops::lora::frozen::{MIN_INT8_ROWS, MIN_INT8_WIDTH, MIN_INT16_WIDTH};
     use crate::tensor::{DType, Precision};
     let info = pyo3::types::PyDict::new(py);
@@ -69,6 +70,12 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     let mode = int8_mode()?;
     info.set_item("int8", if int8_kernels.is_empty() { "off" } else { mode })?;
     info.set_item("int8_kernels", int8_kernels)?;
+    let attention_kernels = DTYPES.map(|dtype| {
+        let kernel = attention::Kernel::fastest(dtype, Precision::High);
+        (dtype.to_string(), kernel.to_string())
+    });
+    info.set_item("attention_kernels", attention_kernels.into_py_dict(py)?)?;
+    info.set_item("attention_min_length", MIN_16_BIT_LENGTH)?;
     let failed = crate::cpu::integer::Kernel::failed().map(|kernel| kernel.to_string());
     info.set_item("failed_kernels", Vec::from_iter(failed))?;
     info.set_item("int16_min_width", MIN_INT16_WIDTH)?;

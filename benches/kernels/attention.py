@@ -1,5 +1,6 @@
 """Native causal attention on one CPU thread: its speedup over torch's SDPA, and its share of torch's float32 matmul speed.
 
+bfloat16 and float16 use the CPU's 16-bit matmuls from 256 tokens on, as in a model. "over float32" is their gain.
 Only useful work counts: the visible part of the score matrix, in two matmuls forward and five backward.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits both sides to AVX2.
 """
@@ -44,7 +45,8 @@ def measure(dtype: str, shape: tuple[int, int, int], rows: int, length: int, sec
     heads, kv_heads, width = shape
     counts = heads, heads, kv_heads, kv_heads
     grad, *qkv = (torch.randn(rows * length, count, width, dtype=getattr(torch, dtype)) for count in counts)
-    options = [length * (row + 1) for row in range(rows)], [-1] * rows, width**-0.5, 0
+    exact = [length * (row + 1) for row in range(rows)], [-1] * rows, width**-0.5, 0
+    options = *exact, [], None, 0.0, None, True
 
     def batched(x: torch.Tensor) -> torch.Tensor:
         return x.unflatten(0, (rows, length)).transpose(1, 2)
@@ -69,8 +71,10 @@ def measure(dtype: str, shape: tuple[int, int, int], rows: int, length: int, sec
         {
             "matmul": lambda: square @ square,
             "forward": lambda: torch.ops.tsugi._attention(*qkv, *options),
+            "float32 forward": lambda: torch.ops.tsugi._attention(*qkv, *exact),
             "torch forward": lambda: sdpa(*leaves),
             "backward": lambda: torch.ops.tsugi._attention_backward(grad, *qkv, *saved, *options),
+            "float32 backward": lambda: torch.ops.tsugi._attention_backward(grad, *qkv, *saved, *exact),
             "torch backward": lambda: torch.autograd.grad(out, leaves, batched(grad), retain_graph=True),
         },
         seconds,
@@ -80,6 +84,7 @@ def measure(dtype: str, shape: tuple[int, int, int], rows: int, length: int, sec
     row: dict[str, Any] = {"dtype": dtype, "heads": f"{heads}/{kv_heads} x {width}", "batch": f"{rows} x {length}"}
     for name, matmuls in (("forward", 2), ("backward", 5)):
         row[f"{name} speedup"] = round(times[f"torch {name}"] / times[name], 2)
+        row[f"{name} over float32"] = round(times[f"float32 {name}"] / times[name], 2)
         row[f"{name} share"] = round(matmuls * ideal / times[name], 2)
     return row
 

@@ -1,7 +1,8 @@
 //! The kernels of a decoder layer, and their shares of the CPU's peak: `cargo bench --bench decoder`.
 //!
-//! Attention and the scans are compared with the float32 FMA peak, counting useful work only. The other kernels are compared
-//! with a copy that moves as many bytes. The shapes are SmolLM2-135M's, and for recurrent layers those of Qwen3.5-0.8B and
+//! Attention and the scans are compared with the float32 FMA peak, counting useful work only. Attention in 16 bits is compared
+//! with twice that, which is the peak of its vector instructions. The other kernels are compared with a copy that moves as many bytes.
+//! The shapes are SmolLM2-135M's, and for recurrent layers those of Qwen3.5-0.8B and
 //! Granite 4.0 H 350M. Each answer is first checked against the scalar code's.
 
 use criterion::{Criterion, Throughput};
@@ -10,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::hint::black_box;
 use std::time::Instant;
-use tsugi_kpool::cpu::attention::{backward, forward};
+use tsugi_kpool::cpu::attention::{Kernel, backward, forward};
 use tsugi_kpool::cpu::num::Stored;
 use tsugi_kpool::cpu::rows::RowsMut;
 use tsugi_kpool::cpu::scan::{self, Gradients, Rule};
@@ -18,7 +19,7 @@ use tsugi_kpool::cpu::simd::Isa;
 use tsugi_kpool::cpu::weight::{Matmul, Weight};
 use tsugi_kpool::error::Result;
 use tsugi_kpool::host::{parallel_for, threads};
-use tsugi_kpool::ops::head::head_backward::HeadBackward;
+use tsugi_kpool::ops::head::head_backward::{self, HeadBackward};
 use tsugi_kpool::ops::head::head_loss::{self, HeadLoss};
 use tsugi_kpool::ops::head::softmax_gradient::{STATISTICS, SoftmaxGradient};
 use tsugi_kpool::ops::layers::attention::{self, Options};
@@ -88,6 +89,8 @@ fn fastest(mut run: impl FnMut()) -> f64 {
 #[derive(Clone, Copy)]
 enum Work {
     MultiplyAdds(usize),
+    /// Multiply-adds of 16-bit values, of which a lane has two.
+    PairedMultiplyAdds(usize),
     /// Bytes read plus bytes written.
     Bytes(usize),
 }
@@ -102,6 +105,7 @@ impl Work {
             Work::MultiplyAdds(count) => {
                 on_all_threads(&|_| pulp::Arch::new().dispatch(Spin(count / threads())))
             }
+            Work::PairedMultiplyAdds(count) => Work::MultiplyAdds(count / 2).seconds_at_peak(),
             Work::Bytes(count) => {
                 let part = vec![1u8; count / 2 / threads()];
                 let parts =
@@ -157,6 +161,9 @@ fn measure<E: Stored, const N: usize>(
     let mut run = || kernel(Isa::fastest(), &mut outputs).unwrap();
     let (throughput, peak) = match work {
         Work::MultiplyAdds(count) => (Throughput::Elements(2 * count as u64), "the FMA peak"),
+        Work::PairedMultiplyAdds(count) => {
+            (Throughput::Elements(2 * count as u64), "the 16-bit peak")
+        }
         Work::Bytes(count) => (Throughput::Bytes(count as u64), "a copy's speed"),
     };
     let mut group = criterion.benchmark_group(E::DTYPE.to_string());
@@ -178,15 +185,30 @@ fn measure_attention<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, len
         ..Options::default()
     };
     let attention = attention::check(OP, &[q.view(), k.view(), v.view()], &options).unwrap();
-    let matmuls = |count| Work::MultiplyAdds(count * TOKENS * (length + 1) / 2 * HEADS * HEAD_DIM);
+    let kernel = attention::kernel(&attention, true);
+    let matmuls = |count| {
+        let count = count * TOKENS * (length + 1) / 2 * HEADS * HEAD_DIM;
+        match kernel {
+            Kernel::Float32 => Work::MultiplyAdds(count),
+            #[cfg(target_arch = "x86_64")]
+            Kernel::Paired(_) => Work::PairedMultiplyAdds(count),
+        }
+    };
     let (mut out, mut logsumexp) = (q.clone(), random::<f32>(rng, &[TOKENS, HEADS]));
 
     let name = format!("attention {}x{length}", ends.len());
     measure(criterion, &name, matmuls(2), [q.clone()], |isa, [out]| {
-        forward(isa, &attention, out.rows_mut(), logsumexp.rows_mut())
+        forward(
+            isa,
+            kernel,
+            &attention,
+            out.rows_mut(),
+            logsumexp.rows_mut(),
+        )
     });
     forward(
         Isa::fastest(),
+        kernel,
         &attention,
         out.rows_mut(),
         logsumexp.rows_mut(),
@@ -198,6 +220,7 @@ fn measure_attention<E: Stored>(criterion: &mut Criterion, rng: &mut StdRng, len
     measure(criterion, &name, matmuls(5), gradients, |isa, gradients| {
         backward(
             isa,
+            kernel,
             &attention,
             &saved,
             gradients.each_mut().map(Tensor::rows_mut),
@@ -404,12 +427,8 @@ fn measure_head(criterion: &mut Criterion) {
     };
     by_gemm(&mut grad, &mut dense).unwrap();
 
-    let loss = HeadLoss::check(
-        &[hidden.view(), weight.view()],
-        Some(&bias.view()),
-        &targets.view(),
-    )
-    .unwrap();
+    let head = head_backward::check_weight(OP, &weight.view()).unwrap();
+    let loss = HeadLoss::check(&hidden.view(), head, Some(&bias.view()), &targets.view()).unwrap();
     let mut screened = Tensor::new(&[ROWS, VOCABULARY], |_| half::f16::ZERO);
     let [mut of_classes, mut gradient, mut of_rows] = [
         [2, VOCABULARY],
@@ -427,7 +446,7 @@ fn measure_head(criterion: &mut Criterion) {
         loss.run(Isa::fastest(), 1.0, buffers).unwrap()
     };
     by_screen(&mut gradient);
-    let backward = HeadBackward::check(&grad.view(), &weight.view()).unwrap();
+    let backward = HeadBackward::check(&grad.view(), head).unwrap();
     backward.run(Isa::fastest(), sparse.rows_mut()).unwrap();
     for ((dense, sparse), screened) in dense.data.iter().zip(&sparse.data).zip(&gradient.data) {
         assert!((dense - sparse).to_f32().abs() < 0.03 && (dense.to_f32() - screened).abs() < 0.03);

@@ -23,6 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benches import measure
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import dense as frozen
+from tsugi_kpool.backend.frozen import sparse_head
 from tsugi_kpool.backend.rewrites.head import chunks, loss, screening
 from tsugi_kpool.cli.workload import silence_transformers
 
@@ -50,7 +51,9 @@ def gradient(method: str, hidden: Tensor, weight: Tensor, targets: Tensor) -> Te
 
     def per_row(rows: Tensor, labels: Tensor) -> chunks.Chunk:
         if method == "screened":
-            return screening.screened(screening.Head(weight, None), lambda reason: None, rows, labels)
+            return screening.screened(
+                screening.Head(sparse_head.Dense(weight, frozen.product), None), lambda reason: None, rows, labels
+            )
         logits = product(rows, weight)
         of_logits, statistics = loss.softmax_gradient(logits, labels, chunks.SCALE)
         return chunks.Chunk(logits, of_logits, [statistics[:, 0]])

@@ -5,11 +5,13 @@ each setting of ``int8``, in bfloat16 or in float32 with the matmul precision "m
 float32. "kept" is the run's fall in held-out loss divided by that of float32, and "error" is its standard error over the held-out rows.
 "screened" is "backward" with ``logits=False``, and "trainer" is "auto" with it, which is what ``use_backend(model)`` does under ``Trainer``.
 The task "preference" is DPO between a passage and a copy in which one late token is replaced.
+In the task "recall", a passage states a code in its first quarter, and only the code is trained when it is asked for at the end.
 """
 
 from __future__ import annotations
 
 import argparse
+import random
 import statistics
 import time
 from collections.abc import Iterator
@@ -31,8 +33,10 @@ from tsugi_kpool.backend.rewrites.head import screening
 from tsugi_kpool.cli.workload import silence_transformers
 
 ROWS, TOKENS = 1, 128
-#: One row in this many is held out.
-HELD_OUT = 25
+#: One row in this many is held out, or more if that would be fewer than the second number.
+HELD_OUT, MIN_HELD_OUT = 25, 6
+#: The digits of a code.
+CODE = 6
 #: The token of a rejected passage that is replaced, and TRL's default beta.
 REPLACED, BETA = -8, 0.1
 #: The runs that return only their loss, and their settings.
@@ -55,12 +59,37 @@ def load(options: argparse.Namespace, dtype: torch.dtype, seed: int) -> Any:
     return peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear")).train()
 
 
-def split_text(model: str) -> tuple[Tensor, Tensor]:
+def split_text(options: argparse.Namespace) -> tuple[Tensor, Tensor]:
     """Return the training rows and the held-out rows."""
-    tokens = step.text_tokens(model)
-    rows = tokens[: len(tokens) // TOKENS * TOKENS].view(-1, TOKENS)
-    is_held_out = torch.arange(len(rows)) % HELD_OUT == 5
+    tokens, length = step.text_tokens(options.model), options.tokens
+    if options.task == "recall":
+        return recall_rows(options, tokens, options.steps, 0), recall_rows(options, tokens, options.held_out or 32, 1)
+
+    rows = tokens[: len(tokens) // length * length].view(-1, length)
+    period = min(HELD_OUT, len(rows) // MIN_HELD_OUT)
+    if period < 2:
+        raise SystemExit(f"--tokens is {length}, but the text has only {len(rows)} such rows")
+    is_held_out = torch.arange(len(rows)) % period == 5 % period
     return rows[~is_held_out], rows[is_held_out]
+
+
+def recall_rows(options: argparse.Namespace, tokens: Tensor, count: int, seed: int) -> Tensor:
+    """Return passages that end with their code. The question has other words than the statement."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(options.model)
+    draw = random.Random(seed)
+
+    def encode(text: str) -> list[int]:
+        return tokenizer.encode(text, add_special_tokens=False)
+
+    digits, question = [encode(str(digit))[-1] for digit in range(10)], encode("\n\nAnswer: ")
+    rows = []
+    for _ in range(count):
+        code = draw.choices(digits, k=CODE)
+        fact = [*encode(" The watchword is "), *code, *encode(". ")]
+        start, at = draw.randrange(len(tokens) - options.tokens), draw.randrange(options.tokens // 4)
+        passage = tokens[start : start + options.tokens - len(fact) - len(question) - CODE].tolist()
+        rows.append([*passage[:at], *fact, *passage[at:], *question, *code])
+    return torch.tensor(rows)
 
 
 def text_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
@@ -84,7 +113,12 @@ def preference_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
     return -torch.nn.functional.logsigmoid(BETA * (margins() - reference)).mean()
 
 
-LOSSES = {"text": text_loss, "preference": preference_loss}
+def recall_loss(model: peft.PeftModel, rows: Tensor) -> Tensor:
+    labels = rows.masked_fill(torch.arange(rows.shape[1]) < rows.shape[1] - CODE, -100)
+    return model(input_ids=rows, labels=labels).loss
+
+
+LOSSES = {"text": text_loss, "preference": preference_loss, "recall": recall_loss}
 
 
 def draw_rows(rows: Tensor, count: int, seed: int) -> tuple[Tensor, Tensor]:
@@ -128,7 +162,7 @@ def adapters_of(model: Any) -> dict[str, Tensor]:
 
 
 def runs(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    training, reserved = split_text(options.model)
+    training, reserved = split_text(options)
     for seed in range(options.seeds):
         rows, unused = draw_rows(training, options.steps * ROWS, seed)
         held_out = torch.cat([reserved, unused])[: options.held_out or len(reserved)]
@@ -172,6 +206,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--task", choices=LOSSES, default="text", help="default: %(default)s")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model, also for the float32 run")
     parser.add_argument("--dtype", choices=["bfloat16", "float32"], default="bfloat16", help="default: %(default)s")
+    parser.add_argument("--tokens", type=int, default=TOKENS, help="tokens in a row (default: %(default)s)")
     parser.add_argument("--steps", type=int, default=300, help="steps per run (default: %(default)s)")
     parser.add_argument("--seeds", type=int, default=3, help="number of seeds (default: %(default)s)")
     parser.add_argument(
@@ -193,5 +228,6 @@ def main(arguments: list[str]) -> None:
     names = [f"int8 {setting}" for setting in options.int8]
     kept = {name: statistics.mean(row["kept"] for row in rows if row["run"] == name) for name in names}
     print("mean share of the fall in held-out loss:", ", ".join(f"{name} {share:.1%}" for name, share in kept.items()))
-    described = {name: getattr(options, name) for name in ("model", "task", "nf4", "dtype", "steps", "lr", "held_out")}
+    fields = "model", "task", "nf4", "dtype", "tokens", "steps", "lr", "held_out"
+    described = {name: getattr(options, name) for name in fields}
     measure.write(options.json, {**described, "kept": kept, "rows": rows})

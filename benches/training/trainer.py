@@ -7,6 +7,7 @@ Both also run in bfloat16, which is faster on a CPU with instructions for it.
 "release" is the package in the folder ``--release``, with ``packing=True, logits=False``. The contenders take turns on
 the same cores, after a first step whose gradient is compared with that of the first peer. Peak memory is the weights
 and the most that this step adds, including the probes. Each float32 peer needs 11 to 14 GB.
+With ``--document``, a step has one row of Hamlet instead, whose second half is trained.
 With ``--gguf``, PEFT gets transformers' ``gguf_file=``, and "decoded" is this package on the same values in bfloat16.
 ``ONEDNN_MAX_CPU_ISA=AVX2 ATEN_CPU_CAPABILITY=avx2 MKL_ENABLE_INSTRUCTIONS=AVX2`` limits all contenders to AVX2.
 """
@@ -31,6 +32,7 @@ from benches.turns import Turns
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.demo.passes import Batch, padding_free
 from tsugi_kpool.cli.peak_memory import peak_memory
+from tsugi_kpool.cli.workload import PLAYS, packaged_text, read
 
 MODEL = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 OURS, RELEASE, DECODED = "tsugi", "release", "decoded"
@@ -41,7 +43,22 @@ _LIMIT = 0.25
 _PEER_TOKENS = 512
 
 
-def batch_of(model: str, tokens: int) -> Batch:
+def batch_of(options: argparse.Namespace) -> Batch:
+    return (document_of if options.document else chats_of)(options.model, options.tokens)
+
+
+def document_of(model: str, tokens: int) -> Batch:
+    text = read(packaged_text(PLAYS["Hamlet"]))
+    ids = transformers.AutoTokenizer.from_pretrained(model)(text, return_tensors="pt", verbose=False)["input_ids"]
+    if ids.shape[1] < tokens:
+        raise SystemExit(f"--tokens is {tokens}, but the document has {ids.shape[1]}")
+
+    ids = ids[:, :tokens]
+    labels = ids.masked_fill(torch.arange(tokens) < tokens // 2, -100)
+    return {"input_ids": ids, "attention_mask": torch.ones_like(ids), "labels": labels}
+
+
+def chats_of(model: str, tokens: int) -> Batch:
     """Return the first rows that together are nearest to this many tokens."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(model, padding_side="right")
     tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
@@ -72,7 +89,8 @@ def load_base(name: str, options: argparse.Namespace) -> transformers.PreTrained
 
     nf4 = dict(bnb_4bit_quant_type="nf4", bnb_4bit_use_double_quant=True, bnb_4bit_compute_dtype=dtype)
     quantization = transformers.BitsAndBytesConfig(load_in_4bit=True, **nf4) if options.nf4 else None
-    return auto.from_pretrained(options.model, dtype=dtype, quantization_config=quantization)
+    depth = {"num_hidden_layers": options.layers} if options.layers else {}
+    return auto.from_pretrained(options.model, dtype=dtype, quantization_config=quantization, **depth)
 
 
 def load_model(name: str, options: argparse.Namespace) -> peft.PeftModel:
@@ -108,7 +126,7 @@ def backward_of_peer(model: peft.PeftModel, batch: Batch) -> None:
 
 def load_step(name: str, options: argparse.Namespace, folder: Path) -> Callable[[], None]:
     """The first step saves its gradient and its peak memory in the folder."""
-    model, batch = load_model(name, options), batch_of(options.model, options.tokens)
+    model, batch = load_model(name, options), batch_of(options)
     trainer = transformers.Trainer(model, transformers.TrainingArguments(str(folder), use_cpu=True, learning_rate=0))
     trainer.current_gradient_accumulation_steps = 1
     optimizer = trainer.create_optimizer()
@@ -163,17 +181,21 @@ def main(arguments: list[str]) -> None:
     parser = measure.make_parser("trainer", __doc__, seconds=60.0)
     parser.add_argument("--model", default=MODEL, help="a chat model (default: %(default)s)")
     parser.add_argument("--tokens", type=int, default=350, help="tokens in a step (default: %(default)s)")
+    parser.add_argument("--document", action="store_true", help="put all tokens into one row")
+    parser.add_argument("--layers", type=int, help="keep only this many of the first layers")
     parser.add_argument("--peers", nargs="+", choices=PEERS, default=["peft"], help="default: peft")
     parser.add_argument("--release", type=Path, help="a folder that holds tsugi_kpool, with its native library")
     parser.add_argument("--gguf", type=Path, help="take the weights from this GGUF file of the model")
     parser.add_argument("--nf4", action="store_true", help="quantize the base model")
     parser.add_argument("--checkpointing", action="store_true", help="recompute each layer")
     options = parser.parse_args(arguments)
+    if options.layers and options.gguf:
+        parser.error(f"--layers is {options.layers}, but --gguf takes all layers")
     if RELEASE in options.peers and not (options.release and (options.release / "tsugi_kpool").is_dir()):
         parser.error(f"--release is {options.release}, expected a folder that holds tsugi_kpool")
 
-    mask = batch_of(options.model, options.tokens)["attention_mask"]
-    described = {name: getattr(options, name) for name in ("model", "nf4", "checkpointing")}
+    mask = batch_of(options)["attention_mask"]
+    described = {name: getattr(options, name) for name in ("model", "layers", "document", "nf4", "checkpointing")}
     described |= {"gguf": options.gguf and options.gguf.name, "tokens": int(mask.sum()), "positions": mask.numel()}
     print(measure.format_row(described))
     with tempfile.TemporaryDirectory() as folder, Turns() as turns:

@@ -3,8 +3,10 @@
 use super::device::device;
 use super::guard;
 use super::views::{
-    Inputs, addressable, empty_like, has_whole_rows, optional, optional_view, output,
+    Inputs, addressable, all_contiguous, empty_like, has_whole_rows, optional, optional_view,
+    output, quantized,
 };
+use crate::cpu::panels::RowSource;
 use crate::cpu::rows::has_contiguous_rows;
 use crate::cpu::simd::Isa;
 use crate::cuda;
@@ -12,6 +14,7 @@ use crate::error::Result;
 use crate::ops::head::head_backward::{self, HeadBackward};
 use crate::ops::head::head_loss::{self, Buffers, HeadLoss};
 use crate::ops::head::softmax_gradient::{self, SoftmaxGradient};
+use crate::refuse;
 use crate::tensor::DType;
 use crate::torch::{self, Tensor, Tensors};
 use cxx::{CxxVector, UniquePtr};
@@ -20,6 +23,12 @@ use cxx::{CxxVector, UniquePtr};
 #[allow(clippy::panic, clippy::unwrap_used, clippy::expect_used)]
 #[cxx::bridge(namespace = "tsugi::bridge")]
 mod ffi {
+    /// The weight of an output layer: one dense tensor, or else the parts and the sizes of a quantized one.
+    struct Head<'a> {
+        dense: &'a CxxVector<Tensor>,
+        quantized: &'a CxxVector<Tensor>,
+        sizes: &'a [i64],
+    }
 
     unsafe extern "C++" {
         include!("tsugi-kpool/cpp/torch.h");
@@ -34,10 +43,10 @@ mod ffi {
             targets: &Tensor,
             scale: f64,
         ) -> Result<UniquePtr<CxxVector<Tensor>>>;
-        fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>>;
+        fn head_backward(grad: &Tensor, weight: &Head<'_>) -> Result<UniquePtr<Tensor>>;
         fn head_loss(
             hidden: &Tensor,
-            weight: &Tensor,
+            weight: &Head<'_>,
             bias: &CxxVector<Tensor>,
             targets: &Tensor,
             scale: f64,
@@ -70,12 +79,33 @@ fn softmax_gradient(logits: &Tensor, targets: &Tensor, scale: f64) -> Result<Ten
     })
 }
 
-fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>> {
+impl ffi::Head<'_> {
+    /// Calls `body` with the checked weight.
+    fn checked<R>(
+        &self,
+        op: &'static str,
+        body: impl FnOnce(RowSource<'_>) -> Result<R>,
+    ) -> Result<R> {
+        guard(op, || {
+            let dense = optional(self.dense, |dense| addressable(op, dense, has_whole_rows))?;
+            let parts = all_contiguous(op, self.quantized)?;
+            match (
+                optional_view(op, &dense)?,
+                quantized(op, &parts, self.sizes)?,
+            ) {
+                (Some(dense), None) => body(head_backward::check_weight(op, &dense)?),
+                (None, Some(matrix)) => body(RowSource::Quantized(&matrix)),
+                _ => refuse!(op, "exactly one of weight and quantized must be given"),
+            }
+        })
+    }
+}
+
+fn head_backward(grad: &Tensor, weight: &ffi::Head<'_>) -> Result<UniquePtr<Tensor>> {
     let op = head_backward::OP;
-    guard(op, || {
-        let inputs = Inputs::new(op, [grad, weight], has_whole_rows)?;
-        let [grad_view, weight_view] = inputs.views(op)?;
-        let backward = HeadBackward::check(&grad_view, &weight_view)?;
+    weight.checked(op, |weight| {
+        let rows = addressable(op, grad, has_whole_rows)?;
+        let backward = HeadBackward::check(&rows.view(op)?, weight)?;
         let out = torch::empty(op, &backward.output_sizes(), grad.dtype(), grad)?;
         backward.run(Isa::fastest(), output(op, &out)?)?;
         Ok(out)
@@ -84,17 +114,17 @@ fn head_backward(grad: &Tensor, weight: &Tensor) -> Result<UniquePtr<Tensor>> {
 
 fn head_loss(
     hidden: &Tensor,
-    weight: &Tensor,
+    weight: &ffi::Head<'_>,
     bias: &CxxVector<Tensor>,
     targets: &Tensor,
     scale: f64,
 ) -> Result<Tensors> {
     let op = head_loss::OP;
-    guard(op, || {
-        let inputs = Inputs::new(op, [hidden, weight], has_whole_rows)?;
+    weight.checked(op, |weight| {
+        let states = addressable(op, hidden, has_whole_rows)?;
         let bias = optional(bias, |bias| addressable(op, bias, has_whole_rows))?;
         let bias = optional_view(op, &bias)?;
-        let loss = HeadLoss::check(&inputs.views(op)?, bias.as_ref(), &targets.view(op)?)?;
+        let loss = HeadLoss::check(&states.view(op)?, weight, bias.as_ref(), &targets.view(op)?)?;
 
         let [rows, classes, features] = loss.sizes();
         let new =

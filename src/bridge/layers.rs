@@ -39,6 +39,7 @@ mod ffi {
         bias: &'a CxxVector<Tensor>,
         dropout_p: f64,
         rng: &'a CxxVector<Tensor>,
+        allow_16_bit: bool,
     }
 
     unsafe extern "C++" {
@@ -117,7 +118,8 @@ fn attention(args: &ffi::Attention<'_>) -> Result<Tensors> {
         let sizes = attention::logsumexp_sizes(attention);
         let logsumexp = torch::empty(op, &sizes, DType::F32, args.q)?;
         let (to_out, to_logsumexp) = (output(op, &out)?, output(op, &logsumexp)?);
-        forward(Isa::fastest(), attention, to_out, to_logsumexp)?;
+        let kernel = attention::kernel(attention, args.allow_16_bit);
+        forward(Isa::fastest(), kernel, attention, to_out, to_logsumexp)?;
         Ok(torch::list([out, logsumexp]))
     })
 }
@@ -134,7 +136,8 @@ fn attention_backward(
         let saved = attention::check_saved(attention, &saved.views(op)?)?;
         let gradients = all(op, [args.q, args.k, args.v].map(|x| empty_like(op, x)))?;
         let outputs = all(op, gradients.each_ref().map(|x| output(op, x)))?;
-        backward(Isa::fastest(), attention, &saved, outputs)?;
+        let kernel = attention::kernel(attention, args.allow_16_bit);
+        backward(Isa::fastest(), kernel, attention, &saved, outputs)?;
         Ok(torch::list(gradients))
     })
 }

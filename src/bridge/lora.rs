@@ -4,7 +4,8 @@ use super::device::{device, mask};
 use super::guard;
 use super::views::{
     Rows, addressable, all_aligned, all_contiguous, all_with_rows, check_written, frozen, has_rows,
-    has_whole_rows, optional, optional_view, out_rows, out_stack, row_views, with_last, with_rows,
+    has_whole_rows, optional, optional_view, out_rows, out_stack, quantized, row_views, with_last,
+    with_rows,
 };
 use crate::cuda::{self};
 use crate::error::Result;
@@ -38,6 +39,9 @@ mod ffi {
         allow_int8: bool,
         column_scales: &'a CxxVector<Tensor>,
         exact_rows: &'a CxxVector<Tensor>,
+        /// In place of `weight`, on the CPU. See `views::quantized`.
+        quantized: &'a CxxVector<Tensor>,
+        sizes: &'a [i64],
     }
 
     /// Arguments of `lora_backward`.
@@ -59,6 +63,9 @@ mod ffi {
         need_b: bool,
         need_weights: bool,
         allow_int8: bool,
+        /// In place of `weight`, on the CPU. See `views::quantized`.
+        quantized: &'a CxxVector<Tensor>,
+        sizes: &'a [i64],
     }
 
     /// Arguments of `lora_experts`.
@@ -148,7 +155,7 @@ mod ffi {
 }
 
 fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
-    let op = if args.weight.is_empty() {
+    let op = if args.weight.is_empty() && args.quantized.is_empty() {
         lora_linear::DELTA
     } else {
         lora_linear::LINEAR
@@ -157,6 +164,8 @@ fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
         let x = with_rows(op, args.x)?;
         let base = optional(args.base, |base| with_rows(op, base))?;
         let weight = optional(args.weight, |weight| frozen(op, weight, |_| true))?;
+        let parts = all_contiguous(op, args.quantized)?;
+        let quantized = quantized(op, &parts, args.sizes)?;
         let bias = optional(args.bias, |bias| with_rows(op, bias))?;
         let (a, b) = (all_with_rows(op, args.a)?, all_with_rows(op, args.b)?);
         let rng = args.rng.iter().next();
@@ -165,6 +174,7 @@ fn lora_apply(args: &ffi::Apply<'_>) -> Result<Tensors> {
             base: optional_view(op, &base)?,
             x: x.view(op)?,
             weight: optional_view(op, &weight)?,
+            quantized: quantized.as_ref(),
             bias: optional_view(op, &bias)?,
             a: &row_views(op, &a)?,
             b: &row_views(op, &b)?,
@@ -312,6 +322,8 @@ fn lora_backward(args: &ffi::Backward<'_>) -> Result<Tensors> {
         let x = optional(args.x, |x| with_rows(op, x))?;
         let h = optional(args.h, |h| with_rows(op, h))?;
         let weight = optional(args.weight, |weight| frozen(op, weight, |_| true))?;
+        let parts = all_contiguous(op, args.quantized)?;
+        let quantized = quantized(op, &parts, args.sizes)?;
         let (a_rows, b_rows) = (all_with_rows(op, args.a)?, all_with_rows(op, args.b)?);
         let rng = args.rng.iter().next();
         let row_weights = optional(args.row_weights, |weights| with_rows(op, weights))?;
@@ -320,6 +332,7 @@ fn lora_backward(args: &ffi::Backward<'_>) -> Result<Tensors> {
             x: optional_view(op, &x)?,
             h: optional_view(op, &h)?,
             weight: optional_view(op, &weight)?,
+            quantized: quantized.as_ref(),
             a: &row_views(op, &a_rows)?,
             b: &row_views(op, &b_rows)?,
             scaling: args.scaling,
@@ -345,6 +358,7 @@ fn lora_backward(args: &ffi::Backward<'_>) -> Result<Tensors> {
                 args.x,
                 args.h,
                 args.weight,
+                args.quantized,
                 args.row_weights,
             ];
             let read = read.iter().flat_map(|list| list.iter());

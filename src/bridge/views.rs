@@ -1,8 +1,11 @@
 //! Views of an operator's arguments and outputs, with a copy wherever a kernel cannot read the layout.
 
+use crate::cpu::quantized::Quantized;
 use crate::cpu::rows::RowsMut;
 use crate::error::{Error, Result};
 use crate::memory::{self, Facts};
+use crate::ops::lora::quantized_linear;
+use crate::refuse;
 use crate::tensor::{Device, Mat, MatMut, StackMut, TensorMut, TensorRef};
 use crate::torch::{self, Tensor};
 use cxx::{CxxVector, UniquePtr};
@@ -142,6 +145,24 @@ pub(super) fn all_with_rows<'a>(
 
 pub(super) fn row_views<'a>(op: &'static str, rows: &'a [Rows<'a>]) -> Result<Vec<TensorRef<'a>>> {
     rows.iter().map(|rows| rows.view(op)).collect()
+}
+
+/// The tensors of a quantized weight, with its out_features, in_features and block_size. Both are empty if there is none.
+pub(super) fn quantized<'a>(
+    op: &'static str,
+    parts: &'a [Rows<'a>],
+    sizes: &[i64],
+) -> Result<Option<Quantized<'a>>> {
+    if parts.is_empty() && sizes.is_empty() {
+        return Ok(None);
+    }
+    let Ok(sizes) = sizes.try_into() else {
+        refuse!(
+            op,
+            "sizes is {sizes:?}; it must have the out_features, in_features and block_size of quantized"
+        );
+    };
+    quantized_linear::check_weight(op, &row_views(op, parts)?, sizes).map(Some)
 }
 
 pub(super) fn views<'a>(

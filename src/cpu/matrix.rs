@@ -42,6 +42,30 @@ impl Matrix {
         &mut self.values[row * self.stride..][..self.stride]
     }
 
+    /// Some rows, of which each has room for `columns` values, and the distance between them.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    pub fn rows_mut(&mut self, rows: Range<usize>, columns: usize) -> (&mut [f32], usize) {
+        assert!(columns <= self.stride);
+        (
+            &mut self.values[rows.start * self.stride..rows.end * self.stride],
+            self.stride,
+        )
+    }
+
+    /// The vector at `column` of each of the first `rows` rows.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    pub fn column<S: Simd>(
+        &self,
+        rows: usize,
+        column: usize,
+    ) -> impl Iterator<Item = &[f32]> + Clone {
+        assert!(column <= self.stride - S::WIDTH);
+        let all = self.values[..rows * self.stride].chunks_exact(self.stride);
+        all.map(move |row| &row[column..][..S::WIDTH])
+    }
+
     /// The vector at `column` of each of the first `rows` rows.
     #[inline(always)]
     pub fn column_mut<S: Simd>(
@@ -302,9 +326,31 @@ impl<'a> View<'a> {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
+impl<'a, const TRANSPOSED: bool> View<'a, TRANSPOSED> {
+    #[inline(always)]
+    pub fn rows(&self) -> usize {
+        self.rows
+    }
+
+    #[inline(always)]
+    pub fn columns(&self) -> usize {
+        self.columns
+    }
+
+    /// The rows of the matrix, without the transposition.
+    #[inline(always)]
+    pub fn stored_rows(&self) -> impl ExactSizeIterator<Item = &'a [f32]> {
+        let columns = if TRANSPOSED { self.rows } else { self.columns };
+        self.values
+            .chunks_exact(self.stride)
+            .map(move |row| &row[..columns])
+    }
+}
+
 impl<const TRANSPOSED: bool> View<'_, TRANSPOSED> {
     #[inline(always)]
-    fn at(&self, row: usize, column: usize) -> *const f32 {
+    pub fn at(&self, row: usize, column: usize) -> *const f32 {
         let (major, minor) = if TRANSPOSED {
             (column, row)
         } else {

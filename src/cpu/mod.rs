@@ -17,6 +17,7 @@ pub(crate) mod grouped;
 pub mod integer;
 pub(crate) mod matrix;
 pub mod num;
+pub mod panels;
 mod prefetcher;
 mod q4k_dots;
 pub mod quantized;

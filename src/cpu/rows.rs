@@ -128,6 +128,21 @@ impl Rows<'_, 1> {
     }
 }
 
+#[cfg(target_arch = "x86_64")]
+impl<'a> Rows<'a, 1> {
+    /// Views [tokens, width] as [tokens, 1, width].
+    pub(crate) fn with_one_head(self) -> Rows<'a, 2> {
+        Rows {
+            data: self.data,
+            dtype: self.dtype,
+            sizes: [self.sizes[0], 1],
+            strides: [self.strides[0], 0],
+            width: self.width,
+            tensor: PhantomData,
+        }
+    }
+}
+
 impl Rows<'_, 2> {
     /// Asks the CPU to fetch these rows into the cache. `outer` may extend beyond the tensor.
     #[inline(always)]
@@ -213,6 +228,14 @@ impl RowsMut<'_, 1> {
         let (data, [rows], [stride]) = (self.0.data.cast_mut(), self.0.sizes, self.0.strides);
         // SAFETY: as in `Rows::mat`, and the tensor is borrowed exclusively.
         crate::with_float!(self.0.dtype, E => unsafe { MatMut::from_raw(data.cast::<E>(), rows, self.0.width, stride, 1) })
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+impl<'a> RowsMut<'a, 1> {
+    /// See [`Rows::with_one_head`].
+    pub(crate) fn with_one_head(self) -> RowsMut<'a, 2> {
+        RowsMut(self.0.with_one_head())
     }
 }
 

@@ -6,8 +6,9 @@
 
 use super::aligned::Aligned;
 use super::num::Stored;
+use super::panels::{Panel, RowSource};
 use super::prefetch;
-use super::rows::Rows;
+use super::segments::chunks;
 use super::simd::{Simd, Vector, for_vectors};
 use crate::host::threads;
 use std::ops::Range;
@@ -36,17 +37,21 @@ pub(crate) struct Sample {
 }
 
 /// Splits rows into tasks. Larger ones read the matrix less often, and no result depends on them.
-pub(crate) fn tasks(rows: usize) -> Vec<Range<usize>> {
-    let count = rows.div_ceil(128).next_multiple_of(threads()).min(rows);
+pub(crate) fn tasks(rows: usize, matrix: &RowSource<'_>) -> Vec<Range<usize>> {
+    let most = match matrix {
+        RowSource::Dense(_) => 128,
+        RowSource::Quantized(_) => 256, // which each task decodes
+    };
+    let count = rows.div_ceil(most).next_multiple_of(threads()).min(rows);
     (0..count)
         .map(|task| task * rows / count..(task + 1) * rows / count)
         .collect()
 }
 
-/// Splits the rows of a matrix into blocks, and yields their ends.
-pub(crate) fn block_ends(matrix: &Rows<'_, 1>) -> impl Iterator<Item = usize> {
-    let step = BLOCK_BYTES.div_ceil((matrix.width() * matrix.dtype().size()).max(1));
-    (1..=matrix.sizes()[0].div_ceil(step)).map(move |block| block * step)
+/// Splits the rows of a panel into blocks, and yields their ends.
+pub(crate) fn block_ends(panel: &Panel<'_>) -> impl Iterator<Item = usize> {
+    let step = BLOCK_BYTES.div_ceil(panel.bytes_per_row().max(1));
+    chunks(panel.range.clone(), step).map(|block| block.end)
 }
 
 /// Samples `values / unit`, which are finite. Returns the entries and the mass that is left in the carries, or `None` if there
@@ -116,27 +121,42 @@ fn carry<S: Simd, E: Stored>(
 }
 
 impl Sample {
-    /// Fills the last group with entries whose value is `neutral`.
-    pub fn new(mut entries: Vec<Entry>, neutral: f32, width: usize) -> Self {
-        if let Some(&Entry { column, .. }) = entries.last() {
-            let padding = Entry {
-                column,
-                value: neutral,
-            };
-            entries.resize(entries.len().next_multiple_of(GROUP), padding);
+    /// Fills the last group of each of the matrix's panels with entries whose value is `neutral`.
+    pub fn new(entries: &[Entry], neutral: f32, matrix: &RowSource<'_>) -> Self {
+        let (mut padded, mut rest) = (Vec::with_capacity(entries.len() + GROUP), entries);
+        for panel in matrix.panels() {
+            let count = rest.partition_point(|entry| (entry.column as usize) < panel.end);
+            let (own, later) = rest.split_at(count);
+            padded.extend_from_slice(own);
+            if let Some(&Entry { column, .. }) = own.last() {
+                let padding = Entry {
+                    column,
+                    value: neutral,
+                };
+                padded.resize(padded.len().next_multiple_of(GROUP), padding);
+            }
+            rest = later;
         }
         Sample {
-            entries,
+            entries: padded,
             done: 0,
-            sum: Aligned::small(width),
+            sum: Aligned::small(matrix.width()),
         }
+    }
+
+    /// The columns before `end` that are still to be multiplied.
+    pub fn columns_before(&self, end: usize) -> impl Iterator<Item = usize> {
+        let columns = self.entries[self.done..]
+            .iter()
+            .map(|entry| entry.column as usize);
+        columns.take_while(move |column| *column < end)
     }
 
     /// Takes the next entries, unless they begin at the column `end` or later.
     #[inline(always)]
     pub fn next_group<'a, E: Stored>(
         &mut self,
-        matrix: &Rows<'a, 1>,
+        panel: &Panel<'a>,
         end: usize,
     ) -> Option<Group<'a, E>> {
         let (entries, later) = self.entries[self.done..].split_first_chunk::<GROUP>()?;
@@ -145,11 +165,13 @@ impl Sample {
         }
 
         self.done += GROUP;
-        let row = |entry: Entry| matrix.get::<E>([entry.column as usize]);
+        let row = |entry: Entry| panel.row::<E>(entry.column as usize);
+        let next = later.first_chunk::<GROUP>();
+        let next = next.filter(|next| (next[0].column as usize) < panel.range.end);
         Some(Group {
             entries: *entries,
             rows: entries.map(row),
-            ahead: later.first_chunk().unwrap_or(entries).map(row),
+            ahead: next.unwrap_or(entries).map(row),
         })
     }
 }

@@ -547,7 +547,7 @@ pub(super) fn expand(machine: &dyn Machine, op: &'static str, call: &Expand<'_>)
 pub fn lora_apply(
     machine: &dyn Machine,
     op: &'static str,
-    call: &lora_linear::Call,
+    call: &lora_linear::Call<'_>,
     mask: Mask,
     y: MatMut,
     h: MatMut,
@@ -564,6 +564,7 @@ pub fn lora_apply(
     let of_rows = weighted(machine, op, call.row_weights.as_ref(), adapters, *h.mat())?;
     let src = match &call.base {
         Base::Weight(_, bias) => *bias,
+        Base::Quantized(..) => refuse!(op, "quantized is given, which needs x on the CPU"),
         Base::Output(base) => Some(*base),
     };
     let added = Expand {
@@ -627,7 +628,7 @@ pub(super) fn check_h(op: &'static str, h: Option<Mat>, adapters: DType) -> Resu
 
 pub fn lora_backward(
     machine: &dyn Machine,
-    call: &lora_backward::Call,
+    call: &lora_backward::Call<'_>,
     mask: Mask,
     out: &Gradients,
 ) -> Result<()> {

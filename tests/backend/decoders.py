@@ -2,6 +2,7 @@
 
 import re
 
+import gguf
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
@@ -9,6 +10,7 @@ from transformers import DataCollatorWithFlattening
 
 from support.causal_models import tiny_model
 from tsugi_kpool import use_backend
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.backend.rewrites.head import loss, trl_head
 from tsugi_kpool.backend.rewrites.layers import attention, cpu_attention, mlp, norm, rope
@@ -34,6 +36,16 @@ def adapted(model_type="llama", dtype=torch.float32, lora=None, **fields):
 
 def wide_llama(dtype=torch.float32, **fields):
     return adapted(dtype=dtype, hidden_size=256, intermediate_size=256, initializer_range=0.03, **fields)
+
+
+def in_blocks(model):
+    """Replace the frozen weights of a model's linear layers by GGUF's Q8_0."""
+    for layer in model.modules():
+        if isinstance(layer, torch.nn.Linear) and not layer.weight.requires_grad:
+            blocks = gguf.quantize(layer.weight.float().numpy(), gguf.GGMLQuantizationType.Q8_0)
+            weight = GgufWeight(torch.from_numpy(blocks), "Q8_0", layer.in_features, layer.weight.dtype)
+            layer.weight = torch.nn.Parameter(weight, requires_grad=False)
+    return model
 
 
 def with_lora(base, lora=None):

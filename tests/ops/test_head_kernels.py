@@ -6,6 +6,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+from support.gguf_models import random_blocks
+from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 from tsugi_kpool.backend.frozen.quantized import INT8_KERNELS
 
 backward, head_loss = torch.ops.tsugi._head_backward, torch.ops.tsugi._head_loss
@@ -158,3 +160,38 @@ def test_bad_argument_is_named(name, value):
     good = dict(hidden=torch.ones(2, 3), weight=torch.ones(5, 3), bias=None, targets=torch.arange(2), scale=1.0)
     with pytest.raises(RuntimeError, match=f"^_head_[a-z]+: {name}"):
         backward(value, good["weight"]) if name == "grad" else head_loss(**good | {name: value})
+
+
+@needs_int8
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("format", ["Q4_K", "Q6_K", "Q8_0"])
+def test_a_quantized_weight_gives_the_results_of_its_values(format, dtype):
+    """It has five panels, of which the last is shorter."""
+    weight = GgufWeight(random_blocks(format, CLASSES, 256, scale=2e-4), format, 256, dtype)
+    values, codes = weight.dequantize(), ([weight.blocks], weight.sizes)
+    hidden = (2 / values.float().norm(dim=1).mean() * torch.randn(ROWS, 256)).to(dtype)
+    bias, targets = torch.randn(CLASSES).to(dtype), torch.randint(CLASSES, (ROWS,))
+    targets[:2] = torch.tensor([0, CLASSES - 1])
+    grad, want = exact(hidden, values, bias, targets)
+
+    gradient, statistics = head_loss(hidden, None, bias, targets, 1.0, *codes)
+    assert worst_row(gradient, grad @ values.double()) < 0.02
+    torch.testing.assert_close(statistics[:, 0].double(), want[:, 0], rtol=0, atol=0.01)
+
+    grad = (1000 * grad).to(dtype)
+    assert worst_row(backward(grad, None, *codes), backward(grad, values).double()) < 2 * torch.finfo(dtype).eps + 1e-5
+
+
+@pytest.mark.parametrize(
+    ("has_weight", "parts", "sizes", "message"),
+    [
+        (True, 1, (64, 32, 34), "exactly one of weight and quantized"),
+        (False, 0, (), "exactly one of weight and quantized"),
+        (False, 1, (64, 32), r"sizes is \[64, 32\]"),
+        (False, 1, (65, 32, 34), r"weight\[0\] is \[64, 34\]"),
+    ],
+)
+def test_a_wrong_quantized_weight_is_named(has_weight, parts, sizes, message):
+    weight = torch.ones(64, 32) if has_weight else None
+    with pytest.raises(RuntimeError, match=message):
+        backward(torch.ones(2, 64), weight, [random_blocks("Q8_0", 64, 32)] * parts, sizes)

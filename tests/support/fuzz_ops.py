@@ -325,7 +325,7 @@ def make(seed: int, index: int) -> Call:
     public = op in PUBLIC and dice.random() < 0.5
     if op == "_lora_apply":
         source = dice.choice(("lora_linear", "lora_delta"))
-        values = {name: None for name in parameters(op)} | draw(source, dice)
+        values = {name: None for name in parameters(op)} | {"sizes": []} | draw(source, dice)
         values = {name: values[name] for name in parameters(op)}
     else:
         values = draw(op, dice)
@@ -387,9 +387,8 @@ def expected(op: str, values: dict):
     ):
         # The operator skips non-finite values in rows of weight 0, while the reference multiplies them by 0.
         return [None]
-    values = {
-        name: value for name, value in values.items() if name not in ("allow_int8", "column_scales", "exact_rows")
-    }
+    of_frozen_matmul = "allow_int8", "column_scales", "exact_rows", "quantized", "sizes"
+    values = {name: value for name, value in values.items() if name not in of_frozen_matmul}
     if "need_weights" in values:  # without weights there is no gradient of them
         values = values | {"need_weights": values["need_weights"] and weights is not None}
     if op == "_lora_apply":

@@ -110,6 +110,8 @@ class _Family:
             "allow_int8": False,
             "column_scales": None,
             "exact_rows": None,
+            "quantized": None,
+            "sizes": [],
             "dx": normal(*lead, inputs, dtype=dtype),
         }
         values["need_weights"] = values["row_weights"] is not None and dice.random() < 0.5

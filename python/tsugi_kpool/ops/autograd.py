@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -13,6 +13,9 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from . import fakes, reference
 from .int8 import forward_arguments, in_backward, in_forward
+
+if TYPE_CHECKING:
+    from .quantized import QuantizedWeight
 
 T = TypeVar("T")
 
@@ -136,14 +139,30 @@ class LazyWeight:
     make: Callable[[], Tensor]
 
 
+#: The frozen weight of a LoRA layer.
+Weight: TypeAlias = "Tensor | LazyWeight | QuantizedWeight"
+
+
 def matrix_of(weight: Any) -> Any:
     return weight.make() if type(weight) is LazyWeight else weight
 
 
-def _saved_weight(ctx: Any, weight: Tensor | LazyWeight | None) -> Tensor | None:
+def operands_of(weight: "Weight | None") -> tuple[Tensor | None, tuple[object, ...]]:
+    """Return the argument ``weight`` of ``_lora_apply`` or ``_lora_backward``, and those that follow all others."""
+    if weight is None or isinstance(weight, Tensor):
+        return weight, ()
+    return (weight.make(), ()) if isinstance(weight, LazyWeight) else weight.operands
+
+
+def times_weight(grad: Tensor, weight: Weight) -> Tensor:
+    """Return ``grad @ weight``, which can be differentiated again."""
+    return grad @ matrix_of(weight) if isinstance(weight, Tensor | LazyWeight) else weight.backward(grad)
+
+
+def _saved_weight(ctx: Any, weight: "Weight | None") -> Tensor | None:
     """Return what ``save_for_backward`` keeps of a weight. ``ctx.lazy`` keeps the rest."""
-    ctx.lazy = weight if type(weight) is LazyWeight else None
-    return None if isinstance(weight, LazyWeight) else weight
+    ctx.lazy = None if isinstance(weight, Tensor) else weight
+    return weight if isinstance(weight, Tensor) else None
 
 
 class _LoraApply(torch.autograd.Function):
@@ -166,10 +185,11 @@ class _LoraApply(torch.autograd.Function):
     def forward(ctx, base, x, weight, bias, rng, row_weights, settings, *adapters):
         scaling, dropout_p, count, chained, ctx.int8 = settings
         A, B, need = adapters[:count], adapters[count:], ctx.needs_input_grad
+        matrix, codes = operands_of(weight)
         args = (
             base,
             x,
-            matrix_of(weight),
+            matrix,
             bias,
             A,
             B,
@@ -179,6 +199,7 @@ class _LoraApply(torch.autograd.Function):
             row_weights,
             need[5],
             *forward_arguments(ctx.int8),
+            *codes,
         )
         try:
             y, h = native(overload("_lora_apply"), *args)  # falls through the autograd keys
@@ -216,7 +237,7 @@ class _LoraApply(torch.autograd.Function):
     def _kept(ctx):
         x, h, weight, *others = ctx.saved_tensors
         x = x if x is None or not ctx.is_moe or ctx.rows is None else x[ctx.rows]
-        return (x, h, matrix_of(ctx.lazy or weight), *others)
+        return (x, h, ctx.lazy or weight, *others)
 
     @staticmethod
     def backward(ctx, grad, grad_of_h, onto=None):
@@ -246,8 +267,9 @@ class _LoraApply(torch.autograd.Function):
             adapters = [zeros(s[-1]).expand(s) if t is None else t for t, s in zip(adapters, ctx.shapes)]
         scaling, dropout_p, count = ctx.settings
         dropout_p = 0.0 if rng is None else dropout_p
-        args = (grad, x, h, weight, adapters[:count], adapters[count:], scaling, dropout_p, rng)
-        wanted = (need_A, need_B, row_weights, need_weights, *(() if ctx.is_moe else (in_backward(ctx.int8),)))
+        matrix, codes = operands_of(weight)
+        args = (grad, x, h, matrix, adapters[:count], adapters[count:], scaling, dropout_p, rng)
+        wanted = (need_A, need_B, row_weights, need_weights, *(() if ctx.is_moe else (in_backward(ctx.int8), *codes)))
         if onto is None:
             op = "_lora_experts_backward" if ctx.is_moe else "_lora_backward"
             dx, dA, dB, dw = native(overload(op), *args, need_x, *wanted)
@@ -280,7 +302,7 @@ class _LoraApply(torch.autograd.Function):
         if need_x:
             dx = reference.grad_x(dh, A, dropout_p, rng, ends)
             if weight is not None and grad is not None:
-                dx = grad @ weight + dx
+                dx = times_weight(grad, weight) + dx
             dx = dx.to(ctx.dtypes[0])
         if need_A:
             dA = reference.grad_A(dh, x, ranks, dtype, dropout_p, rng, ends)

@@ -32,9 +32,9 @@ def setting_of(passes: Passes) -> str:
     return passes if isinstance(passes, str) else passes.setting
 
 
-def forward_arguments(passes: Passes) -> tuple[bool] | tuple[bool, Tensor, Tensor]:
-    """Return the last arguments of an operator's forward pass, from ``allow_int8`` on."""
-    return (passes == "all",) if isinstance(passes, str) else (True, passes.column_scales, passes.exact_rows)
+def forward_arguments(passes: Passes) -> tuple[bool, Tensor | None, Tensor | None]:
+    """Return ``allow_int8``, ``column_scales`` and ``exact_rows`` for an operator's forward pass."""
+    return (passes == "all", None, None) if isinstance(passes, str) else (True, passes.column_scales, passes.exact_rows)
 
 
 def in_forward(passes: Passes) -> bool:

@@ -1,5 +1,6 @@
 """Autograd for ``_quantized_linear``, the CPU matmul with a frozen weight of bitsandbytes or GGUF."""
 
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -31,6 +32,31 @@ def quantized_linear(
     return native(
         torch.ops.tsugi._quantized_linear.default, x, weight, bias, *sizes, backward, int16, [], [], [], *int8
     )
+
+
+@dataclass(frozen=True)
+class QuantizedWeight:
+    """A weight that the CPU's operators take in place of a dense one of this dtype."""
+
+    tensors: list[Tensor]
+    sizes: Sizes
+    dtype: torch.dtype
+    allow_int16: bool = False
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.sizes[:2]
+
+    @property
+    def operands(self) -> tuple[Tensor | None, tuple[object, ...]]:
+        """An operator's argument ``weight``, and ``quantized`` and ``sizes``, which follow all others."""
+        return None, (self.tensors, self.sizes)
+
+    def forward(self, x: Tensor, bias: Tensor | None) -> Tensor:
+        return quantized_linear(x, self.tensors, bias, self.sizes, (self.allow_int16, "off"))
+
+    def backward(self, grad: Tensor) -> Tensor:
+        return quantized_linear(grad, self.tensors, None, self.sizes, (self.allow_int16, "off"), backward=True)
 
 
 class _QuantizedLinear(torch.autograd.Function):

@@ -8,7 +8,7 @@
 //! Nor is a dense weight prefetched, which delays the loads of the tiles by as much as it saves.
 
 mod pack;
-mod tiles;
+pub(super) mod tiles;
 
 use super::aligned::Aligned;
 use super::features::features;

@@ -9,19 +9,19 @@ use std::arch::x86_64::__m512i;
 use std::marker::PhantomData;
 
 /// Rows of a tile register, each of which is one vector.
-pub(super) const ROWS: usize = 16;
+pub(in crate::cpu) const ROWS: usize = 16;
 /// Rows and columns of the microkernel's result, and the depth of one of its steps.
-pub(super) const SIDE: usize = 2 * ROWS;
+pub(in crate::cpu) const SIDE: usize = 2 * ROWS;
 
 /// `SIDE x SIDE` bfloat16 values in two tiles.
 ///
 /// For x, each vector is a row. For the weight, a tile has `ROWS` columns, and each vector interleaves two rows of them.
-pub(super) type Square = [[__m512i; ROWS]; 2];
+pub(in crate::cpu) type Square = [[__m512i; ROWS]; 2];
 
 /// The microkernel's result.
 #[derive(Clone, Copy)]
 #[repr(C, align(64))]
-pub(super) struct Sums(pub [[f32; SIDE]; SIDE]);
+pub(in crate::cpu) struct Sums(pub [[f32; SIDE]; SIDE]);
 
 /// The operand of `ldtilecfg`.
 #[repr(C, align(64))]
@@ -33,7 +33,7 @@ struct Configuration {
 }
 
 /// This thread's tile registers. No other code may use them while this value lives.
-pub(super) struct Registers(PhantomData<*const ()>);
+pub(in crate::cpu) struct Registers(PhantomData<*const ()>);
 
 impl Registers {
     pub fn configure(_: Amx) -> Self {

@@ -3,10 +3,11 @@
 //! A tile owns its rows of dq, but many tiles add to the same rows of dk and dv. A task therefore sums a run of tiles into its
 //! own buffer, and the buffers are added in order. The runs depend on the shapes only, so the thread count changes no bit.
 
-use super::forest::Tile;
-use super::operands::{KeysAndValues, Panel, mask};
+use super::Attention;
+use super::forest::{MAX_TILE_ROWS, Tile};
+use super::matmuls::{KeysAndValues, Matmuls, Role, Weights};
+use super::operands::{Panel, mask};
 use super::overlay::Overlay;
-use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::matrix::{Matrix, store_row};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, with_simd};
@@ -28,30 +29,48 @@ pub struct Saved<'a> {
     pub logsumexp: Rows<'a, 1>,
 }
 
-/// Computes the gradients of q, k and v.
-pub fn backward(
+/// The gradients of one head's keys and values, with a row for each token.
+type Sums = KeysAndValues<Matrix>;
+
+impl Sums {
+    fn zeros(op: &'static str, tokens: usize, head_dim: usize) -> Result<Self> {
+        Ok(Sums {
+            keys: Matrix::new(op, tokens, head_dim)?,
+            values: Matrix::new(op, tokens, head_dim)?,
+        })
+    }
+}
+
+/// Returns whether the format could hold the keys and the values. If not, the results are incomplete.
+pub(super) fn run<M: Matmuls>(
     isa: Isa,
+    matmuls: M,
     attention: &Attention<'_>,
     saved: &Saved<'_>,
-    [dq, dk, dv]: [RowsMut<'_, 2>; 3],
-) -> Result<()> {
-    let tiles = attention.tiles()?;
+    [dq, dk, dv]: &[RowsMut<'_, 2>; 3],
+) -> Result<bool> {
+    let tiles = attention.tiles(M::TILING)?;
     if tiles.is_empty() {
-        return Ok(());
+        return Ok(true);
     }
     let runs = split_evenly(&tiles, TASKS.div_ceil(attention.kv_heads()));
     let totals: Vec<Mutex<Total>> = (0..attention.kv_heads())
         .map(|_| Mutex::default())
         .collect();
     let pass = Pass {
+        matmuls,
         attention,
         saved,
         dq,
     };
+    let roles = KeysAndValues {
+        keys: Role::Sums,
+        values: Role::Dots,
+    };
     attention.for_each_task(
-        isa,
+        (matmuls, roles),
         runs.len(),
-        || Workspace::new(attention),
+        || Workspace::new(matmuls, attention),
         |workspace, kv_head, head, task| {
             // The first task's buffer becomes the total, so it covers all tokens.
             let tokens = match task {
@@ -59,11 +78,11 @@ pub fn backward(
                 _ => span_of_keys(runs[task]),
             };
             let mut part = Part {
-                sums: KeysAndValues::zeros(attention.op, tokens.len(), attention.head_dim())?,
+                sums: Sums::zeros(attention.op, tokens.len(), attention.head_dim())?,
                 tokens,
             };
             for tile in runs[task] {
-                for tile in head.isolate_non_finite(isa, tile) {
+                for tile in matmuls.isolate_non_finite(isa, head, tile) {
                     with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile, &mut part));
                 }
             }
@@ -72,8 +91,8 @@ pub fn backward(
                 with_simd!(isa, simd => for token in 0..attention.keys() {
                     // SAFETY: only one task receives the total of this head.
                     unsafe {
-                        store_row(simd, total.keys.row(token), 1.0, &dk, [token, kv_head]);
-                        store_row(simd, total.values.row(token), 1.0, &dv, [token, kv_head]);
+                        store_row(simd, total.keys.row(token), 1.0, dk, [token, kv_head]);
+                        store_row(simd, total.values.row(token), 1.0, dv, [token, kv_head]);
                     }
                 });
             }
@@ -109,20 +128,20 @@ fn span_of_keys(tiles: &[Tile<'_>]) -> Range<usize> {
 /// One task's contribution to dk and dv.
 struct Part {
     tokens: Range<usize>,
-    sums: KeysAndValues,
+    sums: Sums,
 }
 
 /// The sum of one head's parts in the order of their tasks, whichever finishes first.
 #[derive(Default)]
 struct Total {
-    sums: Option<KeysAndValues>,
+    sums: Option<Sums>,
     added: usize,
     waiting: BTreeMap<usize, Part>,
 }
 
 impl Total {
     /// Adds the part of one of `tasks` tasks. Returns the total once all parts have been added.
-    fn add(&mut self, isa: Isa, task: usize, part: Part, tasks: usize) -> Option<KeysAndValues> {
+    fn add(&mut self, isa: Isa, task: usize, part: Part, tasks: usize) -> Option<Sums> {
         self.waiting.insert(task, part);
         while let Some(Part { tokens, sums }) = self.waiting.remove(&self.added) {
             self.added += 1;
@@ -149,38 +168,40 @@ fn add_row<S: Simd>(simd: S, to: &mut [f32], from: &[f32]) {
     }
 }
 
-struct Pass<'a> {
+struct Pass<'a, M> {
+    matmuls: M,
     attention: &'a Attention<'a>,
     saved: &'a Saved<'a>,
-    dq: RowsMut<'a, 2>,
+    dq: &'a RowsMut<'a, 2>,
 }
 
-struct Workspace {
-    q: Panel,
-    grad: Panel,
+struct Workspace<M: Matmuls> {
+    q: M::Panel,
+    grad: M::Panel,
     dq: Panel,
     /// The scores [keys, queries], then the probabilities.
     p: Matrix,
     /// The gradient of the probabilities, then that of the scores.
     ds: Matrix,
+    scratch: M::Scratch,
     overlay: Overlay,
 }
 
-impl Workspace {
-    fn new(attention: &Attention<'_>) -> Result<Self> {
-        let (op, head_dim) = (attention.op, attention.head_dim());
+impl<M: Matmuls> Workspace<M> {
+    fn new(matmuls: M, attention: &Attention<'_>) -> Result<Self> {
         Ok(Workspace {
-            q: Panel::new(op, head_dim)?,
-            grad: Panel::new(op, head_dim)?,
-            dq: Panel::new(op, head_dim)?,
-            p: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
-            ds: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
-            overlay: Overlay::new(attention)?,
+            q: matmuls.new_panel(attention)?,
+            grad: matmuls.new_panel(attention)?,
+            dq: Panel::new(attention, M::TILING)?,
+            p: Matrix::new(attention.op, M::TILING.keys, M::TILING.rows)?,
+            ds: Matrix::new(attention.op, M::TILING.keys, M::TILING.rows)?,
+            scratch: matmuls.new_scratch(attention)?,
+            overlay: Overlay::new(attention, M::TILING)?,
         })
     }
 }
 
-impl Pass<'_> {
+impl<M: Matmuls> Pass<'_, M> {
     #[inline(always)]
     fn tile<S: Simd>(
         &self,
@@ -191,42 +212,39 @@ impl Pass<'_> {
             dq,
             p,
             ds,
+            scratch,
             overlay,
-        }: &mut Workspace,
+        }: &mut Workspace<M>,
         kv_head: usize,
-        head: &KeysAndValues,
+        head: &KeysAndValues<M::Head>,
         tile: &Tile<'_>,
         part: &mut Part,
     ) {
-        let (attention, saved, queries) = (self.attention, self.saved, tile.len());
-        let head_dim = attention.head_dim();
-        q.load(simd, &attention.q, tile, kv_head, attention.scale);
-        grad.load(simd, &saved.grad, tile, kv_head, 1.0);
+        let (matmuls, attention, saved) = (self.matmuls, self.attention, self.saved);
+        let (queries, head_dim) = (tile.len(), attention.head_dim());
+        matmuls.load_panel(simd, q, &attention.q, (kv_head, tile), attention.scale);
+        matmuls.load_panel(simd, grad, &saved.grad, (kv_head, tile), 1.0);
         // The softmax's gradient needs the sum of p dp over all keys, which equals grad . out.
-        let (mut logsumexps, mut dots) = ([0.0f32; TILE_ROWS], [0.0f32; TILE_ROWS]);
+        let (mut logsumexps, mut dots) = ([0.0f32; MAX_TILE_ROWS], [0.0f32; MAX_TILE_ROWS]);
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
             logsumexps[row] = saved.logsumexp.get([token])[head];
             dots[row] = with_element!(saved.out.dtype(), E => {
-                let (grad, out) = (grad.rows.row(row), saved.out.get::<E>([token, head]));
+                let (grad, out) = (saved.grad.get::<E>([token, head]), saved.out.get::<E>([token, head]));
                 simd.sum(head_dim, #[inline(always)] |at| simd.load(&grad[at]) * simd.load(&out[at]))
             });
         }
 
-        let [current, next] = tile.footprints(kv_head);
-        for (index, block) in tile.blocks().enumerate() {
+        for (index, (block, [current, next])) in
+            tile.blocks().zip(tile.footprints(kv_head)).enumerate()
+        {
             // Each prefetch overlaps with the matmul that follows it.
-            let is_first = index == 0;
-            if is_first {
-                attention.q.prefetch(&next);
-            }
-            let ((k, v), keys) = (head.block(&block), block.tokens.len());
-            p.set_product(simd, k, q.columns.view(0..head_dim, queries));
+            attention.q.prefetch(&next);
+            let keys = block.tokens.len();
+            matmuls.dots(simd, &head.keys, &block, q, p);
             overlay.add_bias(simd, attention, (kv_head, tile, &block), p);
             mask(simd, p, tile, &block);
-            if is_first {
-                saved.grad.prefetch(&next);
-            }
-            ds.set_product(simd, v, grad.columns.view(0..head_dim, queries));
+            saved.grad.prefetch(&next);
+            matmuls.dots(simd, &head.values, &block, grad, ds);
             let factors = overlay.factors(simd, attention, (kv_head, tile, &block));
             if let Some(factors) = factors {
                 ds.scale(simd, factors, keys, queries);
@@ -237,7 +255,7 @@ impl Pass<'_> {
                     .column_mut::<S>(keys, at)
                     .zip(ds.column_mut::<S>(keys, at))
                 {
-                    let probability = (simd.load(p) - logsumexp).flushed_exp();
+                    let probability = M::exp(simd.load(p) - logsumexp);
                     probability.store(p);
                     (probability * (simd.load(ds) - dot)).store(ds);
                 }
@@ -245,22 +263,26 @@ impl Pass<'_> {
             if let Some(factors) = factors {
                 p.scale(simd, factors, keys, queries);
             }
-            let (p, ds) = (p.view(0..keys, queries), ds.view(0..keys, queries));
+
             let (dk, dv) = (&mut part.sums.keys, &mut part.sums.values);
             let first = block.tokens.start - part.tokens.start;
-            if is_first {
-                saved.out.prefetch(&next);
-            }
-            dv.add_product(simd, first, p, grad.rows.view(0..queries, head_dim));
-            if is_first {
-                self.dq.prefetch(&current);
-            }
-            dk.add_product(simd, first, ds, q.rows.view(0..queries, head_dim));
-            dq.columns.multiply(simd, 0, k.t(), ds, !is_first);
+            saved.out.prefetch(&next);
+            matmuls.sum_over_queries(
+                simd,
+                scratch,
+                grad,
+                Weights::new(p, tile, &block),
+                dv,
+                first,
+            );
+            self.dq.prefetch(&current);
+            matmuls.sum_over_queries(simd, scratch, q, Weights::new(ds, tile, &block), dk, first);
+            let (k, ds) = ((&head.keys, &block), Weights::new(ds, tile, &block));
+            matmuls.sum_over_keys(simd, scratch, k, ds, &mut dq.columns, index > 0);
         }
-        let factors = [attention.scale; TILE_ROWS];
+        let factors = [attention.scale; MAX_TILE_ROWS];
         // SAFETY: each query belongs to one tile, and each tile to one task.
-        unsafe { dq.store(simd, &self.dq, tile, kv_head, &factors) };
+        unsafe { dq.store(simd, self.dq, tile, kv_head, &factors) };
     }
 }
 
@@ -275,7 +297,7 @@ mod tests {
         for order in [[0, 1, 2], [2, 1, 0], [0, 2, 1], [1, 2, 0]] {
             let mut total = Total::default();
             let results = order.map(|task| {
-                let mut sums = KeysAndValues::zeros("test", 1, 1).unwrap();
+                let mut sums = Sums::zeros("test", 1, 1).unwrap();
                 sums.keys.row_mut(0)[0] = values[task];
                 let total = total.add(Isa::fastest(), task, Part { tokens: 0..1, sums }, 3);
                 total.map(|total| total.keys.row(0)[0])

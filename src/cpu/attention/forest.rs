@@ -1,10 +1,19 @@
 //! Which tokens attend to which: a forest of segments, cut into tiles of queries and blocks of keys.
 
-use super::{BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::segments::{check_segments, chunks};
 use crate::error::Result;
 use crate::refuse;
 use std::ops::Range;
+
+/// The most queries in a tile of any [`Tiling`].
+pub(super) const MAX_TILE_ROWS: usize = 64;
+
+/// The most queries in a tile, and the most keys in a block.
+#[derive(Clone, Copy)]
+pub(super) struct Tiling {
+    pub rows: usize,
+    pub keys: usize,
+}
 
 /// Consecutive tokens that continue the same prefix.
 struct Segment {
@@ -117,12 +126,13 @@ impl Forest {
     }
 
     /// Cuts the queries of one key/value head, `group` per token, into tiles.
-    pub(super) fn tiles(&self, group: usize) -> impl Iterator<Item = Tile<'_>> {
+    pub(super) fn tiles(&self, group: usize, tiling: Tiling) -> impl Iterator<Item = Tile<'_>> {
         self.segments.iter().flat_map(move |segment| {
             let start = segment.position * group;
             let rows = start..start + segment.tokens.len() * group;
-            chunks(rows, TILE_ROWS).map(move |rows| Tile {
+            chunks(rows, tiling.rows).map(move |rows| Tile {
                 forest: self,
+                tiling,
                 segment,
                 group,
                 rows,
@@ -131,10 +141,11 @@ impl Forest {
     }
 }
 
-/// Up to `TILE_ROWS` consecutive queries of one segment.
+/// Consecutive queries of one segment.
 #[derive(Clone)]
 pub(super) struct Tile<'a> {
     forest: &'a Forest,
+    tiling: Tiling,
     segment: &'a Segment,
     /// The number of query heads that share a key/value head.
     group: usize,
@@ -142,7 +153,7 @@ pub(super) struct Tile<'a> {
     rows: Range<usize>,
 }
 
-/// Up to `BLOCK_KEYS` consecutive keys of one segment.
+/// Consecutive keys of one segment.
 pub(super) struct Block {
     pub tokens: Range<usize>,
     /// The position of the first token.
@@ -185,16 +196,24 @@ impl<'a> Tile<'a> {
         ]
     }
 
-    /// The tokens and query heads of this tile, and those that the next tile probably has.
+    /// For each block, a share of the tokens and query heads of this tile, and of those that the next tile probably has.
     ///
-    /// One head's rows are too far apart for the hardware prefetcher.
-    pub fn footprints(&self, kv_head: usize) -> [[Range<usize>; 2]; 2] {
+    /// One head's rows are too far apart for the hardware prefetcher. They also compete for the same banks of the memory, so
+    /// prefetching them all at once would wait for most of them.
+    pub fn footprints(&self, kv_head: usize) -> impl Iterator<Item = [[Range<usize>; 2]; 2]> {
         let (positions, segment) = (self.positions(), self.segment);
         let start = segment.tokens.start + (positions.start - segment.position);
         let end = start + positions.len();
         let heads = kv_head * self.group..(kv_head + 1) * self.group;
-        [start..end, end..end + TILE_ROWS.div_ceil(self.group)]
-            .map(|tokens| [tokens, heads.clone()])
+        let both = [start..end, end..end + self.tiling.rows.div_ceil(self.group)];
+
+        let blocks = self.blocks().count();
+        (0..blocks).map(move |block| {
+            both.clone().map(|tokens| {
+                let at = |block: usize| tokens.start + tokens.len() * block / blocks;
+                [at(block)..at(block + 1), heads.clone()]
+            })
+        })
     }
 
     /// Splits the tile into tiles of one token, in which no key is masked.
@@ -220,7 +239,7 @@ impl<'a> Tile<'a> {
             let first = segment.position;
             let tokens = segment.keys.as_ref().unwrap_or(&segment.tokens);
             let visible = oldest.max(first)..(end + self.forest.ahead).min(first + tokens.len());
-            chunks(visible, BLOCK_KEYS).map(move |positions| {
+            chunks(visible, self.tiling.keys).map(move |positions| {
                 let start = tokens.start + (positions.start - first);
                 Block {
                     tokens: start..start + positions.len(),

@@ -1,9 +1,10 @@
 //! The forward pass: an online softmax over a tile's blocks of keys.
 
-use super::forest::Tile;
-use super::operands::{KeysAndValues, Panel, mask};
+use super::Attention;
+use super::forest::{MAX_TILE_ROWS, Tile};
+use super::matmuls::{KeysAndValues, Matmuls, Role, Weights};
+use super::operands::{Panel, mask};
 use super::overlay::Overlay;
-use super::{Attention, BLOCK_KEYS, TILE_ROWS};
 use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
@@ -12,82 +13,89 @@ use crate::error::Result;
 /// A tile prefetches the next one, so a thread takes several at once.
 const TILES_PER_TASK: usize = 4;
 
-/// Computes `out` [tokens, heads, head_dim] and the float32 `logsumexp` [tokens, heads] of the scores.
-pub fn forward(
+/// Returns whether the format could hold the keys and the values. If not, the results are incomplete.
+pub(super) fn run<M: Matmuls>(
     isa: Isa,
+    matmuls: M,
     attention: &Attention<'_>,
-    out: RowsMut<'_, 2>,
-    logsumexp: RowsMut<'_, 1>,
-) -> Result<()> {
-    let tiles = attention.tiles()?;
+    out: &RowsMut<'_, 2>,
+    logsumexp: &RowsMut<'_, 1>,
+) -> Result<bool> {
+    let tiles = attention.tiles(M::TILING)?;
     let runs: Vec<_> = tiles.chunks(TILES_PER_TASK).collect();
     let pass = Pass {
+        matmuls,
         attention,
         out,
         logsumexp,
     };
+    let roles = KeysAndValues {
+        keys: Role::Dots,
+        values: Role::Sums,
+    };
     attention.for_each_task(
-        isa,
+        (matmuls, roles),
         runs.len(),
-        || Workspace::new(attention),
+        || Workspace::new(matmuls, attention),
         |workspace, kv_head, head, task| {
-            for tile in runs[task]
-                .iter()
-                .flat_map(|tile| head.isolate_non_finite(isa, tile))
-            {
-                with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile));
+            for tile in runs[task] {
+                for tile in matmuls.isolate_non_finite(isa, head, tile) {
+                    with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile));
+                }
             }
             Ok(())
         },
     )
 }
 
-struct Pass<'a> {
+struct Pass<'a, M> {
+    matmuls: M,
     attention: &'a Attention<'a>,
-    out: RowsMut<'a, 2>,
-    logsumexp: RowsMut<'a, 1>,
+    out: &'a RowsMut<'a, 2>,
+    logsumexp: &'a RowsMut<'a, 1>,
 }
 
-struct Workspace {
-    q: Panel,
+struct Workspace<M: Matmuls> {
+    q: M::Panel,
     /// The sum of the values, weighted by `exp(score - max)`.
     out: Panel,
     /// [keys, queries]
     scores: Matrix,
+    scratch: M::Scratch,
     overlay: Overlay,
 }
 
-impl Workspace {
-    fn new(attention: &Attention<'_>) -> Result<Self> {
-        let (op, head_dim) = (attention.op, attention.head_dim());
+impl<M: Matmuls> Workspace<M> {
+    fn new(matmuls: M, attention: &Attention<'_>) -> Result<Self> {
         Ok(Workspace {
-            q: Panel::new(op, head_dim)?,
-            out: Panel::new(op, head_dim)?,
-            scores: Matrix::new(op, BLOCK_KEYS, TILE_ROWS)?,
-            overlay: Overlay::new(attention)?,
+            q: matmuls.new_panel(attention)?,
+            out: Panel::new(attention, M::TILING)?,
+            scores: Matrix::new(attention.op, M::TILING.keys, M::TILING.rows)?,
+            scratch: matmuls.new_scratch(attention)?,
+            overlay: Overlay::new(attention, M::TILING)?,
         })
     }
 }
 
 /// Each query's maximum score so far, and its sum of `exp(score - maximum)`.
 struct OnlineSoftmax {
-    maxima: [f32; TILE_ROWS],
-    sums: [f32; TILE_ROWS],
+    maxima: [f32; MAX_TILE_ROWS],
+    sums: [f32; MAX_TILE_ROWS],
 }
 
 impl OnlineSoftmax {
     fn new() -> Self {
         OnlineSoftmax {
             // A finite maximum, so that subtracting it from a masked score gives -inf and not NaN.
-            maxima: [f32::MIN; TILE_ROWS],
-            sums: [0.0; TILE_ROWS],
+            maxima: [f32::MIN; MAX_TILE_ROWS],
+            sums: [0.0; MAX_TILE_ROWS],
         }
     }
 
     /// Replaces the scores of one vector of queries, from `at` on, with `exp(score - maximum)`. Returns the factor that
     /// converts the weights of earlier blocks to the new maximum.
     #[inline(always)]
-    fn update<S: Simd>(
+    fn update<S: Simd, M: Matmuls>(
         &mut self,
         simd: S,
         scores: &mut Matrix,
@@ -102,7 +110,7 @@ impl OnlineSoftmax {
         }
         let (max, mut sum) = (older.max(newer), simd.splat(0.0));
         for score in scores.column_mut::<S>(keys, at) {
-            let weight = (simd.load(score) - max).flushed_exp();
+            let weight = M::exp(simd.load(score) - max);
             weight.store(score);
             sum = sum + weight;
         }
@@ -124,7 +132,7 @@ impl OnlineSoftmax {
     }
 }
 
-impl Pass<'_> {
+impl<M: Matmuls> Pass<'_, M> {
     #[inline(always)]
     fn tile<S: Simd>(
         &self,
@@ -133,29 +141,29 @@ impl Pass<'_> {
             q,
             out,
             scores,
+            scratch,
             overlay,
-        }: &mut Workspace,
+        }: &mut Workspace<M>,
         kv_head: usize,
-        head: &KeysAndValues,
+        head: &KeysAndValues<M::Head>,
         tile: &Tile<'_>,
     ) {
-        let (attention, queries) = (self.attention, tile.len());
+        let (matmuls, attention, queries) = (self.matmuls, self.attention, tile.len());
         let head_dim = attention.head_dim();
-        q.load(simd, &attention.q, tile, kv_head, attention.scale);
-        let [current, next] = tile.footprints(kv_head);
-        attention.q.prefetch(&next);
+        matmuls.load_panel(simd, q, &attention.q, (kv_head, tile), attention.scale);
         let mut softmax = OnlineSoftmax::new();
 
-        for (index, block) in tile.blocks().enumerate() {
-            let ((k, v), keys) = (head.block(&block), block.tokens.len());
-            scores.set_product(simd, k, q.columns.view(0..head_dim, queries));
+        for (index, (block, [current, next])) in
+            tile.blocks().zip(tile.footprints(kv_head)).enumerate()
+        {
+            attention.q.prefetch(&next);
+            let keys = block.tokens.len();
+            matmuls.dots(simd, &head.keys, &block, q, scores);
             overlay.add_bias(simd, attention, (kv_head, tile, &block), scores);
             mask(simd, scores, tile, &block);
-            if index == 0 {
-                self.out.prefetch(&current);
-            }
+            self.out.prefetch(&current);
             for at in simd.offsets(queries) {
-                let decay = softmax.update(simd, scores, keys, at);
+                let decay = softmax.update::<S, M>(simd, scores, keys, at);
                 if index > 0 {
                     for value in out.columns.column_mut::<S>(head_dim, at) {
                         (simd.load(value) * decay).store(value);
@@ -165,11 +173,11 @@ impl Pass<'_> {
             if let Some(factors) = overlay.factors(simd, attention, (kv_head, tile, &block)) {
                 scores.scale(simd, factors, keys, queries);
             }
-            let weights = scores.view(0..keys, queries);
-            out.columns.multiply(simd, 0, v.t(), weights, index > 0);
+            let (values, weights) = ((&head.values, &block), Weights::new(scores, tile, &block));
+            matmuls.sum_over_keys(simd, scratch, values, weights, &mut out.columns, index > 0);
         }
 
-        let mut factors = [0.0; TILE_ROWS];
+        let mut factors = [0.0; MAX_TILE_ROWS];
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
             let (factor, logsumexp) = softmax.finish(row);
             factors[row] = factor;
@@ -177,6 +185,6 @@ impl Pass<'_> {
             unsafe { *self.logsumexp.element([token], head) = logsumexp };
         }
         // SAFETY: as above.
-        unsafe { out.store(simd, &self.out, tile, kv_head, &factors) };
+        unsafe { out.store(simd, self.out, tile, kv_head, &factors) };
     }
 }

@@ -1,74 +1,19 @@
-//! What the forward and backward passes share: float32 copies of the operands, and masked scores.
+//! What the forward and backward passes share: the rows of a tile in float32, and masked scores.
 
-use super::forest::{Block, Tile};
-use super::{Attention, TILE_ROWS};
-use crate::cpu::matrix::{Matrix, View, load_row, store_row};
+use super::Attention;
+use super::forest::{Block, MAX_TILE_ROWS, Tile, Tiling};
+use crate::cpu::matrix::{Matrix, load_row, store_row};
 use crate::cpu::rows::{Rows, RowsMut};
-use crate::cpu::simd::{Isa, Simd, with_simd};
+use crate::cpu::simd::Simd;
 use crate::error::Result;
 
-/// Prefetch distance in tokens. One head's rows are too far apart for the hardware prefetcher.
-const AHEAD: usize = 8;
+/// Prefetch distance in tokens.
+const AHEAD: usize = 16;
 
-/// The keys and values of one head, or their gradients, with one row per token.
-pub(super) struct KeysAndValues {
-    pub keys: Matrix,
-    pub values: Matrix,
-    head_dim: usize,
-}
-
-impl KeysAndValues {
-    pub fn zeros(op: &'static str, tokens: usize, head_dim: usize) -> Result<Self> {
-        Ok(KeysAndValues {
-            keys: Matrix::new(op, tokens, head_dim)?,
-            values: Matrix::new(op, tokens, head_dim)?,
-            head_dim,
-        })
-    }
-
-    pub fn load(isa: Isa, attention: &Attention<'_>, kv_head: usize) -> Result<Self> {
-        let Attention { op, k, v, .. } = attention;
-        let mut head = Self::zeros(op, attention.keys(), attention.head_dim())?;
-        with_simd!(isa, simd => for token in 0..attention.keys() {
-            let later = [token + AHEAD..token + AHEAD + 1, kv_head..kv_head + 1];
-            k.prefetch(&later);
-            v.prefetch(&later);
-            load_row(simd, k, [token, kv_head], 1.0, head.keys.row_mut(token));
-            load_row(simd, v, [token, kv_head], 1.0, head.values.row_mut(token));
-        });
-        Ok(head)
-    }
-
-    /// The keys and the values of a block.
-    #[inline(always)]
-    pub fn block(&self, block: &Block) -> (View<'_>, View<'_>) {
-        let view = |matrix| Matrix::view(matrix, block.tokens.clone(), self.head_dim);
-        (view(&self.keys), view(&self.values))
-    }
-
-    /// Returns the tile, or its single tokens if a masked key or value is not finite.
-    ///
-    /// A masked key has probability 0, but 0 times NaN or infinity would still reach the rows that do not attend to it.
-    pub fn isolate_non_finite<'a>(&self, isa: Isa, tile: &Tile<'a>) -> Vec<Tile<'a>> {
-        let mut is_finite = true;
-        with_simd!(isa, simd => {
-            let mut sum = simd.splat(0.0);
-            for block in tile.blocks() {
-                for (key, _) in tile.masked_keys(&block) {
-                    let token = block.tokens.start + key;
-                    let (key, value) = (self.keys.row(token), self.values.row(token));
-                    for at in simd.offsets(self.head_dim) {
-                        sum = sum + (simd.load(&key[at..]) + simd.load(&value[at..]));
-                    }
-                }
-            }
-            is_finite = sum.sum_of_lanes().is_finite();
-        });
-        if is_finite {
-            return vec![tile.clone()];
-        }
-        tile.by_token().collect()
-    }
+/// One head's rows are too far apart for the hardware prefetcher.
+#[inline(always)]
+pub(super) fn prefetch_later_token(tensor: &Rows<'_, 2>, [token, head]: [usize; 2]) {
+    tensor.prefetch(&[token + AHEAD..token + AHEAD + 1, head..head + 1]);
 }
 
 /// One vector of `head_dim` values for each query of a tile, in both layouts.
@@ -77,15 +22,19 @@ pub(super) struct Panel {
     pub rows: Matrix,
     /// [head_dim, queries]
     pub columns: Matrix,
-    head_dim: usize,
+    pub head_dim: usize,
+    /// The number of rows that were loaded.
+    pub queries: usize,
 }
 
 impl Panel {
-    pub fn new(op: &'static str, head_dim: usize) -> Result<Self> {
+    pub fn new(attention: &Attention<'_>, tiling: Tiling) -> Result<Self> {
+        let (op, head_dim) = (attention.op, attention.head_dim());
         Ok(Panel {
-            rows: Matrix::new(op, TILE_ROWS, head_dim)?,
-            columns: Matrix::new(op, head_dim, TILE_ROWS)?,
+            rows: Matrix::new(op, tiling.rows, head_dim)?,
+            columns: Matrix::new(op, head_dim, tiling.rows)?,
             head_dim,
+            queries: 0,
         })
     }
 
@@ -102,6 +51,7 @@ impl Panel {
         for (row, index) in tile.queries(kv_head).enumerate() {
             load_row(simd, from, index, factor, self.rows.row_mut(row));
         }
+        self.queries = tile.len();
         // Lanes are independent, so the previous tile's values in unused lanes are harmless.
         self.columns
             .transpose_from(simd, &self.rows, tile.len(), self.head_dim);
@@ -118,7 +68,7 @@ impl Panel {
         to: &RowsMut<'_, 2>,
         tile: &Tile<'_>,
         kv_head: usize,
-        factors: &[f32; TILE_ROWS],
+        factors: &[f32; MAX_TILE_ROWS],
     ) {
         self.rows
             .transpose_from(simd, &self.columns, self.head_dim, tile.len());
@@ -132,12 +82,12 @@ impl Panel {
 /// Sets the scores [keys, queries] to -inf where the query does not attend to the key.
 #[inline(always)]
 pub(super) fn mask<S: Simd>(simd: S, scores: &mut Matrix, tile: &Tile<'_>, block: &Block) {
-    let indices: [f32; TILE_ROWS] = std::array::from_fn(|row| row as f32);
+    let indices: [f32; MAX_TILE_ROWS] = std::array::from_fn(|row| row as f32);
     let masked = simd.splat(f32::NEG_INFINITY);
     for (key, visible) in tile.masked_keys(block) {
-        let scores = &mut scores.row_mut(key)[..TILE_ROWS];
+        let scores = scores.row_mut(key);
         let (start, end) = (visible.start as i32 as f32, visible.end as i32 as f32);
-        for at in simd.offsets(TILE_ROWS) {
+        for at in simd.offsets(tile.len()) {
             let row = simd.load(&indices[at..]);
             let score = (row - start).if_negative(masked, simd.load(&scores[at..]));
             (row - end)

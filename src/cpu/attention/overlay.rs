@@ -1,7 +1,7 @@
 //! The bias and the dropout factors of a tile and a block, in the layout of their scores.
 
-use super::forest::{Block, Tile};
-use super::{Attention, BLOCK_KEYS, TILE_ROWS};
+use super::Attention;
+use super::forest::{Block, Tile, Tiling};
 use crate::cpu::gemm::mask_line;
 use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::with_element;
@@ -16,12 +16,12 @@ pub(super) struct Overlay {
 }
 
 impl Overlay {
-    pub fn new(attention: &Attention<'_>) -> Result<Self> {
+    pub fn new(attention: &Attention<'_>, tiling: Tiling) -> Result<Self> {
         let is_used = attention.bias.is_some() || attention.dropout.is_some();
-        let keys = if is_used { BLOCK_KEYS } else { 0 };
+        let keys = if is_used { tiling.keys } else { 0 };
         Ok(Overlay {
-            rows: Matrix::new(attention.op, TILE_ROWS, keys)?,
-            columns: Matrix::new(attention.op, keys, TILE_ROWS)?,
+            rows: Matrix::new(attention.op, tiling.rows, keys)?,
+            columns: Matrix::new(attention.op, keys, tiling.rows)?,
         })
     }
 

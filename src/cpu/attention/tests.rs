@@ -69,7 +69,24 @@ impl Case {
         [out, logsumexps, dq, dk, dv]
     }
 
+    /// Checks the float32 kernel.
     fn check<E: Stored>(&self, tolerance: f64) {
+        for isa in Isa::supported() {
+            self.check_kernel::<E>(isa, Kernel::Float32, [tolerance, 1e-6]);
+        }
+    }
+
+    /// Checks all 16-bit kernels on float32 tensors, which they have to round.
+    fn check_in_16_bits(&self) {
+        #[cfg(target_arch = "x86_64")]
+        for paired in paired::Paired::candidates() {
+            let tolerance = if paired.is_integer() { 2e-3 } else { 2e-2 };
+            self.check_kernel::<f32>(Isa::fastest(), Kernel::Paired(paired), [tolerance; 2]);
+        }
+    }
+
+    /// The second tolerance is for the logsumexp.
+    fn check_kernel<E: Stored>(&self, isa: Isa, kernel: Kernel, tolerances: [f64; 2]) {
         let tokens = *self.ends.last().unwrap() as usize;
         let new = |heads, seed| Owned::<E>::new(&[tokens, heads, self.head_dim], noise(seed));
         let (heads, kv_heads) = (self.heads, self.kv_heads);
@@ -92,28 +109,31 @@ impl Case {
             bias: None,
             dropout: None,
         };
-        for isa in Isa::supported() {
-            let mut out = new(heads, 5);
-            let mut logsumexp = Owned::<f32>::new(&[tokens, heads], noise(6));
-            forward(isa, &attention, out.rows_mut(), logsumexp.rows_mut()).unwrap();
-            let saved = Saved {
-                grad,
-                out: out.rows(),
-                logsumexp: logsumexp.rows(),
-            };
-            let mut gradients = [heads, kv_heads, kv_heads].map(|heads| new(heads, 7));
-            backward(
-                isa,
-                &attention,
-                &saved,
-                gradients.each_mut().map(Owned::rows_mut),
-            )
-            .unwrap();
-            out.assert_close(&expected[0], tolerance);
-            logsumexp.assert_close(&expected[1], 1e-6);
-            for (found, expected) in gradients.iter().zip(&expected[2..]) {
-                found.assert_close(expected, tolerance);
-            }
+
+        println!("{kernel} with {}", isa.name());
+        let mut out = new(heads, 5);
+        let mut logsumexp = Owned::<f32>::new(&[tokens, heads], noise(6));
+        forward(
+            isa,
+            kernel,
+            &attention,
+            out.rows_mut(),
+            logsumexp.rows_mut(),
+        )
+        .unwrap();
+        let saved = Saved {
+            grad,
+            out: out.rows(),
+            logsumexp: logsumexp.rows(),
+        };
+        let mut gradients = [heads, kv_heads, kv_heads].map(|heads| new(heads, 7));
+        let outputs = gradients.each_mut().map(Owned::rows_mut);
+        backward(isa, kernel, &attention, &saved, outputs).unwrap();
+
+        out.assert_close(&expected[0], tolerances[0]);
+        logsumexp.assert_close(&expected[1], tolerances[1]);
+        for (found, expected) in gradients.iter().zip(&expected[2..]) {
+            found.assert_close(expected, tolerances[0]);
         }
     }
 }
@@ -155,11 +175,35 @@ fn matches_the_reference_for_any_group_and_width() {
 }
 
 #[test]
+fn kernels_in_16_bits_match_the_reference() {
+    for window in [0, 2, 11, 100] {
+        Case { window, ..FOREST }.check_in_16_bits();
+    }
+    for (heads, head_dim) in [(1, 1), (1, 130), (2, 7), (3, 64), (5, 41)] {
+        Case {
+            heads,
+            kv_heads: 1,
+            head_dim,
+            ..FOREST
+        }
+        .check_in_16_bits();
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn kernels_in_16_bits_pass_their_self_test() {
+    for paired in paired::Paired::candidates() {
+        assert!(paired.passes_self_test(), "{paired}");
+    }
+}
+
+#[test]
 fn tiles_visit_no_key_that_all_their_rows_mask() {
     for window in [0, 1, 11, 100] {
         let visible = Case { window, ..FOREST }.visible();
         let forest = Forest::new("test", 175, FOREST.ends, FOREST.parents, window as i64).unwrap();
-        for tile in forest.tiles(3) {
+        for tile in forest.tiles(3, Float32::TILING) {
             let needed = tile
                 .queries(0)
                 .flat_map(|[token, _]| visible[token].clone());

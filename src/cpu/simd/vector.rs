@@ -39,8 +39,20 @@ impl<S: Simd> Vector<S> {
     }
 
     #[inline(always)]
-    fn with(self, register: S::Register) -> Self {
+    pub fn with(self, register: S::Register) -> Self {
         Vector { register, ..self }
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    pub fn register(self) -> S::Register {
+        self.register
+    }
+
+    /// The magnitude. NaN stays NaN.
+    #[inline(always)]
+    pub fn abs(self) -> Self {
+        self.max(self.simd.splat(0.0) - self)
     }
 
     /// Stores as many lanes as the slice has room for.
@@ -93,6 +105,27 @@ impl<S: Simd> Vector<S> {
     #[inline(always)]
     pub fn flushed_exp(self) -> Self {
         self.exp_with_bias::<64>()
+    }
+
+    /// Like [`Vector::flushed_exp`], with a relative error of 1e-4, and in two thirds of the instructions.
+    #[cfg(target_arch = "x86_64")]
+    #[inline(always)]
+    pub fn rough_exp(self) -> Self {
+        /// A minimax polynomial for 2^r with |r| <= 1/2 whose constant term is 1, from the highest degree down.
+        const POLYNOMIAL: [f32; 4] = [0.055_008_93, 0.242_210_98, 0.693_282_9, 1.0];
+        const BIAS: f32 = 64.0;
+        const ROUNDER: f32 = 12_582_912.0 + BIAS;
+        const FACTOR: f32 = (1u64 << 63) as f32;
+
+        let (simd, log2_e) = (self.simd, self.simd.splat(std::f32::consts::LOG2_E));
+        let x = simd.splat(-BIAS * std::f32::consts::LN_2).max(self);
+        let biased = x.mul_add(log2_e, simd.splat(ROUNDER));
+        let r = x.mul_add(log2_e, simd.splat(ROUNDER) - biased);
+        let mut power = simd.splat(POLYNOMIAL[0] * FACTOR);
+        for &coefficient in &POLYNOMIAL[1..] {
+            power = power.mul_add(r, simd.splat(coefficient * FACTOR));
+        }
+        power * self.with(simd.shift_to_exponent(biased.register))
     }
 
     /// Computes e^x = 2^n e^r, where x = n ln 2 + r. The result is 0 where n <= -BIAS, and `BIAS` is at most 127.
@@ -234,6 +267,22 @@ mod tests {
                 simd.splat(x).flushed_exp().store(&mut out);
                 let expected = if x <= -44.1 { 0.0 } else { exp(simd, x) };
                 assert!(same(out[0], expected), "{x}");
+            }
+        }
+        on_every_isa!(check);
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    #[test]
+    fn rough_exp_is_close_to_flushed_exp() {
+        fn check<S: Simd>(simd: S) {
+            let ordinary = (-9000..8000).map(|hundredths| hundredths as f32 / 100.0);
+            for x in ordinary.chain([f32::NEG_INFINITY, f32::NAN]) {
+                let (mut found, mut expected) = ([1.0f32], [1.0f32]);
+                simd.splat(x).rough_exp().store(&mut found);
+                simd.splat(x).flushed_exp().store(&mut expected);
+                let is_close = (found[0] / expected[0] - 1.0).abs() < 1.1e-4;
+                assert!(is_close || same(found[0], expected[0]), "{x}");
             }
         }
         on_every_isa!(check);

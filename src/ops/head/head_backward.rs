@@ -4,11 +4,12 @@
 //! that would have too many entries, is returned as NaN for the caller to compute.
 
 use crate::cpu::num::Stored;
+use crate::cpu::panels::{Reader, RowSource};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::sampled::{Sample, UNITS, block_ends, sample, tasks};
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
 use crate::error::Result;
-use crate::host::parallel_queue;
+use crate::host::parallel_tasks;
 use crate::ops::activations::{rows, rows_like};
 use crate::refuse;
 use crate::tensor::{TensorRef, shape};
@@ -21,11 +22,11 @@ const DENSE_ADVANTAGE: usize = 4;
 
 pub struct HeadBackward<'a> {
     grad: Rows<'a, 1>,
-    weight: Rows<'a, 1>,
+    weight: RowSource<'a>,
 }
 
-/// Checks the weight of an output layer.
-pub(super) fn check_weight<'a>(op: &'static str, weight: &TensorRef<'a>) -> Result<Rows<'a, 1>> {
+/// Checks the dense weight of an output layer.
+pub fn check_weight<'a>(op: &'static str, weight: &TensorRef<'a>) -> Result<RowSource<'a>> {
     const LAYOUT: &str = "[classes, features], with 1 to 2^31 of each";
     if !matches!(weight.sizes(), [1..=0x8000_0000, 1..=0x8000_0000]) {
         refuse!(
@@ -34,25 +35,28 @@ pub(super) fn check_weight<'a>(op: &'static str, weight: &TensorRef<'a>) -> Resu
             shape(weight.sizes())
         );
     }
-    rows(op, "weight", weight, LAYOUT)
+    rows(op, "weight", weight, LAYOUT).map(RowSource::Dense)
 }
 
-/// Checks a matrix with the weight's dtype, this width and any number of rows.
+/// Checks a matrix with the dtype of a dense weight, this width and any number of rows.
 pub(super) fn check_tokens<'a>(
     op: &'static str,
     name: &str,
     tensor: &TensorRef<'a>,
-    weight: &Rows<'_, 1>,
+    weight: &RowSource<'_>,
     width: usize,
 ) -> Result<Rows<'a, 1>> {
     let count = tensor.sizes().first().copied().unwrap_or(1);
-    rows_like(op, name, tensor, weight.dtype(), &[count, width as i64])
+    let dtype = match weight {
+        RowSource::Dense(rows) => rows.dtype(),
+        RowSource::Quantized(_) => rows::<1>(op, name, tensor, "[tokens, width]")?.dtype(),
+    };
+    rows_like(op, name, tensor, dtype, &[count, width as i64])
 }
 
 impl<'a> HeadBackward<'a> {
-    pub fn check(grad: &TensorRef<'a>, weight: &TensorRef<'a>) -> Result<Self> {
-        let weight = check_weight(OP, weight)?;
-        let grad = check_tokens(OP, "grad", grad, &weight, weight.sizes()[0])?;
+    pub fn check(grad: &TensorRef<'a>, weight: RowSource<'a>) -> Result<Self> {
+        let grad = check_tokens(OP, "grad", grad, &weight, weight.rows())?;
         Ok(HeadBackward { grad, weight })
     }
 
@@ -62,29 +66,43 @@ impl<'a> HeadBackward<'a> {
 
     /// `out` has the dtype of the arguments.
     pub fn run(&self, isa: Isa, out: RowsMut<'_, 1>) -> Result<()> {
-        let tasks = tasks(self.grad.sizes()[0]);
-        parallel_queue(OP, tasks.len(), 1, 1, &|range| {
-            with_element!(self.grad.dtype(), E => with_simd!(isa, simd => for rows in &tasks[range] {
-                self.task::<_, E>(simd, rows.clone(), &out);
-            }))
+        let tasks = tasks(self.grad.sizes()[0], &self.weight);
+        with_element!(self.grad.dtype(), E => {
+            let reader = || Reader::<E>::new(OP, self.weight, self.weight.panel_rows());
+            parallel_tasks(OP, tasks.len(), reader, |reader, task| {
+                with_simd!(isa, simd => self.task(simd, reader, tasks[task].clone(), &out));
+                Ok(())
+            })
         })
     }
 
     #[inline(always)]
-    fn task<S: Simd, E: Stored>(&self, simd: S, rows: Range<usize>, out: &RowsMut<'_, 1>) {
+    fn task<S: Simd, E: Stored + Default>(
+        &self,
+        simd: S,
+        reader: &mut Reader<'_, E>,
+        rows: Range<usize>,
+        out: &RowsMut<'_, 1>,
+    ) {
         let mut samples = Vec::new();
         for row in rows.clone() {
             samples.push(self.sample::<S, E>(simd, row));
         }
 
-        for end in block_ends(&self.weight) {
-            for (sample, _) in &mut samples {
-                while let Some(group) = sample.next_group::<E>(&self.weight, end) {
-                    group.add_to(
-                        simd,
-                        group.entries.map(|entry| entry.value),
-                        &mut sample.sum,
-                    );
+        for range in self.weight.panels() {
+            let wanted = samples
+                .iter()
+                .flat_map(|(sample, _)| sample.columns_before(range.end));
+            let panel = reader.panel(simd, range.clone(), wanted);
+            for end in block_ends(&panel) {
+                for (sample, _) in &mut samples {
+                    while let Some(group) = sample.next_group::<E>(&panel, end) {
+                        group.add_to(
+                            simd,
+                            group.entries.map(|entry| entry.value),
+                            &mut sample.sum,
+                        );
+                    }
                 }
             }
         }
@@ -101,11 +119,10 @@ impl<'a> HeadBackward<'a> {
     /// Returns a row's entries and their unit. A row without entries has the unit 0 if it is zero, and otherwise NaN.
     #[inline(always)]
     fn sample<S: Simd, E: Stored>(&self, simd: S, row: usize) -> (Sample, f32) {
-        let (values, width) = (self.grad.get::<E>([row]), self.weight.width());
+        let values = self.grad.get::<E>([row]);
         let (mut max, mut sum) = (simd.splat(0.0), simd.splat(0.0));
         for_vectors!(simd, at in values.len() => {
-            let value = simd.load(&values[at]);
-            let magnitude = value.max(simd.splat(0.0) - value);
+            let magnitude = simd.load(&values[at]).abs();
             (max, sum) = (max.max(magnitude), sum + magnitude);
         });
         let (max, sum) = (max.max_of_lanes(), sum.sum_of_lanes());
@@ -119,9 +136,9 @@ impl<'a> HeadBackward<'a> {
             && let Some(last) = entries.last_mut()
         {
             last.value += left;
-            return (Sample::new(entries, 0.0, width), unit);
+            return (Sample::new(&entries, 0.0, &self.weight), unit);
         }
         let unit = if sum == 0.0 { 0.0 } else { f32::NAN };
-        (Sample::new(Vec::new(), 0.0, width), unit)
+        (Sample::new(&[], 0.0, &self.weight), unit)
     }
 }

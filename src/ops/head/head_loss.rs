@@ -6,18 +6,20 @@
 //!
 //! A row whose variance is too large, or which is not finite, gets NaN as its loss, for the caller to compute.
 
-use super::head_backward::{check_tokens, check_weight};
+use super::head_backward::check_tokens;
 use super::softmax_gradient::{check_targets, read_targets};
 use crate::cpu::integer::{self, Format, Kernel};
 use crate::cpu::num::Stored;
+use crate::cpu::panels::{Reader, RowSource};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
-use crate::cpu::sampled::{Entry, GROUP, Sample, UNITS, block_ends, sample, tasks};
+use crate::cpu::sampled::{Entry, GROUP, Group, Sample, UNITS, block_ends, sample, tasks};
+use crate::cpu::segments::chunks;
 use crate::cpu::simd::{Isa, Simd, for_vectors, with_simd};
-use crate::cpu::weight::{Matmul, Weight};
+use crate::cpu::weight::Matmul;
 use crate::cpu::{room, zeros};
 use crate::error::Result;
 use crate::host::parallel_tasks;
-use crate::ops::activations::{parallel_rows, rows_like};
+use crate::ops::activations::rows_like;
 use crate::tensor::TensorRef;
 use half::f16;
 use std::ops::Range;
@@ -31,11 +33,13 @@ pub const STATISTICS: usize = 3;
 const SCREEN_ERROR: f32 = 0.015;
 /// How much larger than with an exact screen a row's unit and variance may be.
 const TOLERANCE: f32 = 2.0;
+/// The classes that a thread describes at a time.
+const CLASSES_PER_TASK: usize = 1024;
 const MASKED: f32 = f32::NEG_INFINITY;
 
 pub struct HeadLoss<'a> {
     hidden: Rows<'a, 1>,
-    weight: Rows<'a, 1>,
+    weight: RowSource<'a>,
     bias: Option<Rows<'a, 1>>,
     targets: Vec<usize>,
 }
@@ -78,15 +82,16 @@ struct Estimate {
 
 impl<'a> HeadLoss<'a> {
     pub fn check(
-        [hidden, weight]: &[TensorRef<'a>; 2],
+        hidden: &TensorRef<'a>,
+        weight: RowSource<'a>,
         bias: Option<&TensorRef<'a>>,
         targets: &TensorRef<'_>,
     ) -> Result<Self> {
-        let weight = check_weight(OP, weight)?;
-        let [classes] = weight.sizes().map(|size| size as i64);
-        let bias = bias.map(|bias| rows_like(OP, "bias", bias, weight.dtype(), &[classes]));
+        let rows = check_tokens(OP, "hidden", hidden, &weight, weight.width())?;
+        let classes = weight.rows() as i64;
+        let bias = bias.map(|bias| rows_like(OP, "bias", bias, rows.dtype(), &[classes]));
         Ok(HeadLoss {
-            hidden: check_tokens(OP, "hidden", hidden, &weight, weight.width())?,
+            hidden: rows,
             weight,
             bias: bias.transpose()?,
             targets: read_targets(OP, check_targets(OP, hidden, targets)?, classes)?,
@@ -95,19 +100,20 @@ impl<'a> HeadLoss<'a> {
 
     /// Rows, classes and features.
     pub fn sizes(&self) -> [usize; 3] {
-        [
-            self.targets.len(),
-            self.weight.sizes()[0],
-            self.weight.width(),
-        ]
+        [self.targets.len(), self.weight.rows(), self.weight.width()]
     }
 
     /// The gradient is that of the summed loss times `scale`.
     pub fn run(&self, isa: Isa, scale: f64, buffers: Buffers<'_>) -> Result<()> {
-        with_element!(self.weight.dtype(), E => self.run_on::<E>(isa, scale, buffers))
+        with_element!(self.hidden.dtype(), E => self.run_on::<E>(isa, scale, buffers))
     }
 
-    fn run_on<E: Stored>(&self, isa: Isa, scale: f64, mut buffers: Buffers<'_>) -> Result<()> {
+    fn run_on<E: Stored + Default>(
+        &self,
+        isa: Isa,
+        scale: f64,
+        mut buffers: Buffers<'_>,
+    ) -> Result<()> {
         let [rows, classes, _] = self.sizes();
         let mean = self.mean::<E>()?;
         let margins = self.center::<E>(&mean, &mut buffers.gradient)?;
@@ -126,15 +132,22 @@ impl<'a> HeadLoss<'a> {
             squares: of_classes.get([1]),
             margins,
         };
-        let (tasks, outputs) = (tasks(rows), [&buffers.gradient, &buffers.statistics]);
-        let workspace = || zeros::<f32>(OP, classes);
-        parallel_tasks(OP, tasks.len(), workspace, |workspace, task| {
+        let (tasks, outputs) = (
+            tasks(rows, &self.weight),
+            [&buffers.gradient, &buffers.statistics],
+        );
+        let workspace = || {
+            let reader = Reader::<E>::new(OP, self.weight, self.weight.panel_rows())?;
+            Ok((reader, zeros::<f32>(OP, classes)?))
+        };
+        parallel_tasks(OP, tasks.len(), workspace, |(reader, values), task| {
             with_simd!(isa, simd => {
-                let estimates = self.estimate::<_, E>(simd, &screen, tasks[task].clone(), workspace);
+                let estimates = self.estimate(simd, reader, &screen, tasks[task].clone(), values);
                 for (row, estimate) in tasks[task].clone().zip(&estimates) {
                     // SAFETY: each row belongs to one task.
                     let [gradient, statistics] = outputs.map(|out| unsafe { out.get([row]) });
-                    statistics.copy_from_slice(&self.finish::<_, E>(simd, row, estimate, scale, gradient));
+                    let of_target = reader.row(simd, self.targets[row]);
+                    statistics.copy_from_slice(&self.finish(simd, (row, of_target), estimate, scale, gradient));
                 }
             });
             Ok(())
@@ -179,36 +192,39 @@ impl<'a> HeadLoss<'a> {
         let Some(kernel) = Kernel::best(Format::Int8) else {
             return Ok(false);
         };
-        let weight = Weight::Dense(self.weight.mat().t());
-        let matmul = Matmul::new(OP, centered.mat(), weight, out.mat());
+        let matmul = Matmul::new(OP, centered.mat(), self.weight.weight().t(), out.mat());
         Ok(integer::gemm(kernel, &matmul)?.is_empty())
     }
 
     /// Writes [`Screen::offsets`] and [`Screen::squares`].
-    fn describe_classes<E: Stored>(
+    fn describe_classes<E: Stored + Default>(
         &self,
         isa: Isa,
         mean: &[f32],
         out: &RowsMut<'_, 1>,
     ) -> Result<()> {
-        parallel_rows(OP, self.weight.sizes()[0], mean.len(), |range| {
-            with_simd!(isa, simd => for class in range {
-                let [dot, square] = dot_and_square(simd, self.weight.get::<E>([class]), mean);
+        let tasks: Vec<_> = chunks(0..self.weight.rows(), CLASSES_PER_TASK).collect();
+        let reader = || Reader::<E>::new(OP, self.weight, 1);
+        parallel_tasks(OP, tasks.len(), reader, |reader, task| {
+            with_simd!(isa, simd => for class in tasks[task].clone() {
+                let [dot, square] = dot_and_square(simd, reader.row(simd, class), mean);
                 // SAFETY: each class belongs to one range.
                 unsafe {
                     *out.element([0], class) = dot + self.bias::<E>(class);
                     *out.element([1], class) = square;
                 }
-            })
+            });
+            Ok(())
         })
     }
 
     // ---- the sampled classes ----
 
     #[inline(always)]
-    fn estimate<S: Simd, E: Stored>(
+    fn estimate<S: Simd, E: Stored + Default>(
         &self,
         simd: S,
+        reader: &mut Reader<'_, E>,
         screen: &Screen<'_>,
         rows: Range<usize>,
         workspace: &mut [f32],
@@ -223,7 +239,7 @@ impl<'a> HeadLoss<'a> {
                     .iter()
                     .map(|value| value.widen())
                     .collect(),
-                sample: Sample::new(entries, f32::INFINITY, self.weight.width()),
+                sample: Sample::new(&entries, f32::INFINITY, &self.weight),
                 threshold,
                 mass: 0.0,
                 variance: 0.0,
@@ -232,20 +248,35 @@ impl<'a> HeadLoss<'a> {
             });
         }
 
-        for end in block_ends(&self.weight) {
-            for estimate in &mut estimates {
-                while let Some(group) = estimate.sample.next_group::<E>(&self.weight, end) {
-                    let dots = group.dots(simd, &estimate.hidden);
-                    let mut masses = [0.0; GROUP];
-                    for (i, entry) in group.entries.iter().enumerate() {
-                        masses[i] = estimate
-                            .add(dots[i] + self.bias::<E>(entry.column as usize), entry.value);
+        for range in self.weight.panels() {
+            let wanted = estimates
+                .iter()
+                .flat_map(|each| each.sample.columns_before(range.end));
+            let panel = reader.panel(simd, range.clone(), wanted);
+            for end in block_ends(&panel) {
+                for estimate in &mut estimates {
+                    while let Some(group) = estimate.sample.next_group::<E>(&panel, end) {
+                        self.add_group(simd, &group, estimate);
                     }
-                    group.add_to(simd, masses, &mut estimate.sample.sum);
                 }
             }
         }
         estimates
+    }
+
+    #[inline(always)]
+    fn add_group<S: Simd, E: Stored>(
+        &self,
+        simd: S,
+        group: &Group<'_, E>,
+        estimate: &mut Estimate,
+    ) {
+        let dots = group.dots(simd, &estimate.hidden);
+        let mut masses = [0.0; GROUP];
+        for (i, entry) in group.entries.iter().enumerate() {
+            masses[i] = estimate.add(dots[i] + self.bias::<E>(entry.column as usize), entry.value);
+        }
+        group.add_to(simd, masses, &mut estimate.sample.sum);
     }
 
     /// Adds the target, writes the row's gradient, and returns its statistics.
@@ -253,12 +284,11 @@ impl<'a> HeadLoss<'a> {
     fn finish<S: Simd, E: Stored>(
         &self,
         simd: S,
-        row: usize,
+        (row, of_target): (usize, &[E]),
         wrong: &Estimate,
         scale: f64,
         gradient: &mut [f32],
     ) -> [f32; STATISTICS] {
-        let of_target = self.weight.get::<E>([self.targets[row]]);
         let logit =
             dot_and_square(simd, of_target, &wrong.hidden)[0] + self.bias::<E>(self.targets[row]);
         let log_odds = wrong.mass.ln() + f64::from(wrong.threshold) - f64::from(logit);

@@ -1,18 +1,22 @@
 //! `_attention` and `_attention_backward`: attention over a forest of segments. `cpu::attention` has the kernels.
 
-use crate::cpu::attention::{Attention, Forest, Saved};
+use crate::cpu::attention::{Attention, Forest, Kernel, Saved};
 use crate::cpu::rows::Rows;
 use crate::error::Result;
+use crate::host::float32_precision;
 use crate::ops::activations::{check_first, rows, rows_like};
 use crate::ops::arguments::check_dropout;
 use crate::refuse;
-use crate::tensor::{DType, TensorRef, shape};
+use crate::tensor::{DType, Precision, TensorRef, shape};
 
 pub const OP: &str = "_attention";
 pub const BACKWARD: &str = "_attention_backward";
 
 /// The widest head whose blocks of keys and values stay in an L2 cache of 512 KB.
 const MAX_HEAD_DIM: usize = 512;
+
+/// The queries and the keys of the longest sequence from which converting the operands to 16 bits pays.
+pub const MIN_16_BIT_LENGTH: usize = 256;
 
 /// The arguments other than q, k and v. See [`Forest::new`] and [`Attention`].
 #[derive(Default)]
@@ -90,6 +94,22 @@ fn check_bias<'a>(
     let [segments, queries, keys] = forest.extent();
     let sizes = [segments, heads, queries, keys].map(|size| size as i64);
     rows_like(op, "bias", bias, bias.dtype(), &sizes)
+}
+
+/// The fastest kernel that the caller, the dtype and torch's precision setting allow.
+pub fn kernel(attention: &Attention<'_>, allow_16_bit: bool) -> Kernel {
+    let [_, queries, keys] = attention.forest.extent();
+    if !allow_16_bit || queries.min(keys) < MIN_16_BIT_LENGTH {
+        return Kernel::Float32;
+    }
+    let dtype = attention.q.dtype();
+    let precision = match dtype {
+        DType::F32 => float32_precision(),
+        _ => Some(Precision::High),
+    };
+    precision.map_or(Kernel::Float32, |precision| {
+        Kernel::fastest(dtype, precision)
+    })
 }
 
 /// The sizes of `logsumexp`.

@@ -8,11 +8,13 @@
 use super::few_rows;
 use super::lora_expand::expand_backward;
 use super::lora_shrink::shrink_backward;
+use super::quantized_linear::check_input;
 use super::row_weights::{self, RowWeights, Weighing, fill_zero};
 use super::torch_products;
 use super::zero_rows::Tokens;
 use crate::cpu::choice::Gemm;
 use crate::cpu::num::Real;
+use crate::cpu::quantized::Quantized;
 use crate::cpu::weight::{LowRank, Matmul, Weight};
 use crate::cpu::zeros;
 use crate::error::{Error, Result};
@@ -28,13 +30,15 @@ use crate::tensor::{DType, Mat, MatMut, TensorRef, require_float, shape};
 pub const OP: &str = "lora_backward";
 
 /// Arguments of a call.
-pub struct Args<'a> {
+pub struct Args<'a, 'w> {
     pub grad: TensorRef<'a>,
     /// Needed only for dA.
     pub x: Option<TensorRef<'a>>,
     /// Needed only for dB and the gradient of the row weights.
     pub h: Option<TensorRef<'a>>,
     pub weight: Option<TensorRef<'a>>,
+    /// In place of `weight`, on the CPU.
+    pub quantized: Option<&'w Quantized<'w>>,
     pub a: &'a [TensorRef<'a>],
     pub b: &'a [TensorRef<'a>],
     pub scaling: &'a [f64],
@@ -49,7 +53,7 @@ pub struct Args<'a> {
 }
 
 /// A validated call.
-pub struct Call {
+pub struct Call<'a> {
     pub grad: Mat,
     /// Set if dA is needed.
     pub x: Option<Mat>,
@@ -57,13 +61,14 @@ pub struct Call {
     pub h: Option<Mat>,
     pub in_features: usize,
     pub weight: Option<Mat>,
+    quantized: Option<&'a Quantized<'a>>,
     pub adapters: Adapters,
     pub dropout: Vec<Option<Dropout>>,
     pub row_weights: Option<RowWeights>,
     allow_int8: bool,
 }
 
-pub fn check(args: &Args<'_>) -> Result<Call> {
+pub fn check<'w>(args: &Args<'_, 'w>) -> Result<Call<'w>> {
     let grad = &args.grad;
     require_float(OP, "grad", grad)?;
     let grad_mat = rows(OP, "grad", grad)?;
@@ -117,19 +122,25 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
         Some(weight) => {
             same_device(OP, "weight", weight, grad.device(), "grad")?;
             same_dtype(OP, "weight", weight, grad.dtype(), "grad")?;
-            let w = matrix(OP, "weight", weight, "[out_features, in_features]")?;
-            if w.rows != grad_mat.cols || w.cols != in_features {
-                refuse!(
-                    OP,
-                    "weight is {} but grad is {} and A[0] has {in_features} columns: weight must be [{}, {in_features}]",
-                    shape(weight.sizes()),
-                    shape(grad.sizes()),
-                    grad_mat.cols
-                );
-            }
-            Some(w)
+            Some(matrix(OP, "weight", weight, "[out_features, in_features]")?)
         }
     };
+    let sizes = match (weight, args.quantized) {
+        (Some(_), Some(_)) => refuse!(OP, "weight and quantized are both given"),
+        (None, Some(w)) => {
+            check_input(OP, "grad", grad)?;
+            Some([w.rows, w.cols])
+        }
+        (weight, None) => weight.map(|w| [w.rows, w.cols]),
+    };
+    if let Some(sizes) = sizes.filter(|sizes| *sizes != [grad_mat.cols, in_features]) {
+        refuse!(
+            OP,
+            "weight is {sizes:?} but grad is {} and A[0] has {in_features} columns: weight must be [{}, {in_features}]",
+            shape(grad.sizes()),
+            grad_mat.cols
+        );
+    }
     let dropout = check_dropout(
         OP,
         args.dropout_p,
@@ -152,6 +163,7 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
         h: h_mat,
         in_features,
         weight,
+        quantized: args.quantized,
         adapters,
         dropout,
         allow_int8: args.allow_int8,
@@ -190,10 +202,11 @@ fn wanted<'a>(
     }
 }
 
-impl Call {
+impl<'a> Call<'a> {
     /// Computes the gradients that `out` asks for.
     pub fn run(&self, out: &Gradients) -> Result<()> {
         if self.row_weights.is_none()
+            && self.quantized.is_none()
             // This path needs contiguous rows of dX. A new dX has them, but an accumulation target may not.
             && out.x.is_none_or(|dx| dx.mat().cs == 1)
             && few_rows::serves_backward(&self.grad, &self.adapters, &[self.weight, self.h])
@@ -223,7 +236,7 @@ impl Call {
             dx: out.x,
             accumulate: out.onto_x,
         };
-        let has_base = out.x.is_some() && self.weight.is_some();
+        let has_base = out.x.is_some() && self.base_weight().is_some();
         let onto_x = out.onto_x || has_base;
         if self.row_weights.is_none() && self.dropout.iter().all(Option::is_none) {
             return tokens.skip_zero_rows(OP, has_base, |tokens| {
@@ -270,12 +283,17 @@ impl Call {
         }
     }
 
+    fn base_weight(&self) -> Option<Weight<'a>> {
+        let dense = self.weight.map(Weight::Dense);
+        dense.or(self.quantized.map(Weight::Quantized))
+    }
+
     /// dX = dY W, if there is a weight and dX is needed.
-    fn base_matmul(&self, tokens: &Tokens) -> Option<Matmul<'static>> {
+    fn base_matmul(&self, tokens: &Tokens) -> Option<Matmul<'a>> {
         Some(Matmul {
             accumulate: tokens.accumulate,
             allow_int8: self.allow_int8,
-            ..Matmul::new(OP, tokens.grad, Weight::Dense(self.weight?), tokens.dx?)
+            ..Matmul::new(OP, tokens.grad, self.base_weight()?, tokens.dx?)
         })
     }
 
@@ -327,6 +345,7 @@ impl Call {
                     in_features: self.in_features,
                     allow_int8: false,
                     weight: None,
+                    quantized: None,
                     dropout: vec![None; range.len()],
                     adapters: part.adapters,
                     row_weights: None,

@@ -8,10 +8,12 @@ use super::balance;
 use super::few_rows;
 use super::lora_expand::expand;
 use super::lora_shrink::shrink;
+use super::quantized_linear::check_input;
 use super::row_weights::{self, RowWeights};
 use crate::cpu::num::Real;
+use crate::cpu::quantized::Quantized;
 use crate::cpu::weight::{Balance, LowRank, Matmul, Weight};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ops::arguments::{
     Adapters, check_adapters, check_dropout, check_in_features, check_out_features, matrix, rows,
     same_device, same_dtype, same_rows,
@@ -25,18 +27,20 @@ pub const LINEAR: &str = "lora_linear";
 pub const DELTA: &str = "lora_delta";
 
 /// The source of the frozen layer's output.
-pub enum Base {
+pub enum Base<'a> {
     /// Compute it: W [O, I] and an optional bias, as a row [1, O].
     Weight(Mat, Option<Mat>),
+    /// The same with a quantized W, on the CPU.
+    Quantized(&'a Quantized<'a>, Option<Mat>),
     /// It is given, [M, O].
     Output(Mat),
 }
 
 /// A validated call.
-pub struct Call {
+pub struct Call<'a> {
     op: &'static str,
     pub x: Mat,
-    pub base: Base,
+    pub base: Base<'a>,
     pub adapters: Adapters,
     pub dropout: Vec<Option<Dropout>>,
     pub row_weights: Option<RowWeights>,
@@ -46,11 +50,12 @@ pub struct Call {
     balance: Option<Balance>,
 }
 
-/// Arguments of both operators: exactly one of `base` and `weight` is given.
-pub struct Args<'a> {
+/// Arguments of both operators: exactly one of `base`, `weight` and `quantized` is given.
+pub struct Args<'a, 'w> {
     pub base: Option<TensorRef<'a>>,
     pub x: TensorRef<'a>,
     pub weight: Option<TensorRef<'a>>,
+    pub quantized: Option<&'w Quantized<'w>>,
     pub bias: Option<TensorRef<'a>>,
     pub a: &'a [TensorRef<'a>],
     pub b: &'a [TensorRef<'a>],
@@ -65,52 +70,31 @@ pub struct Args<'a> {
     pub balance: balance::Args<'a>,
 }
 
-pub fn check(args: &Args<'_>) -> Result<Call> {
-    let op = if args.weight.is_some() { LINEAR } else { DELTA };
+pub fn check<'w>(args: &Args<'_, 'w>) -> Result<Call<'w>> {
+    let op = if args.weight.is_some() || args.quantized.is_some() {
+        LINEAR
+    } else {
+        DELTA
+    };
     let x = &args.x;
     require_float(op, "x", x)?;
     let x_mat = rows(op, "x", x)?;
     let adapters = check_adapters(op, ("x", x), Some(args.a), Some(args.b), Some(args.scaling))?;
     check_in_features(op, "x", x.sizes(), x_mat.cols, &adapters)?;
-    let (base, out_features) = match (&args.weight, &args.base) {
-        (Some(weight), None) => {
+    let (base, out_features) = match (&args.weight, args.quantized, &args.base) {
+        (Some(weight), None, None) => {
             same_device(op, "weight", weight, x.device(), "x")?;
             same_dtype(op, "weight", weight, x.dtype(), "x")?;
             let w = matrix(op, "weight", weight, "[out_features, in_features]")?;
-            if w.cols != x_mat.cols {
-                refuse!(
-                    op,
-                    "x is {} but weight is {}: x's last size must be weight's in_features",
-                    shape(x.sizes()),
-                    shape(weight.sizes())
-                );
-            }
-            check_out_features(
-                op,
-                "weight.T",
-                &[w.cols as i64, w.rows as i64],
-                w.rows,
-                &adapters,
-            )?;
-            let bias = match &args.bias {
-                None => None,
-                Some(bias) => {
-                    same_device(op, "bias", bias, x.device(), "x")?;
-                    same_dtype(op, "bias", bias, x.dtype(), "x")?;
-                    if bias.sizes() != [w.rows as i64] {
-                        refuse!(
-                            op,
-                            "bias is {}; it must be [{}]",
-                            shape(bias.sizes()),
-                            w.rows
-                        );
-                    }
-                    bias.rows()
-                }
-            };
-            (Base::Weight(w, bias), w.rows)
+            check_weight_sizes(op, x, [w.rows, w.cols], &adapters)?;
+            (Base::Weight(w, check_bias(op, args, w.rows)?), w.rows)
         }
-        (None, Some(base)) => {
+        (None, Some(w), None) => {
+            check_input(op, "x", x)?;
+            check_weight_sizes(op, x, [w.rows, w.cols], &adapters)?;
+            (Base::Quantized(w, check_bias(op, args, w.rows)?), w.rows)
+        }
+        (None, None, Some(base)) => {
             same_device(op, "base", base, x.device(), "x")?;
             same_dtype(op, "base", base, x.dtype(), "x")?;
             let mat = rows(op, "base", base)?;
@@ -118,12 +102,10 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
             check_out_features(op, "base", base.sizes(), mat.cols, &adapters)?;
             (Base::Output(mat), mat.cols)
         }
-        _ => {
-            return Err(Error::Internal {
-                op,
-                what: "exactly one of base and weight is expected".into(),
-            });
-        }
+        _ => refuse!(
+            op,
+            "exactly one of base, weight and quantized must be given"
+        ),
     };
     let dropout = check_dropout(
         op,
@@ -154,14 +136,55 @@ pub fn check(args: &Args<'_>) -> Result<Call> {
     })
 }
 
-impl Call {
+fn check_weight_sizes(
+    op: &'static str,
+    x: &TensorRef<'_>,
+    [outputs, inputs]: [usize; 2],
+    adapters: &Adapters,
+) -> Result<()> {
+    if inputs != x.last() {
+        refuse!(
+            op,
+            "x is {} but weight is [{outputs}, {inputs}]: x's last size must be weight's in_features",
+            shape(x.sizes())
+        );
+    }
+    check_out_features(
+        op,
+        "weight.T",
+        &[inputs as i64, outputs as i64],
+        outputs,
+        adapters,
+    )
+}
+
+fn check_bias(op: &'static str, args: &Args<'_, '_>, outputs: usize) -> Result<Option<Mat>> {
+    let Some(bias) = &args.bias else {
+        return Ok(None);
+    };
+    same_device(op, "bias", bias, args.x.device(), "x")?;
+    same_dtype(op, "bias", bias, args.x.dtype(), "x")?;
+    if bias.sizes() != [outputs as i64] {
+        refuse!(
+            op,
+            "bias is {}; it must be [{outputs}]",
+            shape(bias.sizes())
+        );
+    }
+    Ok(bias.rows())
+}
+
+impl Call<'_> {
     /// Computes the output into `y` [M, O] and the down projection into `h` [M, R].
     pub fn run(&self, y: MatMut, h: MatMut) -> Result<()> {
-        let base = match self.base {
-            Base::Weight(weight, bias) => (Some(weight), bias),
-            Base::Output(output) => (None, Some(output)),
+        let dense = match self.base {
+            Base::Weight(weight, bias) => Some((Some(weight), bias)),
+            Base::Quantized(..) => None,
+            Base::Output(output) => Some((None, Some(output))),
         };
-        if few_rows::serves(&self.x, &self.adapters, &[base.0]) {
+        if let Some(base) = dense
+            && few_rows::serves(&self.x, &self.adapters, &[base.0])
+        {
             let (x, adapters, dropout) = (&self.x, &self.adapters, &self.dropout);
             let weights = self.row_weights.as_ref();
             return few_rows::forward(self.op, x, base, adapters, dropout, weights, y, h);
@@ -175,33 +198,42 @@ impl Call {
 
     fn run_in<T: Real>(&self, y: MatMut, h: MatMut) -> Result<()> {
         let (op, x, adapters) = (self.op, self.x, &self.adapters);
-        match self.base {
-            Base::Weight(weight, bias) => {
-                let mut matmul = Matmul {
-                    bias,
-                    allow_int8: self.allow_int8,
-                    balance: self.balance.as_ref(),
-                    ..Matmul::new(op, x, Weight::Dense(weight.t()), y)
-                };
-                let kernel = matmul.kernel();
-                if kernel.fuses_adapters()
-                    && self.row_weights.is_none()
-                    && h.mat().cols > 0
-                    && T::DTYPE == DType::F32
-                {
-                    shrink::<T>(op, x, adapters, &self.dropout, h)?;
-                    let b = adapters.b.iter().map(|b| b.t());
-                    let factors: Vec<_> = b.zip(adapters.scaling.iter().copied()).collect();
-                    matmul.low_rank = Some(LowRank {
-                        left: *h.mat(),
-                        factors: &factors,
-                    });
-                    return matmul.run_on(kernel);
-                }
-                matmul.run_on(kernel)?;
+        let (weight, bias) = match self.base {
+            Base::Weight(weight, bias) => (Weight::Dense(weight.t()), bias),
+            Base::Quantized(weight, bias) => (Weight::Transposed(weight), bias),
+            Base::Output(base) => {
+                copy_rows(op, y, |row| base.at_row(row))?;
+                return self.add_adapters::<T>(y, h);
             }
-            Base::Output(base) => copy_rows(op, y, |row| base.at_row(row))?,
+        };
+        let mut matmul = Matmul {
+            bias,
+            allow_int8: self.allow_int8,
+            balance: self.balance.as_ref(),
+            ..Matmul::new(op, x, weight, y)
+        };
+
+        let kernel = matmul.kernel();
+        if kernel.fuses_adapters()
+            && self.row_weights.is_none()
+            && h.mat().cols > 0
+            && T::DTYPE == DType::F32
+        {
+            shrink::<T>(op, x, adapters, &self.dropout, h)?;
+            let b = adapters.b.iter().map(|b| b.t());
+            let factors: Vec<_> = b.zip(adapters.scaling.iter().copied()).collect();
+            matmul.low_rank = Some(LowRank {
+                left: *h.mat(),
+                factors: &factors,
+            });
+            return matmul.run_on(kernel);
         }
+        matmul.run_on(kernel)?;
+        self.add_adapters::<T>(y, h)
+    }
+
+    fn add_adapters<T: Real>(&self, y: MatMut, h: MatMut) -> Result<()> {
+        let (op, x, adapters) = (self.op, self.x, &self.adapters);
         if let Some(weights) = &self.row_weights {
             return weights.forward::<T>(op, x, adapters, &self.dropout, (y, h), &|part| {
                 let (own, none) = (&part.adapters, vec![None; part.adapters.a.len()]);
@@ -287,6 +319,7 @@ mod tests {
                 base: None,
                 x: x.view(),
                 weight: Some(w.view()),
+                quantized: None,
                 bias: Some(bias.view()),
                 a: &[a.view()],
                 b: &[b.view()],
@@ -343,6 +376,7 @@ mod tests {
             base: None,
             x: x.view(),
             weight: Some(w.view()),
+            quantized: None,
             bias: None,
             a: &[a.view()],
             b: &[b.view()],
@@ -354,7 +388,7 @@ mod tests {
             allow_int8: false,
             balance: Default::default(),
         };
-        let text = |args: &Args<'_>| check(args).err().unwrap().to_string();
+        let text = |args: &Args<'_, '_>| check(args).err().unwrap().to_string();
         assert!(text(&args).starts_with("lora_linear: x is [5, 6] but A[0] is [3, 7]"));
         let good = Owned::<f32>::new(&[3, 6], noise(2));
         let list = [good.view()];

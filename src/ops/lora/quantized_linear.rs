@@ -50,14 +50,7 @@ pub struct Call<'a> {
 
 pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
     let x = &args.x;
-    if x.device() != Device::Cpu || !matches!(x.dtype(), DType::F32 | DType::BF16 | DType::F16) {
-        refuse!(
-            OP,
-            "x is {} on {}; it must be float32, bfloat16 or float16 on the CPU",
-            x.dtype(),
-            x.device()
-        );
-    }
+    check_input(OP, "x", x)?;
     let sizes = [args.out_features, args.in_features, args.block_size];
     let weight = check_weight(OP, args.weight, sizes)?;
     let (depth, columns) = match args.backward {
@@ -96,6 +89,19 @@ pub fn check<'a>(args: &Args<'a>) -> Result<Call<'a>> {
         balance: balance::check(OP, &args.balance, &x_mat)?,
         columns,
     })
+}
+
+/// Checks that a quantized weight can multiply this tensor.
+pub(crate) fn check_input(op: &'static str, name: &str, x: &TensorRef<'_>) -> Result<()> {
+    if x.device() != Device::Cpu || !matches!(x.dtype(), DType::F32 | DType::BF16 | DType::F16) {
+        refuse!(
+            op,
+            "{name} is {} on {}; it must be float32, bfloat16 or float16 on the CPU",
+            x.dtype(),
+            x.device()
+        );
+    }
+    Ok(())
 }
 
 /// Reads the tensors of [`Args::weight`], given its out_features, in_features and block_size.

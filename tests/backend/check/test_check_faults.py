@@ -45,9 +45,10 @@ def scale_gradients(model, part, factor):
 
 def with_another_seed(monkeypatch, module, is_backward):
     def call(operator, *arguments, plain=module.below_autograd):
-        *others, last = arguments
-        is_seed = torch.is_tensor(last) and last.dtype is torch.int64
-        return plain(operator, *others, last + 1 if is_seed and is_backward(operator) else last)
+        def is_seed(argument):
+            return torch.is_tensor(argument) and argument.dtype is torch.int64 and is_backward(operator)
+
+        return plain(operator, *(each + 1 if is_seed(each) else each for each in arguments))
 
     monkeypatch.setattr(module, "below_autograd", call)
 

@@ -6,12 +6,13 @@ import pytest
 import torch
 from datasets import Dataset
 
-from decoders import adapted, wide_llama
+from decoders import adapted, in_blocks, wide_llama
 from support.chat_models import byte_tokenizer
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.check.audit import Audit
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.backend.lora import group
+from tsugi_kpool.backend.rewrites.layers import cpu_attention
 
 pytestmark = [pytest.mark.long("runs many steps"), pytest.mark.filterwarnings("ignore")]
 needs_int8 = pytest.mark.skipif(len(quantized.INT8_KERNELS) < 3, reason="this CPU does not use int8")
@@ -30,6 +31,10 @@ PATHS = {
     "experts": ("_experts_backward", {"int8": "off"}, "gradient"),
     "sparse head": ("_head_backward", {}, "worst sparse output layer"),
     "screened logits": ("_head_loss", {"logits": False}, "worst screened logits"),
+    "int8 backward in blocks": ("_lora_backward", {}, "worst int8 GEMM"),
+    "int8 forward in blocks": ("_lora_apply", {"int8": "all"}, "worst int8 GEMM"),
+    "sparse head in blocks": ("_head_backward", {}, "worst sparse output layer"),
+    "screened logits in blocks": ("_head_loss", {"logits": False}, "worst screened logits"),
 }
 
 
@@ -38,15 +43,15 @@ def differing(check):
 
 
 class Faulty:
-    """An operator whose first result has a random error of 10%."""
+    """An operator of which one result has a random error of 10%, if the call has the flag ``only_with``."""
 
-    def __init__(self, op, only_int8):
-        self._op, self._only_int8, self._schema, self.name = op, only_int8, op._schema, op.name
+    def __init__(self, op, only_with=None, index=0):
+        self._op, self._only_with, self._index, self._schema, self.name = op, only_with, index, op._schema, op.name
 
     def __call__(self, **named):
         result = self._op(**named)
-        if named.get("allow_int8") or not self._only_int8:
-            first = result[0] if isinstance(result, tuple | list) else result
+        if not self._only_with or named.get(self._only_with):
+            first = result[self._index] if isinstance(result, tuple | list) else result
             first *= 1 + 0.1 * torch.randn(first.shape, generator=torch.Generator().manual_seed(0))
         return result
 
@@ -59,15 +64,29 @@ def test_a_fault_in_a_kernel(path, monkeypatch, precision):
     fields = dict(model_type="mixtral", num_local_experts=2) if "experts" in name else {}  # no token is rerouted
     model = wide_llama(vocab_size=30_011 if "head" in name else 256, **fields)
     model.get_output_embeddings().weight *= 8  # as in a pretrained model, few tokens are likely
-    use_backend(model, **options)
+    use_backend(in_blocks(model) if "blocks" in path else model, **options)
     right = check_backend(model, BATCH)
     assert right.agrees and max(each.difference for each in right.comparisons if each.subject == "gradient") < 0.01
 
     def intercept(audit, op, *args, plain=Audit._intercept):
-        return plain(audit, Faulty(op, "int8" in path) if op.name().endswith(name) else op, *args)
+        return plain(audit, Faulty(op, "int8" in path and "allow_int8") if op.name().endswith(name) else op, *args)
 
     monkeypatch.setattr(Audit, "_intercept", intercept)
     assert subject in differing(check_backend(model, BATCH))
+
+
+@pytest.mark.skipif(cpu_attention.KERNELS[torch.bfloat16] == "float32", reason="this CPU attends in float32")
+@pytest.mark.parametrize(("name", "index"), [("_attention", 0), *(("_attention_backward", each) for each in range(3))])
+def test_a_fault_in_16_bit_attention(name, index, monkeypatch):
+    model, batch = wide_llama(torch.bfloat16), {key: ids.repeat(1, 4)[:1] for key, ids in BATCH.items()}
+    right = check_backend(model, batch)
+    assert right.agrees and "worst 16-bit attention" in {each.subject for each in right.comparisons}
+
+    def intercept(audit, op, *args, plain=Audit._intercept):
+        return plain(audit, Faulty(op, "allow_16_bit", index) if op.name().endswith(name) else op, *args)
+
+    monkeypatch.setattr(Audit, "_intercept", intercept)
+    assert "worst 16-bit attention" in differing(check_backend(model, batch))
 
 
 @needs_int8

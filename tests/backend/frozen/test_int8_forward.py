@@ -105,6 +105,29 @@ def test_recomputation_repeats_the_forward_pass(reentrant, is_partial, monkeypat
     assert ("14 of 14 layers" not in reason) == is_partial, reason
 
 
+@pytest.mark.parametrize("packing", [False, True])
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_an_mlp_in_slices_keeps_int8_and_its_first_tokens(packing, reentrant, monkeypatch):
+    def exact_inputs():
+        with balanced_calls() as calls:
+            gradient = decision_of(model, batch, packing=packing)[2]
+        return len(calls), torch.cat([x[exact].flatten() for x, exact in calls]).sort().values, gradient
+
+    model, batch = llama(**WIDE_ATTENTION), chats(length=400)
+    batch["attention_mask"][:] = 1
+    batch["labels"] = batch["input_ids"] = torch.randint(6, 200, (5, 400))
+    model.enable_input_require_grads()
+    decision_of(model)
+    _, wanted, want = exact_inputs()
+
+    monkeypatch.setattr("tsugi_kpool.backend.rewrites.layers.mlp._REUSED_ELEMENTS", 2**16)
+    calls, found, got = exact_inputs()
+    assert calls == 14 + 6 and found.equal(wanted) and error(got, want) < 0.01
+
+    model.gradient_checkpointing_enable({"use_reentrant": reentrant})
+    assert exact_inputs()[2].equal(got)
+
+
 def test_other_passes_keep_their_numbers():
     def results(model, **options):
         with use_backend(model, **options):

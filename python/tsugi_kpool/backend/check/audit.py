@@ -21,8 +21,17 @@ from .result import Comparison
 _INT8, _OTHER_GEMM = "int8 GEMM", "frozen GEMM"
 _INT8_EXPERTS, _OTHER_EXPERTS = "int8 experts", "experts"
 _SPARSE, _SCREENED = "sparse output layer", "screened logits"
+_ATTENTION = "16-bit attention"
 #: The relative errors up to which a call agrees. docs/layers.md has those of pretrained models.
-_BOUNDS = {_INT8: 0.06, _OTHER_GEMM: 0.02, _INT8_EXPERTS: 0.08, _OTHER_EXPERTS: 0.03, _SPARSE: 0.04, _SCREENED: 0.04}
+_BOUNDS = {
+    _INT8: 0.06,
+    _OTHER_GEMM: 0.02,
+    _INT8_EXPERTS: 0.08,
+    _OTHER_EXPERTS: 0.03,
+    _SPARSE: 0.04,
+    _SCREENED: 0.04,
+    _ATTENTION: 0.03,
+}
 #: The rows of a weight that are converted to float32 at a time.
 _CHUNK = 4096
 
@@ -40,11 +49,13 @@ class Audit:
             "tsugi::_experts_backward": self._check_experts,
             "tsugi::_head_backward": self._check_head_backward,
             "tsugi::_head_loss": self._check_head_loss,
+            "tsugi::_attention": self._check_attention,
+            "tsugi::_attention_backward": self._check_attention,
         }
 
     @property
     def has_approximated(self) -> bool:
-        return bool(self._worst.keys() - {_OTHER_GEMM, _OTHER_EXPERTS})
+        return bool(self._worst.keys() - {_OTHER_GEMM, _OTHER_EXPERTS, _ATTENTION})
 
     def comparisons(self) -> list[Comparison]:
         return [Comparison(f"worst {subject}", error, _BOUNDS[subject]) for subject, error in self._worst.items()]
@@ -82,9 +93,9 @@ class Audit:
             self._record(_INT8, coarser, want)
 
     def _check_lora_apply(self, op: OpOverload, named: Inputs) -> object:
-        if named["weight"] is not None:
+        if _has_weight(named):
             alone = named | _without_adapters(named) | {"base": None, "bias": None}
-            want = _matmul(named["x"], named["weight"].mT)
+            want = _by_weight(named["x"], named)
             self._record_gemm(lambda int8: op(**alone | {"allow_int8": int8})[0], want, named.get("allow_int8", False))
         return op(**named | {"allow_int8": False})
 
@@ -97,8 +108,8 @@ class Audit:
             op(**alone | {"dx": dx})
             return dx
 
-        if named["weight"] is not None and named.get("need_x", True):
-            self._record_gemm(multiply, _matmul(named["grad"], named["weight"]), named.get("allow_int8", False))
+        if _has_weight(named) and named.get("need_x", True):
+            self._record_gemm(multiply, _by_weight(named["grad"], named, backward=True), named.get("allow_int8", False))
         return op(**named | {"allow_int8": False})
 
     def _check_quantized_linear(self, op: OpOverload, named: Inputs) -> object:
@@ -124,9 +135,18 @@ class Audit:
                 self._record(_INT8_EXPERTS, coarse, want)
         return finer
 
+    def _check_attention(self, op: OpOverload, named: Inputs) -> object:
+        """The operator itself gives the results in float32. As with int16, the step keeps the 16-bit results."""
+        wanted = op(**named | {"allow_16_bit": False})
+        results = op(**named) if named.get("allow_16_bit") else wanted
+        for got, want in zip(results, wanted):
+            if not got.equal(want):
+                self._record(_ATTENTION, got, want)
+        return results
+
     def _check_head_backward(self, op: OpOverload, named: Inputs) -> Tensor:
         """The operator marks the rows that it leaves to its caller with NaN, as does the next."""
-        got, want = op(**named), _matmul(named["grad"], named["weight"])
+        got, want = op(**named), _by_weight(named["grad"], named, backward=True)
         is_done = ~got[:, 0].isnan()
         self._record(_SPARSE, got[is_done], want[is_done])
         return torch.where(is_done[:, None], want.to(got.dtype), got)
@@ -136,13 +156,13 @@ class Audit:
         is_done = ~statistics[:, 0].isnan()
         targets = named["targets"][is_done]
 
-        logits = _matmul(named["hidden"][is_done], named["weight"].mT)
+        logits = _by_weight(named["hidden"][is_done], named)
         if named["bias"] is not None:
             logits += named["bias"]
         losses = F.cross_entropy(logits, targets, reduction="none")
         of_logits = logits.softmax(1).scatter_(1, targets[:, None], 0)
         of_logits.scatter_(1, targets[:, None], -of_logits.sum(1, keepdim=True))
-        want = named["scale"] * _matmul(of_logits, named["weight"])
+        want = named["scale"] * _by_weight(of_logits, named, backward=True)
 
         self._record(_SCREENED, gradient[is_done], want)
         self._record(_SCREENED, 1 + statistics[is_done, 0], 1 + losses)  # a loss near 0 has few digits
@@ -164,6 +184,19 @@ def _in_float32() -> Iterator[None]:
             yield
     finally:
         torch._C._set_fp32_precision_setter("mkldnn", "matmul", before)
+
+
+def _has_weight(named: Inputs) -> bool:
+    return named["weight"] is not None or bool(named.get("quantized"))
+
+
+def _by_weight(x: Tensor, named: Inputs, backward: bool = False) -> Tensor:
+    """Return ``x W^T``, or else ``x W``, in float32, with the dense or the quantized weight of a call."""
+    if named["weight"] is not None:
+        return _matmul(x, named["weight"] if backward else named["weight"].mT)
+    with _in_float32():
+        linear = autograd.overload("_quantized_linear")
+        return linear(x.float(), named["quantized"], None, *named["sizes"], backward, False, [], [], [])
 
 
 def _matmul(x: Tensor, weight: Tensor) -> Tensor:

@@ -8,6 +8,7 @@ import contextlib
 import threading
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -15,6 +16,13 @@ from torch import Tensor, nn
 
 from ...ops.int8 import Balanced, Passes
 from ..core.replay import is_recording, repeated
+
+
+class Slice(NamedTuple):
+    """Some columns of a batch of [rows, length] tokens."""
+
+    batch: torch.Size
+    columns: slice
 
 
 @dataclass(eq=False)
@@ -32,9 +40,22 @@ class BalancedPass:
         rows = np.union1d(np.flatnonzero(is_first), known).astype(np.int64)
         self.first_tokens[is_first.size] = torch.from_numpy(rows)
 
+    def first_tokens_of(self, x: Tensor, part: Slice | None) -> Tensor | None:
+        """Return the rows of a layer's input that are first tokens, or None if those are not known."""
+        if part is None:
+            return self.first_tokens.get(x.shape[:-1].numel())
+        if (of_batch := self.first_tokens.get(part.batch.numel())) is None:
+            return None
+
+        is_first = np.zeros(part.batch, bool)
+        is_first.flat[of_batch.numpy()] = True
+        return torch.from_numpy(np.flatnonzero(is_first[:, part.columns]))
+
 
 class _Running(threading.local):
     balanced: BalancedPass | None = None
+    #: It is not a part of ``balanced``, because a recomputation repeats only what is constant in a checkpointed layer.
+    part: Slice | None = None
 
 
 running = _Running()
@@ -49,6 +70,15 @@ def inside(balanced: BalancedPass | None) -> Iterator[None]:
         running.balanced = before
 
 
+@contextlib.contextmanager
+def in_slice(part: Slice) -> Iterator[None]:
+    before, running.part = running.part, part
+    try:
+        yield
+    finally:
+        running.part = before
+
+
 def passes_of(layer: nn.Module, x: Tensor, setting: str) -> Passes:
     """Return how this call of a layer uses int8."""
     # Another library's checkpointing runs without gradients, and its recomputation would not know of this pass.
@@ -60,5 +90,5 @@ def passes_of(layer: nn.Module, x: Tensor, setting: str) -> Passes:
         setting = "off"
 
     scales = balanced.column_scales.get(layer)
-    first_tokens = balanced.first_tokens.get(x.shape[:-1].numel())
+    first_tokens = balanced.first_tokens_of(x, running.part)
     return setting if scales is None or first_tokens is None else Balanced(scales, first_tokens, setting)

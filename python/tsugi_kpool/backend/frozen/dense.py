@@ -53,9 +53,12 @@ from .quantized import (
     QuantizedPlan,
     has_instructions,
     int8_passes,
-    int8_setting,
     is_gguf,
+    is_head,
     is_quantized,
+    matmul_dtype,
+    may_sample,
+    read_gguf,
     read_layout,
     setting_of_layer,
 )
@@ -63,6 +66,7 @@ from .quantized import (
 SLOW_DTYPES = frozenset(each for each in HALF if not has_instructions(each)) if KERNELS else widened.emulated_dtypes()
 #: Weight elements and rows from which an operator call pays off against a vectorized matmul of torch's.
 _MIN_ELEMENTS, _MIN_ROWS = 2**16, 32
+_SPARSE = "; backward: sparse, with small gradients sampled"
 
 
 def is_slow_in_torch(weight: Tensor) -> bool:
@@ -160,7 +164,8 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
             return f"{'torch' if is_gguf(layer) else 'bitsandbytes'}, because {plan}" if layer.weight.is_cpu else ""
         compute, int8 = layer.__dict__.get("compute_dtype"), setting_of_layer(layer, layer.weight)
         kernel = kernel_name(compute if compute in HALF else dtype, min(plan.sizes[:2]), int8)
-        return f"{plan.format} decoded into {kernel}"
+        is_sparse = is_called and is_head(layer) and may_sample(plan.sizes, matmul_dtype(layer, dtype), layer)
+        return f"{plan.format} decoded into {kernel}{_SPARSE * is_sparse}"
     if (experts := quantized_experts(layer)) is not None:
         kernel = _kernel_of_experts(experts, setting_of_layer(layer, experts))
         return f"{experts.format} decoded into {kernel}" if experts.is_cpu else ""
@@ -172,8 +177,8 @@ def kernel_of(layer: Any, dtype: torch.dtype, is_called: bool = False) -> str:
     if weight.ndim == 3:
         return _kernel_of_experts(weight, int8)
     name = kernel_name(weight.dtype, min(weight.shape), int8)
-    is_sparse = is_called and _is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype, layer)
-    return f"{name}; backward: sparse, with small gradients sampled" if is_sparse else name
+    is_sparse = is_called and is_head(layer) and has_sparse_backward(weight_of(layer), weight.dtype, layer)
+    return name + _SPARSE * is_sparse
 
 
 def _kernel_of_experts(weight: Tensor, int8: str) -> str:
@@ -202,7 +207,7 @@ class FrozenPlan(Plan):
         if (
             x.dtype is weight.dtype
             and x.requires_grad
-            and _is_head(layer)
+            and is_head(layer)
             and has_sparse_backward(weight, x.dtype, layer)
         ):
             return None
@@ -215,7 +220,7 @@ class FrozenPlan(Plan):
         return None if x.dtype is weight.dtype or torch.is_autocast_enabled("cpu") else BY_TORCH
 
     def compute(self, layer: nn.Module, x: Tensor) -> Tensor:
-        if _is_head(layer):
+        if is_head(layer):
             return head_product(x, weight_of(layer), layer._parameters["bias"], layer)
         return product(x, weight_of(layer), layer._parameters["bias"], int8_passes(layer, x))
 
@@ -295,27 +300,25 @@ def product(x: Tensor, weight: Tensor, bias: Tensor | None = None, int8: Passes 
     return lora_linear(x, weight, bias, [weight.new_empty(0, inputs)], [weight.new_empty(outputs, 0)], [0.0], int8=int8)
 
 
-def _is_head(layer: nn.Module) -> bool:
-    return CALLS in layer.__dict__ and layer.__dict__[CALLS].is_head
-
-
 def has_sparse_backward(weight: Tensor, dtype: torch.dtype, layer: nn.Module | None) -> bool:
-    """Return whether an output layer may sample its gradient in this dtype, which it may unless int8 is turned off."""
-    setting = int8_setting(None if layer is None else layer.__dict__.get(CALLS))
-    is_allowed = setting != "off" and dtype in INT8_KERNELS and (dtype in HALF or _float32_precision() == "bf16")
-    is_large = is_allowed and len(weight) >= sparse_head.MIN_CLASSES and weight.shape[1] >= BUILD_INFO["int8_min_width"]
-    return is_large and weight.stride(1) == 1 and ops.is_eager()
+    """Return whether a dense output layer may sample its gradient in this dtype."""
+    is_rounded = dtype in HALF or _float32_precision() == "bf16"
+    return is_rounded and may_sample(weight.shape, dtype, layer) and weight.stride(1) == 1
 
 
 def head_product(x: Tensor, weight: Tensor, bias: Tensor | None, layer: nn.Module | None = None) -> Tensor:
     """Compute the logits of an output layer whose weight is frozen."""
-    if type(weight) is GgufWeight:
-        return F.linear(x, weight, bias)
-
     dtype = compute_dtype(x)
+    if type(weight) is GgufWeight:
+        plan = read_gguf(weight)
+        if isinstance(plan, Refusal) or not ops.available():
+            return F.linear(x, weight, bias)
+        return plan.logits(x.to(dtype), None if bias is None else bias.to(dtype), layer)
+
     if not (has_sparse_backward(weight, dtype, layer) and wants_grad(x)) or wants_grad(bias):
         return product(x, weight, bias)
-    return sparse_head.linear(product, x.to(dtype), weight.to(dtype), None if bias is None else bias.to(dtype))
+    matrix = sparse_head.Dense(weight.to(dtype), product)
+    return sparse_head.linear(x.to(dtype), matrix, None if bias is None else bias.to(dtype))
 
 
 def _product_by_torch(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:

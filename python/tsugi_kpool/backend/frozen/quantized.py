@@ -4,6 +4,7 @@ The layer is read on every call, so its weight may be replaced or requantized at
 back to bitsandbytes. Unlike ``Linear8bitLt`` in evaluation mode, the forward pass does not quantize activations by default.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,12 +12,23 @@ import torch
 from torch import Tensor, nn
 
 from ... import ops
-from ...ops.autograd import native, overload
+from ...ops.autograd import native, overload, wants_grad
 from ...ops.int8 import Passes, forward_arguments
-from ...ops.quantized import Sizes, quantized_linear
+from ...ops.quantized import QuantizedWeight, Sizes, quantized_linear
 from ..core.calls import CALLS, Calls
-from ..core.plan import BY_TORCH, Plan, class_name, is_autocast, is_hooked, is_linear, refuse_context, refuse_hooks
+from ..core.plan import (
+    BY_TORCH,
+    Plan,
+    class_name,
+    compute_dtype,
+    is_autocast,
+    is_hooked,
+    is_linear,
+    refuse_context,
+    refuse_hooks,
+)
 from ..core.refusal import Refusal
+from . import sparse_head
 from .balancing import passes_of
 from .gguf_blocks import FORMATS
 from .gguf_weight import GgufWeight
@@ -32,6 +44,8 @@ INT8_KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("i
 #: The entry of a CPU with AMX for bfloat16.
 AMX = "bfloat16 GEMM (AMX)"
 INT8: str = BUILD_INFO.get("int8", "off")
+#: Fewer rows, as in generation, have kernels of their own.
+_MIN_FUSED_ROWS = 9
 
 
 def has_instructions(dtype: torch.dtype) -> bool:
@@ -56,6 +70,17 @@ def setting_of_layer(base: nn.Module, x: Tensor) -> str:
     calls = base.__dict__.get(CALLS)  # a layer that was not swapped may be a new head
     setting = int8_setting(calls) if x.is_cpu and calls is not None and not calls.is_head else "off"
     return "off" if setting == "auto" and torch.compiler.is_compiling() else setting  # a graph serves any loss
+
+
+def is_head(layer: nn.Module) -> bool:
+    return CALLS in layer.__dict__ and layer.__dict__[CALLS].is_head
+
+
+def may_sample(shape: Sequence[int], dtype: torch.dtype, layer: nn.Module | None) -> bool:
+    """Return whether an output layer is large enough to sample its gradient, and int8 is allowed in this dtype."""
+    setting = int8_setting(None if layer is None else layer.__dict__.get(CALLS))
+    is_large = shape[0] >= sparse_head.MIN_CLASSES and shape[1] >= BUILD_INFO.get("int8_min_width", 0)
+    return setting != "off" and dtype in INT8_KERNELS and is_large and ops.is_eager()
 
 
 def is_gguf(layer: nn.Module) -> bool:
@@ -92,7 +117,15 @@ class QuantizedPlan(Plan):
             x = x.to(torch.get_autocast_dtype("cpu"))
         bias, dtype = layer._parameters["bias"], matmul_dtype(layer, x.dtype)
         bias = None if bias is None else bias.to(dtype)
+        if is_head(layer):
+            return self.logits(x.to(dtype), bias, layer, allows[0]).to(x.dtype)
         return quantized_linear(x.to(dtype), self.weight, bias, self.sizes, allows).to(x.dtype)
+
+    def logits(self, x: Tensor, bias: Tensor | None, layer: nn.Module | None, allow_int16: bool = False) -> Tensor:
+        """Compute an output layer. ``layer`` is any module that has the model's setting of int8."""
+        matrix = QuantizedWeight(self.weight, self.sizes, x.dtype, allow_int16)
+        is_sparse = may_sample(matrix.shape, x.dtype, layer) and wants_grad(x) and not wants_grad(bias)
+        return sparse_head.linear(x, matrix, bias) if is_sparse else matrix.forward(x, bias)
 
 
 def matmul_dtype(layer: nn.Module, of_input: torch.dtype) -> torch.dtype:
@@ -103,6 +136,20 @@ def matmul_dtype(layer: nn.Module, of_input: torch.dtype) -> torch.dtype:
 def _computes_in_half(layer: nn.Module) -> bool:
     """Return whether bitsandbytes would round the operands to 16 bits, which is less precise than the int16 GEMM."""
     return layer.__dict__.get("compute_dtype") in HALF
+
+
+def read_weight(layer: nn.Module, x: Tensor) -> tuple[QuantizedWeight, Tensor | None] | None:
+    """Return the weight and the bias of a base layer, if the operators can fuse its adapters as those of a dense one."""
+    if not (CALLS in layer.__dict__ and is_quantized(layer) and x.is_cpu) or is_hooked(layer):
+        return None
+    dtype = layer.__dict__["compute_dtype"] if _computes_in_half(layer) else x.dtype
+    if dtype is not compute_dtype(x) or dtype is torch.float64 or x.shape[:-1].numel() < _MIN_FUSED_ROWS:
+        return None
+
+    plan, bias = read_layout(layer), layer._parameters["bias"]
+    if isinstance(plan, Refusal):
+        return None
+    return QuantizedWeight(plan.weight, plan.sizes, dtype), None if bias is None else bias.to(dtype)
 
 
 def lora_without_grad(
@@ -125,14 +172,14 @@ def read_layout(layer: Any) -> QuantizedPlan | Refusal:
     """Return the plan for a quantized layer, or the reason why its own code must compute it."""
     weight = layer._parameters.get("weight")
     if type(weight) is GgufWeight:
-        return _read_gguf(weight)
+        return read_gguf(weight)
     # Every attribute of bitsandbytes' parameter classes goes through a Python __torch_function__; those of .data do not.
     if weight is None or not (data := weight.data).is_cpu:
         return Refusal("the weight is not on the CPU")
     return _read_int8(layer, weight) if "state" in layer.__dict__ else _read_4bit(layer, weight, data)
 
 
-def _read_gguf(weight: GgufWeight) -> QuantizedPlan | Refusal:
+def read_gguf(weight: GgufWeight) -> QuantizedPlan | Refusal:
     if not weight.blocks.is_cpu:
         return Refusal("the weight is not on the CPU")
     if weight.format not in FORMATS:

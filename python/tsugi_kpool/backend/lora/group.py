@@ -14,7 +14,16 @@ from torch.autograd.function import FunctionCtx
 
 from ... import ops
 from ...ops import reference
-from ...ops.autograd import LazyWeight, eager_apply, matrix_of, must_be_composed, native, overload
+from ...ops.autograd import (
+    Weight,
+    eager_apply,
+    matrix_of,
+    must_be_composed,
+    native,
+    operands_of,
+    overload,
+    times_weight,
+)
 from ...ops.int8 import Passes, forward_arguments, in_backward
 from ..frozen.widened import product_of
 
@@ -22,7 +31,7 @@ from ..frozen.widened import product_of
 class Member(NamedTuple):
     """One layer of a group: y = x W^T + bias + scaling drop(x) A^T B^T."""
 
-    weight: Tensor | LazyWeight
+    weight: Weight
     bias: Tensor | None
     a: Tensor
     b: Tensor
@@ -44,18 +53,20 @@ class Kernels:
     def forward(x: Tensor, member: Member) -> tuple[Tensor, Saved]:
         weight, bias, a, b, scaling, p, int8 = member
         rng = ops.draw_rng(x.device) if p else None
-        arguments = matrix_of(weight), bias, [a], [b], [scaling], p, rng, None, False, *forward_arguments(int8)
+        matrix, codes = operands_of(weight)
+        arguments = matrix, bias, [a], [b], [scaling], p, rng, None, False, *forward_arguments(int8), *codes
         y, h = native(overload("_lora_apply"), None, x, *arguments)
         return y, (a, b, h, rng)
 
     @staticmethod
     def backward(
-        grad: Tensor, x: Tensor, weight: Tensor | None, member: Member, saved: Saved, dx: Tensor | None
+        grad: Tensor, x: Tensor, weight: "Weight | None", member: Member, saved: Saved, dx: Tensor | None
     ) -> Gradients:
         """``weight`` is None if x needs no gradient."""
         a, b, h, rng = saved
-        arguments = grad, x, h, weight, [a], [b], [member.scaling], member.dropout_p, rng
-        options = True, True, None, False, in_backward(member.int8)
+        matrix, codes = operands_of(weight)
+        arguments = grad, x, h, matrix, [a], [b], [member.scaling], member.dropout_p, rng
+        options = True, True, None, False, in_backward(member.int8), *codes
         if dx is not None:
             (da,), (db,), _ = native(overload("_lora_backward_onto_"), dx, *arguments, *options)
             return dx, da, db
@@ -84,7 +95,7 @@ class Matmuls:
 
     @staticmethod
     def backward(
-        grad: Tensor, x: Tensor, weight: Tensor | None, member: Member, saved: Saved, dx: Tensor | None
+        grad: Tensor, x: Tensor, weight: "Weight | None", member: Member, saved: Saved, dx: Tensor | None
     ) -> Gradients:
         a, b, h, mask = saved
         with torch._C._DisableAutocast(), torch._C._AutoDispatchBelowADInplaceOrView():
@@ -102,8 +113,8 @@ class Matmuls:
                 own = Matmuls.dropped(dh.mm(a), member.dropout_p, mask)
                 dx = own if dx is None else dx.add_(own)
             if weight.dtype is not grad.dtype:
-                return dx.add_(product_of(grad, weight)), da, db
-            return dx.addmm_(grad, weight), da, db
+                return dx.add_(product_of(grad, matrix_of(weight))), da, db
+            return dx.addmm_(grad, matrix_of(weight)), da, db
 
     @staticmethod
     def dropped(rows: Tensor, p: float, noise: Tensor | None) -> Tensor:
@@ -128,7 +139,7 @@ class Widened(Matmuls):
 
     @staticmethod
     def backward(
-        grad: Tensor, x: Tensor, weight: Tensor | None, member: Member, saved: Saved, dx: Tensor | None
+        grad: Tensor, x: Tensor, weight: "Weight | None", member: Member, saved: Saved, dx: Tensor | None
     ) -> Gradients:
         """Autograd rounds the results."""
         return Matmuls.backward(grad.float(), x.float(), weight, member, saved, dx)
@@ -174,9 +185,8 @@ class _Group(torch.autograd.Function):
             if grad is None:
                 of_factors += None, None
                 continue
-            weight, a, b, h, noise = saved[5 * index : 5 * index + 5]
-            if weight is None and ctx.needs_input_grad[0]:
-                weight = matrix_of(member.weight)
+            matrix, a, b, h, noise = saved[5 * index : 5 * index + 5]
+            weight = member.weight if matrix is None and ctx.needs_input_grad[0] else matrix
             if is_composed:
                 dx, da, db = _composed(ctx.engine, grad, x, weight, member, noise, dx)
             else:
@@ -189,7 +199,7 @@ def _composed(
     engine: Engine,
     grad: Tensor,
     x: Tensor,
-    weight: Tensor | None,
+    weight: "Weight | None",
     member: Member,
     noise: Tensor | None,
     dx: Tensor | None,
@@ -201,7 +211,7 @@ def _composed(
     scaled = member.scaling * grad.to(a.dtype)
     dh = scaled @ b
     if weight is not None:
-        own = (grad @ weight + engine.dropped(dh @ a, p, noise)).to(x.dtype)
+        own = (times_weight(grad, weight) + engine.dropped(dh @ a, p, noise)).to(x.dtype)
         dx = own if dx is None else dx + own
     return dx, dh.mT @ rows, scaled.mT @ F.linear(rows, a)
 

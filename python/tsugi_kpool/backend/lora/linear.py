@@ -10,9 +10,11 @@ from torch import Tensor, nn
 
 from ... import ops
 from ...ops import selftest
-from ...ops.autograd import native, overload
+from ...ops.autograd import Weight, native, overload
 from ...ops.int8 import forward_arguments
+from ...ops.quantized import QuantizedWeight
 from ...util.warn import warn_user
+from ..core.calls import CALLS
 from ..core.plan import (
     UNCOMMON,
     Adapters,
@@ -32,7 +34,7 @@ from ..core.plan import (
 from ..core.refusal import Refusal
 from ..frozen import dequantized
 from ..frozen.dense import is_widened
-from ..frozen.quantized import int8_passes, lora_without_grad
+from ..frozen.quantized import int8_passes, lora_without_grad, read_weight
 from . import group, matmuls, shared_input
 from .adapters import Adapter, is_dora, read_each
 from .dora import read_dora
@@ -75,7 +77,7 @@ class LinearKind:
 
 @dataclass(slots=True, eq=False)
 class LinearPlan(Plan):
-    """One call of a linear LoRA layer. Quantized, hooked and trainable base layers are called as modules."""
+    """One call of a linear LoRA layer. Base layers that :meth:`_frozen` does not cover are called as modules."""
 
     base: Any
     dense: bool  # compute W x here instead of calling the base layer
@@ -138,6 +140,7 @@ class LinearPlan(Plan):
         weight, bias = frozen[0], self._with_offset(frozen[1], frozen[0].dtype)
         rng = None if p == 0.0 else ops.draw_rng(x.device)
         y = shared_input.lora_linear(x, weight, bias, A, B, scaling, p, rng, weights, int8=int8_passes(self.base, x))
+        self.count_base(weight)
         for adapters in others:
             y = _onto(y, x, False, adapters)
         return self._in_base_dtype(y, x)
@@ -171,6 +174,11 @@ class LinearPlan(Plan):
             return None
         return group.Member(weight, bias, A[0], B[0], scaling[0], p, int8_passes(self.base, x))
 
+    def count_base(self, weight: Weight) -> None:
+        """The report lists a quantized base layer, whose call an operator has replaced."""
+        if type(weight) is QuantizedWeight:
+            self.base.__dict__[CALLS].fast += 1
+
     def _in_base_dtype(self, y: Tensor, x: Tensor) -> Tensor:
         """bitsandbytes returns the dtype of its input, even under autocast."""
         return y if self.dense or y.dtype is x.dtype else y.to(x.dtype)
@@ -179,8 +187,11 @@ class LinearPlan(Plan):
         """Return the base layer's weight and bias, or None if it must be called."""
         if self.dense:
             return weight_of(self.base), self.base._parameters["bias"]
-        has_many_rows = device_type(x) in LAUNCHED and x.shape[:-1].numel() >= dequantized.MIN_ROWS
-        return dequantized.read_weight(self.base, x) if has_many_rows and ops.is_eager() else None
+        if not ops.is_eager():
+            return None
+        if device_type(x) not in LAUNCHED:
+            return read_weight(self.base, x)
+        return dequantized.read_weight(self.base, x) if x.shape[:-1].numel() >= dequantized.MIN_ROWS else None
 
     def _with_offset(self, bias: Tensor | None, dtype: torch.dtype) -> Tensor | None:
         if self.offset is None:
@@ -282,6 +293,8 @@ def _compute(
     elif is_cast and engine is group.Kernels:
         members = [each if shared_input.keeps_float32(x, [each.a]) else _cast(each, dtype) for each in members]
     outputs = group.compute(engine, x if x.dtype is dtype else x.to(dtype), members)
+    for plan, member in layers.values():
+        plan.count_base(member.weight)
     return {layer: plan._in_base_dtype(y, x) for (layer, (plan, _)), y in zip(layers.items(), outputs)}
 
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from ... import ops
 from ...ops import autocast, autograd
 from ...ops.int8 import Passes
+from ...ops.quantized import QuantizedWeight
 from ..core.plan import device_type, is_autocast
 from ..frozen import dense as frozen
 
@@ -106,7 +107,8 @@ def _apply(int8: Passes, base: Tensor | None, x: Tensor, *others: Any) -> Tensor
 def lora_linear(x: Tensor, *others: Any, int8: Passes = "off") -> Tensor:
     """Like ``ops.lora_linear``, but share x with the next layer."""
     # With or without gradients, the adapters are rounded alike.
-    if not (_is_trained(x) or (ops.is_eager() and keeps_float32(x, others[2]))):
+    is_quantized = type(others[0]) is QuantizedWeight  # which the public operator does not take
+    if not (is_quantized or _is_trained(x) or (ops.is_eager() and keeps_float32(x, others[2]))):
         return frozen.lora_linear(x, autograd.matrix_of(others[0]), *others[1:], int8=int8)
     return _apply(int8, None, x, *others)
 

@@ -99,15 +99,12 @@ class Planner:
 
     def narrowing(self, plan: Plan) -> Replacements:
         """Return what lets the last layer compute only the tokens that are read. On a GPU, it would cost host time."""
-        read = self._only_read()
-        if read is None or not LAST_LAYER.matches(self._backbone) or has_hooks(self._backbone):
-            return {}
-        if not can_replace(self._backbone, block := last_block_of(self._backbone)):
+        if (read := self._read_of_last_layer()) is None:
             return {}
 
         reason = LAST_LAYER.decline(plan.layout, read) or LAST_LAYER.verify(plan.packing)
         LAST_LAYER.count(self._backbone, reason)
-        return {} if reason else last_layer.narrowing(block, plan.layout, read)
+        return {} if reason else last_layer.narrowing(last_block_of(self._backbone), plan.layout, read)
 
     def skipped(self, plan: Plan, is_narrowed: bool) -> np.ndarray:
         """Return the positions [rows, length] whose outputs are not the model's own."""
@@ -137,6 +134,18 @@ class Planner:
         if self._decisions.on_cpu and caller and caller.hides_the_rest and caller.read is not None:
             return caller.read.cpu().numpy()
         return None
+
+    def _read_of_last_layer(self) -> np.ndarray | None:
+        """Like :meth:`_only_read`, but None if the last layer's block cannot be replaced."""
+        read = self._only_read()
+        if read is None or not LAST_LAYER.matches(self._backbone) or has_hooks(self._backbone):
+            return None
+        return read if can_replace(self._backbone, last_block_of(self._backbone)) else None
+
+    def _narrows_last_layer(self, layout: Layout) -> bool:
+        """Return whether even a batch without padding gains from being packed, such as one row with a prompt."""
+        read = self._read_of_last_layer()
+        return read is not None and LAST_LAYER.decline(layout, read) is None
 
     def _refuse_device(self) -> Refusal | None:
         """Encoders and blocks may be bound by a GPU's launches, to which packing adds."""
@@ -194,7 +203,8 @@ class Planner:
         layout = batch.row_layout(device, not decisions.has_dropout, isolated)
         if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not decisions.on_cpu:
             layout = batch.row_layout(device, False, isolated)
-        if self._form.is_decoder and not (self._calls.options.packing or _pays_off(layout, bool(self._form.windows))):
+        pays_off = _pays_off(layout, bool(self._form.windows)) or self._narrows_last_layer(layout)
+        if self._form.is_decoder and not (self._calls.options.packing or pays_off):
             return TOO_LITTLE
 
         form = self._form

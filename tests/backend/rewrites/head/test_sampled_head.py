@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decoders import adapted, error, gradient
+from decoders import adapted, error, gradient, in_blocks
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import quantized, sparse_head
 from tsugi_kpool.backend.rewrites.head import screening
@@ -108,6 +108,19 @@ def test_16_bits(dtype, precision):
     for logits, expected in (True, SPARSE), (False, SCREENED):
         use_backend(model, logits=logits)
         assert compare(model, loss_of, 0.03) == expected
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("model_type", ["llama", "phi"])
+def test_a_quantized_layer(dtype, model_type, precision):
+    precision("highest")
+    model = in_blocks(build(model_type).to(dtype))
+    for logits, expected in (True, SPARSE), (False, SCREENED):
+        assert "backward: sparse" in str(use_backend(model, logits=logits))
+        assert compare(model, limit=0.03) == expected
+
+    use_backend(model, logits=False, int8="off")
+    assert step(model)[2] == set()
 
 
 @pytest.mark.parametrize("why", ["highest", "high", "off", "trained", "adapted"])

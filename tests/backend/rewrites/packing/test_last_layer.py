@@ -49,6 +49,14 @@ def test_checkpointing_repeats_the_selection(reentrant, tokens_seen):
     assert tokens_seen == [10, 10]
 
 
+@pytest.mark.parametrize(("prompt", "expected"), [(16, [8]), (0, [])])
+def test_a_single_row_skips_its_prompt(prompt, expected, tokens_seen):
+    ids = chats()["input_ids"][:1]
+    labels = ids.masked_fill(torch.arange(24) < prompt, -100)
+    compare_step(adapted(), {"input_ids": ids, "labels": labels, "use_cache": False}, logits=False)
+    assert tokens_seen == expected
+
+
 def test_logits_that_are_returned_are_all_computed(tokens_seen):
     inputs = last_two_trained()
     got, want, _ = compare_step(adapted(), inputs, packing=True)

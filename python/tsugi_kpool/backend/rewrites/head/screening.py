@@ -9,7 +9,6 @@ from torch import Tensor
 
 from ....ops.autograd import below_autograd, overload
 from ...core.refusal import Refusal
-from ...frozen import dense as frozen
 from ...frozen import sparse_head
 from ..base.rewrite import NOT_NEEDED, TOO_SMALL
 from . import loss
@@ -26,7 +25,7 @@ _COARSE = Refusal("some rows need all exact logits")
 
 
 class Head(NamedTuple):
-    weight: Tensor
+    matrix: sparse_head.Matrix
     bias: Tensor | None
     #: What the hidden states are multiplied by, for a model that scales them or its logits.
     factor: float = 1.0
@@ -55,12 +54,12 @@ def verify(logits_of: Callable[[Tensor], Tensor], hidden: Tensor) -> Head | Refu
             others.append(node)
         node = node.next_functions[0][0]
 
-    if len(heads) != 1:  # the layer is trained or quantized, or its precision may not be lowered
+    if len(heads) != 1:  # the layer is trained, or its precision may not be lowered
         return NOT_NEEDED
-    if others or heads[0].weight.shape != (logits.shape[1], hidden.shape[1]):
+    if others or heads[0].matrix.shape != (logits.shape[1], hidden.shape[1]):
         return CHANGED
-    weight, bias, _ = heads[0]
-    return Head(weight, None if bias is None else bias * factors[0], math.prod(factors))
+    matrix, bias, _ = heads[0]
+    return Head(matrix, None if bias is None else bias * factors[0], math.prod(factors))
 
 
 def _factor_of(node: torch.autograd.graph.Node) -> float | None:
@@ -79,8 +78,9 @@ def _factor_of(node: torch.autograd.graph.Node) -> float | None:
 
 def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor, targets: Tensor) -> Chunk:
     """Return each row's loss, its entropy, and 1 if its target is the likeliest class."""
-    rows = (hidden.detach() * head.factor).to(head.weight.dtype)
-    gradient, statistics = below_autograd(overload("_head_loss"), rows, head.weight, head.bias, targets, SCALE)
+    rows = (hidden.detach() * head.factor).to(head.matrix.dtype)
+    weight, codes = head.matrix.operands
+    gradient, statistics = below_autograd(overload("_head_loss"), rows, weight, head.bias, targets, SCALE, *codes)
     left = statistics[:, 0].isnan().nonzero()[:, 0]
     count(_COARSE if len(left) else None)
 
@@ -90,6 +90,6 @@ def screened(head: Head, count: Callable[[Refusal | None], None], hidden: Tensor
 
 
 def _exactly(head: Head, rows: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-    logits = frozen.head_product(rows.requires_grad_(), head.weight, head.bias)
+    logits = sparse_head.linear(rows.requires_grad_(), head.matrix, head.bias)
     of_logits, statistics = loss.softmax_gradient(logits, targets, SCALE)
     return torch.autograd.grad(logits, rows, of_logits)[0].float(), statistics[:, [0, 1, 4]]

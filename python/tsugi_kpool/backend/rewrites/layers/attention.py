@@ -224,7 +224,12 @@ def decline(states: Sequence[Tensor], options: Options, is_causal: bool, mask: T
 
     dropout_p = options.get("dropout") or 0.0
     is_dense = not (is_causal or dropout_p) and mask is None and has_usual_scores(options)
-    if is_dense and compute_dtype(query) is torch.float32:
+    dtype = compute_dtype(query)
+    if (
+        is_dense
+        and dtype is torch.float32
+        and not cpu_attention.is_in_16_bits(dtype, min(query.shape[2], key.shape[2]))
+    ):
         return Refusal("torch is as fast in float32 without a mask or dropout")
     return None if cpu_attention.fits(query, key, value, dropout_p) else NO_KERNEL
 

@@ -16,7 +16,11 @@ from .... import ops
 from ....ops.autograd import below_autograd, eager_apply, must_be_composed, overload, wants_grad
 from ...core.plan import compute_dtype, has_cpu_kernels, is_autocast
 from ...core.replay import repeated
+from ...frozen.dense import uses_int16
+from ...frozen.quantized import BUILD_INFO
 
+#: The operands and the instructions of this CPU's matmuls for long sequences, by dtype.
+KERNELS = {getattr(torch, dtype): name for dtype, name in BUILD_INFO.get("attention_kernels", {}).items()}
 _MAX_WIDTH = 512
 #: A row whose bias is below this everywhere would lose digits of its logsumexp, which the backward pass needs.
 _MIN_BIAS = -1e3
@@ -36,7 +40,14 @@ class Problem:
     sinks: Tensor | None = None
 
     def arguments(self, bias: Tensor | None, rng: Tensor | None) -> tuple[object, ...]:
-        return self.ends, self.parents, self.scale, self.window, self.key_ends, bias, self.dropout_p, rng
+        allow_16_bit = True
+        return self.ends, self.parents, self.scale, self.window, self.key_ends, bias, self.dropout_p, rng, allow_16_bit
+
+
+def is_in_16_bits(dtype: torch.dtype, length: int) -> bool:
+    """Return whether the kernel's matmuls take 16-bit operands now, for at least this many queries and keys."""
+    is_allowed = dtype is not torch.float32 or uses_int16(dtype)
+    return is_allowed and KERNELS.get(dtype, "float32") != "float32" and length >= BUILD_INFO["attention_min_length"]
 
 
 def fits(query: Tensor, key: Tensor, value: Tensor, dropout_p: float) -> bool:

@@ -21,7 +21,7 @@ from ..probing.probe import run_probe
 from ..probing.twin import LowRankLinear, TwinBuilder
 
 _APART = Refusal("the layer does not call its projections in a row with one input")
-_UNUSUAL = Refusal("that needs layers without hooks, with frozen dense weights and one trained LoRA adapter each")
+_UNUSUAL = Refusal("that needs layers without hooks, with frozen weights and one trained LoRA adapter each")
 #: The layers of a twin whose originals may have dropout.
 _MAY_DRAW = (LowRankLinear, nn.modules.conv._ConvNd, nn.Embedding, nn.modules.dropout._DropoutNd)
 

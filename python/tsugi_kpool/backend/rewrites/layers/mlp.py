@@ -5,6 +5,7 @@ A fused kernel computes the two if the probe finds it equal to the model's activ
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable
 from typing import NamedTuple, cast
 
@@ -13,9 +14,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from ....ops.autograd import below_autograd, overload
-from ...core.plan import has_hooks, has_kernels
+from ...core.calls import CALLS
+from ...core.plan import has_hooks, has_kernels, is_hooked
 from ...core.recompute import Kernels, dropping_results, is_checkpointing, pays_off, recomputed
 from ...core.refusal import Refusal
+from ...frozen import balancing
 from ...lora.projections import SharedInput
 from ..base.grants import refuse_size
 from ..base.rewrite import no_kernel
@@ -26,6 +29,10 @@ from ..probing.twin import TwinBuilder
 
 #: Elements of the widest tensor from which an MLP runs in slices of tokens, so that its temporary tensors stay small.
 MAX_ELEMENTS = 2**27
+#: The 16-bit elements of a tensor whose memory glibc reuses. From twice as many on, it never does.
+_REUSED_ELEMENTS = 2**23
+#: The rows for which the integer GEMMs pack a weight once. Smaller slices would pack it more often.
+_GEMM_ROWS = 1024
 #: The activations of the operator ``_gated``: SiLU, and GELU with the tanh approximation.
 _ACTIVATIONS = (0, 1)
 
@@ -96,16 +103,34 @@ def decline(gated: Gated, module: nn.Module, x: Tensor) -> Refusal | None:
 
 
 def compute(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
-    widest = x.shape[:-1].numel() * getattr(module._modules[gated.parts.up], "out_features", 0)
-    slices = min(widest // MAX_ELEMENTS + 1, x.shape[1]) if gated.slices and x.ndim == 3 else 1
+    slices = min(_count_slices(gated.parts, module, x), x.shape[1]) if gated.slices and x.ndim == 3 else 1
     # FSDP's hooks would gather once for each slice, and ranks may differ in their number of slices.
     if slices > 1 and not any(map(has_hooks, module.modules())):
         return _in_slices(gated._replace(drops=False), module, slices, x)
     return _gated(gated, module, x)
 
 
+def _count_slices(parts: Parts, module: nn.Module, x: Tensor) -> int:
+    """On the CPU, slices also save time, because the system clears new pages for each large tensor."""
+    tokens = x.shape[:-1].numel()
+    widest = tokens * getattr(module._modules[parts.up], "out_features", 0)
+    for_memory = widest // MAX_ELEMENTS + 1
+    if not (x.is_cpu and x.itemsize == 2 and widest >= 2 * _REUSED_ELEMENTS):
+        return for_memory
+
+    layers = map(module.get_submodule, (parts.gate, parts.up, parts.down))
+    if not all(CALLS in layer.__dict__ and not is_hooked(layer) for layer in layers):
+        return for_memory
+    return max(for_memory, min(math.ceil(widest / _REUSED_ELEMENTS), math.ceil(tokens / _GEMM_ROWS)))
+
+
 def _in_slices(gated: Gated, module: nn.Module, slices: int, x: Tensor) -> Tensor:
-    return torch.cat([_gated(gated, module, part) for part in x.tensor_split(slices, 1)], 1)
+    outputs, start = [], 0
+    for part in x.tensor_split(slices, 1):
+        with balancing.in_slice(balancing.Slice(x.shape[:2], slice(start, start + part.shape[1]))):
+            outputs.append(_gated(gated, module, part))
+        start += part.shape[1]
+    return torch.cat(outputs, 1)
 
 
 def _gated(gated: Gated, module: nn.Module, x: Tensor) -> Tensor:
