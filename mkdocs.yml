@@ -37,6 +37,7 @@ nav:
       - how-to.md
       - train.md
       - gguf.md
+      - documents.md
       - labels.md
       - data.md
       - layers.md

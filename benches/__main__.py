@@ -46,6 +46,7 @@ SUBJECTS = {
     "Fine-tuning from data": {
         "sft": "training.sft",
         "tasks": "training.tasks",
+        "documents": "training.documents",
         "classifiers": "training.classifiers",
         "targets": "training.targets",
         "scores": "training.scores",

@@ -31,6 +31,11 @@ RUNS = [
     Run("stragglers --stalls frequent --hosts 2 --steps 20 --plot {folder}/loss.png", r"without sideband \| \d"),
     Run("straggler-loss --stalls frequent --steps 3 --seeds 0", r"variance trigger \| frequent \| 0 \| \d"),
     Run("builds --rounds 1", r"case TRL, speedup \d"),
+    Run(
+        "documents {folder}/affre.txt --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2",
+        r"affre prompt .*'direct': '\d+ of 20'",
+        "open(sys.argv[2], 'w').write('Affre was born at St Rome in 1793. He died in Paris.')",
+    ),
     Run("elastic-actions --schedules 2", "2 of 2 schedules passed"),
     Run("elastic-faults --schedules 1", "seaweedfs: 1 of 1 schedules passed"),
     Run("elastic-loss --steps 20 --seeds 0 --groups '2 equal'", r"2 equal \| fixed batch \| \d"),

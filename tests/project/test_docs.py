@@ -42,6 +42,7 @@ EXTERNAL_FILES = {
     "chat_settings.json",
     "generation_config.json",
     "labels.json",
+    "conversations.json",
 }
 
 

@@ -44,7 +44,7 @@ PARTS = {
     "backend.": "core frozen lora rewrites report subclasses merged injection swap check",
     "backend.rewrites.": "base probing layers packing head generation table backbones decisions planning reading "
     "other_models passes hint int8_forward model installation",
-    "data.": "rows files tokens examples",
+    "data.": "rows files dialogue questions tokens examples",
     "ops::": "scratch arguments activations lora layers experts head decode sync",
 }
 UTILITIES = {"util", "_version"}

@@ -19,6 +19,8 @@ def main(options: argparse.Namespace) -> int:
     message = "" if is_interactive else sys.stdin.read().strip() if options.message in (None, "-") else options.message
     if not (is_interactive or message.strip()):
         raise CommandError("the message is empty. Pass one as an argument, or on standard input")
+    if options.continues and options.system is not None:
+        raise CommandError(f"--system is {options.system!r}, but a text that --continue continues has no system prompt")
     with console.capturing():
         from ..finetuning.models.model import fast_matmuls, find_device, load_base, load_for_inference
         from ..finetuning.models.source import open_for_inference
@@ -91,6 +93,9 @@ class Conversation:
 
     def _prompt(self, question: dict[str, str]) -> list[int]:
         messages = [*self._system, *self.turns, question]
+        if self._options.continues:
+            return self._text_prompt(question["content"])
+
         self._template.prepare_for({"messages": messages} | self._tools)
         try:
             text = self._template.render(messages, self._tools.get("tools"), True, **self._variables)
@@ -99,3 +104,10 @@ class Conversation:
                 f"the chat template failed: {first_line(error)}. Pass another with --chat-template"
             ) from None
         return self._source.tokenizer.encode(text, add_special_tokens=False, verbose=False)
+
+    def _text_prompt(self, text: str) -> list[int]:
+        """Begin as a trained text does. Each message is a text of its own."""
+        tokenizer = self._source.tokenizer
+        start = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+        ids = tokenizer.encode(text.rstrip(" "), add_special_tokens=False, verbose=False)
+        return ids if ids[:1] == start else start + ids

@@ -184,6 +184,9 @@ def add_chat(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
     parser.add_argument("message", metavar="MESSAGE", help="answer this and exit").required = False
     parser.add_argument("--system", metavar="TEXT", help="use this system prompt instead")
+    parser.add_argument(
+        "--continue", dest="continues", action="store_true", help="continue MESSAGE as plain text, instead of answering"
+    )
     parser.add_argument("--temperature", type=from_zero, default=0.0, metavar="X", help="0 takes the likeliest token")
     parser.add_argument("--max-new-tokens", type=positive, default=512, metavar="N", help="tokens per answer")
     add_config_options(parser, MODEL_OPTIONS)
@@ -204,7 +207,7 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", metavar="URL", help="URL of an OpenAI-compatible server")
     parser.add_argument("--max-rows", type=positive, metavar="N", help="evaluate a fixed sample of the rows")
     parser.add_argument("--json", action="store_true", help=JSON_HELP)
-    add_config_options(parser, (*DATA_OPTIONS, *MODEL_OPTIONS))
+    add_config_options(parser, (*DATA_OPTIONS, "assistant", *MODEL_OPTIONS))
 
 
 @command(

@@ -1,6 +1,7 @@
 """``read_examples``: from a path, a Hub name or rows in memory to checked examples."""
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import os
@@ -9,6 +10,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from .dialogue import check_dialogue, examples_of_dialogue
+from .dialogue.files import read_file, read_folder
+from .dialogue.notice import Watcher
+from .dialogue.records import NAMES as DIALOGUE_FIELDS
+from .dialogue.records import RecordColumns, read_records
+from .dialogue.utterances import Utterance
 from .files.arrow import Row
 from .files.sources import Sources, is_hub_name, read_hub, read_rows
 from .rows.columns import AnyColumns, Columns, InputColumns, Layout, normalize
@@ -17,7 +24,7 @@ from .rows.fields import UnknownLayout, as_option, listed
 from .rows.formats import CURRENT, FORMATS
 from .rows.layouts import STORED, Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
 from .rows.messages import MEDIA, as_answer
-from .rows.report import DataError, Report, SkipRow, shorten
+from .rows.report import DataError, Report, SkipRow, Unrecognized, shorten
 from .rows.suggestions import input_choices, suggesting
 from .rows.targets.column import stored_number
 from .rows.targets.survey import Survey
@@ -48,6 +55,7 @@ def read_examples(
     exclude: Path | None = None,
     convert: Callable[[dict[str, Any]], Example] | None = None,
     is_legacy: bool = False,
+    assistant: str | None = None,
 ) -> Iterator[tuple[str, Example]]:
     """Yield the location and the content of each example, as ``{"messages": [...]}`` or ``{"text": ...}``.
 
@@ -61,12 +69,13 @@ def read_examples(
         exclude: A subfolder to leave out.
         convert: Builds an example from a row's fields, in place of the usual rules.
         is_legacy: Read as the release did that wrote folders of format 2, without later layouts and corrections.
+        assistant: Read the source as dialogue, in which this speaker is the assistant.
 
     Raises:
         DataError: The data is invalid or ambiguous, or has no examples.
     """
     sources = Sources(Columns(columns or {}, FORMATS[2] if is_legacy else CURRENT), report, encoding, split)
-    for where, example in examples_of(source, sources, config, exclude, convert):
+    for where, example in examples_of(source, sources, config, exclude, convert, assistant):
         yield where, unmarked(example)
 
 
@@ -76,10 +85,52 @@ def examples_of(
     config: str | None,
     exclude: Path | None,
     convert: Callable[[dict[str, Any]], Example] | None,
+    assistant: str | None = None,
 ) -> Iterator[tuple[str, Example]]:
     """Like :func:`read_examples`, but with ``layouts.PAIR`` in the examples that have two texts."""
+    name, report, columns = name_of(source), sources.report, sources.columns
+    if assistant is not None or "speaker" in columns.given:
+        yield from examples_of_dialogue(name, _utterances(source, sources, config, exclude), assistant, report)
+        return
+    if unused := columns.given.keys() & {"time", "thread"}:
+        raise DataError(f"--columns has {min(unused)}, which is a field of dialogue. Also pass --assistant SPEAKER")
+
+    try:
+        yield from _examples_of_rows(source, sources, config, exclude, convert)
+        return
+    except Unrecognized as error:
+        if columns.is_chosen or columns.for_encoder or isinstance(source, Iterator) or report.layouts.keys() - {"text"}:
+            raise
+        quiet = dataclasses.replace(sources, report=Report())
+        check_dialogue(name, lambda: _utterances(source, quiet, config, exclude), error, bool(report.layouts))
+
+    list(report.pop_remarks())  # which are about the other reading
+    yield from examples_of_dialogue(name, _utterances(source, sources, config, exclude), None, report)
+
+
+def _utterances(source: Source, sources: Sources, config: str | None, exclude: Path | None) -> list[Utterance]:
+    chosen = sources.columns.given
+    if unknown := chosen.keys() - DIALOGUE_FIELDS.keys():
+        raise DataError(f"--columns has {min(unknown)}, but dialogue has only the fields {', '.join(DIALOGUE_FIELDS)}")
+
+    sources = dataclasses.replace(sources, columns=RecordColumns(chosen))
+    path = Path(source).expanduser() if isinstance(source, (str, os.PathLike)) else None
+    if path and path.is_dir():
+        return list(read_folder(path, exclude, sources, chosen))
+    if path and path.is_file():
+        return read_file(path, sources, chosen)
+    return read_records(_rows(source, sources, config, exclude), chosen, sources.report)
+
+
+def _examples_of_rows(
+    source: Source,
+    sources: Sources,
+    config: str | None,
+    exclude: Path | None,
+    convert: Callable[[dict[str, Any]], Example] | None,
+) -> Iterator[tuple[str, Example]]:
     matcher, report, sample = sources.columns, sources.report, Survey(_SAMPLE_ROWS)
-    ignored, last = set[tuple[str, str]](), None
+    ignored, last, watcher = set[tuple[str, str]](), None, Watcher(report)
 
     def ignore(noun: str, cause: str, names: Iterable[str]) -> None:
         for name in names:
@@ -103,16 +154,20 @@ def examples_of(
             raise DataError(f"{where}: the row is nested too deeply") from None
         except DataError as error:
             is_open = isinstance(error, UnknownLayout) and last is None and not matcher.is_chosen
-            raise DataError(suggesting(f"{where}: {error}", _option_for(sample, rows) if is_open else "")) from None
+            kind = type(error) if isinstance(error, Unrecognized) else DataError
+            raise kind(suggesting(f"{where}: {error}", _option_for(sample, rows) if is_open else "")) from None
         ignore("column", "not part of the layout", () if matcher.for_encoder else others)
         ignore("message key", "not understood", sorted(unknown_keys))
         for cause in () if convert else filter(None, [remark, *_untrained(example)]):
             report.add("kept", "row", cause, where)
         _count(layout, report)
         last = layout, names
+        if "text" in example and not (matcher.is_chosen or matcher.for_encoder):
+            watcher.add((where, names, values), example["text"])
         yield where, example
+    watcher.finish()
     if last is None:
-        raise DataError("; ".join([f"{name_of(source)} has no examples", *report.pop_remarks()]))
+        raise Unrecognized("; ".join([f"{name_of(source)} has no examples", *report.pop_remarks()]))
 
     report.label_option = report.label_option or sample.option()
     if report.has_labels and not (matcher.has_chosen_input or isinstance(matcher, TrainedColumns)):

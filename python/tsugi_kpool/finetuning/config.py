@@ -54,7 +54,7 @@ class FinetuneConfig:
     """The settings of :func:`finetune`. Each field is also a flag of ``tsugi-kpool train`` and a key of its ``--config``."""
 
     model: str = _option(dataclasses.MISSING, "", "Hub name or folder of a model or of an adapter to continue, a GGUF file, or ollama:NAME")
-    data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet or text file, a folder, or a Hub data set")
+    data: str | os.PathLike[str] | Iterable[Any] = _option(dataclasses.MISSING, "", "CSV, Excel, JSON, JSON Lines, Parquet, text, PDF, Word or HTML file, a folder, or a Hub data set")
     out: str | os.PathLike[str] = _option("adapter", "", "output folder", Path, "DIR", ("output_dir",))
     merge: bool = _option(False, "", "also write the full model, a GGUF file and an Ollama Modelfile to DIR/merged")
     overwrite: bool = _option(False, "", "start again instead of resuming the run in DIR")
@@ -101,7 +101,7 @@ class FinetuneConfig:
     max_mbit_s: float | None = _option(None, "network", "limit of this machine's mean upload rate", amount, "X")
     diagnostics_dir: str | os.PathLike[str] | None = _option(None, "network", "folder for the logs that `tsugi-kpool report` plots", str, "DIR")
 
-    goal: str | None = _option(None, "", "memorize the rows as facts, or generalize to new ones (default: guessed from the rows)", choices=("memorize", "generalize"))
+    goal: str | None = _option(None, "", "memorize the rows as facts, generalize to new ones, or answer questions about a document (default: guessed from the rows)", choices=("memorize", "generalize", "answer"))
     replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
     gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit, or that of a base in GGUF)", choices=("16bit", "q8_0", "none"))
@@ -110,6 +110,7 @@ class FinetuneConfig:
     ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")
     base: str | None = _option(None, "model", "the base model of an adapter or of the run to resume, if it has moved or was replaced (default: the recorded one)", str, "MODEL")
     thinking: str | None = _option(None, "model", "the mode of thinking for answers without reasoning, if the chat template has a switch (default: off in training, and later as trained)", choices=("on", "off"))
+    assistant: str | None = _option(None, "data", "read DATA as dialogue, such as a chat export, and train the messages of this speaker", str, "SPEAKER")
     # fmt: on
 
     def __post_init__(self) -> None:
@@ -130,6 +131,10 @@ class FinetuneConfig:
             raise ValueError(f"global_batch_size and per_device_train_batch_size are {sizes}. Set only one of them")
         if self.compression is not None and self.compression < 1:
             raise ValueError(f"compression: {self.compression:g} is less than 1")
+
+    @property
+    def memorizes(self) -> bool:
+        return self.goal in ("memorize", "answer")
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> FinetuneConfig:

@@ -12,6 +12,7 @@ from typing import TextIO
 from ..data import Example, Report
 from ..data.examples import Source, examples_of, name_of
 from ..data.files.sources import Sources
+from ..data.questions import with_questions
 from ..data.rows.columns import Columns
 from ..data.rows.formats import FORMATS
 from ..data.rows.layouts import PAIR, texts_of, unmarked
@@ -53,9 +54,11 @@ class Examples:
             columns: Columns = TrainedColumns(Columns, chosen, trained)
         else:
             columns = Columns(chosen, self.format, for_encoder=column is not None)
-        sources = Sources(columns, self.report, config.encoding, split)
+        sources = Sources(columns, self.report, config.encoding, split, config.goal == "answer")
         convert = to_earlier_example if self.format.is_identified_by_tokens else None
-        examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert)
+        examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert, config.assistant)
+        if config.goal == "answer":
+            examples = with_questions(examples, self.report)
         examples = console.progress(examples, 0, "reading")
         for where, example in column.read(examples, self.name, self.report) if column else examples:
             line = json.dumps(unmarked(example), ensure_ascii=False)
@@ -113,6 +116,13 @@ class Examples:
             question, answer = (message["content"] for message in example["messages"])
             row = dict(zip(inputs, [*texts_of(question, example), ""]))
             print(json.dumps(row | {columns.get("label") or columns["answer"]: answer}), file=file)
+
+    def exchanges(self) -> Iterator[tuple[str, str]]:
+        """Yield the rows that are one question and its answer."""
+        for _, example in self:
+            if _is_one_exchange(example):
+                question, answer = example["messages"]
+                yield question["content"], answer["content"]
 
     def write_json_lines(self, file: TextIO) -> None:
         for _, line in map(self._line, range(self.count)):

@@ -162,6 +162,7 @@ def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples 
     if not is_named(config.data) or (held_out and not is_named(values["eval_data"])):
         as_table = as_table and not (held_out and held_out.table_columns() is None)
         values["columns"] = examples.table_columns() if as_table else None
+        values["assistant"] = None
         if examples.target:  # the saved answers have lost their units and separators
             values["problem_type"] = PROBLEM_TYPES[examples.target.kind]
         for name, rows in {"data": examples, **({"eval_data": held_out} if held_out else {})}.items():

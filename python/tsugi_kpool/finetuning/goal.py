@@ -12,10 +12,10 @@ from typing import Literal
 from ..data.rows.report import counted
 from .dataset import Examples
 from .scoring import baselines
-from .scoring.metrics import Kind, as_structure
+from .scoring.metrics import OPEN_KINDS, Kind, as_structure
 from .scoring.score import Pair, pairs_of, sample_rows
 
-Goal = Literal["memorize", "generalize"]
+Goal = Literal["memorize", "generalize", "answer"]
 
 _SAMPLE = 5000
 #: Rows up to which a table is memorized, if its rows look like facts and if they do not. A few dozen rows can teach
@@ -46,15 +46,23 @@ class Content:
     is_multi_hot: bool = False
     #: For numbers: their standard deviation.
     spread: float = 1.0
+    #: For passages of a document: their number.
+    passages: int = 0
+
+    @property
+    def memorizes(self) -> bool:
+        return self.memorizing > 0.5
 
     @property
     def goal(self) -> Goal:
-        return "memorize" if self.memorizing > 0.5 else "generalize"
+        if self.kind == "passages":
+            return "answer"
+        return "memorize" if self.memorizes else "generalize"
 
     @property
     def is_closed(self) -> bool:
         """Whether each prompt has one right answer of a known form."""
-        return self.kind != "text"
+        return self.kind not in OPEN_KINDS
 
     def with_goal(self, goal: str | None) -> "Content":
         if goal is None:
@@ -75,6 +83,9 @@ class Content:
 
 def read_content(examples: Examples, goal: str | None = None) -> Content:
     """Describe the rows. ``goal`` is the user's choice."""
+    if goal == "answer":
+        return Content("passages", 1.0, "of --goal", is_guess=False, passages=len(answers_of(examples)))
+
     rows = sample_rows(range(examples.count), _SAMPLE)
     pairs, is_plain = list[Pair](), True
     for _, example in examples.select(rows):

@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ..data import DataError, Report
-from ..data.examples import all_rows, examples_of, name_of
+from ..data.dialogue import UnknownSpeaker
+from ..data.examples import Source, all_rows, examples_of, name_of
 from ..data.files.sources import Sources, is_hub_name
 from ..data.rows.columns import Columns
 from ..data.rows.fields import as_option
 from ..data.rows.formats import FORMATS
+from ..data.rows.report import Unrecognized
 from ..data.rows.targets.answers import TargetColumn
 from ..data.rows.targets.column import KINDS
 from ..data.rows.targets.survey import Survey
@@ -51,7 +53,18 @@ def read_data(config: FinetuneConfig, console: Console, opens_model: bool = True
     trained = None
     if is_classifier or examples.target:
         trained = Trained(examples.format, layouts=examples.layouts, is_classifier=True, target=examples.target)
-    return examples, Examples(config.eval_data, config.dataset_test_split, config, console, trained)
+    return examples, _read_held_out(config.eval_data, config, console, trained)
+
+
+def _read_held_out(source: Source, config: FinetuneConfig, console: Console, trained: Trained | None) -> Examples:
+    """The held-out rows of a dialogue may be written in a usual layout."""
+    if config.assistant is not None:
+        if isinstance(source, Iterator):
+            source = list(source)
+        with contextlib.suppress(UnknownSpeaker, Unrecognized):
+            return Examples(source, config.dataset_test_split, config, console, trained)
+        config = dataclasses.replace(config, assistant=None, columns=None)
+    return Examples(source, config.dataset_test_split, config, console, trained)
 
 
 def _read_for_encoder(config: FinetuneConfig, column: TargetColumn, console: Console) -> Examples:
@@ -79,6 +92,9 @@ def _target_column_for(config: FinetuneConfig, console: Console) -> TargetColumn
 
     if not source.is_encoder or (trained and trained.target is None):
         return None
+    for flag, is_given in {"--goal answer": config.goal == "answer", "--assistant": config.assistant}.items():
+        if is_given:
+            raise FinetuneError(f"{flag} is for causal language models, but {source.base} is an encoder")
     kind, like = KINDS.get(config.problem_type or ""), trained.target if trained else None
     return TargetColumn(kind, like, checks_labels=config.goal != "memorize")
 
@@ -121,8 +137,8 @@ def _with_found_columns(config: FinetuneConfig, console: Console) -> FinetuneCon
 
     survey = Survey(_SURVEYED_ROWS)
     rows = all_rows(surveyed.data, config.encoding, config.dataset_config, config.dataset_train_split, Path(config.out))
-    for _, names, values in console.progress(rows, 0, "reading"):
-        survey.add(names, values)
+    for where, names, values in console.progress(rows, 0, "reading"):
+        survey.add(names, values, where)
     columns = survey.choose(name_of(config.data), chosen, KINDS.get(config.problem_type or ""))
     console.say("columns", f"found by their values: {as_option(columns)}", wrap=False)
     return dataclasses.replace(config, columns=columns)

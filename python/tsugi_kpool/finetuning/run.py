@@ -165,7 +165,8 @@ def _next_commands(plan: Plan, out: Path) -> list[str]:
     if plan.data.content.is_closed:
         commands.append(shell.join(["tsugi-kpool", "predict", out, "NEW_ROWS.csv", *given]))
     if writes_text(plan.source):
-        commands.append(shell.join(["tsugi-kpool", "chat", out, *given]))
+        is_text = plan.data.examples.texts == plan.data.examples.count
+        commands.append(shell.join(["tsugi-kpool", "chat", out, *["--continue"] * is_text, *given]))
     if plan.source.gguf:
         from .export.gguf_adapter import ADAPTER_FILE, serving_commands
 

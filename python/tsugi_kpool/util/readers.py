@@ -22,6 +22,7 @@ FIELDS = (
     "text_pair",
     "label",
 )
+_DIALOGUE_FIELDS = ("speaker", "time", "thread")
 
 
 def read_number(expected: str, allowed: Callable[[float], bool], kind: type = float) -> Callable[[str], Any]:
@@ -50,17 +51,18 @@ factor = read_number("number of at least 1", lambda value: value >= 1)
 share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
 fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
 seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
-run_format = read_number("format from 1 to 5", lambda value: 1 <= value <= 5, int)
+run_format = read_number("format from 1 to 6", lambda value: 1 <= value <= 6, int)
 length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
 
 
 def column_names(text: str) -> dict[str, str]:
     """Read ``FIELD=NAME,...``. A format string may contain commas, and a repeated field gets all of its columns."""
     found: dict[str, str] = {}
-    for pair in re.split(rf",(?=\s*(?:{'|'.join(FIELDS)})\s*=)", text):
+    fields = FIELDS if "{" in text else (*FIELDS, *_DIALOGUE_FIELDS)
+    for pair in re.split(rf",(?=\s*(?:{'|'.join(fields)})\s*=)", text):
         field, _, name = (part.strip() for part in pair.partition("="))
-        if field not in FIELDS or not name or ("," in name and "{" not in name):
-            raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(FIELDS)}")
+        if field not in fields or not name or ("," in name and "{" not in name):
+            raise argparse.ArgumentTypeError(f"{text} is not FIELD=NAME,... with fields among {', '.join(fields)}")
         if field in found:
             name = "\\n".join(each if "{" in each else f"{{{each}}}" for each in (found[field], name))
         found[field] = name

@@ -346,3 +346,20 @@ def test_other_tables_list_their_candidates(read):
     for names, lacking in (["review", "split"], "labels or numbers"), (["team", "price", "day"], "texts"):
         with pytest.raises(DataError, match=f"no column of {lacking} among"):
             read(table({name: COLUMNS[name] for name in names}))
+
+
+@pytest.mark.parametrize(("line", "cell"), [(9, "#DIV/0!"), (2, "EUR"), (46, "12 kg")])
+def test_a_bad_cell_is_named_as_the_cause(read, line, cell):
+    rows = [[f"a flat with {n} rooms near the park", f"{100 + 7.25 * n}"] for n in range(45)]
+    rows[line - 2][1] = cell
+    with open("flats.csv", "w", newline="") as file:
+        csv.writer(file).writerows([["description", "rent"], *rows])
+
+    with pytest.raises(DataError, match=f"^flats.csv, line {line}: in the column 'rent', the answer is '{cell}'"):
+        read("flats.csv")
+
+
+def test_an_empty_table_is_named_as_the_cause(read):
+    Path("flats.csv").write_text("description,rent\n")
+    with pytest.raises(DataError, match="flats.csv has no rows"):
+        read("flats.csv")

@@ -18,10 +18,10 @@ _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"\xfd7zXZ": "lzma", b"\x28\xb5\x2f\xfd": _ZSTD, b"\x50\x2a\x4d\x18": _ZSTD}
 #: The first bytes of files that are not text.
 _BINARY = {
-    b"PK\x03\x04": "a Word, OpenDocument or ZIP file. Save it as .xlsx, CSV or text, or unpack it",
-    b"\xd0\xcf\x11\xe0": "an old or encrypted Excel or Word file. Save it as .xlsx, CSV or text",
+    b"PK\x03\x04": "an OpenDocument, PowerPoint or ZIP file. Save it as .docx, .xlsx, PDF or CSV, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an old or encrypted Excel or Word file. Save it as .xlsx or .docx, without a password",
     b"BZh91AY": "a bzip2 file. Unpack it",
-    b"%PDF-": "a PDF file. Extract its text first",
+    b"%PDF-": "a compressed PDF file. Unpack it",
     b"{\\rtf": "an RTF file. Save it as plain text",
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
 }

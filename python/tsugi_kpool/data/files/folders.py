@@ -15,6 +15,8 @@ _FORMATS = {
     **dict.fromkeys((".arrow", ".feather"), "arrow"),
     **dict.fromkeys((".xlsx", ".xlsm"), "workbook"),
 }
+#: Formats that folders have from format 6 on.
+_DOCUMENTS = {".pdf": "pdf", ".docx": "word", ".html": "html", ".htm": "html", ".xhtml": "html"}
 _LATER_SUFFIXES = (".mdx", ".markdown", ".arrow", ".feather")
 _NOT_DATA = re.compile(r"(readme|license|dataset_infos?|dataset_dict)(\.\w+)?|cache-\w+\.arrow", re.IGNORECASE)
 _VALIDATION = ("validation", "valid", "val", "dev", "eval")
@@ -23,6 +25,18 @@ _SPLITS = {"train", "test", *_VALIDATION}
 
 def format_of(path: Path) -> str | None:
     return _FORMATS.get(Path(re.sub(r"\.(gz|xz|zstd?)$", "", path.name.lower())).suffix)
+
+
+def document_format_of(path: Path) -> str | None:
+    return _DOCUMENTS.get(path.suffix.lower())
+
+
+def is_prose(path: Path) -> bool:
+    return format_of(path) in ("text", "document") or document_format_of(path) is not None
+
+
+def is_about_the_folder(path: Path) -> bool:
+    return _NOT_DATA.fullmatch(path.name) is not None
 
 
 def spellings_of(split: str, present: Collection[str]) -> set[str]:
@@ -48,14 +62,17 @@ def visible_files(folder: Path, exclude: Path | None) -> list[Path]:
     return sorted(found, key=lambda path: path.parts)
 
 
-def files_of_split(folder: Path, files: list[Path], split: str, report: Report) -> Iterator[Path]:
+def files_of_split(
+    folder: Path, files: list[Path], split: str, report: Report, with_documents: bool = False
+) -> Iterator[Path]:
     """Yield the data files of a split, or all of them if their names show no splits."""
     has_pages = is_documentation(files)
     words = {}
     for path in files:
         is_page = has_pages and path.parent != folder and path.stem.lower() == "readme"
         is_state = path.name == "state.json" and path.with_name("dataset_info.json").exists()
-        if format_of(path) is None or is_state or (_NOT_DATA.fullmatch(path.name) and not is_page):
+        is_known = format_of(path) or (with_documents and document_format_of(path))
+        if not is_known or is_state or (_NOT_DATA.fullmatch(path.name) and not is_page):
             report.add("ignored", "file", "not a data file", str(path))
         else:
             words[path] = _words(path.relative_to(folder))
@@ -73,7 +90,7 @@ def files_of_split(folder: Path, files: list[Path], split: str, report: Report) 
 
 def _words(path: Path) -> set[str]:
     """Return the words of a path that may name a split. The title of a text, such as "by-train", has none."""
-    if format_of(path) == "document":
+    if format_of(path) == "document" or document_format_of(path):
         return set(map(str.lower, path.parts[:-1]))
     if format_of(path) == "text":
         return set(re.split(r"[/.]|[-_](?=data|set|\d)", path.as_posix().lower()))

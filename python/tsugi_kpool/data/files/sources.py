@@ -13,16 +13,16 @@ from ..rows.dialects import squad_rows
 from ..rows.report import DataError, Report, require, shorten
 from ..rows.suggestions import suggesting
 from ..rows.values import Cell, CsvCell, is_blank
-from . import arrow, folders, spreadsheets
+from . import arrow, documents, folders, spreadsheets
 from .arrow import Row
 from .decoding import find_encoding, lines_of, open_binary, open_text
 from .json_files import looks_like_json, read_json
+from .left_out import check_share, unsupported
+from .prose import read_passages
 from .tables import HEADER_LINES, Header, NoHeader, find_header, is_unquoted, read_table
 from .workbooks import is_workbook, read_workbook
 
 _DAMAGED = ("error", "LZMAError", "ZstdError")
-#: The characters after which plain text is cut at the next paragraph. Twice as many cut it at the next line.
-_PASSAGE = 1500
 
 
 @dataclass
@@ -31,14 +31,21 @@ class Sources:
     report: Report
     encoding: str | None = None
     split: str = "train"
+    #: For ``--goal answer``, which reads a folder's documents beside its tables, and its own table of questions.
+    is_for_answers: bool = False
 
     def folder(self, folder: Path, exclude: Path | None) -> Iterator[Row]:
         """Read the data files of the split, in the order of their names."""
         files = folders.visible_files(folder, exclude)
+        reads_documents = self.columns.format.reads_documents and not self.columns.is_for_prompts
+        if reads_documents and not self._has_tables(files):
+            yield from self._documents(folder, files)
+            return
+
         if not self.columns.format.reads_splits:
             chosen = folders.legacy_files(folder, files, self.report)
         else:
-            chosen = folders.files_of_split(folder, files, self.split, self.report)
+            chosen = folders.files_of_split(folder, files, self.split, self.report, self.is_for_answers)
 
         has_pages = folders.is_documentation(files)
         for path in chosen:
@@ -46,6 +53,33 @@ class Sources:
                 self.report.add("ignored", "file", "no known layout, in a folder of documents", str(path))
             else:
                 yield from self.file(path)
+
+    def _has_tables(self, files: list[Path]) -> bool:
+        """Return whether a folder is about its tables. A few of an unknown layout may lie among its documents."""
+        own = [path for path in files if not folders.is_about_the_folder(path)]
+        tables = [path for path in own if folders.format_of(path) and not folders.is_prose(path)]
+        if tables and len(tables) >= sum(map(folders.is_prose, own)):
+            return True
+        return any(self._is_data(self._quiet().file(path), 1) for path in tables)
+
+    def _documents(self, folder: Path, files: list[Path]) -> Iterator[Row]:
+        """Read a folder without tables. A PDF, Word or HTML file that cannot be read does not stop the others."""
+        read, causes = list[Path](), list[str]()
+        left = [path for path in files if not (folders.is_prose(path) or folders.is_about_the_folder(path))]
+        for path in folders.files_of_split(folder, files, self.split, self.report, with_documents=True):
+            if not folders.is_prose(path):
+                self.report.add("ignored", "file", "no known layout, in a folder of documents", str(path))
+                continue
+            try:
+                yield from self.file(path)
+                read.append(path)
+            except DataError as error:
+                if not folders.document_format_of(path):
+                    raise
+                self.report.add("ignored", "document", "it cannot be read", str(error))
+                left.append(path)
+                causes.append(str(error))
+        check_share(folder, read, left, causes)
 
     def _quiet(self) -> "Sources":
         return dataclasses.replace(self, report=Report())
@@ -68,6 +102,8 @@ class Sources:
             elif start == b"PK\x03\x04" and is_workbook(path):
                 for where, names, cells in read_workbook(path, self.columns, self.report):
                     yield where, names, [cell if isinstance(cell, Cell) else Cell(cell) for cell in cells]
+            elif kind := documents.kind_of(path, start):
+                yield from self._prose(documents.read_document(path, kind, self.encoding, self.report))
             else:
                 yield from self._text_file(path)
         except MemoryError:
@@ -94,10 +130,17 @@ class Sources:
                 yield from rows
                 return
             if kind not in ("text", "document"):
-                raise DataError(f"{path}: unknown format. Name the file .csv, .json, .jsonl, .parquet, .xlsx or .txt")
+                advice = "unknown format. Name the file .csv, .json, .jsonl, .parquet, .xlsx or .txt"
+                raise DataError(f"{path}: {unsupported(path) or advice}")
 
             file.seek(0)
-            yield from _read_lines(file, name) if self.columns.is_for_prompts else _read_passages(file, name)
+            lines = enumerate(lines_of(file, name), 1)
+            yield from self._prose((f"{name}, line {number}", line) for number, line in lines)
+
+    def _prose(self, lines: Iterable[tuple[str, str]]) -> Iterator[Row]:
+        if self.columns.is_for_prompts:
+            return ((where, ("text",), [Cell(line.rstrip("\n"))]) for where, line in lines)
+        return read_passages(lines)
 
     def _structured(self, file: IO[str], name: str, kind: str | None, start: str) -> Iterator[Row] | None:
         """Return the rows of a JSON file or a table, or None if the file is neither."""
@@ -119,6 +162,7 @@ class Sources:
         if self.columns.format.reads_tasks and is_unquoted(file, name, header):
             header = dataclasses.replace(header, is_unquoted=True)
         is_escaped = spreadsheets.is_escaped(header.names) and self.columns.format.reads_tasks
+        is_escaped |= self.is_for_answers and header.names == spreadsheets.QUESTION_COLUMNS
         if header.delimiter in ";|" or (header.delimiter == "\t" and name.lower().endswith(".csv")):
             self.report.delimiter = header.delimiter
 
@@ -170,7 +214,8 @@ class Sources:
 
 
 def is_hub_name(name: str) -> bool:
-    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", name) is not None and folders.format_of(Path(name)) is None
+    is_file = folders.format_of(Path(name)) or folders.document_format_of(Path(name))
+    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", name) is not None and not is_file
 
 
 def read_hub(name: str, config: str | None, sources: Sources) -> Iterator[Row]:
@@ -211,23 +256,3 @@ def _is_certain(header: Header, columns: Columns) -> bool:
     if not header.line:
         return columns.is_numbered
     return header.line <= 5 and (header.known > 1 or header.delimiter == "\t")
-
-
-def _read_lines(file: IO[str], name: str) -> Iterator[Row]:
-    for number, line in enumerate(lines_of(file, name), 1):
-        yield f"{name}, line {number}", ("text",), [Cell(line.rstrip("\n"))]
-
-
-def _read_passages(file: IO[str], name: str) -> Iterator[Row]:
-    passage, start = "", 1
-    for number, line in enumerate(lines_of(file, name), 1):
-        line = line.rstrip("\0\n").rstrip()
-        if not passage:
-            start = number
-        if line or (passage and not passage.endswith("\n\n")):
-            passage += line + "\n"
-        if len(passage) >= (2 * _PASSAGE if line else _PASSAGE):
-            yield f"{name}, line {start}", ("text",), [Cell(passage)]
-            passage = ""
-    if passage:
-        yield f"{name}, line {start}", ("text",), [Cell(passage)]

@@ -10,6 +10,8 @@ from ..rows.report import DataError, require
 from ..rows.values import CsvCell, WorkbookCell
 
 PREDICTION = "prediction"
+#: The columns of the table that ``--goal answer`` writes.
+QUESTION_COLUMNS = ("question", "answer")
 #: Text that starts like a formula, also after apostrophes, so that escaping can be undone. Negative numbers stay.
 _FORMULA = re.compile(r"(?!-\d+(\.\d+)?\Z)'*\s*[=+\-@]")
 #: Numbers with a sign, in any locale.

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import IO
 
 from ..rows.columns import Columns, UnknownLayout, normalize
-from ..rows.report import MAX_ROW, DataError, Report, counted, shorten
+from ..rows.report import MAX_ROW, DataError, Report, Unrecognized, counted, shorten
 from ..rows.suggestions import is_header, suggesting
 from ..rows.targets.survey import Survey
 from .decoding import lines_of
@@ -39,7 +39,7 @@ class Header:
     is_unquoted: bool = False
 
 
-class NoHeader(DataError):
+class NoHeader(Unrecognized):
     """No line names known columns. ``option`` is the ``--columns`` that the values suggest, if any."""
 
     def __init__(self, message: str, option: str = ""):

@@ -103,7 +103,7 @@ class Columns:
         is_classifier: bool = False,
         for_encoder: bool = False,
     ):
-        self.format, self._given, self.for_encoder = run_format, dict(chosen), for_encoder
+        self.format, self.given, self.for_encoder = run_format, dict(chosen), for_encoder
         self._is_classifier = is_classifier or "label" in chosen
         is_answered = "answer" in chosen or self.is_for_prompts
         has_answer = self._is_classifier or (is_answered and run_format.reads_text_pairs)
@@ -144,7 +144,7 @@ class Columns:
         if self.for_encoder:  # which those runs did not have
             return None
         try:
-            return Columns(self._given, FORMATS[2])._recognize(names)
+            return Columns(self.given, FORMATS[2])._recognize(names)
         except DataError:
             return None
 
@@ -241,6 +241,11 @@ class Columns:
             raise UnknownLayout(
                 "this is preference data. To train on its chosen answers alone, pass --columns answer=chosen (or "
                 "messages=chosen); to learn from the comparison, use TRL's DPOTrainer"
+            )
+        if {"input", "preferred_output"} <= {*map(normalize, names)}:
+            raise UnknownLayout(
+                "this is preference data. To train on its preferred answers alone, pass --columns "
+                "question=input.messages,answer=preferred_output; to learn from the comparison, use TRL's DPOTrainer"
             )
         problem = f"no {'answer' if halves == ['question'] else 'question'} column" if halves else "unknown layout"
         raise UnknownLayout(

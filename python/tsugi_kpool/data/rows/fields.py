@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ...util import shell
-from .report import DataError, shorten
+from .report import DataError, Unrecognized, shorten
 from .values import as_flag, as_json, as_text, is_blank, parsed
 
 _PIECES = re.compile(r"(\{\{|\}\}|\\n|\{[^{}]+\})")
@@ -18,7 +18,7 @@ _ESCAPES = {"{{": "{", "}}": "}", "\\n": "\n"}
 FAILURE_COLUMNS = ("row", "question", "expected", "answer")
 
 
-class UnknownLayout(DataError):
+class UnknownLayout(Unrecognized):
     """The columns match no layout."""
 
 

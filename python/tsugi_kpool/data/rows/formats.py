@@ -28,11 +28,14 @@ class RunFormat:
     fits_decisions: bool = True
     #: A new run turns thinking off for answers without reasoning. A resumed one follows its own settings.
     chooses_prompts: bool = True
+    #: A folder's PDF, Word and HTML files are read, and it is refused if most of its files would be left out.
+    reads_documents: bool = True
 
 
-CURRENT = RunFormat(5)
-_FOURTH = replace(CURRENT, number=4, reads_targets=False, fits_decisions=False, chooses_prompts=False)
+CURRENT = RunFormat(6)
+_FIFTH = replace(CURRENT, number=5, reads_documents=False)
+_FOURTH = replace(_FIFTH, number=4, reads_targets=False, fits_decisions=False, chooses_prompts=False)
 _THIRD = replace(_FOURTH, number=3, reads_text_pairs=False, has_problem_types=False)
 _SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
 _FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)
-FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, _FOURTH, CURRENT)}
+FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, CURRENT)}

@@ -9,7 +9,7 @@ import re
 from typing import Any
 
 from .columns import normalize
-from .report import DataError, SkipRow, shorten
+from .report import DataError, SkipRow, Unrecognized, shorten
 from .values import as_flag, as_json, as_list, as_text, is_blank, parsed
 
 Message = dict[str, Any]
@@ -25,6 +25,10 @@ MEDIA = "images, audio and video are not supported"
 _MEDIA_KEYS = "image images image_url audio audios video videos".split()
 #: The flags of OpenAI, axolotl, ms-swift and torchtune, each with the value that makes a turn mere context.
 _FLAGS = {"weight": False, "train": False, "training": False, "loss": False, "masked": True}
+
+
+class UnknownRole(Unrecognized):
+    """A message is not one of a user, an assistant, a tool or the system."""
 
 
 class _Keys:
@@ -53,9 +57,9 @@ def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
     for number, item in enumerate(as_list(value, "the conversation"), 1):
         keys = _Keys(item, f"message {number}")
         if (name := keys.take("role", "from")) is None:
-            raise DataError(f"{keys.what} has no role: its keys are {shorten(', '.join(map(repr, item)))}")
+            raise UnknownRole(f"{keys.what} has no role: its keys are {shorten(', '.join(map(repr, item)))}")
         if (role := _ROLES.get(normalize(str(name)))) is None:
-            raise DataError(f"{keys.what} has the role {name!r}, expected system, user, assistant or tool")
+            raise UnknownRole(f"{keys.what} has the role {name!r}, expected system, user, assistant or tool")
         message, last = _message(role, keys), messages[-1] if messages else {}
         unknown_keys.update(keys.values)
         if role == "call" and last.get("role") == "assistant" and last.get("train") == message.get("train"):

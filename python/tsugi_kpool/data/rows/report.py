@@ -16,6 +16,10 @@ class DataError(ValueError):
     """The data is invalid or ambiguous. The message names the file, the line and the cause."""
 
 
+class Unrecognized(DataError):
+    """The data is in none of the usual layouts. It may still be dialogue."""
+
+
 class SkipRow(Exception):
     """A row is well-formed, but cannot be trained on. The message is the cause."""
 
@@ -46,6 +50,8 @@ class Report:
         self.choices: dict[tuple[tuple[str, str], ...], None] = {}
         #: A label column that was not read, and the option for a classifier that the values suggest.
         self.unused_label, self.label_option = "", ""
+        #: The passages of texts for which questions were derived.
+        self.passages = 0
         #: The delimiter of the last CSV file.
         self.delimiter = ","
         self._counts: Counter[tuple[str, str, str]] = Counter()
@@ -55,6 +61,10 @@ class Report:
 
     def warn(self, sentence: str) -> None:
         self._warnings.setdefault(sentence, True)
+
+    def withdraw(self, start: str) -> None:
+        """Forget the warnings that begin like this."""
+        self._warnings = {each: is_new for each, is_new in self._warnings.items() if not each.startswith(start)}
 
     def add(self, action: str, noun: str, cause: str, where: str) -> None:
         """Count one remark, such as ``add("skipped", "row", "empty answer", "qa.csv, line 3")``."""

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...util.texts import first_line
+from ..dialogue.conversations import MAX_CHARACTERS
 from ..rows.layouts import Example, trained_turns
 from ..rows.report import DataError, Report
 from .earlier import earlier_tokens
@@ -164,6 +165,7 @@ class Encoder:
             if len(prompt) >= self.max_length or len(turn.prompt) > most:
                 self.needed_length = max(self.needed_length, len(prompt) + len(self._ids(turn.body[:most])) + 4)
                 is_cut = True
+                self._advise_splitting(example, index)
                 break
             if prompt[: len(ids)] != ids:
                 finished.append(Tokens(np.array(ids, np.int32), np.array(trained)))
@@ -182,6 +184,16 @@ class Encoder:
             cause = "the default prompt turns reasoning off, so use enable_thinking=True at inference, as training does"
             self.report.add("kept", "row", cause, where)
         return finished + [Tokens(np.array(ids, np.int32), np.array(trained))] * bool(ids), is_cut
+
+    def _advise_splitting(self, example: Example, index: int) -> None:
+        """A larger length would reach only the next answer. The reader of dialogue knows no tools."""
+        messages = example["messages"]
+        is_plain = "tools" not in example and all(len(message) == 2 for message in messages)
+        is_long = sum(len(message["content"]) for message in messages) > MAX_CHARACTERS
+        if is_plain and is_long and len(messages) > index + 1:
+            self.report.warn(
+                "later answers are cut off too. To split conversations at turns, pass --assistant assistant"
+            )
 
     def _following(self, prompt: str, text: str) -> tuple[list[int], bool]:
         """Return the tokens of ``text`` after those of ``prompt``, and whether the joined strings have the same tokens."""

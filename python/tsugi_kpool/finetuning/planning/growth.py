@@ -24,7 +24,7 @@ def batch_growth(given: FinetuneConfig, shape: Shape | None, data: Splits, epoch
 
     # Facts need their number of steps, a given rate belongs to its batch, and several workers grow it by themselves.
     is_shared = int(os.environ.get("WORLD_SIZE", 1)) > 1 or find_coordinator(given.coordinator or None)
-    if not epochs or given.max_steps or given.learning_rate or data.content.goal == "memorize" or is_shared:
+    if not epochs or given.max_steps or given.learning_rate or data.content.memorizes or is_shared:
         return 1
 
     steps = epochs * len(data.train) / batch_size(given)
@@ -33,7 +33,7 @@ def batch_growth(given: FinetuneConfig, shape: Shape | None, data: Splits, epoch
 
 def larger_batch(config: FinetuneConfig, shape: Shape, data: Splits) -> tuple[int, float] | None:
     """Return a batch size that would train the same rows much faster on a CPU, and its speedup."""
-    if shape.sparsity == 1 or config.goal == "memorize" or config.max_steps or stored_settings(config):
+    if shape.sparsity == 1 or config.memorizes or config.max_steps or stored_settings(config):
         return None
 
     growth, tokens = _efficient_growth(config, shape, data), step_tokens(config, data)

@@ -19,11 +19,12 @@ from ..goal import Content
 from ..models.base_location import Recorded, recorded_in
 from ..models.source import ModelSource, open_model
 from ..reading import can_read_again, read_data
-from ..tasks import Task, task_for
+from ..tasks import Task, task_for, writes_text
 from .growth import batch_growth
 from .prompts import choose_prompts
 from .splits import Splits, prepare
 from .steps import batch_size, steps_per_epoch
+from .texts import explain_goal
 
 _ADAPTER = "lora_r lora_alpha lora_dropout lora_target_modules use_dora".split()
 #: Options that a resumed run must share with its checkpoint. The number of steps may change.
@@ -104,7 +105,7 @@ def make_plan(
         given = dataclasses.replace(given, columns=columns)
         return make_plan(given, *read_data(given, console), console)
 
-    content = task.prepare(examples, given)
+    content, typed = task.prepare(examples, given), given
     if examples.format.has_batch_per_rank and not (given.global_batch_size or given.per_device_train_batch_size):
         given = dataclasses.replace(given, per_device_train_batch_size=8)
     given = task.with_defaults(given, content)
@@ -115,6 +116,8 @@ def make_plan(
             f"start a new run with --overwrite --run-format {RUN_FORMAT}"
         )
     task.show(plan.data.content, examples, console)
+    if writes_text(source):
+        explain_goal(typed, plan.data.content, examples, console)
     for group in content.similar_labels()[:3]:
         console.warn(f"{' and '.join(map(repr, group))} count as different labels. If they are one, spell them alike")
     console.say("split", plan.data.summary())

@@ -104,7 +104,8 @@ def _was_small_table(config: FinetuneConfig, examples: Examples, store: TokenSto
 
 
 def _label_numbers(examples: Examples, content: Content) -> np.ndarray | None:
-    if content.kind != "labels":
+    """Number the answers of which each must keep a training row."""
+    if content.kind not in ("labels", "passages"):
         return None
     numbers: dict[str, int] = {}
     answers = (pairs[-1].answer if (pairs := pairs_of(example)) else "" for _, example in examples)

@@ -18,6 +18,8 @@ from .score import Failure, Pair, Score, pairs_of, question_of, text_of
 
 #: The most tokens of a wrong answer that are generated beyond the length of the expected one.
 _SPARE_TOKENS = 16
+#: An answer that is scored in parts gets at least this many, because a short one may be part of a sentence.
+_SENTENCE_TOKENS = 64
 _FINAL_CHANNEL = "<|channel|>final<|message|>"
 
 
@@ -91,7 +93,7 @@ class Examiner:
         wrong = [index for rank, index in enumerate(wrong) if rank < generated or self._labels]
         most = max((checks[index].length for index in wrong), default=0) + _SPARE_TOKENS
         prompts = [checks[index].prompt.tolist() for index in wrong]
-        replies = self.replies(prompts, most if generated == np.inf else min(most, 96))
+        replies = self.replies(prompts, max(most, _SENTENCE_TOKENS) if generated == np.inf else min(most, 96))
         answers = {wrong[position]: answer for position, answer, _ in replies}
 
         for index, (where, pair, _, _, mistake) in enumerate(checks):

@@ -12,7 +12,10 @@ from typing import Literal
 from ...util.pickles import FillsNewFields
 
 #: A set of labels is spelled as a sorted JSON list.
-Kind = Literal["labels", "label sets", "numbers", "json", "text"]
+Kind = Literal["labels", "label sets", "numbers", "json", "text", "passages"]
+#: The kinds for which a prompt has more than one right answer. A passage is right if it contains what is expected.
+OPEN_KINDS = ("text", "passages")
+_WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
 _CONFUSIONS = 5
 #: The most labels in a printed table.
 _LISTED_LABELS = 12
@@ -132,6 +135,8 @@ def _measure_numbers(metrics: Metrics, expected: Sequence[float], answers: Seque
 def is_right(kind: Kind, expected: str, answer: str) -> bool:
     if kind == "json" and as_structure(expected) is not None:
         return _fields(expected) == _fields(answer) and type(as_structure(answer)) is type(as_structure(expected))
+    if kind == "passages" and (words := _WORDS.findall(expected.casefold())):
+        return set(words) <= set(_WORDS.findall(answer.casefold()))
     return expected.strip() == answer.strip()
 
 
@@ -179,8 +184,10 @@ def as_table(rows: Sequence[Metrics], kind: Kind) -> str:
         "numbers": {name: (name.lower(), "#.3g") for name in ("RMSE", "MAE", "Pearson", "Spearman")},
         "json": {"parses": ("parses", ".1%"), "right fields": ("right_fields", ".1%")},
         "text": {"loss": ("loss", ".3f")},
+        "passages": {},
     }[kind]
-    cells = [["", "answers", "accuracy" if kind == "labels" else "exact", "95% interval", *extra]]
+    right = {"labels": "accuracy", "passages": "contain it"}.get(kind, "exact")
+    cells = [["", "answers", right, "95% interval", *extra]]
     for row in rows:
         values = ((getattr(row, name), layout) for name, layout in extra.values())
         shown = ["" if value is None else format(value, layout) for value, layout in values]

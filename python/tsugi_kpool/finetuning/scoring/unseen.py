@@ -10,7 +10,7 @@ from ...data import Example
 from ...data.tokens.store import hash_of
 from ..console import Console
 from . import baselines
-from .metrics import Kind, Metrics, as_table, labels_table, measure, merit
+from .metrics import OPEN_KINDS, Kind, Metrics, as_table, labels_table, measure, merit
 from .score import Pair, Score, identity_of, pairs_of, sample_rows
 
 #: Beside an adapter: what ``evaluate`` needs to know about its training rows. It is never uploaded.
@@ -36,7 +36,7 @@ class TrainedRows:
         hashes, pairs = set(), list[Pair]()
         chosen = sample_rows(range(count), _MAX_ROWS)
         for index, example in enumerate(examples):
-            hashes.add(hash_of(identity_of(example, kind != "text")))
+            hashes.add(hash_of(identity_of(example, kind not in OPEN_KINDS)))
             pairs += pairs_of(example) if index in chosen else ()
 
         characters = sum(len(pair.prompt) + len(pair.answer) for pair in pairs)
@@ -60,11 +60,11 @@ class TrainedRows:
         (folder / TRAINED_ROWS).write_text(text + "\n", encoding="utf-8")
 
     def __contains__(self, example: Example) -> bool:
-        return hash_of(identity_of(example, self.kind != "text")) in self.hashes
+        return hash_of(identity_of(example, self.kind not in OPEN_KINDS)) in self.hashes
 
 
 def generated_for(kind: Kind, otherwise: float) -> float:
-    """Return how many wrong answers must be complete. Labels and JSON are scored in parts, so all of theirs must."""
+    """Return how many wrong answers must be complete. Only text is not scored in parts, so it needs none."""
     return otherwise if kind == "text" else math.inf
 
 
@@ -95,5 +95,5 @@ def winner(scores: dict[str, Metrics], kind: Kind) -> Metrics | None:
     if not scores:
         return None
     model, best = scores["model"], max(scores.values(), key=merit)
-    has_lost = best.interval[0] > model.interval[1] if kind == "text" else merit(best) > merit(model)
+    has_lost = best.interval[0] > model.interval[1] if kind in OPEN_KINDS else merit(best) > merit(model)
     return best if has_lost else None

@@ -168,7 +168,8 @@ class Classification(Task):
         return defaults.clamp(max(80 / rows, 1 / 3) * len(self.labels), 1, 24)
 
     def identity(self, content: Content, holds_out: bool) -> dict[str, object]:
-        return {"--run-format": self.format.number, "--problem-type": self._problem.NAME}
+        # Later formats train a classifier as format 5 does.
+        return {"--run-format": min(self.format.number, 5), "--problem-type": self._problem.NAME}
 
     def pieces(self, example: Tokens) -> list[tuple[str, bool]]:
         return [(f"{self.encoder.text_of(example)} ", False), (self.encoder.answer_of(example), True)]

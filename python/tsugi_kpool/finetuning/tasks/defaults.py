@@ -14,10 +14,14 @@ REPLAY = 0.125
 _MIN_STEPS = 100
 #: Fewer rows than this cannot spare any.
 _MIN_ROWS_TO_HOLD_OUT = 20
+#: The fewest times that each question about a document is trained, and each of its passages on average.
+_QUESTION_REPEATS, PASSAGE_REPEATS = 2, 48
 
 
 def held_out_fraction(content: Content, rows: int) -> float:
     """Hold out a larger share of fewer rows, so that the score says something. Facts cannot be guessed."""
+    if content.goal == "answer":  # other wordings of each passage remain
+        return HELD_OUT_FRACTION
     if content.goal == "memorize" or (rows < _MIN_ROWS_TO_HOLD_OUT and content.is_closed):
         return 0.0
     return round(clamp(1.5 / math.sqrt(rows), HELD_OUT_FRACTION, 0.2), 3) if content.is_closed else HELD_OUT_FRACTION
@@ -33,6 +37,8 @@ def learning_rate(hidden_size: int, content: Content) -> float:
 def epochs(rows: int, steps_per_epoch: int, content: Content) -> float:
     """Return the passes over ``rows`` training rows. Short answers say little, so they need more."""
     enough = _MIN_STEPS / steps_per_epoch
+    if content.goal == "answer":
+        return round(clamp(max(PASSAGE_REPEATS * content.passages / rows, enough), _QUESTION_REPEATS, 50), 3)
     if content.is_closed:
         to_generalize = clamp(max(135 / math.sqrt(rows), enough), 1, 50)
     else:

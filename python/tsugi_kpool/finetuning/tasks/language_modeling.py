@@ -76,7 +76,7 @@ class LanguageModeling(Task):
         return content
 
     def with_defaults(self, config: FinetuneConfig, content: Content) -> FinetuneConfig:
-        replay = defaults.REPLAY if content.goal == "memorize" else 0.0
+        replay = defaults.REPLAY if content.memorizes else 0.0
         return dataclasses.replace(config, replay=replay) if config.replay is None else config
 
     def learning_rate(self, content: Content) -> float:

@@ -20,6 +20,7 @@ from .folders import OutputFolders
 from .mapped_files import MappedFiles
 from .parallel.elastic import Synchronized
 from .parallel.sync_method import Method
+from .questions import save_questions
 from .rehearsal import rehearsal_for
 from .report import Reporter
 from .saving import inference_files, load_best, save_adapter
@@ -68,6 +69,7 @@ def train(plan: Plan, trainer: AdapterTrainer, reporter: Reporter, mapped: Mappe
         try:
             if trainer.args.should_save:
                 write_config(plan.config, plan.data.examples, plan.data.eval_examples, plan.task.takes_pairs)
+                save_questions(plan, trainer.console)
             reporter.measure_start(trainer)
             _mention_idle_gpus(trainer, trainer.console)
             trainer.train_or_resume()

@@ -52,13 +52,14 @@ class Rehearsal:
         self._abilities = abilities
         self._seed, self._replay = config.seed, config.replay or 0.0
 
-        #: For each word, the answers of the questions that have it.
+        #: For each word, the rows whose questions have it. The wordings for one passage count as one row.
         self._answers_with: defaultdict[str, set[int]] = defaultdict(set)
         for _, example in data.examples.select(data.trained_rows if encoder else ()):
             if _is_one_exchange(example):
                 *_, question, answer = example["messages"]
+                wording = "" if data.content.goal == "answer" else question["content"]
                 for word in _words(question):
-                    self._answers_with[word].add(hash((question["content"], answer["content"])))
+                    self._answers_with[word].add(hash((wording, answer["content"])))
 
     def examples(self, indexes: Sequence[int], step: int) -> list[Tokens]:
         draw = random.Random(f"{self._seed} {step} {list(indexes)}")
@@ -149,7 +150,7 @@ def _is_one_exchange(example: Example) -> bool:
 def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
     task, data, config, console = plan.task, plan.data, plan.config, trainer.console
-    varies = data.content.goal == "memorize" and data.examples.format.has_goals
+    varies = data.content.memorizes and data.examples.format.has_goals
     if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
         return None
 

@@ -45,6 +45,11 @@ _REPLY_TOKENS, _TOKEN_COST = 48, 20
 _GENERATED, _GOOD_SHARE = 8, 0.9
 #: A rise of the loss by merging, above which the user is warned. Other kernels alone change it by less.
 _MERGED_TOLERANCE = 0.02
+_OWN_QUESTIONS = "on the questions of --eval-data. A reply counts if it contains all words of the expected answer"
+_DERIVED_QUESTIONS = (
+    "on held-out wordings of trained passages, which are easier than a person's questions. To measure those, pass a "
+    "table of questions and short answers as --eval-data"
+)
 
 
 class _Start(NamedTuple):
@@ -62,7 +67,7 @@ class Reporter:
 
     def __init__(self, plan: Plan, allowance: budget.Budget, console: Console):
         self._plan, self._console, self._task, data = plan, console, plan.task, plan.data
-        self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.goal == "memorize"
+        self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.memorizes
         rows = data.trained_rows
         self._budget = allowance
         count = self._budget.rows(budget.AFTER, len(rows) if self._memorizes else _SAMPLE)
@@ -249,6 +254,8 @@ class Reporter:
             with self._console.phase("scoring", "the untrained model and the baselines"):
                 result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens, untrained)
             unseen.show(result.scores, kind, self._console)
+            if kind == "passages":
+                self._console.say("", _OWN_QUESTIONS if data.eval_examples else _DERIVED_QUESTIONS)
             self._console.warn(*doubts.about(score, kind, trained.pairs))
             if where and data.content.is_closed:
                 self._console.say("errors", str(result.out / _ERRORS))

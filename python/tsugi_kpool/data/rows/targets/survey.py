@@ -15,7 +15,7 @@ from ..fields import Marks, as_mark, as_option, chosen_fields, listed, normalize
 from ..report import DataError, counted
 from ..suggestions import input_choices, median_words
 from ..values import is_blank
-from .column import TargetCell, TargetKind, doubt_about, read_column, stored_number
+from .column import CellError, TargetCell, TargetKind, doubt_about, read_column, stored_number
 
 #: Fewer rows than these suggest nothing.
 _MIN_ROWS = 6
@@ -59,18 +59,22 @@ class Survey:
         self._size, self._draw = size, random.Random(0)
         self._sample: list[tuple[int, dict[str, TargetCell]]] = []
         self._seen = 0
+        #: The location of each row that has entered the sample.
+        self._places: dict[int, str] = {}
 
-    def add(self, names: Sequence[str], values: Sequence[object]) -> None:
+    def add(self, names: Sequence[str], values: Sequence[object], where: str = "") -> None:
         slot = self._seen if self._seen < self._size else self._draw.randrange(self._seen + 1)
         if slot < self._size:
             self._sample[slot : slot + 1] = [(self._seen, dict(zip(names, map(_cell_of, values))))]
+            self._places[self._seen] = where
         self._seen += 1
 
     def choose(self, source: str, chosen: Mapping[str, str], kind: TargetKind | None) -> dict[str, str]:
         """Complete the user's ``--columns``, if the table has one sensible reading. Otherwise list its readings."""
         names = [*self._columns]
         if len(names) < 2:
-            raise DataError(f"{source} has only {listed(names)}, but an encoder needs texts and their labels")
+            has = f"only {listed(names)}" if names else "no rows"
+            raise DataError(f"{source} has {has}, but an encoder needs texts and their labels")
         taken = {names[column] for choice in chosen.values() for column in chosen_fields(choice, names)[0].columns}
         texts, candidates = self._readings([name for name in names if name not in taken], kind)
 
@@ -82,6 +86,8 @@ class Survey:
         if chosen.keys() & {"label", "answer"}:
             return inputs
 
+        if cause := self._bad_cell([name for name in names if name not in taken], candidates):
+            raise DataError(cause)
         if not candidates:
             raise DataError(f"{source} has no column of labels or numbers among {listed(names)}. {_HOW_TO_CHOOSE}")
         if len(texts) <= 2 and _has_clear_winner(candidates):
@@ -90,6 +96,18 @@ class Survey:
         options = [f"  {as_option(inputs | {'label': each.choice})}\n    {each.description}" for each in candidates]
         shown = options[:_MAX_LISTED] + [f"  and {len(options) - _MAX_LISTED} more"] * (len(options) > _MAX_LISTED)
         raise DataError("\n".join([f"{source} can be read in several ways. Pass one of these options:", *shown]))
+
+    def _bad_cell(self, names: Sequence[str], candidates: Sequence[Candidate]) -> str | None:
+        """If no column can be the target, return the cell that keeps the likeliest one from it."""
+        for name in () if candidates else sorted(reversed(names), key=lambda name: -_rank_of(normalize(name))):
+            try:
+                read_column(Counter(self._columns[name]), name)
+            except CellError as error:
+                number = min(number for number, row in self._sample if row.get(name) == error.cell)
+                return f"{self._places[number]}: in the column {name!r}, {error}"
+            except DataError:
+                continue
+        return None
 
     def option(self) -> str:
         """Return the likeliest option that trains a classifier on this table, or "" if it has no text or no label."""

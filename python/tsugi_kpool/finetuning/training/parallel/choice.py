@@ -55,7 +55,7 @@ class ModeChoice:
         workload, sync = self.workload, self.sync
         job = self._measure(method)
         plan = choose_plan(job)
-        self.console.say("ranks", describe(job, plan, method, memorizes=workload.config.goal == "memorize"))
+        self.console.say("ranks", describe(job, plan, method, memorizes=workload.config.memorizes))
         workload.args.logging_steps = max(workload.args.logging_steps, steps_per_exchange(job, plan, _LOGGING_SHARE))
 
         if takes_exact_steps(plan, method):

@@ -110,7 +110,7 @@ def sync_config(config: FinetuneConfig, given: SyncConfig | None) -> SyncConfig:
 
 def limits_of(config: FinetuneConfig) -> Limits:
     """Facts need their number of steps, so their batch never grows."""
-    is_fixed = config.global_batch_size or config.max_steps or config.goal == "memorize"
+    is_fixed = config.global_batch_size or config.max_steps or config.memorizes
     return _WITH_FIXED_BATCH if is_fixed else TO_GENERALIZE
 
 
