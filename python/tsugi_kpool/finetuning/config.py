@@ -80,7 +80,7 @@ class FinetuneConfig:
     load_in_4bit: bool = _option(False, "model", "quantize the model to NF4 (QLoRA); needs bitsandbytes")
     dtype: str | None = _option(None, "model", "dtype of the base model (default: the fastest that fits)", choices=readers.DTYPES)
     use_cpu: bool = _option(False, "model", "ignore GPUs")
-    trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model")
+    trust_remote_code: bool = _option(False, "model", "run the Python code that comes with the model, and on a GPU the Hub's kernels for its recurrent layers")
 
     num_train_epochs: float | None = _option(None, "training", "passes over the data, also --epochs (default: from the goal and the size)", amount, "X", ("epochs",))
     max_steps: int | None = _option(None, "training", "overrides --num-train-epochs", positive, "N")

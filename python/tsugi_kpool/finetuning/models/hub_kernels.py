@@ -11,11 +11,17 @@ from ...util.texts import first_line
 from ...util.warn import warn_user
 
 
-def load_recurrent_kernels(model: nn.Module, device: torch.device) -> None:
+def load_recurrent_kernels(model: nn.Module, device: torch.device, trust_remote_code: bool) -> None:
     """Without these, transformers uses flash-linear-attention and mamba_ssm if installed, and else its slow code."""
     mixers = [*filter(is_mixer, model.modules())]
     functions = [function for mixer in mixers for function in vars(mixer).get("_kernel_funcs", {}).values()]
     if device.type == "cpu" or not functions:
+        return
+    if not trust_remote_code:
+        warn_user(
+            "the recurrent layers may be slow without flash-linear-attention or mamba_ssm. To download and run their "
+            "compiled kernels from the Hub, pass --trust-remote-code"
+        )
         return
 
     parts = [function for function in functions if not _includes_output_layer(function)]

@@ -135,7 +135,7 @@ def _load_weights(
     check_weights(source.base, type(model).__name__, found)
     if _quantizes_experts(source, options, device):
         quantize_remaining_experts(model, source.base)
-    load_recurrent_kernels(model, device)
+    load_recurrent_kernels(model, device, options.trust_remote_code)
     return model.requires_grad_(False)  # the backend has its own kernels only for frozen weights
 
 

@@ -185,9 +185,11 @@ def test_train_loads_the_hubs_kernels_on_a_gpu_and_they_get_padded_rows(monkeypa
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda *_, **__: (8, 0))
 
     with kernels.use_kernel_mapping(mapping, inherit_mapping=False):
-        load_recurrent_kernels(model, torch.device("cpu"))
+        load_recurrent_kernels(model, torch.device("cpu"), trust_remote_code=True)
+        with pytest.warns(UserWarning, match="pass --trust-remote-code"):
+            load_recurrent_kernels(model, torch.device("cuda", 0), trust_remote_code=False)
         assert not has_hub_kernel(mixer)
-        load_recurrent_kernels(model, torch.device("cuda", 0))
+        load_recurrent_kernels(model, torch.device("cuda", 0), trust_remote_code=True)
 
     # The other scan would skip the adapter of the output layer.
     _, _, report = compare_step(model, chats(), **LEAN)
