@@ -32,23 +32,27 @@ theme:
 
 nav:
   - Home: index.md
-  - Guides:
+  - Start:
       - getting-started.md
       - how-to.md
+      - troubleshooting.md
+  - Fine-tuning:
       - train.md
-      - gguf.md
+      - data.md
       - documents.md
       - labels.md
-      - data.md
+      - gguf.md
+      - serving.md
+  - Faster layers:
       - layers.md
+      - frameworks.md
       - packing.md
       - precision.md
+  - Distributed training:
+      - machines.md
       - distributed.md
       - elastic.md
-      - frameworks.md
-      - serving.md
       - pool.md
-      - troubleshooting.md
   - Notebooks:
       - notebooks/one_line.ipynb
       - notebooks/distributed.ipynb

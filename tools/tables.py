@@ -152,7 +152,7 @@ def trainer_table() -> str:
         compiled = functools.partial(figure, f"{prefix}-compiled", contender=f"compiled{dtype}")
         ours = functools.partial(figure, f"{prefix}-350", contender="tsugi")
 
-        speedups = (f"{peer('our_speedup'):.2f}×" for peer in (eager, compiled))
+        speedups = (times(peer("our_speedup")) for peer in (eager, compiled))
         peaks = "{:.1f} ({:.1f}, {:.1f})".format(*(each("peak_mb") / 1000 for each in (ours, eager, compiled)))
         rows.append([cpu, *speedups, peaks])
     return table(["Step of 337 tokens", "Over eager PEFT", "Over compiled PEFT", "Peak GB (eager, compiled)"], rows)

@@ -49,9 +49,9 @@ class Plan(NamedTuple):
 PLANS = {
     "DDP on one host": Plan("2 ranks use DDP", [1, 1], hosts=1),
     "DDP": Plan("2 ranks use DDP", [1, 1], link_s=0),
-    "rank 1 stands by": Plan("1 of 2 ranks takes exact steps", [1, 20]),
-    "rank 0 stands by": Plan("1 of 2 ranks takes exact steps", [20, 1]),
-    "ranks 0 and 1 stand by": Plan("2 of 4 ranks take exact steps", [20, 20, 1, 1]),
+    "rank 1 stands by": Plan("1 of 2 ranks trains alone", [1, 20]),
+    "rank 0 stands by": Plan("1 of 2 ranks trains alone", [20, 1]),
+    "ranks 0 and 1 stand by": Plan("2 of 4 ranks use DDP", [20, 20, 1, 1]),
     "local SGD": Plan("2 ranks use local SGD", [1, 1], lag=STEPS),
     "local SGD of two ranks per host": Plan("local SGD as 2 workers", [1, 1, 1, 1], lag=STEPS),
     "local SGD, rank 0 stands by": Plan("local SGD as 2 workers", [40, 1, 1], hosts=3, lag=STEPS),

@@ -18,6 +18,7 @@ EXPORT_MODES = ("concat", "svd", "per_adapter")
 MODEL_OPTIONS = ("base", "chat_template", "thinking", "load_in_4bit", "dtype", "use_cpu", "trust_remote_code")
 DATA_OPTIONS = ("max_length", "columns", "encoding", "dataset_config", "dataset_train_split")
 EXAMPLES = "examples:"
+MODEL_HELP = "adapter, merged or base model: folder, Hub name, GGUF file or ollama:NAME"
 JSON_HELP = "print the result as one JSON object"
 AddOptions = Callable[[argparse.ArgumentParser], None]
 
@@ -85,7 +86,7 @@ def command(
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         "tsugi-kpool" if Path(sys.argv[0]).name == "tsugi-kpool" else "python -m tsugi_kpool",
-        description="Faster LoRA layers for PEFT, and low-bandwidth distributed training of an ordinary LoRA adapter.",
+        description="Fine-tune with LoRA on your own data, with faster layers for PEFT, on one machine or several.",
         epilog=_epilog(["train MODEL chats.jsonl", "doctor --help"]),
         formatter_class=HelpFormatter,
     )
@@ -181,7 +182,7 @@ def add_train(parser: argparse.ArgumentParser) -> None:
     usage="%(prog)s MODEL [MESSAGE] [options]",
 )
 def add_chat(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
+    parser.add_argument("model", metavar="MODEL", help=MODEL_HELP)
     parser.add_argument("message", metavar="MESSAGE", help="answer this and exit").required = False
     parser.add_argument("--system", metavar="TEXT", help="use this system prompt instead")
     parser.add_argument(
@@ -202,7 +203,7 @@ def add_chat(parser: argparse.ArgumentParser) -> None:
     usage="%(prog)s MODEL DATA [options]",
 )
 def add_evaluate(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model, or a model's name on the server")
+    parser.add_argument("model", metavar="MODEL", help=f"{MODEL_HELP}, or a model's name on the server")
     parser.add_argument("data", metavar="DATA", help="file, folder or Hub data set")
     parser.add_argument("--against", metavar="URL", help="URL of an OpenAI-compatible server")
     parser.add_argument("--max-rows", type=positive, metavar="N", help="evaluate a fixed sample of the rows")
@@ -220,7 +221,7 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
     usage="%(prog)s MODEL DATA [options]",
 )
 def add_predict(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("model", metavar="MODEL", help="adapter, merged or base model: folder or Hub name")
+    parser.add_argument("model", metavar="MODEL", help=MODEL_HELP)
     parser.add_argument("data", metavar="DATA", help="file, folder or Hub data set")
     parser.add_argument(
         "--out",
@@ -397,7 +398,7 @@ def add_pull(parser: argparse.ArgumentParser) -> None:
     summary="merge separately trained LoRA adapters into one",
     description="Write the weighted sum of LoRA adapters for the same base model as one adapter, either exact or "
     "compressed to a given rank. The adapters may differ in rank, target modules and scaling. The base "
-    "model is not needed.",
+    "model is not needed. To merge an adapter into its base model, use `export --mode merged`.",
     examples=["law medicine --into both", "law medicine jokes --weights 1 1 0.5 --r 32 --into all"],
 )
 def add_merge(parser: argparse.ArgumentParser) -> None:

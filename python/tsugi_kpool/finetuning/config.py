@@ -68,7 +68,7 @@ class FinetuneConfig:
     eval_fraction: float | None = _option(None, "data", "share to hold out, at most 256 rows (default: from the goal and the size)", fraction, "X")
     eval_data: str | os.PathLike[str] | Iterable[Any] | None = _option(None, "data", "held-out data, instead of a share of DATA", str, "DATA")
     dataset_config: str | None = _option(None, "data", "configuration of a Hub data set", str, "NAME")
-    dataset_train_split: str = _option("train", "data", "split of DATA", str, "NAME")
+    dataset_train_split: str = _option("train", "data", "split of DATA (default: train, or test when a folder is evaluated)", str, "NAME")
     dataset_test_split: str = _option("test", "data", "split of --eval-data", str, "NAME")
 
     chat_template: str | None = _option(None, "model", "Jinja file or text, another model's name, or 'plain' (default: the model's own)", str, "TEMPLATE")
@@ -105,7 +105,7 @@ class FinetuneConfig:
     replay: float | None = _option(None, "training", "the model's own replies to unrelated questions to train for each row, so that it forgets less (default: 0.125 to memorize, else 0)", readers.share, "X")
     run_format: int | None = _option(None, "network", f"read the data and plan as for folders of this format, to join a run of an earlier release (default: that of DIR, or {RUN_FORMAT})", readers.run_format, "N")
     gguf: str | None = _option(None, "", "precision of the merged model's GGUF file for llama.cpp and Ollama, or none (default: 16bit, or that of a base in GGUF)", choices=("16bit", "q8_0", "none"))
-    sync_method: str | None = _option(None, "network", "for the ranks of torchrun: exact steps, or fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
+    sync_method: str | None = _option(None, "network", "for the ranks of torchrun: DDP, or local SGD for fewer bytes (default: the fastest plan)", choices=("ddp", "local-sgd"))
     problem_type: str | None = _option(None, "data", f"what an encoder predicts: {', '.join(_PROBLEM_TYPES)} (default: from the answers)", str, "TYPE", choices=_PROBLEM_TYPES)
     ignore_estimates: bool = _option(False, "model", "start even if the model is not expected to fit in memory or on the disk")
     base: str | None = _option(None, "model", "the base model of an adapter or of the run to resume, if it has moved or was replaced (default: the recorded one)", str, "MODEL")

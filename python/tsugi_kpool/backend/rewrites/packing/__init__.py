@@ -1,4 +1,4 @@
-"""Skips the padding of a batch, and computes its common prefixes once (``../layout.py``). Callers get padded outputs.
+"""Skips the padding of a batch, and computes its common prefixes once (``../base/layout.py``). Outputs are padded.
 
 - ``row.py`` gives the model one row of tokens. Only this package's attention and recurrences tell the sequences apart,
   so the tokens must interact through nothing else.

@@ -123,7 +123,7 @@ def _describe_choice(size: int, plan: SyncPlan, method: Method | None) -> str:
         return f"{size} ranks use DDP"
     if takes_exact_steps(plan, method):
         used = len(plan.workers[0])
-        return f"{used} of {size} ranks {'takes' if used == 1 else 'take'} exact steps"
+        return f"{used} of {size} ranks {'trains alone' if used == 1 else 'use DDP'}"
     if len(plan.workers) < size:
         return f"{size} ranks use local SGD as {counted(len(plan.workers), 'worker')}"
     return f"{size} ranks use local SGD"
