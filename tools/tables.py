@@ -30,13 +30,6 @@ TRAINER_CPUS = {
     "VNNI": "trainer-vnni",
     "AMX Xeon": "trainer-amx",
 }
-TRAINER_STEPS = {
-    "350": "337 tokens",
-    "1000": "1,043 tokens",
-    "nf4": "337 tokens, NF4",
-    "checkpointing": "337 tokens, gradient checkpointing",
-    "avx2": "337 tokens, limited to AVX2",
-}
 MIXTURES = {"dense": "dense, Q4_K_M", "qwen3-30b-a3b": "Qwen3-30B-A3B, Q4_K_M", "gpt-oss-20b": "gpt-oss-20b, MXFP4"}
 BUILDS = {"linux": "Linux, native", "wine": "Windows, native", "python": "Linux, pure Python"}
 ENCODERS = {
@@ -156,19 +149,6 @@ def trainer_table() -> str:
         peaks = "{:.1f} ({:.1f}, {:.1f})".format(*(each("peak_mb") / 1000 for each in (ours, eager, compiled)))
         rows.append([cpu, *speedups, peaks])
     return table(["Step of 337 tokens", "Over eager PEFT", "Over compiled PEFT", "Peak GB (eager, compiled)"], rows)
-
-
-def variants_table() -> str:
-    def speedup(name: str) -> str:
-        is_stored = (RESULTS / "layers" / f"{name}.json").exists()
-        return f"{figure(name, 'our_speedup', contender='release'):.2f}×" if is_stored else "–"
-
-    rows = []
-    for case, label in TRAINER_STEPS.items():
-        speedups = (speedup(f"{prefix}-{case}") for prefix in TRAINER_CPUS.values())
-        peak = figure(f"trainer-{case}", "peak_mb", contender="tsugi")
-        rows.append([label, *speedups, f"{peak / 1000:.1f}"])
-    return table(["Speedup over 02b2ae0", *TRAINER_CPUS, "Peak GB on Skylake"], rows)
 
 
 def decoders_table() -> str:
@@ -412,7 +392,6 @@ def tables() -> Iterator[tuple[Path, str]]:
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
-    yield ROOT / "docs" / "benchmark.md", variants_table()
     yield ROOT / "docs" / "benchmark.md", mixtures_table()
     of_layers = decoders_table, builds_table, encoders_table, families_table, generation_table, threads_table
     of_sync = workers_table, plans_table, trigger_table, link_table, stragglers_table, straggler_loss_table
