@@ -39,12 +39,17 @@ def rows_of(source):
 
 
 CASES = {
-    "Dr. Lee met J. R. Hay at 3 p.m. on day 2. It cost 1.5 euros! Why? Nobody knows.": [
-        ("Dr. Lee met J. R. Hay at 3 p.m. on day 2.", ()),
+    "Then, at noon, Dr. Lee met J. R. Hay at 3 p.m. on day 2. It cost 1.5 euros! Why? Nobody knows.": [
+        ("Then, at noon, Dr. Lee met J. R. Hay at 3 p.m. on day 2.", ()),
         ("It cost 1.5 euros!", ()),
         ("Why?", ()),
         ("Nobody knows.", ()),
     ],
+    "HAY, JOHN (1838-1905), was a poet. He wrote.": [
+        ("HAY, JOHN (1838-1905), was a poet.", ("Hay John",)),
+        ("He wrote.", ("Hay John",)),
+    ],
+    "The Old Mill is shut.": [("The Old Mill is shut.", ("Old Mill",))],
     "开门时间是九点。周三休息。": [("开门时间是九点。", ()), ("周三休息。", ())],
     "# A\n## B\nOne.\n### C\nTwo.\n## D\nThree.": [
         ("One.", ("A", "B")),

@@ -11,7 +11,8 @@ from .sentences import MAX_ANSWER, clauses_of, sentences_of
 
 #: A line of plain text that may be a heading: a few words, perhaps with a number, and without final punctuation.
 _TITLE = re.compile(r"(?:[\d.]+\s+)?[^\W\d_](?:[^\d\s:.,;]*\s){0,7}[^\d\s:.,;!?。]*")
-_DEEPEST = 7
+_TOP, _DEEPEST = 0, 7
+_OPENERS = ("The", "A", "An", "In", "On", "At", "I")
 _MAX_CODE = 2 * MAX_ANSWER
 
 
@@ -26,7 +27,7 @@ class Passage(NamedTuple):
 
 def passages_of(lines: Iterable[tuple[str, str]]) -> Iterator[Passage]:
     blocks = [block for block in blocks_of(lines) if re.search(r"\w", block.text)]
-    outline: dict[int, str] = {}
+    outline = {_TOP: subject} if blocks and (subject := _subject_of(blocks[0])) else {}
     lead = ""
     for kind, group in itertools.groupby(_without_empty_sections(list(_with_titles(blocks))), lambda block: block.kind):
         run = list(group)
@@ -43,6 +44,16 @@ def passages_of(lines: Iterable[tuple[str, str]]) -> Iterator[Passage]:
         lead = last if kind is Kind.PARAGRAPH and last.endswith((":", "：")) else ""
 
 
+def _subject_of(first: Block) -> str:
+    """Return the name with which an article without a title begins.
+
+    People name it in all their questions, which would otherwise lead to the one sentence that has it.
+    """
+    words = re.findall(r"\w+|[^\w\s,.'’-]", first.text[:MAX_ANSWER]) if first.kind is Kind.PARAGRAPH else []
+    names = [word for word in itertools.takewhile(lambda word: word[0].isupper(), words) if word not in _OPENERS]
+    return " ".join(names).title() if len(names) > 1 or (names and len(names[0]) > 2 and names[0].isupper()) else ""
+
+
 def _without_empty_sections(blocks: list[Block]) -> Iterator[Block]:
     """A heading with nothing below it is a statement in large type."""
     for block, following in itertools.zip_longest(blocks, blocks[1:]):
@@ -56,7 +67,7 @@ def _with_titles(blocks: list[Block]) -> Iterator[Block]:
         is_above_text = following and following.kind is not Kind.HEADING and not _is_short_line(following)
         is_question = block.text.endswith(("?", "？")) and len(block.text) <= MAX_ANSWER and ". " not in block.text
         is_title = block.kind is Kind.PARAGRAPH and is_above_text and (is_question or _TITLE.fullmatch(block.text))
-        level = 0 if block is blocks[0] and not is_question else _DEEPEST
+        level = _TOP if block is blocks[0] and not is_question else _DEEPEST
         yield block._replace(kind=Kind.HEADING, level=level) if is_title else block
 
 
