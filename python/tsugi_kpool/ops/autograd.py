@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -13,9 +13,6 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from . import fakes, reference
 from .int8 import forward_arguments, in_backward, in_forward
-
-if TYPE_CHECKING:
-    from .quantized import QuantizedWeight
 
 T = TypeVar("T")
 
@@ -139,15 +136,30 @@ class LazyWeight:
     make: Callable[[], Tensor]
 
 
+class EncodedWeight(Protocol):
+    """A weight that the operators decode themselves, such as ``quantized.QuantizedWeight``."""
+
+    @property
+    def dtype(self) -> torch.dtype: ...
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+    @property
+    def operands(self) -> tuple[Tensor | None, tuple[object, ...]]: ...
+
+    def backward(self, grad: Tensor) -> Tensor: ...
+
+
 #: The frozen weight of a LoRA layer.
-Weight: TypeAlias = "Tensor | LazyWeight | QuantizedWeight"
+Weight: TypeAlias = Tensor | LazyWeight | EncodedWeight
 
 
 def matrix_of(weight: Any) -> Any:
     return weight.make() if type(weight) is LazyWeight else weight
 
 
-def operands_of(weight: "Weight | None") -> tuple[Tensor | None, tuple[object, ...]]:
+def operands_of(weight: Weight | None) -> tuple[Tensor | None, tuple[object, ...]]:
     """Return the argument ``weight`` of ``_lora_apply`` or ``_lora_backward``, and those that follow all others."""
     if weight is None or isinstance(weight, Tensor):
         return weight, ()
@@ -159,7 +171,7 @@ def times_weight(grad: Tensor, weight: Weight) -> Tensor:
     return grad @ matrix_of(weight) if isinstance(weight, Tensor | LazyWeight) else weight.backward(grad)
 
 
-def _saved_weight(ctx: Any, weight: "Weight | None") -> Tensor | None:
+def _saved_weight(ctx: Any, weight: Weight | None) -> Tensor | None:
     """Return what ``save_for_backward`` keeps of a weight. ``ctx.lazy`` keeps the rest."""
     ctx.lazy = None if isinstance(weight, Tensor) else weight
     return weight if isinstance(weight, Tensor) else None

@@ -4,16 +4,18 @@
 //! All sums, and the softmax between the matmuls, stay in float32.
 //!
 //! - `instructions`: the formats, and their conversions and dot products
+//! - `choice`: which of them a CPU uses
 //! - `operands`: converts tokens and weights to words
 //! - `microkernel`, `amx`: the matmul of two matrices of words
 
 mod amx;
+mod choice;
 mod instructions;
 mod microkernel;
 mod operands;
 mod self_test;
 
-pub use instructions::Paired;
+pub use choice::Paired;
 
 use super::Attention;
 use super::forest::{Block, Tile, Tiling};
@@ -23,7 +25,7 @@ use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::Rows;
 use crate::cpu::simd::{Isa, Simd, Vector};
 use crate::error::Result;
-use instructions::with_words;
+use choice::with_words;
 use microkernel::Product;
 use operands::{Packed, Tokens};
 
