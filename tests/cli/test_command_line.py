@@ -44,7 +44,7 @@ IMPORTED = "raise SystemExit('torch was imported')"
     ("arguments", "status", "expected"),
     [
         (["--version"], 0, f"tsugi-kpool {tsugi_kpool.__version__}"),
-        (["--help"], 0, "Faster LoRA layers for PEFT"),
+        (["--help"], 0, "Fine-tune with LoRA on your own data"),
         ([], 2, "talk to an adapter or a model"),
         (["demon"], 2, "invalid choice: 'demon'"),
         (["demo", "--help"], 0, "--pool-active K"),

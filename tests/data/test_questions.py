@@ -108,6 +108,12 @@ def test_a_question_of_the_document_is_kept_and_another_language_gets_no_english
     assert not any(re.search("Wh|How", question) for question, _ in rows)
 
 
+def test_words_with_vowel_signs_stay_whole():
+    sentence = "पुस्तकालय सोमवार को बंद रहता है"
+    asked = {word for question, _ in rows_of([{"text": sentence + "।"}]) for word in question[:-1].split()}
+    assert asked == set(sentence.split())
+
+
 def test_the_questions_are_the_same_in_every_process_and_release(tmp_path):
     """A stored run resumes only with the same rows, so other questions need a new run format."""
     (tmp_path / "a.md").write_text(HANDBOOK)

@@ -64,6 +64,7 @@ def test_a_text_says_what_it_teaches_and_prints_the_other_command(llama, documen
     assert "goal      answer" in capsys.readouterr().out
 
 
+@pytest.mark.long("trains four times")
 def test_the_table_is_the_same_data_and_corrections_are_never_lost(train, llama, document, capsys):
     first = train(data=document, goal="answer", verbose=True)
     printed, table = capsys.readouterr().out, Path("adapter/questions.csv")
@@ -97,6 +98,7 @@ def test_a_reply_counts_if_it_contains_the_expected_words(expected, reply, right
     assert is_right("passages", expected, reply) is right
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long("trains a pretrained model")
 def test_a_pretrained_model_answers_the_questions_of_a_person(document, capsys):
     asked = {"When does the hall open?": "nine", "Where do I leave my dog?": "yard", "Who owns the hall?": "Ada"}
@@ -140,6 +142,7 @@ def test_the_advice_for_a_conversation_that_is_cut_off_works(llama):
 
 
 @pytest.mark.parametrize("option", [{"goal": "answer"}, {"assistant": "B"}])
-def test_an_encoder_is_refused(train, document, tmp_path, option):
+def test_an_encoder_is_refused(train, tmp_path, option):
+    Path("chat.txt").write_text(CHAT)
     with pytest.raises(FinetuneError, match="is for causal language models"):
-        train(save_encoder(tmp_path / "encoder"), document, **option)
+        train(save_encoder(tmp_path / "encoder"), "chat.txt", **option)

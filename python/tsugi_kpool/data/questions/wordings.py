@@ -19,8 +19,10 @@ _DRAWS_PER_WORDING = 4
 _WORD_COUNTS, _MAX_HEADING = (1, 2, 2, 3, 3, 4), 6
 #: Words that more passages than this share do not tell them apart.
 _MAX_RIVALS = 64
-#: In scripts without spaces, two characters count as a word.
-_WORD = re.compile(r"[\u3040-\u9fff]{1,2}|[^\W\u3040-\u9fff]+(?:[-:.,/'’@][^\W\u3040-\u9fff]+)*")
+#: The vowel signs of Arabic, Thai and India's scripts are parts of words.
+_LETTER = r"(?:[^\W\u3040-\u9fff]|[\u0300-\u036f\u064b-\u065f\u0900-\u0963\u0966-\u0e4e])"
+#: In Chinese and Japanese, two characters count as a word.
+_WORD = re.compile(rf"[\u3040-\u9fff]{{1,2}}|{_LETTER}+(?:[-:.,/'’@]{_LETTER}+)*")
 _COMMON = frozenset(
     "a about after all also an and any are as at be been before being between both but by can could did do does each "
     "every for from had has have he her here him his how however if in into is it its may me more most must my no nor "
@@ -53,11 +55,9 @@ class Asker:
         wanted = min(max(_PER_WORD * len(words), MIN_WORDINGS), _MAX_WORDINGS)
 
         for attempt in range(_DRAWS_PER_WORDING * wanted):
-            places = draw.sample(range(len(words)), min(len(words), draw.choice(_WORD_COUNTS)))
+            places = sorted(draw.sample(range(len(words)), min(len(words), draw.choice(_WORD_COUNTS))))
             if attempt > 2 * wanted:  # a passage of few or common words needs all of them, in any order
                 places = draw.sample(range(len(words)), min(len(words), 2 * max(_WORD_COUNTS)))
-            else:
-                places.sort()
 
             chosen, heading = [words[place] for place in places], _heading(passage, draw)
             if attempt > 3 * wanted or self._is_distinct([*chosen, *heading], passage):

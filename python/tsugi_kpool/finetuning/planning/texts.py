@@ -13,7 +13,7 @@ from ..tasks.defaults import PASSAGE_REPEATS
 from .command import how_to_run
 from .steps import batch_size
 
-#: About 15,000 words. A CPU needs hours for more passages, and models recall them less well.
+#: About 15,000 words. A CPU needs hours for more passages.
 _MAX_PASSAGES = 1000
 _PASSAGE_CHARACTERS = 100
 _RETRIEVAL = "use retrieval instead: search the documents for each question, and put what is found into the prompt"

@@ -23,7 +23,7 @@ pub enum Paired {
     Avx2(Int16<Avx2, false>),
 }
 
-/// Runs `$body` compiled for a [`Paired`], with `$words` bound to its [`Words`].
+/// Runs `$body` compiled for a [`Paired`], with `$words` bound to its `Words`.
 macro_rules! with_words {
     ($paired:expr, $words:ident => $body:expr) => {
         $crate::cpu::attention::paired::choice::with_words!(@each $paired, $words, $body,
