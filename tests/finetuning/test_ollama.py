@@ -1,6 +1,7 @@
 """The GGUF file and the Modelfile in real Ollama, against transformers."""
 
 import json
+import statistics
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,7 @@ from transformers import AutoTokenizer
 
 from support import families
 from support.engines import Ollama, needs_ollama
-from support.families import FAMILIES, conversation, export, log_probabilities, save_adapter
+from support.families import FAMILIES, MIXTURES, conversation, export, log_probabilities, save_adapter
 from support.family_tokenizers import TEXTS
 
 pytestmark = [pytest.mark.long("runs Ollama"), needs_ollama]
@@ -42,13 +43,21 @@ def test_family_has_the_prompt_and_probabilities_of_transformers(ollama, name, c
     fields = {"gemma3": {"sliding_window": 512, "rope_parameters": None}, "gemma4": {"sliding_window": 512}}
     fields["gpt"] = {"sliding_window": 512}
     save_adapter(name, **fields.get(name.partition("-")[0], {}))
-    tokenizer, messages = create(ollama, name), conversation(TEXTS[4], "Yes.", TEXTS[0 if "qwen3.5" in name else 3])
+    tokenizer, question = create(ollama, name), TEXTS[0 if "qwen3.5" in name else 3]
     think = False if "--think=false" in capsys.readouterr().out else None
-    ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
-    reply = ollama.first_token(name, ollama.render(name, messages, think=think))
-    assert reply["prompt_eval_count"] == len(ids)
-    found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
-    assert found == pytest.approx(log_probabilities(ids)[-1].topk(20).values.tolist(), abs=0.03)
+
+    def error_for(text):
+        messages = conversation(TEXTS[4], "Yes.", text)
+        ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True)["input_ids"]
+        reply = ollama.first_token(name, ollama.render(name, messages, think=think))
+        assert reply["prompt_eval_count"] == len(ids)
+        found = [each["logprob"] for each in reply["logprobs"][0]["top_logprobs"]]
+        expected = log_probabilities(ids)[-1].topk(20).values.tolist()
+        return max(abs(first - second) for first, second in zip(found, expected, strict=True))
+
+    # Ollama rounds keys and values to 16 bits, so a token whose experts nearly tie may go to another one.
+    errors = [error_for(question + " x" * count) for count in range(5 if name in MIXTURES else 1)]
+    assert statistics.median(errors) < 0.03, errors
 
 
 @pytest.mark.parametrize(
