@@ -1,7 +1,6 @@
 """Guess from the content of the rows whether a run should memorize them or generalize from them."""
 
 import math
-import re
 import statistics
 import unicodedata
 from collections import Counter
@@ -12,7 +11,7 @@ from typing import Literal
 from ..data.rows.report import counted
 from .dataset import Examples
 from .scoring import baselines
-from .scoring.metrics import OPEN_KINDS, Kind, as_structure
+from .scoring.metrics import OPEN_KINDS, WORDS, Kind, as_structure
 from .scoring.score import Pair, pairs_of, sample_rows
 
 Goal = Literal["memorize", "generalize", "answer"]
@@ -27,8 +26,6 @@ _ROW_CHARACTERS = 400
 _ROWS_PER_NAME, _ROWS_PER_SENTENCE = 3, 10
 #: With these, a model writes more than the answer's text, in a form that depends on its template.
 _EXTRAS = {"reasoning_content", "tool_calls"}
-#: Each character of these scripts counts as a word.
-_WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
 
 
 @dataclass(frozen=True)
@@ -148,7 +145,7 @@ def _are_labels(pairs: Sequence[Pair], goal: str | None) -> bool:
 
 def _differ_in_a_key(pairs: Sequence[Pair]) -> bool:
     """Return whether most prompts equal another one except for a word or two."""
-    prompts = [frozenset(_WORDS.findall(prompt)) for prompt in dict.fromkeys(pair.prompt.casefold() for pair in pairs)]
+    prompts = [frozenset(WORDS.findall(prompt)) for prompt in dict.fromkeys(pair.prompt.casefold() for pair in pairs)]
     sample = prompts[:: len(prompts) // 100 + 1]
     own_words = [min((len(words - other) for other in prompts if other is not words), default=0) for words in sample]
     return statistics.median(own_words) <= 2
@@ -157,7 +154,7 @@ def _differ_in_a_key(pairs: Sequence[Pair]) -> bool:
 def _weigh(pairs: Sequence[Pair], scale: float, is_single_turn: bool) -> Content:
     """Decide between facts and examples of a skill. Each sampled row stands for ``scale`` rows."""
     questions = [pair.question for pair in pairs]
-    words = statistics.median(len(_WORDS.findall(question)) for question in questions)
+    words = statistics.median(len(WORDS.findall(question)) for question in questions)
     are_questions = statistics.fmean(question.rstrip().endswith(("?", "？", "؟")) for question in questions) > 0.6
     are_facts = is_single_turn and words <= 25 and (are_questions or words <= 4 or _differ_in_a_key(pairs))
 

@@ -30,10 +30,8 @@ _LISTS = ("messages", "chat_messages", "conversations", "conversation", "turns",
 _CITATION = re.compile(r" ?\ue200[^\ue200\ue201]*\ue201")
 _TREES = ("mapping", "chats", "intents")
 #: What people have written, as opposed to joins, calls and pins: Discord's types, and Slack's subtypes.
-_DISCORD_TYPES, _SLACK_SUBTYPES = (
-    ("Default", "Reply"),
-    (None, "thread_broadcast", "file_share", "me_message", "bot_message"),
-)
+_DISCORD_TYPES = ("Default", "Reply")
+_SLACK_SUBTYPES = (None, "thread_broadcast", "file_share", "me_message", "bot_message")
 
 
 class RecordColumns(Columns):

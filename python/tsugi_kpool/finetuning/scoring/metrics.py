@@ -15,7 +15,8 @@ from ...util.pickles import FillsNewFields
 Kind = Literal["labels", "label sets", "numbers", "json", "text", "passages"]
 #: The kinds for which a prompt has more than one right answer. A passage is right if it contains what is expected.
 OPEN_KINDS = ("text", "passages")
-_WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
+#: Each character of Chinese and Japanese counts as a word.
+WORDS = re.compile(r"[\u3040-\u9fff]|[^\W\u3040-\u9fff]+")
 _CONFUSIONS = 5
 #: The most labels in a printed table.
 _LISTED_LABELS = 12
@@ -135,8 +136,8 @@ def _measure_numbers(metrics: Metrics, expected: Sequence[float], answers: Seque
 def is_right(kind: Kind, expected: str, answer: str) -> bool:
     if kind == "json" and as_structure(expected) is not None:
         return _fields(expected) == _fields(answer) and type(as_structure(answer)) is type(as_structure(expected))
-    if kind == "passages" and (words := _WORDS.findall(expected.casefold())):
-        return set(words) <= set(_WORDS.findall(answer.casefold()))
+    if kind == "passages" and (words := WORDS.findall(expected.casefold())):
+        return set(words) <= set(WORDS.findall(answer.casefold()))
     return expected.strip() == answer.strip()
 
 

@@ -86,9 +86,9 @@ class Survey:
         if chosen.keys() & {"label", "answer"}:
             return inputs
 
-        if cause := self._bad_cell([name for name in names if name not in taken], candidates):
-            raise DataError(cause)
         if not candidates:
+            if cause := self._bad_cell([name for name in names if name not in taken]):
+                raise DataError(cause)
             raise DataError(f"{source} has no column of labels or numbers among {listed(names)}. {_HOW_TO_CHOOSE}")
         if len(texts) <= 2 and _has_clear_winner(candidates):
             return inputs | {"label": candidates[0].choice}
@@ -97,9 +97,9 @@ class Survey:
         shown = options[:_MAX_LISTED] + [f"  and {len(options) - _MAX_LISTED} more"] * (len(options) > _MAX_LISTED)
         raise DataError("\n".join([f"{source} can be read in several ways. Pass one of these options:", *shown]))
 
-    def _bad_cell(self, names: Sequence[str], candidates: Sequence[Candidate]) -> str | None:
-        """If no column can be the target, return the cell that keeps the likeliest one from it."""
-        for name in () if candidates else sorted(reversed(names), key=lambda name: -_rank_of(normalize(name))):
+    def _bad_cell(self, names: Sequence[str]) -> str | None:
+        """Describe the cell that keeps the likeliest column from being the target, if there is one."""
+        for name in sorted(reversed(names), key=lambda name: -_rank_of(normalize(name))):
             try:
                 read_column(Counter(self._columns[name]), name)
             except CellError as error:
