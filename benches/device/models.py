@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from benches.device.clock import Clock, ratios
 from benches.device.layers import R
-from benches.training import models
+from benches.steps import models
 from tsugi_kpool import use_backend
 from tsugi_kpool.cli.workload import share_weights
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from benches import __main__ as benches
-from benches.training import ablation, link
+from benches.distributed import ablation, link
 from support import forked
 from support.causal_models import save_model
 from tsugi_kpool import ops

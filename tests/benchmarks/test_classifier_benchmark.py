@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from benches import __main__ as benches
-from benches.training import classifier_data, classifiers
+from benches.finetuning import classifier_data, classifiers
 from support.encoders import labeled_rows, save_encoder
 
 

@@ -4,9 +4,10 @@ import pytest
 import torch
 from torch._dynamo.testing import CompileCounter
 
-from benches.training import families, sft
-from benches.training.compiled import compile_layers
-from benches.training.family_models import Family, adapted_model, batch_for
+from benches.finetuning import sft
+from benches.steps import families
+from benches.steps.compiled import compile_layers
+from benches.steps.family_models import Family, adapted_model, batch_for
 
 SIZES = dict(hidden_size=16, intermediate_size=16, num_attention_heads=2, num_hidden_layers=4, vocab_size=4096)
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from benches import measure
-from benches.training import head
+from benches.steps import head
 from tsugi_kpool.backend.frozen import quantized
 
 

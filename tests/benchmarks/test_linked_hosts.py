@@ -10,7 +10,7 @@ import warnings
 import pytest
 import torch.distributed as dist
 
-from benches.training import link
+from benches.distributed import link
 from tsugi_kpool.comm.ranks import Ranks
 from tsugi_kpool.sideband import STATES, Sideband
 

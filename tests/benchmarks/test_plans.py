@@ -2,7 +2,7 @@
 
 import statistics
 
-from benches.training import plans
+from benches.elastic import plans
 
 
 def test_no_plan_is_much_slower_than_the_best_host_alone():

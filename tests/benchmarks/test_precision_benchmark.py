@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from benches.training.precision import draw_rows, share_kept
+from benches.steps.precision import draw_rows, share_kept
 
 
 @pytest.mark.parametrize("count", [3, 10, 25])

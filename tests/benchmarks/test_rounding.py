@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from benches.training import rounding
+from benches.steps import rounding
 from tsugi_kpool.backend.frozen import quantized
 
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from benches.training import step
+from benches.steps import step
 
 NAMES = ["peft float32", "tsugi bfloat16", "tsugi float32"]
 TINY = {"hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2, "num_hidden_layers": 1, "vocab_size": 64}

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from benches import __main__ as benches
-from benches.training import tasks, train_command
+from benches.finetuning import tasks, train_command
 from support.causal_models import save_model
 from support.encoders import labeled_rows, save_encoder
 from tsugi_kpool.__main__ import main

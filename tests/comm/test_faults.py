@@ -1,4 +1,4 @@
-"""The failure of one rank, as the others see it: a subset of ``benches/training/faults.py``."""
+"""The failure of one rank, as the others see it: a subset of ``benches/distributed/faults.py``."""
 
 from concurrent.futures import ThreadPoolExecutor
 

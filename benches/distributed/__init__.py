@@ -1,0 +1,1 @@
+"""Local SGD and K-of-N pools, with slow networks, stragglers and faults."""

@@ -1,0 +1,1 @@
+"""Elastic runs, and ``train`` on several uneven machines."""

@@ -1,1 +1,0 @@
-"""Training benchmarks: whole models, local SGD, K-of-N pools, slow networks and fault injection."""
