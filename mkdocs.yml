@@ -62,6 +62,7 @@ nav:
       - api.md
       - operators.md
       - options.md
+      - defaults.md
       - benchmark.md
       - migrating.md
       - glossary.md
