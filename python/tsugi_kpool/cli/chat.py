@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from ..data.tokens.encoder import start_of_text
 from ..data.tokens.templates import ChatTemplate
 from ..finetuning.console import Console
 from .common import CommandError, first_line
@@ -108,6 +109,6 @@ class Conversation:
     def _text_prompt(self, text: str) -> list[int]:
         """Begin as a trained text does. Each message is a text of its own."""
         tokenizer = self._source.tokenizer
-        start = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+        start = start_of_text(tokenizer)
         ids = tokenizer.encode(text.rstrip(" "), add_special_tokens=False, verbose=False)
         return ids if ids[:1] == start else start + ids

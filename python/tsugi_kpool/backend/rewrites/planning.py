@@ -203,8 +203,8 @@ class Planner:
         layout = batch.row_layout(device, not decisions.has_dropout, isolated)
         if 0 < layout.shared < _MIN_SAVING * len(layout.kept) and not decisions.on_cpu:
             layout = batch.row_layout(device, False, isolated)
-        pays_off = _pays_off(layout, bool(self._form.windows)) or self._narrows_last_layer(layout)
-        if self._form.is_decoder and not (self._calls.options.packing or pays_off):
+        must_gain = self._form.is_decoder and not self._calls.options.packing
+        if must_gain and not (_pays_off(layout, bool(self._form.windows)) or self._narrows_last_layer(layout)):
             return TOO_LITTLE
 
         form = self._form

@@ -71,6 +71,7 @@ _OF_EXPERTS = experts.Names(
     biases=("gate_up_proj_bias", "down_proj_bias"),
     alphas=("alpha", "swiglu_alpha"),
     limits=("limit", "swiglu_limit"),
+    activation="act_fn",
 )
 #: The function that the attention layers of a family call with the cosines and sines.
 ROPE_FUNCTION = "apply_rotary_pos_emb"

@@ -48,7 +48,7 @@ def spellings_of(split: str, present: Collection[str]) -> set[str]:
 
 def is_documentation(files: Collection[Path]) -> bool:
     """Return whether most data files are pages, beside which a JSON file is likely to be a site's configuration."""
-    kinds = [format_of(path) for path in files if not _NOT_DATA.fullmatch(path.name)]
+    kinds = [format_of(path) for path in files if not is_about_the_folder(path)]
     return 2 * kinds.count("document") > len(kinds) - kinds.count(None)
 
 
@@ -72,7 +72,7 @@ def files_of_split(
         is_page = has_pages and path.parent != folder and path.stem.lower() == "readme"
         is_state = path.name == "state.json" and path.with_name("dataset_info.json").exists()
         is_known = format_of(path) or (with_documents and document_format_of(path))
-        if not is_known or is_state or (_NOT_DATA.fullmatch(path.name) and not is_page):
+        if not is_known or is_state or (is_about_the_folder(path) and not is_page):
             report.add("ignored", "file", "not a data file", str(path))
         else:
             words[path] = _words(path.relative_to(folder))
@@ -102,7 +102,7 @@ def legacy_files(folder: Path, files: list[Path], report: Report) -> Iterator[Pa
     words = {path: set(re.findall("[a-z]+", path.relative_to(folder).as_posix().lower())) for path in files}
     has_splits = any("train" in own for own in words.values())
     for path, own in words.items():
-        if format_of(path) is None or path.suffix in _LATER_SUFFIXES or _NOT_DATA.fullmatch(path.name):
+        if format_of(path) is None or path.suffix in _LATER_SUFFIXES or is_about_the_folder(path):
             report.add("ignored", "file", "not a data file", str(path))
         elif has_splits and "train" not in own and own & _SPLITS:
             report.add("ignored", "file", "not the training split, see --eval-data", str(path))

@@ -9,7 +9,7 @@ import datetime
 import functools
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -20,6 +20,9 @@ from ..rows.report import DataError, Report
 from .earlier import earlier_tokens
 from .templates import PLAIN_TEMPLATE, ChatTemplate
 from .turns import Turn, split_turn
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 __all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "tokenize", "windows"]
 
@@ -55,6 +58,11 @@ def windows(tokens: Tokens, is_text: bool, max_length: int) -> Iterator[Tokens]:
             yield Tokens(tokens.ids[start : start + end], trained[:end])
 
 
+def start_of_text(tokenizer: "PreTrainedTokenizerBase") -> list[int]:
+    """Return the BOS token if the tokenizer adds it to a text."""
+    return [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+
+
 class Encoder:
     """Turns examples into ``Tokens``.
 
@@ -86,7 +94,7 @@ class Encoder:
         self._added = tokenizer.get_added_vocab()
         special = [str(token) for token in tokenizer.added_tokens_decoder.values() if token.special]
         self._special = any_of(token for token in special if token not in ("<think>", "</think>"))
-        self._bos = [token for token in tokenizer("a")["input_ids"][:1] if token == tokenizer.bos_token_id]
+        self._bos = start_of_text(tokenizer)
 
     @functools.cached_property
     def template(self) -> ChatTemplate:

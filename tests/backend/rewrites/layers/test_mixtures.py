@@ -137,21 +137,28 @@ def test_quantized_experts_are_never_decoded(family, parameters, monkeypatch):
     assert "Q8_0 decoded into" in str(use_backend(model))
 
 
+@pytest.mark.parametrize("family", ["granitemoe", "mixtral"])
+@pytest.mark.parametrize("activation", ["gelu", "relu2"])
+def test_the_configs_activation_is_not_blamed_on_the_library(family, activation, recwarn):
+    fast, fallbacks = assert_agrees(adapted(mixture(family, hidden_act=activation)))
+    assert not fast and all("no kernel has their activation" in each for each in fallbacks)
+    assert not [each for each in recwarn if "cannot use its rewrite" in str(each.message)]
+
+
 def doubling(module, args, output):
     return 2 * output
 
 
 @pytest.mark.parametrize(
-    ("fields", "change", "reason"),
+    ("change", "reason"),
     [
-        ({"hidden_act": "gelu"}, id, "no kernel has their activation"),
-        ({}, lambda experts: experts.requires_grad_(), "a weight is trained"),
-        ({}, lambda experts: experts.act_fn.register_forward_hook(doubling), "hook"),
-        ({}, lambda experts: setattr(experts, "_apply_gate", lambda x: x[:, ::2].tanh()), "_apply_gate"),
+        (lambda experts: experts.requires_grad_(), "a weight is trained"),
+        (lambda experts: experts.act_fn.register_forward_hook(doubling), "hook"),
+        (lambda experts: setattr(experts, "_apply_gate", lambda x: x[:, ::2].tanh()), "_apply_gate"),
     ],
 )
-def test_other_experts_keep_their_code(fields, change, reason):
-    model = adapted(mixture("qwen3_moe", **fields))
+def test_other_experts_keep_their_code(change, reason):
+    model = adapted(mixture("qwen3_moe"))
     for experts in experts_in(model):
         change(experts)
     fast, fallbacks = assert_agrees(model)

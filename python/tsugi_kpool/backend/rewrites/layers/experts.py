@@ -35,6 +35,7 @@ from ..probing.twin import TwinBuilder
 _HIDDEN, _WIDTH = 8, 12
 #: The sizes of the probe's tokens. Small ones tell similar activations apart, and large ones show clamping.
 _SCALES = ((0.3, 0.3), (1.0, 1.0), (2.0, 2.0), (4.0, 1000.0), (4.0, 30.0))
+_OTHER_ACTIVATION = "no kernel has their activation"
 
 
 class Names(NamedTuple):
@@ -44,6 +45,8 @@ class Names(NamedTuple):
     biases: tuple[str, str]
     alphas: tuple[str, ...]
     limits: tuple[str, ...]
+    #: The child that the config's activation becomes.
+    activation: str
 
 
 class Form(NamedTuple):
@@ -78,10 +81,12 @@ def verify(names: Names, layer: Candidate) -> Form | Refusal:
         return reason
 
     form = Form(names, Gate(0), len(tensors) > len(names.weights), own["is_transposed"])
-    return layer.probe(functools.partial(_probe, form, module), *module.children())
+    verdict = layer.probe(functools.partial(_probe, form, module), *module.children())
+    return verdict or Refusal(_OTHER_ACTIVATION)
 
 
-def _probe(form: Form, module: nn.Module) -> Form:
+def _probe(form: Form, module: nn.Module) -> Form | None:
+    """Return None if the config has chosen an activation without a kernel, for which the library is not to blame."""
     twin = _small_twin(form, module)
     count = len(twin.get_parameter(form.names.weights[0]))
     x = torch.tensor(_SCALES)[..., None] * noise(len(_SCALES), 2, _HIDDEN)
@@ -100,7 +105,11 @@ def _probe(form: Form, module: nn.Module) -> Form:
             raise Mismatch(experts)
         if functions_agree(functools.partial(ours, experts), theirs, [x, weights]):
             return form._replace(gate=gate)
-    raise Mismatch("no kernel has their activation")
+
+    activation = getattr(twin, form.names.activation, None)
+    if activation and not any(functions_agree(known, activation, [x]) for known in ACTIVATIONS):
+        return None
+    raise Mismatch(_OTHER_ACTIVATION)
 
 
 def _small_twin(form: Form, module: nn.Module) -> nn.Module:
