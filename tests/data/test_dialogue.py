@@ -211,7 +211,8 @@ def test_a_folder_from_slack_keeps_channels_and_threads_apart(tmp_path):
     assert "ignored 1 file: no dialogue" in remarks
 
 
-def test_chatgpt_gives_the_branch_that_was_shown():
+@pytest.mark.parametrize("citation", [" \ue200cite\ue202turn0\ue201", "【13†source】", "【3:0†a.pdf】【3:1†source】"])
+def test_chatgpt_gives_the_branch_that_was_shown(citation):
     def node(parent, role, *parts, **more):
         return {"parent": parent, "message": {"author": {"role": role}, "content": {"parts": parts}, **more}}
 
@@ -221,11 +222,11 @@ def test_chatgpt_gives_the_branch_that_was_shown():
         "question": node("system", "user", {"asset_pointer": "file"}, "Hi", create_time=0),
         "search": node("question", "assistant", "query", recipient="web"),
         "result": node("search", "tool", "found"),
-        "answer": node("result", "assistant", "Hello \ue200cite\ue202turn0\ue201", create_time=1e6),
+        "answer": node("result", "assistant", f"Hello 【1】{citation}", create_time=1e6),
         "regenerated": node("question", "assistant", "Bye"),
     }
     file = write("conversations.json", [{"title": "x", "mapping": mapping, "current_node": "answer"}])
-    assert read(file)[0] == read(file, assistant="assistant")[0] == [chat("Hi", "Hello")]
+    assert read(file)[0] == read(file, assistant="assistant")[0] == [chat("Hi", "Hello 【1】")]
 
 
 TURNS = [("Hi?", "Hello.\n\nNote: two paragraphs", "More?", "No."), ("Bye?", "Bye.")]

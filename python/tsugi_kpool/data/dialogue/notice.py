@@ -9,7 +9,7 @@ from ..rows.fields import as_option
 from ..rows.report import Report
 from ..rows.suggestions import is_header
 from .files import read_lines
-from .records import read_records
+from .records import file_of, read_records
 from .utterances import Speakers
 
 #: The start of each file that is examined, in rows and in characters, and the files that get a warning.
@@ -27,7 +27,7 @@ class Watcher:
         self._characters, self._is_whole = 0, True
 
     def add(self, row: Row, text: str) -> None:
-        file = row[0].rpartition(", line")[0] or row[0].rpartition(", ")[0]
+        file = file_of(row[0])
         if file != self._file:
             self.finish()
             self._file, self._characters = file, 0

@@ -26,8 +26,8 @@ NAMES = {
     "conversation session channel scene episode episode_no",
 }
 _LISTS = ("messages", "chat_messages", "conversations", "conversation", "turns", "utterances", "dialogue", "dialog")
-#: ChatGPT's marks for the sources that it shows beside a text.
-_CITATION = re.compile(r" ?\ue200[^\ue200\ue201]*\ue201")
+#: ChatGPT's marks for the sources that it shows beside a text: private characters, or in older chats "【13†source】".
+_CITATION = re.compile(r" ?(?:\ue200[^\ue200\ue201]*\ue201|\u200b?【[\d:]+†[^【】]*】\u200b?)")
 _TREES = ("mapping", "chats", "intents")
 #: What people have written, as opposed to joins, calls and pins: Discord's types, and Slack's subtypes.
 _DISCORD_TYPES = ("Default", "Reply")
@@ -66,6 +66,11 @@ def read_records(rows: Iterable[Row], chosen: Mapping[str, str], report: Report)
     return [utterance._replace(time=time) for utterance, time in zip(utterances, times)]
 
 
+def file_of(where: str) -> str:
+    """Return the file of a row's location, such as "chat.csv, line 3"."""
+    return where.rpartition(", line")[0] or where.rpartition(", ")[0]
+
+
 def _normalized(pairs: Iterable[tuple[object, object]]) -> Record:
     return {normalize(str(key)): value for key, value in pairs}
 
@@ -80,7 +85,7 @@ def _of_row(where: str, row: Record, chosen: Mapping[str, str], own: str) -> lis
     if nested:
         return nested
     if not row.keys().isdisjoint(_names_of("speaker", chosen)):
-        file = where.rpartition(", line")[0] or where.rpartition(", ")[0]
+        file = file_of(where)
         return [(where, row, str(Path(file).parent) if "ts" in row else file)]  # Slack writes a file for each day
 
     lines = [(where, line) for line in _text_of(_field(row, "text", chosen)).split("\n")]
