@@ -156,11 +156,22 @@ def run_missing(path: Path | None, jobs: Iterable[Sequence[Any]], run: Callable[
     return rows
 
 
+def as_json(results: dict[str, Any]) -> str:
+    """Give each entry one line, and each row of a table."""
+
+    def spelled(value: object) -> str:
+        if not (isinstance(value, list) and value and isinstance(value[0], dict)):
+            return json.dumps(value)
+        return "[\n" + ",\n".join(f"  {json.dumps(row)}" for row in value) + "\n ]"
+
+    return "{\n" + ",\n".join(f" {json.dumps(key)}: {spelled(value)}" for key, value in results.items()) + "\n}\n"
+
+
 def write(path: Path | None, results: dict[str, Any], quiet: bool = False) -> None:
     """Write the results and the hardware as JSON. Do nothing if ``path`` is None."""
     if path is None:
         return
     path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps({"machine": machine(), **results}, indent=1) + "\n")
+    path.write_text(as_json({"machine": machine(), **results}))
     if not quiet:
         print(f"written to {path}")
