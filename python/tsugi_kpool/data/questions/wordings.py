@@ -1,7 +1,8 @@
 """Word the questions for a passage. They are made of its own words and those of its headings, without a model.
 
 A model that has learned them recalls a passage from any few of its words, and so also from a person's question.
-Many draws of keywords taught more reworded questions than a few, or than sentences with a gap.
+Many draws of keywords taught more reworded questions than a few, or than sentences with a gap. Questions that a small
+model writes, and neighbors of the keywords in its embedding, gained no more than the noise, and cost direct questions.
 The questions depend only on the document, so every rank and a resumed run get the same ones.
 """
 
