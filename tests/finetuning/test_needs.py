@@ -17,6 +17,7 @@ from support.chat_models import byte_tokenizer
 from support.gguf_models import save_gguf
 from tsugi_kpool import FinetuneConfig, FinetuneError
 from tsugi_kpool.__main__ import main
+from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.cli.finetuning import config_from
 from tsugi_kpool.cli.options import read_options
 from tsugi_kpool.finetuning import disk
@@ -209,3 +210,11 @@ def test_printed_command_has_every_option_but_no_key():
     printed = command.how_to_run(config, config)
     assert config_from(read_options(shlex.split(printed)[1:])) == config and "--max-length 1024" in printed
     assert "secret" not in command.how_to_run(dataclasses.replace(config, coordinator="secret@127.0.0.1:1"), config)
+
+
+@pytest.mark.skipif(torch.bfloat16 not in quantized.INT8_KERNELS, reason="this CPU does not use int8")
+def test_the_timed_layer_uses_int8_as_training_does(monkeypatch):
+    reports, use_backend = [], duration.use_backend
+    monkeypatch.setattr(duration, "use_backend", lambda *args, **kwargs: reports.append(use_backend(*args, **kwargs)))
+    assert main([*TRAIN, "--dtype", "bfloat16", "--dry-run", "--ignore-estimates"]) == 0
+    assert f"1 x {quantized.INT8_KERNELS[torch.bfloat16]}" in str(reports[0])

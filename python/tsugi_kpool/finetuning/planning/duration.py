@@ -60,12 +60,13 @@ def _time_layer(plan: Plan, tokens: int) -> float:
     has_int8 = quantized.INT8 == "auto" and dtype is not torch.float32
     with torch.random.fork_rng([]), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the model's own report has them
-        base = nn.Sequential(nn.Linear(width, 2 * width, bias=False, dtype=dtype))
-        layer = get_peft_model(base, LoraConfig(r=plan.config.lora_r, target_modules=["0"]))
-        use_backend(layer, int8="all" if has_int8 else None)
+        head = nn.Linear(2 * width, 1)  # the last layer never uses int8, so it is not the one that is timed
+        base = nn.Sequential(nn.Linear(width, 2 * width, bias=False), head).to(dtype)
+        model = get_peft_model(base, LoraConfig(r=plan.config.lora_r, target_modules=["0"]))
+        use_backend(model, int8="all" if has_int8 else None)
         x = torch.randn(tokens, width, dtype=dtype, requires_grad=True)
 
-    times: list[float] = []
+    layer, times = base[0], list[float]()
     while sum(times) < _TIMED_S or len(times) < 2:
         start = time.perf_counter()
         output = layer(x)
