@@ -39,7 +39,7 @@ def seconds_of(plan: Plan, shape: Shape, steps: int, merged_bytes: float, passes
     tokens, lengths = step_tokens(plan.config, plan.data), plan.data.train.lengths
     attention = 3 * shape.layers * plan.source.width * float((lengths**2).sum() / lengths.sum())
     recomputing = CHECKPOINTING_COST if passes.is_checkpointed else 1
-    all_tokens = (steps * tokens + _START_TOKENS) * recomputing
+    all_tokens = steps * tokens * recomputing + _START_TOKENS
     all_passes = steps * math.ceil(tokens / passes.tokens)
     packing = (all_passes * recomputing + _START_PASSES) * _PACKING_TOKENS * shape.experts
     work = all_tokens * (shape.active + shape.head / 2 + attention) + packing
