@@ -208,7 +208,7 @@ def families_table() -> str:
 
 def trl_table() -> str:
     def cell(method: str, contender: str) -> str:
-        return times(figure(f"{method}-skylake", "over_fastest_trl", contender=contender))
+        return times(figure(f"{method}-zen3", "over_fastest_trl", contender=contender))
 
     rows = [
         ["`use_backend` with TRL's defaults", cell("sft", "trl defaults + tsugi"), "not run"],

@@ -283,8 +283,14 @@ def test_readme_chart_and_its_caption_match_results():
 
 def test_readmes_results_are_those_of_the_benchmarks():
     table = (ROOT / "README.md").read_text().partition("## Install")[0]
-    figures = re.findall(r"\d\.\d+×|\d\.\d(?= GB)|1/\d+", table)
-    assert len(figures) == 6 and all(figure in (ROOT / "docs" / "benchmark.md").read_text() for figure in figures)
+    step = functools.partial(tables.figure, "trainer-zen3-compiled")
+    peaks = [step("peak_mb", contender=name) / 1000 for name in ("tsugi", "compiled")]
+    assert f"**{step('our_speedup', contender='compiled'):.1f}×** as fast" in table
+    assert "**{:.1f} GB** instead of {:.1f} GB".format(*peaks) in table
+
+    trl = [tables.figure(f"{method}-zen3", "over_fastest_trl", contender="manual") for method in ("sft", "dpo")]
+    assert "SFT is **{:.0f}×** as fast, and DPO **{:.0f}×**".format(*trl) in table
+    assert "**1/30**" in table and "1/30" in (ROOT / "docs" / "benchmark.md").read_text()
 
 
 def test_generated_tables_match_results():
