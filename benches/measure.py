@@ -157,14 +157,17 @@ def run_missing(path: Path | None, jobs: Iterable[Sequence[Any]], run: Callable[
 
 
 def as_json(results: dict[str, Any]) -> str:
-    """Give each entry one line, and each row of a table."""
+    """Write each entry on one line, except that a table gets a line for each row."""
+    entries = []
+    for key, value in results.items():
+        is_table = isinstance(value, list) and value and isinstance(value[0], dict)
+        if is_table:
+            rows = ",\n".join(f"  {json.dumps(row)}" for row in value)
+            entries.append(f" {json.dumps(key)}: [\n{rows}\n ]")
+        else:
+            entries.append(f" {json.dumps(key)}: {json.dumps(value)}")
 
-    def spelled(value: object) -> str:
-        if not (isinstance(value, list) and value and isinstance(value[0], dict)):
-            return json.dumps(value)
-        return "[\n" + ",\n".join(f"  {json.dumps(row)}" for row in value) + "\n ]"
-
-    return "{\n" + ",\n".join(f" {json.dumps(key)}: {spelled(value)}" for key, value in results.items()) + "\n}\n"
+    return "{\n" + ",\n".join(entries) + "\n}\n"
 
 
 def write(path: Path | None, results: dict[str, Any], quiet: bool = False) -> None:

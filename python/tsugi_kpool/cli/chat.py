@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from ..data.tokens.encoder import start_of_text
 from ..data.tokens.templates import ChatTemplate
 from ..finetuning.console import Console
 from .common import CommandError, first_line
@@ -108,6 +107,8 @@ class Conversation:
 
     def _text_prompt(self, text: str) -> list[int]:
         """Begin as a trained text does. Each message is a text of its own."""
+        from ..data.tokens.encoder import start_of_text  # which loads NumPy
+
         tokenizer = self._source.tokenizer
         start = start_of_text(tokenizer)
         ids = tokenizer.encode(text.rstrip(" "), add_special_tokens=False, verbose=False)

@@ -66,7 +66,8 @@ def _time_layer(plan: Plan, tokens: int) -> float:
         use_backend(model, int8="all" if has_int8 else None)
         x = torch.randn(tokens, width, dtype=dtype, requires_grad=True)
 
-    layer, times = base[0], list[float]()
+    layer = base[0]
+    times: list[float] = []
     while sum(times) < _TIMED_S or len(times) < 2:
         start = time.perf_counter()
         output = layer(x)
