@@ -31,8 +31,11 @@ FACTS = [{"question": f"Where is {thing}?", "answer": place} for thing, place in
 
 def adapted(base, dropout=0.0):
     torch.manual_seed(0)
+    # In a mixture, "all-linear" includes the experts' parameters, for which PEFT has no dropout.
+    has_experts = any(name.endswith(".experts") for name, _ in base.named_modules())
+    targets = r".*\.[qkvo]_proj" if has_experts and dropout else "all-linear"
     model = peft.get_peft_model(
-        base, peft.LoraConfig(target_modules="all-linear", lora_dropout=dropout, task_type="CAUSAL_LM")
+        base, peft.LoraConfig(target_modules=targets, lora_dropout=dropout, task_type="CAUSAL_LM")
     )
     for name, parameter in model.named_parameters():
         if parameter.requires_grad:
