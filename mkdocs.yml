@@ -63,6 +63,9 @@ nav:
       - operators.md
       - options.md
       - defaults.md
+      - coverage.md
+      - engines.md
+      - triggers.md
       - benchmark.md
       - migrating.md
       - glossary.md

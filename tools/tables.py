@@ -270,8 +270,7 @@ def trigger_table() -> str:
         "1/400 ": "variance/400",
     }
     rows = []
-    shown = {(task, ranks) for task, ranks, *_ in runs if task not in ("embeddings", "experts")}
-    for task, ranks in sorted(shown, key=lambda each: each[::-1]):
+    for task, ranks in sorted({(task, ranks) for task, ranks, *_ in runs}, key=lambda each: each[::-1]):
         ddp, *others = (
             [run[-1]["loss"] for run in runs if (*run[:2], run[4]) == (task, ranks, method)]
             for method in ("DDP", *methods.values())
@@ -344,11 +343,13 @@ def step_cost_table() -> str:
 
 
 def operators_table() -> str:
-    """Each cell has the value with 1 thread, and then that with 2."""
+    """The large cases at the default rank. Each cell has the value with 1 thread, and then that with 2."""
     runs = [json.loads((RESULTS / "operators" / f"zen5-threads-{count}.json").read_text()) for count in (1, 2)]
     columns = ["time", "rate", "limit", "eager", "compiled"]
     rows = []
     for both in zip(*(run["rows"] for run in runs), strict=True):
+        if both[0]["size"] != "large" or both[0]["rank"] not in (16, None):
+            continue
         one, two = (cells(Row(**row)) for row in both)
         measured = [_with_one_unit(one[name], two[name]).replace("x", "×").replace("us", "µs") for name in columns]
         rows.append([f"`{one['operator']}`", one["dtype"], one["shape"], *measured])
@@ -388,7 +389,7 @@ def gguf_families_table() -> str:
 
 def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
-    yield ROOT / "docs" / "gguf.md", gguf_families_table()
+    yield ROOT / "docs" / "engines.md", gguf_families_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()

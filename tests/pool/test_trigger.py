@@ -12,7 +12,7 @@ from tsugi_kpool import KPoolLoraConfig, _native, ops
 from tsugi_kpool.pool.config import TRIGGERS
 from tsugi_kpool.sync import Aggregator
 
-PAGE = Path(__file__).parents[2] / "docs" / "pool.md"
+PAGE = Path(__file__).parents[2] / "docs" / "triggers.md"
 
 
 def rule(trigger="noise_scale", threshold=3.0, **fields):

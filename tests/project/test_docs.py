@@ -290,7 +290,27 @@ def test_readmes_results_are_those_of_the_benchmarks():
 
     trl = [tables.figure(f"{method}-zen3", "over_fastest_trl", contender="manual") for method in ("sft", "dpo")]
     assert "SFT is **{:.0f}×** as fast, and DPO **{:.0f}×**".format(*trl) in table
-    assert "**1/30**" in table and "1/30" in (ROOT / "docs" / "benchmark.md").read_text()
+
+
+def test_readmes_distributed_results_are_those_of_the_benchmarks():
+    table = (ROOT / "README.md").read_text().partition("## Install")[0]
+    stragglers = table_after("| Lost time recovered |")
+    recovered = [int(cell.rstrip("%")) for mode in ("local SGD", "Trainer, local SGD") for cell in stragglers[mode]]
+    assert f"**over {min(recovered) // 10 * 10}%**" in table
+
+    sent = {method: result["megabytes"] for _, _, method, _, _, result in tables.read_lines("sync/users-epyc.jsonl")}
+    assert f"**1/{sent['DDP'] / sent['in parts']:.0f}**" in table
+
+
+def test_readmes_operator_is_that_of_the_benchmark():
+    files = (RESULTS / "operators").glob("*.json")
+    rows = [row for file in files for row in json.loads(file.read_text())["rows"]]
+    speedups = [
+        min(*row["eager_s"].values(), row["compiled_s"]) / row["seconds"]
+        for row in rows
+        if (row["operator"], row["size"]) == ("lora_delta", "large")
+    ]
+    assert f"**{min(speedups):.1f}×** to **{max(speedups):.1f}×** as fast" in (ROOT / "README.md").read_text()
 
 
 def test_generated_tables_match_results():

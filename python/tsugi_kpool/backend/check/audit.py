@@ -22,7 +22,7 @@ _INT8, _OTHER_GEMM = "int8 GEMM", "frozen GEMM"
 _INT8_EXPERTS, _OTHER_EXPERTS = "int8 experts", "experts"
 _SPARSE, _SCREENED = "sparse output layer", "screened logits"
 _ATTENTION = "16-bit attention"
-#: The relative errors up to which a call agrees. docs/layers.md has those of pretrained models.
+#: The relative errors up to which a call agrees. docs/precision.md has those of pretrained models.
 _BOUNDS = {
     _INT8: 0.06,
     _OTHER_GEMM: 0.02,
