@@ -292,7 +292,8 @@ def test_a_host_that_cannot_help_stands_by_and_saves_the_state_of_the_other(llam
     options = "--goal generalize --eval-fraction 0.2".split()
     run(1, llama, "alone", *options)
     output = run(size, llama, "ranks", *options, patch=patch + STOP, status=130)
-    assert f"{per_host} of {size} ranks take" in output and "will stand by" in output
+    plan = "1 of 2 ranks trains alone" if per_host == 1 else "2 of 4 ranks use DDP"
+    assert plan in output and "will stand by" in output
 
     assert "resuming after step 4" in run(size, llama, "ranks", *options, patch=patch)
     assert results("ranks")["tokens"] > 0 and " 0 tokens/s" not in output
