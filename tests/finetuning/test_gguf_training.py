@@ -77,7 +77,11 @@ def formats_in(path):
 @pytest.mark.parametrize("use_reentrant", [False, True])
 def test_gradients_are_those_on_the_dequantized_weights(family, dtype, bound, use_reentrant):
     """The backend draws other dropout masks than PEFT, so both models take each backend."""
-    name = write_published(family, format="Q4_K_M")
+    model, changes = OF_LLAMA_CPP[family], {}
+    if dtype is torch.bfloat16 and (experts := model.keys.get("expert_count")):
+        # Rounding would send some tokens to other experts than in float32, so each token takes all.
+        changes[f"{model.architecture}.expert_used_count"] = experts
+    name = write_published(family, format="Q4_K_M", changes=changes)
     ours = adapted(load_gguf(name, dtype=dtype)[0], 0.1)
     theirs = adapted(dequantized(load_gguf(name, dtype=torch.float32)[0]), 0.1)
     # With reentrant checkpointing, transformers drops the gradient of keys and values that later layers reuse.
@@ -228,7 +232,7 @@ def test_adapter_fits_the_original_checkpoint_and_the_merged_file(family):
     name = save_gguf(family, **({"query_pre_attn_scalar": 64} if family == "gemma2" else {}))
     ours = adapted(load_gguf(name, dtype=torch.float32)[0]).eval()
     ours.save_pretrained("lora")
-    if family == "gemma4":
+    if FAMILIES[family].model_type == "gemma4":
         base = Gemma4ForCausalLM.from_pretrained("base", key_mapping={"^model.language_model": "model"}).float()
     else:
         base = AutoModelForCausalLM.from_pretrained("base", dtype=torch.float32, attn_implementation="eager")

@@ -49,7 +49,10 @@ def test_defaults_train_every_architecture(train, name):
     result, keys = train_and_compare(train, name)
     assert name not in MULTIMODAL or all("language_model" in key for key in keys)
     assert Path("adapter/merged/config.json").read_bytes() == Path("base/config.json").read_bytes()
-    assert all("GGUF file" in warning for warning in result.warnings)
+    others = [warning for warning in result.warnings if "GGUF file" not in warning]
+    if name == "gpt_oss":
+        assert "round the limits of YaRN's ramp" in others.pop()
+    assert not others
 
 
 @pytest.mark.sample(2)
