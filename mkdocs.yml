@@ -59,7 +59,7 @@ nav:
       - notebooks/pool.ipynb
       - notebooks/gpu_report.ipynb
   - Reference:
-      - api.md
+      - API: api.md
       - operators.md
       - options.md
       - defaults.md

@@ -345,13 +345,13 @@ def step_cost_table() -> str:
 def operators_table() -> str:
     """The large cases at the default rank. Each cell has the value with 1 thread, and then that with 2."""
     runs = [json.loads((RESULTS / "operators" / f"zen5-threads-{count}.json").read_text()) for count in (1, 2)]
-    columns = ["time", "rate", "limit", "eager", "compiled"]
+    columns = ["rate", "limit", "eager", "compiled"]
     rows = []
     for both in zip(*(run["rows"] for run in runs), strict=True):
         if both[0]["size"] != "large" or both[0]["rank"] not in (16, None):
             continue
         one, two = (cells(Row(**row)) for row in both)
-        measured = [_with_one_unit(one[name], two[name]).replace("x", "×").replace("us", "µs") for name in columns]
+        measured = [_with_one_unit(one[name], two[name]).replace("x", "×") for name in columns]
         rows.append([f"`{one['operator']}`", one["dtype"], one["shape"], *measured])
     return table(["Zen 5, with 1 / 2 threads", "dtype", "shape", *columns], rows)
 
