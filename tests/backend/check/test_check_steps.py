@@ -9,7 +9,9 @@ from datasets import Dataset
 from decoders import adapted, in_blocks, wide_llama
 from support.chat_models import byte_tokenizer
 from tsugi_kpool import check_backend, use_backend
+from tsugi_kpool.backend.check import setups
 from tsugi_kpool.backend.check.audit import Audit
+from tsugi_kpool.backend.check.steps import Runner, gradient_difference, own_loss
 from tsugi_kpool.backend.frozen import quantized
 from tsugi_kpool.backend.lora import group
 from tsugi_kpool.backend.rewrites.layers import cpu_attention
@@ -73,6 +75,21 @@ def test_a_fault_in_a_kernel(path, monkeypatch, precision):
 
     monkeypatch.setattr(Audit, "_intercept", intercept)
     assert subject in differing(check_backend(model, BATCH))
+
+
+def test_rounding_of_a_mixture_covers_each_step_of_peft():
+    """Rounding sends other tokens to other experts in each step."""
+    model = wide_llama(model_type="mixtral", num_local_experts=4).bfloat16().train()
+    runner = Runner(model, BATCH, own_loss)
+    with setups.with_nonzero_adapters(model), setups.without_dropout(model):
+        plain = runner.step()
+        moved = []
+        for seed in 1, 2, 3, 4:
+            with setups.rounding_differently(model, seed):
+                moved.append(gradient_difference(runner.step(), plain))
+
+    assert len(set(moved)) == 4
+    assert check_backend(model, BATCH).gradient_rounding == pytest.approx(max(moved))
 
 
 @pytest.mark.skipif(cpu_attention.KERNELS[torch.bfloat16] == "float32", reason="this CPU attends in float32")

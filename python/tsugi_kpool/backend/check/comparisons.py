@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ..frozen.dense import is_experts
 from ..report.backend_report import BackendReport
 from . import setups
 from .audit import Audit
@@ -102,15 +103,31 @@ def _plain_steps(runner: Runner, accelerate: Accelerate) -> _Plain:
             dense = runner.step()
 
     reseeds = bool(peft.draws) and ours.draws != peft.draws  # other random numbers then count as rounding
-    with setups.rounding_differently(runner.model, 1):
-        rounded = runner.step(1 if reseeds else 0)
-    losses = [rounded.loss]
-    for seed in range(2, _LOSSES + 1):
-        with setups.rounding_differently(runner.model, seed):
-            losses.append(runner.loss(seed if reseeds else 0))
-
+    rounded, losses = _round_differently(runner, peft, reseeds)
     typical = math.hypot(*(loss - peft.loss for loss in losses)) / math.sqrt(_LOSSES)
     return _Plain(peft, rounded, ours, audited, dense, audit, max(typical, peft.resolution / 2) / (abs(peft.loss) or 1))
+
+
+def _round_differently(runner: Runner, peft: Step, reseeds: bool) -> tuple[Step, list[float]]:
+    """Return a differently rounded step of PEFT, and several such losses.
+
+    In a mixture, rounding sends a few tokens to other experts, which moves the gradient much more in some steps than in
+    others. So there, the step is the farthest of several.
+    """
+    has_experts = any(is_experts(type(module)) for module in runner.model.modules())
+    with setups.rounding_differently(runner.model, 1):
+        farthest = runner.step(1 if reseeds else 0)
+    losses = [farthest.loss]
+
+    for seed in range(2, _LOSSES + 1):
+        with setups.rounding_differently(runner.model, seed):
+            if not has_experts:
+                losses.append(runner.loss(seed if reseeds else 0))
+                continue
+            step = runner.step(seed if reseeds else 0)
+        losses.append(step.loss)
+        farthest = max(farthest, step, key=lambda each: gradient_difference(each, peft))
+    return farthest, losses
 
 
 def _compare_approximations(plain: _Plain, rounding: float) -> Iterator[Comparison]:
