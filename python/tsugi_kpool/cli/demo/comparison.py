@@ -30,6 +30,9 @@ PEFT, TSUGI = "PEFT", "tsugi-kpool"
 TOLERANCE = 1e-3
 #: The same if either run has 16-bit activations.
 TOLERANCE_16_BIT = 5e-2
+#: The same once the runs have trained apart. Adam's first steps are as large for a small gradient as for any other, so
+#: they amplify its rounding. A run in which half of the adapters get no gradient still exceeds this.
+TOLERANCE_16_BIT_TRAINING = 0.1
 WARMUP_STEPS = 2
 #: Tokens in the step that screens dtypes. An emulated dtype would need a minute for a full batch.
 SHORT_STEP_TOKENS = 32
@@ -83,7 +86,7 @@ class Comparison:
         """The allowed ``difference``, or None with dropout, where the backends draw different masks."""
         if self.dropout:
             return None
-        return TOLERANCE if self.peft.dtype == self.ours.dtype == "float32" else TOLERANCE_16_BIT
+        return TOLERANCE if self.peft.dtype == self.ours.dtype == "float32" else TOLERANCE_16_BIT_TRAINING
 
     @property
     def ratios(self) -> list[float]:
