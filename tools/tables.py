@@ -183,26 +183,27 @@ def encoders_table() -> str:
     return table(["Model and batch", *contenders], rows)
 
 
-def families(cpu: str = "zen3") -> Families:
+def families(cpu: str = "zen1") -> Families:
     rows = json.loads((RESULTS / "layers" / f"families-{cpu}.json").read_text())["families"]
     return {row.pop("family"): row for row in rows}
 
 
 def families_chart() -> str:
-    return chart(families(), "2 threads of an AMD EPYC (Zen 3, AVX2)")
+    return chart(families(), "2 threads of an AMD EPYC (Zen 1, AVX2)")
 
 
 def families_table() -> str:
-    zen1 = families("zen1")
+    zen3 = families("zen3")
     rows = []
     for name, result in families().items():
         speedup = "{speedup:.2f}× ({lowest:.2f} to {highest:.2f})".format_map(result)
         peaks = "{peak_mb:,.0f} ({peer_peak_mb:,.0f})".format_map(result)
         generation = times(result["generate"]) if "generate" in result else ""
-        over_eager, on_zen1 = f"{result['over_eager']:.2f}×", f"{zen1[name]['speedup']:.2f}×"
-        rows.append([without_size(name), speedup, over_eager, peaks, generation, on_zen1])
+        over_eager = f"{result['over_eager']:.2f}×"
+        on_zen3 = f"{zen3[name]['speedup']:.2f}×" if name in zen3 else "not run"
+        rows.append([without_size(name), speedup, over_eager, peaks, generation, on_zen3])
 
-    header = ["Family", "Speedup (range)", "Over eager PEFT", "Peak MB (PEFT)", "`generate`", "Speedup on Zen 1"]
+    header = ["Family", "Speedup (range)", "Over eager PEFT", "Peak MB (PEFT)", "`generate`", "Speedup on Zen 3"]
     return table(header, rows)
 
 

@@ -276,9 +276,8 @@ def test_readme_chart_and_its_caption_match_results():
     drawn = labels.findall(tables.CHART.read_text())
     assert len(drawn) > 3 * len(families) and drawn == labels.findall(tables.families_chart())
 
-    for cpu in "zen1", "zen3":
-        speedups = [result["speedup"] for result in tables.families(cpu).values()]
-        assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
+    speedups = [result["speedup"] for result in families.values()]
+    assert f"{min(speedups):.1f} to {max(speedups):.1f} times" in (ROOT / "README.md").read_text()
 
 
 def test_readmes_results_are_those_of_the_benchmarks():
@@ -303,7 +302,7 @@ def test_readmes_distributed_results_are_those_of_the_benchmarks():
 
 
 def test_readmes_operator_is_that_of_the_benchmark():
-    files = (RESULTS / "operators").glob("*.json")
+    files = (RESULTS / "operators").glob("zen1-*.json")
     rows = [row for file in files for row in json.loads(file.read_text())["rows"]]
     speedups = [
         min(*row["eager_s"].values(), row["compiled_s"]) / row["seconds"]
