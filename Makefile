@@ -109,7 +109,7 @@ test-all: build/tokenizers
 	TSUGI_TEST_ALL=1 $(MAKE) --no-print-directory --keep-going lint-all docs test-python test-rust test-benches test-peft test-stand-in fuzz
 
 # The checkout's native library works with every torch, so only the other packages need an environment of their own.
-LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography pytest pytest-timeout
+LATEST := torch transformers peft trl accelerate datasets sentence-transformers cryptography gguf pytest pytest-timeout
 OLDEST_TRL := trl==1.20.0
 test-latest: ready
 	test -x build/latest/bin/python || sh tools/python -m venv build/latest
