@@ -32,8 +32,8 @@ TOOLS = ROOT / "tools"
 NATIVE = ROOT / "python" / "tsugi_kpool" / "_native.abi3.so"
 
 # uv installs about 7x faster than pip. The fallback is this pip version, which can resume interrupted downloads.
-UV = "uv==0.13.15"
-PIP = "pip==26.3"
+UV = "uv==0.14.1"
+PIP = "pip==26.3.1"
 # (name, description, pip arguments, files that invalidate the stamp)
 STAGES = (
     (

@@ -98,7 +98,7 @@ class Ledger(NamedTuple):
         known = {name: value for name, value in fields.items() if name in self._fields}
         records = {each: WorkerRecord(*row[: len(WorkerRecord._fields)]) for each, row in fields["workers"].items()}
         ancestors = tuple(fields.get("ancestors", self.ancestors))
-        return self._replace(**known | {"workers": {**self.workers, **records}, "ancestors": ancestors})
+        return self._replace(**known)._replace(workers={**self.workers, **records}, ancestors=ancestors)
 
     @staticmethod
     def from_json(fields: Mapping[str, Any]) -> "Ledger":

@@ -104,7 +104,7 @@ class Audit:
             alone = named | _without_adapters(named) | {"allow_int8": int8}
             if "dx" not in alone:
                 return op(**alone)[0]
-            dx = torch.zeros_like(alone["dx"])
+            dx = torch.zeros_like(named["dx"])
             op(**alone | {"dx": dx})
             return dx
 

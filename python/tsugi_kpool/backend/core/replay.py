@@ -48,7 +48,7 @@ class _Running(threading.local):
 _running = _Running()
 
 
-def repeated(key: Hashable, value: T) -> T:
+def repeated(key: Hashable | tuple[object, ...], value: T) -> T:
     """Return the value of a condition, or in a recomputation the value that it had in the forward pass."""
     if not _is_compiling() and _running.passes:
         key = tuple(map(_weakly, key)) if type(key) is tuple else _weakly(key)

@@ -224,7 +224,8 @@ def _decisions(rows: Iterator[dict[str, Any]], last: int | None) -> list[Decisio
         if step is None or adapter is None or (last is not None and step > last):
             continue
         reason, held, sent = row.get("reason"), _count(row.get("m")) or 0, _number(row.get("bytes")) or 0.0
-        compared = [*_numbers(row, "V", "signal", "statistic", "threshold", "fired"), _layers(row.get("layers"))]
+        variance, signal, statistic, threshold, share = _numbers(row, "V", "signal", "statistic", "threshold", "fired")
+        compared = variance, signal, statistic, threshold, share, _layers(row.get("layers"))
         fired, planned = row.get("decision") == "FIRE", bool(row.get("planned"))
         found[step, adapter, reason == "fire_flush"] = Decision(step, adapter, fired, held, planned, sent, *compared)
     return sorted(found.values(), key=lambda decision: decision.step)

@@ -81,7 +81,7 @@ class Candidate:
         key = tuple(map(self._setup_of, (self.module, *parts)))
         return self.evidence.probe(self.rewrite, self.module, key, probe)
 
-    def _setup_of(self, module: nn.Module) -> Hashable:
+    def _setup_of(self, module: nn.Module) -> tuple[object, ...]:
         settings = self.evidence.survey.settings.get(self.indexes[module], ())
         shapes = (weight.shape for weight in module.parameters(recurse=False))
         functions = (id(value) for name, value in vars(module).items() if callable(value) and "forward" not in name)
