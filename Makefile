@@ -192,6 +192,7 @@ wheel: stamp
 	"$$PYO3_PYTHON" -m maturin build --release --out dist --target-dir target/wheel
 
 wheel-windows: stamp
+	$(call need-target,x86_64-pc-windows-gnu)
 	@sh tools/python tools/setup.py --venv build/wheel-environment --for-wheel
 	"$$PYO3_PYTHON" -m tools.windows.wheel
 

@@ -11,18 +11,7 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from .programs import (
-    CC,
-    CXX,
-    ROOT,
-    cached,
-    install_from_conda_forge,
-    install_from_pypi,
-    output,
-    pinned_torch,
-    require,
-    run,
-)
+from .programs import CC, CXX, ROOT, cached, install_from_pypi, output, pinned_torch, require, run
 
 TARGET = "x86_64-pc-windows-gnu"
 _WINDOWS_DLLS = ("api-ms-win-core-*", "bcryptprimitives", "kernel32", "msvcrt", "ntdll", "userenv", "ws2_32")
@@ -33,35 +22,13 @@ def newest_wheel() -> Path:
     return max((ROOT / "dist").glob("*-win_amd64.whl"), key=os.path.getmtime)
 
 
-def _standard_library() -> tuple[dict[str, str], list[str]]:
-    """Return the variables and compiler flags that build Rust's standard library, unless rustup has installed it."""
-    if Path(output("rustc", "--print", "target-libdir", "--target", TARGET)).is_dir():
-        return {}, []
-
-    print(f"windows: building Rust's standard library; `rustup target add {TARGET}` is faster", file=sys.stderr)
-    version = output("rustc", "--version").split()[1]
-    library = Path("lib/rustlib/src/rust/library")
-    unstable = {"RUSTC_BOOTSTRAP": "1"}
-
-    def fill(folder: Path) -> None:
-        install_from_conda_forge(folder, f"rust-src=={version}")
-        for name in ("rsbegin", "rsend"):  # which cargo does not build
-            source = folder / library / "rtstartup" / f"{name}.rs"
-            run("rustc", "--target", TARGET, "--emit=obj", "-o", folder / f"{name}.o", source, env=unstable)
-
-    folder = cached("rust-src", version, fill)
-    variables = {"CARGO_UNSTABLE_BUILD_STD": "std", "__CARGO_TESTS_ONLY_SRC_ROOT": str(folder / library)}
-    return unstable | variables, [f"-Lnative={folder}"]
-
-
 def _build() -> None:
     torch = cached("torch", pinned_torch(), lambda folder: install_from_pypi(folder, "--no-deps", pinned_torch()))
-    variables, flags = _standard_library()
-    flags += filter(None, os.environ.get("CARGO_ENCODED_RUSTFLAGS", "").split("\x1f"))
+    flags = [flag for flag in os.environ.get("CARGO_ENCODED_RUSTFLAGS", "").split("\x1f") if flag]
     flags.append("-Clink-arg=-Wl,--no-insert-timestamp")
 
     target = TARGET.replace("-", "_")
-    variables |= {
+    variables = {
         "CARGO_ENCODED_RUSTFLAGS": "\x1f".join(flags),
         f"CARGO_TARGET_{target.upper()}_LINKER": CC,
         f"CC_{target}": CC,
