@@ -39,7 +39,7 @@ impl Known<'_> {
                     .collect()
             })
             .collect();
-        let norms: Vec<AtomicU32> = (0..rows).map(|_| AtomicU32::new(0)).collect();
+        let norms = Vec::from_fn(rows, |_| AtomicU32::new(0));
         let cancelled = AtomicBool::new(false);
         parallel_for("dora_norms", rows, GRAIN / (r * r + 1) + 1, &|range| {
             let part = range.start * r..range.end * r;

@@ -70,7 +70,7 @@ pub fn parallel_queue(
     let next = AtomicUsize::new(0);
     parallel_for(op, threads, 1, &|_| {
         let advance = |start| (start < n).then(|| end_of(start));
-        while let Ok(start) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance) {
+        while let Ok(start) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, advance) {
             body(start..end_of(start));
         }
     })

@@ -107,7 +107,7 @@ def no_paths(wheel: Path, sdist: Path) -> str:
 
 def crates(wheel: Path, sdist: Path) -> str:
     if not shutil.which("cargo-deny"):
-        return "cargo-deny: NOT RUN, it is not installed (cargo install --locked cargo-deny)"
+        return "cargo-deny: NOT RUN, it is not installed (cargo install cargo-deny)"
     output("cargo", "deny", "check", "licenses", "bans", "sources")
     try:
         output("cargo", "deny", "check", "advisories")

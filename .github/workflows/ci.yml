@@ -23,6 +23,7 @@ jobs:
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
           sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin/
+      - run: rustup update stable
       - run: PYTHON=$(command -v python) .ci/run
 
   cross:
@@ -32,6 +33,7 @@ jobs:
       - uses: actions/checkout@9c091bb21b7c1c1d1991bb908d89e4e9dddfe3e0 # v7.0.0
         with: { persist-credentials: false }
       - run: sudo apt-get update && sudo apt-get install --yes qemu-user g++-aarch64-linux-gnu
+      - run: rustup update stable
       - run: rustup target add aarch64-unknown-linux-gnu aarch64-apple-darwin
       - run: make test-aarch64 check-macos
 
@@ -52,5 +54,7 @@ jobs:
         with: { persist-credentials: false }
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with: { python-version: "3.13" }
+      - if: matrix.build == 'native'
+        run: rustup update stable
       - run: pip install --no-cache-dir ".[train]"
       - run: python tests/project/installed.py ${{ matrix.build }}

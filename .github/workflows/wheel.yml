@@ -31,7 +31,7 @@ jobs:
       - if: inputs.target == 'wheel-windows'
         run: rustup target add x86_64-pc-windows-gnu
       - if: inputs.target == 'release-check'
-        run: cargo install --locked cargo-deny
+        run: cargo install cargo-deny
       - run: make "$TARGET"
         env: { TARGET: "${{ inputs.target }}" }
       - name: Install the source distribution without the CUDA kernels

@@ -235,10 +235,7 @@ mod tests {
         for_any(300, |router, step, _| {
             let active = router.select(step);
             assert_eq!(active.len(), router.k);
-            assert!(
-                active.windows(2).all(|pair| pair[0] < pair[1]),
-                "{active:?}"
-            );
+            assert!(active.array_windows().all(|[a, b]| a < b), "{active:?}");
             assert!(active.iter().all(|&i| i < router.n));
         });
     }

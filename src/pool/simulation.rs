@@ -678,7 +678,7 @@ mod tests {
         .map(|method| run(fleet, method).pace)
         .collect();
         assert!(
-            paces.windows(2).all(|pair| pair[0] < pair[1] * 1.01),
+            paces.array_windows().all(|[a, b]| *a < b * 1.01),
             "{paces:?}"
         );
         close(paces[4], 1.0 / 1.03, 0.01); // no waiting: only slow steps reduce pace

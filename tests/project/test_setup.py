@@ -46,15 +46,15 @@ def one_sentence(missing: list[str], *words: str) -> None:
 
 def test_all_missing_prerequisites_are_reported(bare, tmp_path):
     missing = setup.missing_prerequisites(tmp_path / "venv")
-    one_sentence(missing, "cargo was not found", "1.89")
+    one_sentence(missing, "cargo was not found", "1.100")
     one_sentence(missing, "C++ compiler", "apt-get install g++")
 
 
 def test_old_rust_reports_required_version(bare):
-    program(bare, "cargo", "cargo 1.70.0 (aaaa 2023-01-01)")
-    program(bare, "rustc", "rustc 1.70.0 (aaaa 2023-01-01)")
-    one_sentence(setup.missing_rust(), "rustc 1.70.0 is too old", "1.89")
-    program(bare, "rustc", "rustc 1.89.0 (aaaa 2025-01-01)")
+    program(bare, "cargo", "cargo 1.99.1 (aaaa 2026-10-15)")
+    program(bare, "rustc", "rustc 1.99.1 (aaaa 2026-10-15)")
+    one_sentence(setup.missing_rust(), "rustc 1.99.1 is too old", "1.100")
+    program(bare, "rustc", "rustc 1.100.0 (aaaa 2026-11-12)")
     assert setup.missing_rust() == []
 
 

@@ -130,7 +130,7 @@ impl Attention<'_> {
                 .zip(values)
                 .map(|(keys, values)| KeysAndValues { keys, values }))
         };
-        let heads: Vec<_> = (0..self.kv_heads()).map(|_| Shared::new(tasks)).collect();
+        let heads = Vec::from_fn(self.kv_heads(), |_| Shared::new(tasks));
 
         // Threads that share a head would wait while one loads it. So the place before its tasks loads the next head.
         let places = tasks + usize::from(tasks > 1 && threads() > 1);

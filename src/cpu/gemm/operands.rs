@@ -395,13 +395,14 @@ fn dot<E: Stored, T: Real>(source: &[Loose<E>], line: &[T], buffer: &mut [T; NC_
     let mut sums = [T::default(); SUMS];
     for (from, with) in source.chunks(NC_FEW).zip(line.chunks(NC_FEW)) {
         let wide = widened(from, buffer);
-        let (mut a, mut b) = (wide.chunks_exact(SUMS), with.chunks_exact(SUMS));
-        for (a, b) in a.by_ref().zip(b.by_ref()) {
+        let (a, rest_of_a) = wide.as_chunks::<SUMS>();
+        let (b, rest_of_b) = with.as_chunks::<SUMS>();
+        for (a, b) in a.iter().zip(b) {
             for i in 0..SUMS {
                 sums[i] = sums[i] + a[i] * b[i];
             }
         }
-        for (i, (a, b)) in a.remainder().iter().zip(b.remainder()).enumerate() {
+        for (i, (a, b)) in rest_of_a.iter().zip(rest_of_b).enumerate() {
             sums[i] = sums[i] + *a * *b;
         }
     }

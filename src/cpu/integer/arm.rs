@@ -5,7 +5,7 @@
 
 use super::pack::Packed;
 use super::{LINES, STRIPS, Shape, Tile};
-use std::arch::{aarch64::*, asm};
+use std::arch::aarch64::*;
 
 /// Adds `x weight` to at least the first `shape.rows` by `shape.columns` of `tile`, in pieces of 4 rows by 16 columns.
 #[target_feature(enable = "dotprod")]
@@ -25,7 +25,7 @@ pub(super) fn multiply<const WORDS: usize>(
             let mut sums = [[vdupq_n_s32(0); 4]; 4];
             for (x, weight) in x.words.iter().zip(&weight.words).take(shape.words) {
                 let x = bytemuck::cast(x.as_chunks::<4>().0[row / 4]);
-                let weight: [int32x4_t; 4] = bytemuck::cast(*weight);
+                let weight: [int8x16_t; 4] = bytemuck::cast(*weight);
                 for j in 0..4 {
                     dot(&mut sums[j], weight[j], x);
                 }
@@ -46,24 +46,12 @@ pub(super) fn multiply<const WORDS: usize>(
     }
 }
 
-/// Adds the dot products of word `i` of `x` with each word of `weight` to `sums[i]`. The intrinsic is not stable in Rust 1.89.
+/// Adds the dot products of word `i` of `x` with each word of `weight` to `sums[i]`.
 #[target_feature(enable = "dotprod")]
 #[inline]
-fn dot(sums: &mut [int32x4_t; 4], weight: int32x4_t, x: int32x4_t) {
-    // SAFETY: only the named registers are used.
-    unsafe {
-        asm!(
-            "sdot {0:v}.4s, {weight:v}.16b, {x:v}.4b[0]",
-            "sdot {1:v}.4s, {weight:v}.16b, {x:v}.4b[1]",
-            "sdot {2:v}.4s, {weight:v}.16b, {x:v}.4b[2]",
-            "sdot {3:v}.4s, {weight:v}.16b, {x:v}.4b[3]",
-            inout(vreg) sums[0],
-            inout(vreg) sums[1],
-            inout(vreg) sums[2],
-            inout(vreg) sums[3],
-            weight = in(vreg) weight,
-            x = in(vreg) x,
-            options(pure, nomem, nostack, preserves_flags),
-        );
-    }
+fn dot(sums: &mut [int32x4_t; 4], weight: int8x16_t, x: int8x16_t) {
+    sums[0] = vdotq_laneq_s32::<0>(sums[0], weight, x);
+    sums[1] = vdotq_laneq_s32::<1>(sums[1], weight, x);
+    sums[2] = vdotq_laneq_s32::<2>(sums[2], weight, x);
+    sums[3] = vdotq_laneq_s32::<3>(sums[3], weight, x);
 }

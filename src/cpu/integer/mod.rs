@@ -202,7 +202,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         let (is_kept, mut temporary) = (kept.is_some(), Vec::new());
         let slots = kept.unwrap_or(&mut temporary);
         slots.resize_with(groups * if is_kept { passes } else { 1 }, Slot::default);
-        let failed: Vec<_> = (0..groups).map(|_| false.into()).collect();
+        let failed = Vec::from_fn(groups, |_| false.into());
         let mut partial = room::<Tile>(op, if k > step { groups * panels } else { 0 })?;
         let mut x = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
 

@@ -196,8 +196,8 @@ impl ChunkGradient {
         ];
         let count = if chunk.scan.rule == Rule::Delta { 2 } else { 1 };
         for (reader, grad, sign, sum) in readers.into_iter().take(count) {
-            for row in 0..length {
-                let factor = sign * chunk.from_start[row];
+            for (row, from_start) in chunk.from_start[..length].iter().enumerate() {
+                let factor = sign * from_start;
                 set_scaled(
                     simd,
                     self.d_read.row_mut(row),

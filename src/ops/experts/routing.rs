@@ -41,7 +41,7 @@ pub(super) fn groups(
         expert,
         choices: Vec::new(),
     };
-    let mut groups: Vec<_> = (0..experts).map(empty).collect();
+    let mut groups = Vec::from_fn(experts, empty);
     for (position, expert) in indices.iter().enumerate() {
         groups[*expert as usize].choices.push(Choice {
             token: position / per_token,

@@ -141,9 +141,8 @@ impl Tokens {
 
 /// Picks one row from each of [`SAMPLE`] equal parts. A fixed offset could hit the same position of every sequence.
 fn sampled_rows(count: usize) -> impl Iterator<Item = usize> {
-    const GOLDEN_RATIO: f64 = 1.618_033_988_749_895;
     (0..SAMPLE).map(move |part| {
-        let offset = ((part * part) as f64 * GOLDEN_RATIO).fract();
+        let offset = ((part * part) as f64 * std::f64::consts::GOLDEN_RATIO).fract();
         (part * count + (offset * count as f64) as usize) / SAMPLE
     })
 }

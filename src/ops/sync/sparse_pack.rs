@@ -180,7 +180,8 @@ fn measure_run_avx2(
 ) {
     use std::arch::x86_64::__m256;
     let avx = simd.avx;
-    for (i, blocks) in values.as_chunks::<BLOCK>().0.chunks_exact(8).enumerate() {
+    let (blocks, _) = values.as_chunks::<BLOCK>();
+    for (i, blocks) in blocks.as_chunks::<8>().0.iter().enumerate() {
         let mut v = [avx._mm256_setzero_ps(); 8];
         for j in 0..8 {
             let block: __m256 = pulp::cast(blocks[j]);

@@ -99,9 +99,8 @@ fn by_squares<const T: bool>(
                 {
                     multiply(&of_left, of_right, &mut sums);
                     for (row, sums) in rows.clone().zip(&sums.0) {
-                        let to =
-                            out.row_mut(first_row + row)[columns.clone()].chunks_exact_mut(ROWS);
-                        for (index, to) in to.enumerate() {
+                        let to = &mut out.row_mut(first_row + row)[columns.clone()];
+                        for (index, to) in to.as_chunks_mut::<ROWS>().0.iter_mut().enumerate() {
                             let sums = [simd.load(&sums[index * ROWS..]).register()];
                             // SAFETY: `to` is one vector, whose factors exist (asserted above).
                             unsafe {

@@ -466,7 +466,7 @@ impl Call {
         };
         let a = experts.iter().enumerate().map(|(i, &e)| {
             let of_k = |k: usize| direct(&self.a[k], e).unwrap_or_else(|| line(i, a_start[k], lda));
-            (0..self.a.len()).map(of_k).collect()
+            Vec::from_fn(self.a.len(), of_k)
         });
         let b = (0..experts.len()).map(|i| line(i, 0, ldb));
         Ok(Gathered {
