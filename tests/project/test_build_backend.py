@@ -22,7 +22,7 @@ def host(monkeypatch):
     """Return a function that describes the build machine."""
 
     def describe(
-        machine="x86_64", libc="glibc", programs=("cargo", "c++"), build="", rust="1.95.0", standard="202002L"
+        machine="x86_64", libc="glibc", programs=("cargo", "c++"), build="", rust="1.100.1", standard="202002L"
     ):
         monkeypatch.setattr(backend, "_output", lambda name, *_, **__: f"cargo {rust}" if name == "cargo" else standard)
         monkeypatch.setattr(backend.platform, "machine", lambda: machine)
@@ -44,7 +44,7 @@ def host(monkeypatch):
         ({"build": "python"}, "python"),
         ({"programs": ["cargo"]}, "python"),
         ({"programs": ["c++"]}, "python"),
-        ({"rust": "1.75.0"}, "python"),
+        ({"rust": "1.99.1"}, "python"),
         ({"rust": "1.100.0"}, "cuda"),
         ({"standard": ""}, "python"),
         ({"libc": "musl"}, "python"),
