@@ -3,7 +3,6 @@
 import array
 import hashlib
 import json
-import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -21,6 +20,7 @@ from ..data.rows.targets.answers import TargetColumn
 from ..data.rows.targets.column import Target, TargetKind
 from ..data.rows.trained import Trained, TrainedColumns
 from ..data.tokens.earlier import to_earlier_example
+from ..util.spool import temporary_file
 from .config import RUN_FORMAT, FinetuneConfig
 from .console import Console
 
@@ -45,7 +45,7 @@ class Examples:
     ):
         self.name, self.report = name_of(source), Report()
         self.format = trained.run_format if trained else FORMATS[config.run_format or RUN_FORMAT]
-        self._file, self._offsets = tempfile.TemporaryFile(), array.array("q", [0])
+        self._file, self._offsets = temporary_file(self), array.array("q", [0])
         self.count, self.texts, digest, systems = 0, 0, hashlib.blake2b(digest_size=8), Counter[str]()
         toolsets = Counter[str]()
         chosen = config.columns or {}

@@ -1,17 +1,31 @@
-"""A list that keeps its items in a temporary file."""
+"""Temporary files that hold an object's data, and a list that keeps its items in one."""
 
+import contextlib
 import os
 import pickle
 import tempfile
+import weakref
 from collections.abc import Iterator
-from typing import Generic, TypeVar
+from typing import BinaryIO, Generic, TypeVar
 
 T = TypeVar("T")
 
 
+def temporary_file(owner: object) -> BinaryIO:
+    """Return an unnamed file that is closed when ``owner`` is garbage collected."""
+    file = tempfile.TemporaryFile()
+    weakref.finalize(owner, _discard, file)
+    return file
+
+
+def _discard(file: BinaryIO) -> None:
+    with contextlib.suppress(OSError):  # closing writes the buffer, which fails on a full disk
+        file.close()
+
+
 class Spool(Generic[T]):
     def __init__(self) -> None:
-        self._file, self._count = tempfile.TemporaryFile(), 0
+        self._file, self._count = temporary_file(self), 0
 
     def append(self, item: T) -> None:
         self._file.seek(0, os.SEEK_END)

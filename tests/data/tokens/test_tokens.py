@@ -124,6 +124,19 @@ def test_held_out_size_is_bounded():
     assert split(range(50), 0)[1] == []
 
 
+@pytest.mark.filterwarnings("error")
+def test_file_is_closed_with_the_last_subset_of_its_store():
+    store = TokenStore()
+    for row in range(4):
+        store.add(Tokens(np.array([0, row]), np.array([False, True])), row)
+    file, subset = store._file, store.sample(3).sample(2)
+
+    del store
+    assert subset[1].ids.tolist() == [0, 1]
+    del subset
+    assert file.closed
+
+
 def test_examples_of_one_conversation_stay_together():
     store = TokenStore()
     for row, part in itertools.product(range(20), range(3)):

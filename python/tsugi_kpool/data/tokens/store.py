@@ -4,10 +4,10 @@ import array
 import copy
 import hashlib
 import os
-import tempfile
 
 import numpy as np
 
+from ...util.spool import temporary_file
 from .encoder import Tokens
 
 
@@ -19,8 +19,9 @@ class TokenStore:
     """A map-style data set of ``Tokens``. Only an index of 32 bytes per example stays in memory."""
 
     def __init__(self) -> None:
-        self._file, self._entries = tempfile.TemporaryFile(), array.array("q")
+        self._file, self._entries = temporary_file(self), array.array("q")
         self._selected: np.ndarray | None = None
+        self._parent: TokenStore | None = None  # a subset shares the file of its parent, which must stay alive
         self.trained_tokens = 0
 
     def add(self, example: Tokens, row: int, identity: bytes | None = None) -> None:
@@ -84,6 +85,7 @@ class TokenStore:
     def _select(self, rows: np.ndarray) -> "TokenStore":
         subset = copy.copy(self)
         subset._selected = self._index[rows]
+        subset._parent = self
         return subset
 
 
