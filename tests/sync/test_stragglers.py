@@ -24,6 +24,7 @@ from tsugi_kpool.__main__ import main
 from tsugi_kpool.comm import wire
 from tsugi_kpool.comm.ranks import Ranks
 from tsugi_kpool.sync import lead
+from tsugi_kpool.sync.pacing import Pacing
 
 pytestmark = pytest.mark.long("starts ranks")
 
@@ -122,6 +123,7 @@ def bounded(rank, folder):
     log = logging.getLogger("tsugi_kpool.sync.ahead")
     with (
         mock.patch.multiple(lead, MAX_LEAD_STEPS=20, _FIRST_LEAD_STEPS=20),
+        mock.patch.object(Pacing, "link", math.inf),  # a slow link adds to the lead, and so would a busy machine
         mock.patch.object(log, "warning", side_effect=notice) as said,
     ):
         run, furthest = Run(), None
