@@ -178,8 +178,11 @@ def test_diverging_backends_fail(run, monkeypatch, loaded):
     step = comparison.Runner.step
 
     def disturbed(self, batch, active):
-        if self.backend == TSUGI:
-            batch = batch.flip(-1) if torch.is_tensor(batch) else batch | {"input_ids": batch["input_ids"].flip(-1)}
+        """Teach our backend the reversed text, or the same answer to every chat."""
+        if self.backend == TSUGI and torch.is_tensor(batch):
+            batch = batch.flip(-1)
+        elif self.backend == TSUGI:
+            batch = batch | {"labels": batch["labels"].clamp(max=1)}
         return step(self, batch, active)
 
     monkeypatch.setattr(comparison.Runner, "step", disturbed)
