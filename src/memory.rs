@@ -40,7 +40,7 @@ impl Facts<'_> {
         }
         let (lowest, highest) = reach(self.sizes, self.strides);
         let offset = i128::from(self.storage_offset);
-        let room = i128::from(self.storage_bytes) / self.element_bytes as i128;
+        let room = i128::from(self.storage_bytes / self.element_bytes as i64);
         if offset + lowest < 0 || offset + highest >= room {
             return refuse(format!(
                 "is {} with strides {:?} from element {} of its storage on, which has {} bytes only: the storage was freed or resized under it",
@@ -207,7 +207,7 @@ struct Term {
 
 /// Returns whether a view has internal overlap.
 fn overlaps_itself(view: &Facts<'_>) -> bool {
-    if view.sizes.contains(&0) {
+    if view.sizes.contains(&0) || is_contiguous(view) {
         return false;
     }
     let dims: Vec<Term> = view
@@ -235,6 +235,15 @@ fn overlaps_itself(view: &Facts<'_>) -> bool {
         let offset: i128 = rest.map(|term| term.step * term.most).sum();
         can_sum_to(terms, offset - dim.step)
     })
+}
+
+/// The usual layout needs no search, which an operator on hundreds of tensors would notice.
+fn is_contiguous(view: &Facts<'_>) -> bool {
+    let mut dims = view.sizes.iter().zip(view.strides).rev();
+    dims.try_fold(1, |step, (&size, &stride)| {
+        (size == 1 || stride == step).then_some(step * size)
+    })
+    .is_some()
 }
 
 /// Whether two views share a byte.

@@ -562,7 +562,11 @@ pub fn shape(sizes: &[i64]) -> String {
 }
 
 /// Fails unless the tensor has one of the four supported floating dtypes.
-pub fn require_float(op: &'static str, name: &str, tensor: &TensorRef<'_>) -> Result<()> {
+pub fn require_float(
+    op: &'static str,
+    name: impl std::fmt::Display,
+    tensor: &TensorRef<'_>,
+) -> Result<()> {
     if tensor.dtype().is_float() {
         return Ok(());
     }

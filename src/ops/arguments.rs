@@ -4,6 +4,7 @@ use crate::error::{Error, Result};
 use crate::philox::Dropout;
 use crate::refuse;
 use crate::tensor::{DType, Device, Mat, MatMut, TensorRef, require_float, shape};
+use std::fmt::Display;
 use std::ops::Range;
 
 /// Maximum adapters per call: the adapter index occupies 16 bits of the dropout counter.
@@ -106,10 +107,10 @@ pub(crate) fn rows(op: &'static str, name: &str, tensor: &TensorRef<'_>) -> Resu
 /// Checks that two arguments have the same shape.
 pub(crate) fn same_shape(
     op: &'static str,
-    name: &str,
+    name: impl Display,
     tensor: &TensorRef<'_>,
     other: &TensorRef<'_>,
-    reference: &str,
+    reference: impl Display,
 ) -> Result<()> {
     if tensor.sizes() == other.sizes() {
         return Ok(());
@@ -168,7 +169,7 @@ pub(crate) fn matrix_of_ranks(
 
 pub(crate) fn same_device(
     op: &'static str,
-    name: &str,
+    name: impl Display,
     tensor: &TensorRef<'_>,
     device: Device,
     reference: &str,

@@ -62,13 +62,14 @@ pub fn check(
                 s.strides()
             );
         }
-        same_device(op, &format!("sum[{k}]"), s, stats.device(), "stats")?;
+        let (sum_k, grad_k) = (format_args!("sum[{k}]"), format_args!("grad[{k}]"));
+        same_device(op, sum_k, s, stats.device(), "stats")?;
         let Some(g) = grad.map(|grad| &grad[k]) else {
             continue;
         };
-        require_float(op, &format!("grad[{k}]"), g)?;
-        same_device(op, &format!("grad[{k}]"), g, stats.device(), "stats")?;
-        same_shape(op, &format!("sum[{k}]"), s, g, &format!("grad[{k}]"))?;
+        require_float(op, grad_k, g)?;
+        same_device(op, grad_k, g, stats.device(), "stats")?;
+        same_shape(op, sum_k, s, g, grad_k)?;
     }
     Ok(())
 }
