@@ -6,8 +6,7 @@
 // itself a sample, so the variance is at least about its squared distance from the mean divided by `filled`. Sums over slots are fp32
 // for inputs up to fp32, and sums across elements are fp64. A second launch reduces the blocks in order.
 //
-// H100, 32 slots of 13.6 M bf16 elements: 870 MB, 290 us at 3.0 TB/s. Each thread handles eight columns: 16 bytes per slot with 4 slots
-// in flight is 64 bytes per thread, or 48 KB per SM at 768 threads.
+// Each thread handles eight columns, and loads 128 bytes of them before it uses any, which hides the memory's latency.
 #include "common.cuh"
 
 namespace tsugi {
@@ -52,9 +51,19 @@ TSUGI_DEVICE void buffer_variance(const VarianceParams& p) {
       }
     };
     if (aligned && valid >= 8) {  // hoisted: a branch per load would serialize the loads
+      constexpr int AHEAD = 16 / sizeof(T);
       const Eight<T> origin = load_eight(first, 8, true);
-#pragma unroll 4
-      for (int s = 1; s < p.filled; ++s) add(load_eight(first + s * p.slot_stride, 8, true), origin);
+#pragma unroll 1
+      for (int s = 1; s < p.filled; s += AHEAD) {
+        Eight<T> slots[AHEAD];
+#pragma unroll
+        for (int i = 0; i < AHEAD; ++i) {
+          // Slot 0 adds nothing, so it stands for those beyond the last.
+          slots[i] = load_eight(first + (s + i < p.filled ? s + i : 0) * p.slot_stride, 8, true);
+        }
+#pragma unroll
+        for (int i = 0; i < AHEAD; ++i) add(slots[i], origin);
+      }
     } else {
       const Eight<T> origin = load_eight(first, valid, aligned);
 #pragma unroll 1

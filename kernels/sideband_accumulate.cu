@@ -8,9 +8,8 @@
 // from L2), and its block 0 reduces the sums in order and writes the scalars. Every block reads all flags, so there is no
 // inter-block waiting, cooperative launch, atomic counter or memset.
 //
-// H100, r=16 on every linear of Llama-3-8B, 42 M elements, bf16: g 84 MB read twice, S 168 MB read and written: 504 MB, 168 us
-// at 3.0 TB/s, against 420 MB and 140 us for one pass over g. Up to about 20 M elements, the second read of g hits L2 (50 MB),
-// for 10 B per element. 8 elements per thread, 16-byte accesses, 2 half-chunks in flight; 2 x 264 blocks of 256 threads.
+// With bf16 gradients, an element moves 12 bytes: g is read twice, and S is read and written. Up to about 20 M elements,
+// the second read of g hits the L2 of an H100 (50 MB).
 #include "tensor_table.cuh"
 
 namespace tsugi {
@@ -34,18 +33,16 @@ TSUGI_DEVICE void sideband_inspect(const AccumulateParams& p) {
   SHARED_ARRAY(double, scratch, TABLE_THREADS / 32);
   SHARED_ARRAY(int, bad, TABLE_THREADS / 32);
   double squares = 0;
-  bool finite = true;
-  each_eight(p.table, [&](int tensor, long long at, long long valid) {
-    const T* grad = static_cast<const T*>(p.table.grad[tensor]);
-    const Eight<T> g = load_eight(grad + at, valid, aligned_pointer(grad));
+  auto load = [&](const Place& place) { return place.load<T>(p.table.grad); };
+  each_eight(p.table, load, [&](const Place&, const Eight<T>& g) {
 #pragma unroll
     for (int i = 0; i < 8; ++i) {
       const float v = static_cast<float>(get_element(g, i));  // rounded as in S
-      finite = finite && (float_bits(v) & 0x7f800000u) != 0x7f800000u;
       squares += static_cast<double>(v) * static_cast<double>(v);
     }
   });
-  const unsigned votes = __ballot_sync(0xffffffffu, !finite);
+  // The squares of finite floats cannot overflow a double, so only an infinity or a NaN makes the sum non-finite.
+  const unsigned votes = __ballot_sync(0xffffffffu, !(squares < static_cast<double>(bits_float(0x7f800000u))));
   if (threadIdx.x % 32 == 0) bad[threadIdx.x / 32] = votes != 0;
   squares = block_sum(squares, scratch);  // includes a barrier
   if (threadIdx.x == 0) {
@@ -83,19 +80,17 @@ TSUGI_DEVICE void sideband_accumulate(const AccumulateParams& p) {
   }
   if (!finite && !p.zero_grad) return;
   const float weight = static_cast<float>(p.weight);
-  each_eight(p.table, [&](int tensor, long long at, long long valid) {
-    T* grad = static_cast<T*>(p.table.grad[tensor]);
-    float* sum = static_cast<float*>(p.table.sum[tensor]);
-    const bool grad_aligned = aligned_pointer(grad), sum_aligned = aligned_pointer(sum);
-    if (finite) {
-      const Eight<T> g = load_eight(grad + at, valid, grad_aligned);
-      const Eight<float> s = load_eight(sum + at, valid, sum_aligned);
-      float v[8];
+  struct Both {
+    Eight<T> g;
+    Eight<float> s;
+  };
+  auto load = [&](const Place& place) { return Both{place.load<T>(p.table.grad), place.load<float>(p.table.sum)}; };
+  each_eight(p.table, load, [&](const Place& place, const Both& old) {
+    float v[8];
 #pragma unroll
-      for (int i = 0; i < 8; ++i) v[i] = get_element(s, i) + weight * static_cast<float>(get_element(g, i));
-      store_eight(sum + at, pack_eight<float>(v), valid, sum_aligned);
-    }
-    if (p.zero_grad) store_eight(grad + at, Eight<T>{}, valid, grad_aligned);
+    for (int i = 0; i < 8; ++i) v[i] = get_element(old.s, i) + weight * static_cast<float>(get_element(old.g, i));
+    if (finite) place.store(p.table.sum, pack_eight<float>(v));
+    if (p.zero_grad) place.store(p.table.grad, Eight<T>{});
   });
 }
 

@@ -2,7 +2,7 @@
 //
 //   g[i] = scale * S[i];  S[i] = 0;  stats[0..8) = 0
 //
-// H100, 42 M elements, bf16: S read and written, g written: 420 MB, 140 us at 3.0 TB/s. Persistent blocks, 16-byte accesses.
+// With bf16 gradients, an element moves 10 bytes: S is read and written, and g is written.
 #include "tensor_table.cuh"
 
 namespace tsugi {
@@ -19,16 +19,13 @@ template <class T>
 TSUGI_DEVICE void sideband_drain(const DrainParams& p) {
   if (blockIdx.x == 0 && threadIdx.x < STATS_FIELDS) p.stats[threadIdx.x] = 0.0;
   const float scale = static_cast<float>(p.scale);
-  each_eight(p.table, [&](int tensor, long long at, long long valid) {
-    T* grad = static_cast<T*>(p.table.grad[tensor]);
-    float* sum = static_cast<float*>(p.table.sum[tensor]);
-    const bool sum_aligned = aligned_pointer(sum);
-    const Eight<float> s = load_eight(sum + at, valid, sum_aligned);
+  auto load = [&](const Place& place) { return place.load<float>(p.table.sum); };
+  each_eight(p.table, load, [&](const Place& place, const Eight<float>& s) {
     float v[8];
 #pragma unroll
     for (int i = 0; i < 8; ++i) v[i] = scale * get_element(s, i);
-    store_eight(grad + at, pack_eight<T>(v), valid, aligned_pointer(grad));
-    store_eight(sum + at, Eight<float>{}, valid, sum_aligned);
+    place.store(p.table.grad, pack_eight<T>(v));
+    place.store(p.table.sum, Eight<float>{});
   });
 }
 

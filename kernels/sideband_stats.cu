@@ -3,9 +3,8 @@
 //   norm2 = sum S[i]^2;   out = (m, n, Q, norm2, V, P, numel, nonfinite)
 //   V = max(0, (Q - norm2 / n) / (n - n2 / n)), +inf where m < 2;   P = norm2 / n^2, 0 where n = 0
 //
-// Two launches: `norm` writes one fp64 sum per block, and the single-block `finish` reduces them in order. H100, 42 M elements:
-// S is 168 MB, 56 us at 3.0 TB/s. The 42 M fp64 conversions and FMAs take 12 us on a data-centre GPU, hidden behind memory
-// traffic, and keep V accurate to 1e-12 when the signal is 1e3 times the noise.
+// Two launches: `norm` writes one fp64 sum per block, and the single-block `finish` reduces them in order. The sums
+// in fp64 keep V accurate to 1e-12 when the signal is 1e3 times the noise. On a data center GPU, memory traffic hides them.
 #include "tensor_table.cuh"
 
 namespace tsugi {
@@ -31,9 +30,8 @@ static_assert(sizeof(StatsParams) == 16416 && sizeof(StatsFinishParams) == 40, "
 TSUGI_DEVICE void sideband_norm(const StatsParams& p) {
   SHARED_ARRAY(double, scratch, TABLE_THREADS / 32);
   double squares = 0;
-  each_eight(p.table, [&](int tensor, long long at, long long valid) {
-    const float* sum = static_cast<const float*>(p.table.sum[tensor]);
-    const Eight<float> s = load_eight(sum + at, valid, aligned_pointer(sum));
+  auto load = [&](const Place& place) { return place.load<float>(p.table.sum); };
+  each_eight(p.table, load, [&](const Place&, const Eight<float>& s) {
 #pragma unroll
     for (int i = 0; i < 8; ++i) {
       const double v = static_cast<double>(get_element(s, i));

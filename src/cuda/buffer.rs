@@ -208,9 +208,10 @@ pub fn variance(machine: &dyn Machine, ring: Mat, filled: usize, out: *mut c_voi
     }
     // Each thread handles eight columns at a time. An empty input still launches one block, which writes 0.
     let groups = if filled < 2 { 0 } else { ring.cols.div_ceil(8) };
+    // An SM holds two or three blocks, so six make whole waves.
     let blocks = groups
         .div_ceil(VARIANCE_THREADS)
-        .clamp(1, machine.processors() * 8);
+        .clamp(1, machine.processors() * 6);
     let partial = machine.scratch(op, blocks * size_of::<f64>())?;
     let p = VarianceParams {
         ring: ring.data().cast(),

@@ -234,7 +234,7 @@ void variances() {
 
 int main() {
   for (int shift : {0, 1}) {
-    const std::vector<long long> sizes{1, 127, 0, 129, 4096, 9001, 8 * 256};
+    const std::vector<long long> sizes{1, 127, 0, 129, 4096, 9001, 8 * 256, TABLE_CHUNK + 8 * 300};
     accumulate_and_drain<bf16>(sizes, shift);
     accumulate_and_drain<f16>(sizes, shift);
     accumulate_and_drain<float>(sizes, shift);
