@@ -1,7 +1,7 @@
 # Each target runs the setup that it needs. VENV=DIR shares an environment between checkouts.
 
 VENV ?= .venv
-# Arguments for demo, doctor, run and gpu: make demo ARGS="--steps 20 --device cuda"
+# Arguments for demo, doctor, run and the targets for GPUs: make demo ARGS="--steps 20 --device cuda"
 ARGS ?=
 
 VENV_DIR := $(if $(filter /%,$(VENV)),$(VENV),$(CURDIR)/$(VENV))
@@ -9,8 +9,6 @@ PY := "$(VENV_DIR)/bin/python"
 # $(STAGE) NAME COMMAND ... runs the command and prints its time.
 STAGE := tools/stage
 
-# Without a native library in this checkout, `make gpu` uses a wheel from the caller's path.
-CALLERS_PATH := $(PYTHONPATH)
 # This checkout's package takes precedence over an installed one.
 export PYTHONPATH := $(CURDIR)/python$(if $(PYTHONPATH),:$(PYTHONPATH))
 # Always cache the environment's bytecode.
@@ -23,7 +21,7 @@ export PYO3_PYTHON := $(VENV_DIR)/bin/python
 .DEFAULT_GOAL := help
 # Targets share cargo's build directory, and each already uses all cores.
 .NOTPARALLEL:
-.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu stamp wheel wheel-windows wheel-python test-windows release-check docs clean
+.PHONY: help setup ready packages demo doctor run test test-long test-all test-latest lint lint-all test-rust test-benches test-python test-peft test-kernels verify-ptx test-stand-in gpu-coverage test-matrix test-aarch64 check-macos bench fuzz mutants gpu gpu-pack gpu-rehearsal stamp wheel wheel-windows wheel-python test-windows release-check docs clean
 
 help:
 	@echo "make demo          fine-tune a small model with and without tsugi-kpool, and compare speed, memory and loss"
@@ -35,7 +33,9 @@ help:
 	@echo "make bench         time every operator, the Rust kernels and a LoRA layer, against plain torch and PEFT"
 	@echo "make fuzz          fuzz the message parsers for FUZZ_SECONDS=60 per target"
 	@echo "make mutants       mutation testing of the sideband crate, or of FILES=\"src/pool/trigger.rs ...\" (needs cargo-mutants)"
-	@echo "make gpu           verify, benchmark and sanitize the CUDA kernels on this machine's GPU (needs no Rust)"
+	@echo "make gpu           check the CUDA kernels on this machine's GPU, and time whole steps beside Unsloth and PEFT"
+	@echo "make gpu-pack      pack what make gpu needs for a machine without a network: ARGS=\"--python 3.12\""
+	@echo "make gpu-rehearsal run make gpu with tiny models on a stand-in GPU"
 	@echo "make doctor        check the installation and each device"
 	@echo "make run           run a tsugi-kpool command: make run ARGS=\"bench --help\""
 	@echo "make wheel         build this platform's native wheel into dist/"
@@ -153,8 +153,9 @@ build/seaweedfs build/llama.cpp build/ollama build/actionlint build/clang-format
 	rm -rf $@ && mkdir -p build
 	micromamba create --yes --quiet --prefix "$(CURDIR)/$@" --override-channels --channel conda-forge "$$(grep '^$(@F)=' $<)" || { rm -rf $@; exit 1; }
 
-# These stay out of the environment: only Ray's isolated test may start it, and transformers would use the tokenizers' packages.
-build/coverage build/ray build/tokenizers build/verifier: build/%: tools/requirements-%.txt | packages
+# These stay out of the environment: only Ray's isolated test may start it, transformers would use the tokenizers' packages,
+# and Unsloth needs older libraries.
+build/coverage build/ray build/tokenizers build/unsloth build/verifier: build/%: tools/requirements-%.txt | packages
 	rm -rf $@ && mkdir -p $@
 	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --no-compile --target $@ -r $< || { rm -rf $@; exit 1; }
 
@@ -174,10 +175,20 @@ mutants: setup
 	$(if $(filter %.py,$(FILES)),$(error FILES takes Rust files only, not $(filter %.py,$(FILES))))
 	cargo mutants $(if $(FILES),--workspace $(addprefix --file ,$(FILES)),--package tsugi-kpool-sideband)
 
-# Falls back to the installed wheel on machines without Rust.
+# An unpacked `make gpu-pack` has the native library and the packages, and runs on the machine's own Python and torch.
+ifneq ($(wildcard build/gpu/peers),)
 gpu:
-	@if [ -e python/tsugi_kpool/_native.abi3.so ] && [ -x $(PY) ]; then $(PY) -m benches gpu $(ARGS); \
-		else PYTHONPATH="$(CALLERS_PATH)" python3 -m benches gpu $(ARGS); fi
+	PYTHONPATH="$$PYTHONPATH:build/gpu/peers:build/gpu/common" HF_HUB_OFFLINE=1 python3 -m benches gpu $(ARGS)
+else
+gpu: setup build/unsloth
+	$(PY) -m benches gpu $(ARGS)
+endif
+
+gpu-pack: setup
+	$(PY) -m tools.gpu_pack $(ARGS)
+
+gpu-rehearsal: setup build/unsloth
+	PYTHONPATH="$$PYTHONPATH:tests" $(PY) -m support.stand_in 90 -m benches gpu --tiny --results build/gpu-rehearsal $(ARGS)
 
 # Reproducible builds: use the commit's timestamp, remap paths, and build in a separate directory.
 wheel wheel-windows wheel-python release-check: export SOURCE_DATE_EPOCH ?= $(or $(shell git log -1 --format=%ct 2>/dev/null),315532800)

@@ -1,6 +1,7 @@
 //! Extracts the kernels' block sizes, compiles the CUDA kernels (feature `cuda`), and compiles the C++ bridge against PyTorch's
 //! headers (feature `extension`).
 
+use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ fn main() {
     println!("cargo:rerun-if-env-changed={DEVICES}");
     let sources = kernel_sources();
     block_sizes(&sources);
+    println!("cargo:rustc-env=KERNELS_HASH={}", hash_of(&sources));
     if std::env::var_os("CARGO_FEATURE_CUDA").is_some() {
         kernels(&sources);
     }
@@ -33,6 +35,13 @@ fn kernel_sources() -> Vec<PathBuf> {
         .collect();
     sources.sort();
     sources
+}
+
+/// Returns the start of the SHA-256 of the concatenated sources, which identifies the kernels in the results of `make gpu`.
+fn hash_of(sources: &[PathBuf]) -> String {
+    let all: String = sources.iter().map(|source| text(source)).collect();
+    let digest = Sha256::digest(all);
+    digest[..6].iter().map(|b| format!("{b:02x}")).collect()
 }
 
 fn out_dir() -> PathBuf {

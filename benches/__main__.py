@@ -19,7 +19,7 @@ SUBJECTS = {
         "models": "steps.models",
     },
     "GPUs": {
-        "gpu": "device.main",
+        "gpu": "gpu.main",
         "step-cost": "device.step_cost",
         "launches": "kernels.launches",
     },

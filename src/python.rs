@@ -82,6 +82,7 @@ fn build_info(py: Python<'_>) -> PyResult<Bound<'_, pyo3::types::PyDict>> {
     info.set_item("int8_min_rows", MIN_INT8_ROWS)?;
     info.set_item("int8_min_width", MIN_INT8_WIDTH)?;
     info.set_item("cuda_kernels", cfg!(feature = "cuda"))?;
+    info.set_item("kernels_hash", env!("KERNELS_HASH"))?;
     Ok(info)
 }
 
@@ -110,6 +111,13 @@ fn keep_packed(address: usize, is_kept: bool) {
 #[pyfunction]
 fn kernel_resources() -> Vec<(&'static str, &'static str, u32, u32, u32)> {
     crate::cuda::driver::resources().to_vec()
+}
+
+/// How often this process has launched each kernel that it has loaded.
+#[cfg(feature = "cuda")]
+#[pyfunction]
+fn launch_counts() -> std::collections::HashMap<&'static str, u64> {
+    crate::cuda::driver::launch_counts()
 }
 
 /// Plans this thread's launches for this many multiprocessors. 0 restores the device's own count.
@@ -172,6 +180,8 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(kernel_launches, module)?)?;
     #[cfg(feature = "cuda")]
     module.add_function(wrap_pyfunction!(kernel_resources, module)?)?;
+    #[cfg(feature = "cuda")]
+    module.add_function(wrap_pyfunction!(launch_counts, module)?)?;
     #[cfg(feature = "cuda")]
     module.add_function(wrap_pyfunction!(plan_for, module)?)?;
     module.add_function(wrap_pyfunction!(keep_packed, module)?)?;

@@ -1,9 +1,8 @@
 """Predicts CUDA kernel times on an A100, H100 or H200 from the SASS in the built library. No GPU is needed.
 
     python tools/kernel_model.py [--device H100] [--rows 8192] [--rank 16]
-    python tools/kernel_model.py --write
 
-``--write`` updates ``benches/device/expected.json``, which ``make gpu`` compares its measurements with. This is a
+This is a
 roofline model of the real launches: a main-loop step takes the longer of its memory time and its issue time, and
 blocks run in waves. It ignores partial writes, cold caches and overlap between kernels. Expect an error of about
 25%.
@@ -12,17 +11,13 @@ blocks run in waves. It ignores partial writes, cold caches and overlap between 
 from __future__ import annotations
 
 import argparse
-import json
 import re
 from dataclasses import dataclass, replace
 from math import ceil
-from pathlib import Path
 
 import machine_code
 
 from tsugi_kpool import _native
-
-ROOT = Path(__file__).resolve().parent.parent
 
 
 @dataclass(frozen=True)
@@ -261,37 +256,12 @@ def cases(r: int) -> list[tuple[str, tuple[Adapters]]]:
     return [*plain, *dropout, *wide]
 
 
-#: What ``make gpu`` times by kernel: the shapes of Llama-3-8B's linear layers, as benches/device/layers.py names them.
-EXPECTED = ROOT / "benches" / "device" / "expected.json"
-TIMED = {"q,o": (4096, 4096), "k,v": (4096, 1024), "gate,up": (4096, 14336), "down": (14336, 4096)}
-
-
-def expected(kernels) -> dict[str, dict[str, dict[str, float]]]:
-    """Microseconds of each kernel of a layer with K = 2 on 8192 rows, by device and shape."""
-    return {
-        name: {
-            shape: {
-                kernel: round(1e6 * t, 1)
-                for kernel, t in layer(kernels, registers(), 8192, *sizes, Adapters([16, 16]), False, device).items()
-                if "onto" not in kernel
-            }
-            for shape, sizes in TIMED.items()
-        }
-        for name, device in DEVICES.items()
-        if device.architecture == "sm_90"
-    }
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--device", type=str.upper, choices=DEVICES, default="H100")
-    parser.add_argument("--write", action="store_true", help=f"write {EXPECTED.relative_to(ROOT)}")
     parser.add_argument("--rows", type=int, default=8192)
     parser.add_argument("--rank", type=int, default=16)
     arguments = parser.parse_args()
-    if arguments.write:
-        EXPECTED.write_text(json.dumps(expected(machine_code.built("lora_")), indent=1) + "\n")
-        return
     device = DEVICES[arguments.device]
     kernels, used = machine_code.built("lora_", device.architecture), registers(device.architecture)
     print(

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 
-from tools import markdown
+from tools import gpu_tables, markdown
 from tools.chart import Families, chart, without_size
 from tsugi_kpool.cli.bench.measure import Row
 from tsugi_kpool.cli.bench.table import cells
+from tsugi_kpool.cli.doctor import GPU_RUNS
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "benches" / "results"
@@ -403,6 +404,7 @@ def tables() -> Iterator[tuple[Path, str]]:
 
 def main() -> None:
     CHART.write_text(families_chart(), encoding="utf-8")
+    GPU_RUNS.write_text(json.dumps(gpu_tables.passed_runs()) + "\n")
     for page, new in tables():
         first_cell = new[: new.index("|", 1) + 1]
         (old,) = re.findall(rf"^{re.escape(first_cell)}.*\n(?:\|.*\n)*", page.read_text(), re.MULTILINE)

@@ -1,1 +1,1 @@
-"""The GPU checks and benchmarks that ``make gpu`` runs."""
+"""Estimates of a step on a GPU, from a trace on the stand-in."""

@@ -1,4 +1,4 @@
-"""The training steps that ``step-cost`` estimates and ``gpu`` measures, with rank 16 on all projections by default."""
+"""The training steps that ``step-cost`` estimates, with rank 16 on all projections by default."""
 
 import contextlib
 import itertools

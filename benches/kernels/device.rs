@@ -73,7 +73,7 @@ impl Machine for Gpu {
     fn dense_product(&self, op: &'static str, _: &DenseProduct) -> Result<()> {
         Err(Error::Internal {
             op,
-            what: "PyTorch runs the dense GEMM; use `python -m benches gpu` to time layers".into(),
+            what: "PyTorch runs the dense GEMM; use `make gpu` to time layers".into(),
         })
     }
 }

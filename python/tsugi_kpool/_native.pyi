@@ -47,6 +47,9 @@ def kernel_launches(
     plan ``lora_experts`` with evenly divided rows.
     """
 
+def launch_counts() -> dict[str, int]:
+    """Return how often this process has launched each kernel that it has loaded. CUDA builds only."""
+
 def plan_for(processors: int) -> None:
     """Plan this thread's CUDA launches for this many multiprocessors (0: the device's). CUDA builds only.
 

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::ffi::{CStr, CString, c_void};
 use std::num::NonZero;
 use std::ptr::null_mut;
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::{LazyLock, Mutex, MutexGuard, OnceLock};
 
 mod resources {
     /// Aligns device code as the driver requires.
@@ -54,8 +54,16 @@ struct Ready {
     processors: usize,
     shared_memory: usize,
     /// The kernels that are loaded so far.
-    functions: Mutex<HashMap<&'static str, sys::CUfunction>>,
+    kernels: Mutex<HashMap<&'static str, Kernel>>,
 }
+
+/// A kernel that is loaded on a device.
+struct Kernel {
+    function: sys::CUfunction,
+    launches: u64,
+}
+
+static DEVICES: LazyLock<Mutex<HashMap<i32, &'static Ready>>> = LazyLock::new(Mutex::default);
 
 // SAFETY: the driver's handles may be used from any thread, and are never destroyed.
 unsafe impl Send for Ready {}
@@ -111,8 +119,7 @@ fn locked<T>(cache: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the device's state.
 fn ready(op: &'static str, device: i32) -> Result<&'static Ready> {
-    static DEVICES: OnceLock<Mutex<HashMap<i32, &'static Ready>>> = OnceLock::new();
-    let mut devices = locked(DEVICES.get_or_init(Mutex::default));
+    let mut devices = locked(&DEVICES);
     if let Some(ready) = devices.get(&device) {
         return Ok(ready);
     }
@@ -193,17 +200,18 @@ fn open(op: &'static str, ordinal: i32) -> Result<Ready> {
         context,
         processors: processors.max(1) as usize,
         shared_memory: shared_memory.max(0) as usize,
-        functions: Mutex::default(),
+        kernels: Mutex::default(),
     })
 }
 
 impl Ready {
-    /// Returns a kernel. The first call for a file of `kernels/` loads all its kernels, so a file that this device refuses
-    /// does not affect the others. The device's context must be current.
+    /// Returns a kernel for one launch, which it counts. The first call for a file of `kernels/` loads all its kernels, so a
+    /// file that this device refuses does not affect the others. The device's context must be current.
     fn function(&self, op: &'static str, name: &str) -> Result<sys::CUfunction> {
-        let mut functions = locked(&self.functions);
-        if let Some(&function) = functions.get(name) {
-            return Ok(function);
+        let mut kernels = locked(&self.kernels);
+        if let Some(kernel) = kernels.get_mut(name) {
+            kernel.launches += 1;
+            return Ok(kernel.function);
         }
         let has_it = |(_, names): &(_, &[&str])| names.contains(&name);
         let Some(file) = resources::FATBINS.iter().position(has_it) else {
@@ -217,9 +225,11 @@ impl Ready {
         let explained = |found| no_code(op, self.device, found);
         let library = library(op, file).map_err(explained)?;
         for &each in resources::FATBINS[file].1 {
-            functions.insert(each, self.load(op, library, each).map_err(explained)?);
+            let function = self.load(op, library, each).map_err(explained)?;
+            let launches = u64::from(each == name);
+            kernels.insert(each, Kernel { function, launches });
         }
-        Ok(functions[name])
+        Ok(kernels[name].function)
     }
 
     /// Loads a kernel into the current context, and allows it all shared memory.
@@ -328,6 +338,17 @@ pub fn ptx() -> &'static [(u32, &'static str)] {
 /// Returns the ptxas statistics: (kernel, architecture, registers, bytes spilled, bytes of static shared memory).
 pub fn resources() -> &'static [(&'static str, &'static str, u32, u32, u32)] {
     resources::RESOURCES
+}
+
+/// Returns how often this process has launched each loaded kernel, on all devices. Replays of a CUDA graph do not count.
+pub fn launch_counts() -> HashMap<&'static str, u64> {
+    let mut counts = HashMap::new();
+    for device in locked(&DEVICES).values() {
+        for (&name, kernel) in locked(&device.kernels).iter() {
+            *counts.entry(name).or_default() += kernel.launches;
+        }
+    }
+    counts
 }
 
 thread_local! {

@@ -37,7 +37,8 @@ def programs() -> set[str]:
     found = set()
     for path in benches.FOLDER.glob("*/*.py"):
         names = {node.name for node in ast.parse(path.read_text()).body if isinstance(node, ast.FunctionDef)}
-        if "main" in names:
+        is_job = path.parent.name == "gpu" and path.stem != "main"  # which gpu.main starts
+        if "main" in names and not is_job:
             found.add(f"{path.parent.name}.{path.stem}")
     return found
 

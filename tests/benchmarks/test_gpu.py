@@ -1,7 +1,6 @@
-"""The GPU benchmark, on small shapes on the CPU."""
+"""What `make gpu` and `make gpu-pack` do without a GPU. `make gpu-rehearsal` runs their jobs on the stand-in."""
 
-from __future__ import annotations
-
+import hashlib
 import json
 import os
 import subprocess
@@ -12,127 +11,171 @@ from pathlib import Path
 import pytest
 import torch
 
-from benches.device import layers, main, models, sanitizer
-from tsugi_kpool import ops
-from tsugi_kpool.ops import selftest
-
-pytestmark = pytest.mark.long("runs the GPU benchmark")
+from benches.gpu import main, results, stages, step_table, workloads
+from benches.gpu.jobs import Job, Runner
+from tools import gpu_pack, gpu_tables
+from tsugi_kpool import _native
+from tsugi_kpool.cli import doctor
 
 ROOT = Path(__file__).resolve().parents[2]
 
-TINY = ["--device", "cpu", "--tiny", "--adapters", "1", "2"]
+
+def run_jobs(folder, scripts, at_once, seconds=60):
+    """Run shell scripts as jobs, and return the rows and the number of rows at each report of progress."""
+    path = folder / "stage.jsonl"
+    path.touch()
+    seen = []
+    jobs = [Job(name, ["sh", "-c", script] if script else [name]) for name, script in scripts.items()]
+    runner = Runner(path, folder, folder, time.monotonic() + seconds)
+    runner.run(jobs, at_once, lambda: seen.append(len(results.read(path))))
+    return results.read(path), seen
 
 
-def run(folder: Path, *arguments: str) -> tuple[int, dict[str, dict]]:
-    """Return the exit status and each call's results."""
-    status = main.main([*arguments, *TINY, "--results", str(folder)])
-    return status, {file.stem.removeprefix("cpu-"): json.loads(file.read_text()) for file in folder.glob("*.json")}
+def test_jobs_go_on_after_a_failure_a_crash_and_a_missing_program(tmp_path):
+    scripts = {
+        "fails": "echo first; echo cannot read /home/someone/file; exit 3",
+        "crashes": "kill -SEGV $$",
+        "no-such-sanitizer": None,
+        "passes": f'echo \'{{"value": 1}}\' >> "${results.FILE_VARIABLE}"',
+    }
+    rows, seen = run_jobs(tmp_path, scripts, at_once=1)
+    assert [row.get("failure") for row in rows] == [
+        "exit status 3: cannot read <path>",
+        "exit status -11: no output",
+        "no-such-sanitizer is not on the PATH",
+        None,
+        None,
+    ]
+    assert rows[3] == {"value": 1} and 1 in seen
+    assert (tmp_path / "stage-fails.log").read_text().startswith("first")
 
 
-@pytest.mark.exhaustive  # tests/kernels/test_driver.py runs it on the mock driver
-def test_the_device_benchmark_runs_without_a_device(tmp_path):
-    status, found = run(tmp_path, "verify", "speed")
-    assert (status, found["verify"]["failed"], found["speed"]["failed"]) == (0, {}, {})
-    assert len(found["verify"]["products"]) == 8 and found["verify"]["kernels"]
-    results = found["speed"]
-    assert [(row["K"], row["dropout"]) for row in results["layer"]] == [(1, 0.0), (1, 0.1), (2, 0.0), (2, 0.1)]
-    assert all(row["ours"] > 0 and row["peft"] > 0 for row in results["layer"] + results["variants"])
-    assert {row["mode"] for row in results["models"] if "mode" in row} == {"eager", "compiled"}
-    assert [len(results[part]) for part in ("variants", "families")] == [10, 3]
-    assert {row["operator"] for row in results["operators"]} == set(ops.OPERATIONS)
+def test_jobs_run_side_by_side(tmp_path):
+    scripts = {name: f"touch {name}; until [ -e {other} ]; do sleep 0.05; done" for name, other in ("ab", "ba")}
+    rows, _ = run_jobs(tmp_path, scripts, at_once=2)
+    assert sorted(row["job"] for row in rows if "failure" not in row) == ["a", "b"]
 
 
-def wrong(*_):
-    raise AssertionError("ours: y is off by 1.0e+00")
+def is_alive(pid):
+    status = Path("/proc", pid, "stat")
+    return status.exists() and status.read_text().split()[2] != "Z"
 
 
-def refuse(monkeypatch):
-    monkeypatch.setattr(selftest, "_faults", {torch.device("cpu"): "wrong here", "cpu": "wrong here"})
+def test_the_time_limit_ends_a_job_with_its_children_and_keeps_its_rows(tmp_path):
+    hangs = f'echo \'{{"value": 1}}\' >> "${results.FILE_VARIABLE}"; sleep 600 & echo $! > child; wait'
+    rows, _ = run_jobs(tmp_path, {"hangs": hangs, "waits": "true"}, at_once=1, seconds=2)
+    assert rows[0] == {"value": 1}
+    assert "did not end within" in rows[1]["failure"] and "was reached before it" in rows[2]["failure"]
+
+    while is_alive((tmp_path / "child").read_text().strip()):  # until the signal has arrived
+        time.sleep(0.01)
 
 
-#: Fault -> (injector, call, key under which it is reported, results that must survive).
-FAULTS = {
-    "a wrong result": (
-        lambda m: m.setattr(layers.Layer, "check", wrong),
-        "speed",
-        "q,o, K = 1, dropout 0.0, ours",
-        "layer",
-    ),
-    "a device that is refused": (refuse, "verify", "self_test", None),
-    "PEFT in place of ours": (refuse, "speed", "models", None),
-    "a compiler that is missing": (lambda m: m.setattr(torch, "compile", wrong), "speed", "models", "models"),
-    "a wrong product": (lambda m: m.setattr(ops, "lora_linear", wrong), "speed", "a bias, ours", "variants"),
-}
+def test_each_stage_has_jobs_with_distinct_names_and_importable_modules(tmp_path):
+    for name, stage in stages.STAGES.items():
+        jobs = [job for group in stage.groups(stages.Setting(tmp_path, False, 4)) for job in group]
+        modules = {word for job in jobs for word in job.command if word.startswith("benches.gpu.")}
+        assert len({job.name for job in jobs}) == len(jobs) and stage.seconds <= 480, name
+        assert modules and all((ROOT / f"{module.replace('.', '/')}.py").is_file() for module in modules), name
+    assert not list((tmp_path / "pure").rglob("*.so")) and (tmp_path / "pure/tsugi_kpool/__init__.py").exists()
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_failure_is_reported_and_other_results_are_kept(tmp_path, monkeypatch, fault):
-    plant, call, where, kept = FAULTS[fault]
-    for part in {"whole_models", "families", "curves"} - {
-        "whole_models" if where == "models" else ""
-    }:  # the slowest benchmarks
-        monkeypatch.setattr(models, part, lambda *_: iter([]))
-    monkeypatch.setattr(main.catalog, "OPERATORS", {"sideband_stats": main.catalog.OPERATORS["sideband_stats"]})
-    plant(monkeypatch)
-    status, found = run(tmp_path, call)
-    assert status == 1 and where in found[call]["failed"]
-    assert kept is None or found[call][kept]
-    assert call == "verify" or found[call]["operators"]
+def timed(contender, tokens_s, **changes):
+    row = dict(loss=11.0, gradient_norm=2.0, trained=100, peak_gb=1.0, first_step_s=1.0, busy=0.5) | changes
+    return dict(contender=contender, setup="1B", batches="dense", tokens_s=tokens_s, **row)
 
 
-def test_time_limit_keeps_rows_and_reports_skipped_benchmarks(tmp_path, monkeypatch):
-    def slow(clock, tiny):
-        yield {"with": "the first row"}
-        clock.in_turns("a contender that hangs", {"ours": lambda: time.sleep(60)})
+@pytest.mark.parametrize("wrong", [dict(loss=11.2), dict(gradient_norm=float("nan")), dict(trained=101)], ids=str)
+def test_a_contender_that_computes_something_else_fails_and_gets_no_ratio(tmp_path, capsys, wrong):
+    path = tmp_path / "steps.jsonl"
+    for row in timed(workloads.OURS, 300), timed(workloads.UNSLOTH, 200), timed(workloads.LIGER, 900, **wrong):
+        results.append(path, row)
+    step_table.conclude(path)
 
-    monkeypatch.setattr(models, "whole_models", slow)
-    status, found = run(tmp_path, "speed", "--seconds", "1")
-    assert status == 1 and found["speed"]["models"] == [{"with": "the first row"}]
-    assert "the time limit was reached" in found["speed"]["failed"]["models"]
-    assert found["speed"]["failed"]["operators"] == "skipped: the 1 s time limit was reached"
-
-
-SANITIZER = """#!/bin/sh
-case "$*" in
-  *racecheck*) echo "========= Error: Potential WAW hazard"; exit 9;;
-  *memcheck*) sleep 600 & echo $! > "$0.child"; wait;;
-  *synccheck*) shift 6; exec "$@";;
-esac
-exit 0
-"""
+    (failure,) = (row for row in results.read(path) if "failure" in row)
+    assert failure["contender"] == workloads.LIGER and failure["failure"].startswith(*wrong)
+    table = capsys.readouterr().out
+    assert "1.50x" in table and workloads.LIGER not in table
 
 
-def test_sanitizer_findings_are_kept_and_a_hung_tool_is_killed_with_its_children(tmp_path, monkeypatch):
-    tool = tmp_path / "compute-sanitizer"
-    tool.write_text(SANITIZER)
-    tool.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    run_tool = sanitizer.run
+def test_bad_arguments_and_a_missing_gpu_are_named(capsys, monkeypatch):
+    with pytest.raises(SystemExit):
+        main.main(["speed"])
+    assert "STAGE is 'speed', expected one of verdict, steps" in capsys.readouterr().err
 
-    def with_short_limit_for_the_hung_tool(command, seconds, **environment):
-        return run_tool(command, 3.0 if "memcheck" in command else seconds, **environment)
-
-    monkeypatch.setattr(sanitizer, "run", with_short_limit_for_the_hung_tool)
-    status, found = run(tmp_path / "results", "sanitize")
-    results = found["sanitize"]
-    assert [(row["tool"], row["result"]) for row in results["sanitizer"]] == [
-        ("racecheck", "errors"), ("memcheck", "no answer"), ("synccheck", "clean"), ("initcheck", "clean"),
-    ]  # fmt: skip
-    assert status == 1 and "WAW hazard" in results["failed"]["racecheck"]
-    assert results["failed"]["profile"].startswith("FileNotFoundError: ncu")
-    child = (tmp_path / "compute-sanitizer.child").read_text().strip()
-    assert not Path("/proc", child).exists()
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    with pytest.raises(SystemExit, match="no CUDA device was found"):
+        main.main([])
 
 
-def test_make_gpu_finds_a_wheel_on_the_callers_path(tmp_path):
-    """Use a checkout without a built library, as on a host without Rust."""
-    (tmp_path / "bin").mkdir()
-    (tmp_path / "Makefile").write_text((ROOT / "Makefile").read_text())
-    python = tmp_path / "bin" / "python3"
-    python.write_text('#!/bin/sh\necho "$PYTHONPATH: $*"\n')
-    python.chmod(0o755)
-    environment = {**os.environ, "PATH": f"{python.parent}:{os.environ['PATH']}", "PYTHONPATH": "/site/of/the/wheel"}
-    command = ["make", "-s", "gpu", "ARGS=verify"]
-    said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=True).stdout
-    assert said == "/site/of/the/wheel: -m benches gpu verify\n"
+def test_a_pack_unpacks_whole_and_make_gpu_then_uses_the_machines_python(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu_pack, "PART_BYTES", 10_000)
+    pack, node = tmp_path / "the pack", tmp_path / "node"
+    pack.mkdir()
+    (pack / "unpack.sh").write_text(gpu_pack.UNPACK)
+    (weights := tmp_path / "weights").write_bytes(os.urandom(25_000))
+    gpu_pack.write_parts({"Makefile": ROOT / "Makefile"}, pack, "project", gpu_pack.FOR_CODE)
+    gpu_pack.write_parts({"build/gpu/peers/weights": weights}, pack, "peers", gpu_pack.FOR_WEIGHTS)
+    assert [part.stat().st_size for part in sorted(pack.glob("peers.*"))][:-1] == [10_000] * 2
+
+    node.mkdir()
+    subprocess.run(["sh", pack / "unpack.sh"], cwd=node, check=True)
+    assert (node / "tsugi-kpool/build/gpu/peers/weights").read_bytes() == weights.read_bytes()
+
+    (node / "python3").write_text('#!/bin/sh\necho "$HF_HUB_OFFLINE $PYTHONPATH: $*"\n')
+    (node / "python3").chmod(0o755)
+    environment = {"PATH": f"{node}:{os.environ['PATH']}"}
+    said = subprocess.check_output(["make", "-s", "gpu", "ARGS=steps"], cwd=node / "tsugi-kpool", env=environment)
+    paths = f"{node}/tsugi-kpool/python:build/gpu/peers:build/gpu/common"
+    assert said.decode() == f"1 {paths}: -m benches gpu steps\n"
+
+
+@pytest.mark.long("runs a stage on the stand-in")
+@pytest.mark.skipif(not (torch.version.cuda and _native.build_info()["cuda_kernels"]), reason="needs CUDA builds")
+def test_a_stage_runs_on_the_stand_in_and_stores_the_hash_of_the_kernels(tmp_path):
+    command = [sys.executable, "-m", "support.stand_in", "90", "-m", "benches", "gpu", "tests", "--tiny"]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    subprocess.run([*command, "--results", tmp_path], cwd=ROOT, env=environment, check=True)
+
+    header, counts, job, end = results.read(tmp_path / "tests.jsonl")
+    assert header["kernels_hash"] == _native.build_info()["kernels_hash"] and header["device"] == "stand-in"
+    assert counts == {"passed": 2, "failed": 0, "skipped": 0} and "failure" not in job
+    assert end["stage"] == "tests" and not end["is_complete"]
+
+
+def test_the_hash_of_the_build_is_that_of_the_kernels_sources():
+    sources = sorted(file for file in (ROOT / "kernels").iterdir() if file.suffix in (".cu", ".cuh"))
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources))).hexdigest()
+    assert _native.build_info()["kernels_hash"] == digest[:12]
+
+
+@pytest.mark.parametrize(
+    ("header", "last_rows", "has_passed"),
+    [
+        ({}, [{"is_complete": True}], True),
+        ({}, [{"failure": "a race"}, {"is_complete": True}], False),
+        ({}, [{"job": "racecheck"}], False),
+        ({}, [{"is_complete": False}], False),
+        ({"kernels_hash": "older"}, [{"is_complete": True}], False),
+    ],
+)
+def test_doctor_names_a_gpu_only_if_these_kernels_have_passed_all_checks(
+    tmp_path, monkeypatch, header, last_rows, has_passed
+):
+    usual = {"device": "NVIDIA L4", "kernels_hash": "abc"}
+    (folder := tmp_path / "runs" / "nvidia-l4").mkdir(parents=True)
+    for stage in "verdict", "tests":
+        for row in usual, {"is_complete": True}:
+            results.append(folder / f"{stage}.jsonl", row)
+    for row in usual | header, *last_rows:
+        results.append(folder / "sanitizers.jsonl", row)
+
+    monkeypatch.setattr(doctor, "GPU_RUNS", tmp_path / "runs.json")
+    doctor.GPU_RUNS.write_text(json.dumps(gpu_tables.passed_runs(folder.parent)))
+    assert doctor.gpu_runs("abc").endswith("on NVIDIA L4") == has_passed
+    assert doctor.gpu_runs("newer").startswith("none is stored for these kernels (newer)")
+
+
+def test_the_package_lists_the_stored_runs():
+    """Regenerate the list with ``python -m tools.tables``."""
+    assert json.loads(doctor.GPU_RUNS.read_text()) == gpu_tables.passed_runs()

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from benches.device import roofline, step_cost, steps
+from benches.device import roofline, step_cost
 from support import stand_in
 from tsugi_kpool import _native
 
@@ -24,11 +24,6 @@ def test_unknown_workload_is_named(capsys):
     with pytest.raises(SystemExit):
         step_cost.main(["1B,int8,512"])
     assert "the workload '1B,int8,512' has 'int8', expected one of 16, nf4, kbit" in capsys.readouterr().err
-
-
-def test_make_gpu_has_an_estimate_for_each_step():
-    for device in ("Tesla T4", "NVIDIA A100-SXM4-80GB"):
-        assert all(steps.estimates_for(name, who, device) for name in steps.WORKLOADS for who in steps.CONTENDERS)
 
 
 @on_stand_in
@@ -64,7 +59,7 @@ def test_high_ranks_and_experts_take_no_longer_than_the_fallback(name, operator)
 
 
 def test_every_stored_workload_is_as_fast_as_the_fallback():
-    rows = json.loads(steps.ESTIMATES.read_text())["rows"]
+    rows = json.loads((step_cost.ROOT / "benches/results/layers/step-cost.json").read_text())["rows"]
     times = {(row["workload"], gpu, row["contender"]): ms for row in rows for gpu, ms in row["device_ms"].items()}
     assert {workload for workload, _, _ in times} == {*step_cost.WORKLOADS}
     assert all(ms <= times[workload, gpu, "addmm"] for (workload, gpu, who), ms in times.items() if who == "train")

@@ -1,16 +1,18 @@
-"""These tests run on a stand-in GPU that computes: `make test-stand-in` starts them as sm_75, sm_80 and sm_90."""
+"""These tests run on a GPU, and on a stand-in that computes, which `make test-stand-in` starts as three GPUs."""
 
 import os
 
 import pytest
 import torch
 
+from observed import IS_STAND_IN, calls
 from support import sampling
 from support.stand_in import computing, launches
 
-if "libruntime.so" not in os.environ.get("LD_PRELOAD", ""):
-    raise pytest.UsageError("tests/gpu needs the stand-in GPU: run `make test-stand-in`")
-computing.start()
+if IS_STAND_IN:
+    computing.start()
+elif not torch.cuda.is_available():
+    raise pytest.UsageError("tests/gpu needs a GPU or the stand-in: run `make test-stand-in`")
 if "COVERAGE_RUN" in os.environ:  # which cannot trace autograd's own threads
     torch.autograd.set_multithreading_enabled(False)
 sampling.SEED += str(torch.cuda.get_device_capability())  # so that each GPU draws other cases
@@ -19,10 +21,10 @@ sampling.SEED += str(torch.cuda.get_device_capability())  # so that each GPU dra
 @pytest.fixture(autouse=True)
 def everything_is_computed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    launches.calls.clear()
     launches.uncomputed.clear()
-    computing.cudnn_plans.clear()
+    calls.start()
     yield
+    calls.stop()
     assert not launches.uncomputed
 
 

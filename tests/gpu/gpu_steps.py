@@ -1,4 +1,4 @@
-"""Models and batches on the stand-in GPU, and the rule by which a step agrees with PEFT's."""
+"""Models and batches on the GPU, and the rule by which a step agrees with PEFT's."""
 
 import contextlib
 import copy
@@ -13,13 +13,15 @@ from accelerate import dispatch_model
 from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from torch import nn
 
+from observed import IS_STAND_IN, calls
 from support.causal_models import tiny_model
 from support.gguf_models import random_blocks, reference_values
-from support.stand_in.launches import calls, waits_in_mid_step
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 
-IS_T4 = torch.cuda.get_device_capability() < (8, 0)
+#: The stand-in that this GPU resembles.
+GENERATION = {7: 75, 8: 80}.get(torch.cuda.get_device_capability()[0], 90)
+IS_T4 = GENERATION == 75
 HALF = torch.float16 if IS_T4 else torch.bfloat16
 SIZES = dict(hidden_size=64, intermediate_size=128, head_dim=16, vocab_size=1500, initializer_range=0.08)
 QWEN3_5 = dict(head_dim=32, linear_key_head_dim=32, linear_value_head_dim=32)
@@ -39,9 +41,19 @@ _LARGE = {
 }
 
 
-def only_as(*capabilities):
-    major, minor = torch.cuda.get_device_capability()
-    return pytest.mark.skipif(10 * major + minor not in capabilities, reason=f"runs as {capabilities}")
+def only_as(*generations):
+    """For a test of what only these GPUs do."""
+    return pytest.mark.skipif(GENERATION not in generations, reason=f"runs as {generations}")
+
+
+def once_as(*generations):
+    """For a test that holds from the first of these GPUs on. The stand-in runs it only as these, to save time."""
+    is_run = GENERATION in generations if IS_STAND_IN else GENERATION >= generations[0]
+    return pytest.mark.skipif(not is_run, reason=f"runs as {generations}")
+
+
+def on_device_only(reason):
+    return pytest.mark.skipif(IS_STAND_IN, reason=reason)
 
 
 @contextlib.contextmanager
@@ -50,10 +62,6 @@ def paths_of_a_real_model(is_large=False):
         for name, value in (_USUAL | _LARGE if is_large else _USUAL).items():
             stack.enter_context(mock.patch(f"tsugi_kpool.backend.{name}", value))
         yield
-
-
-def has_called(text):
-    return any(text in name for name in calls)
 
 
 def worst_error(found, exact):
@@ -181,6 +189,8 @@ class Step:
             is_reentrant, is_offloaded = self.checkpointing == "reentrant", self.checkpointing == "offloaded"
             base.gradient_checkpointing_enable({"use_reentrant": is_reentrant}, offload=is_offloaded)
         if self.on_two_gpus:
+            if torch.cuda.device_count() < 2:
+                pytest.skip("it needs two GPUs")
             first = dict.fromkeys(("model.embed_tokens", "model.rotary_emb", "model.layers.0"), 0)
             dispatch_model(base, first | dict.fromkeys(("model.layers.1", "model.norm", "lm_head"), 1))
 
@@ -189,11 +199,11 @@ class Step:
         (model, exact), batch = self.models(), batch_of(self.rows)
         want = loss_and_gradients(exact, batch, autocast=False)
         of_peft = loss_and_gradients(model, batch, self.autocast)
-        waits_of_peft = waits_in_mid_step()
+        waits_of_peft = calls.waits_in_mid_step()
 
         with paths_of_a_real_model(self.is_large):
             report = use_backend(model, **self.options)
             ours = loss_and_gradients(model, batch, self.autocast)
-        assert waits_in_mid_step() <= waits_of_peft
+        assert calls.waits_in_mid_step() <= waits_of_peft
         assert_as_close_as_peft(ours, of_peft, want)
         return report

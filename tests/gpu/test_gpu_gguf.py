@@ -11,15 +11,13 @@ from gpu_steps import (
     LEAN,
     Step,
     batch_of,
-    has_called,
     loss_and_gradients,
-    only_as,
+    once_as,
     paths_of_a_real_model,
 )
+from observed import calls, has_called
 from support.causal_models import facts
 from support.gguf_models import random_blocks, reference_values, save_gguf
-from support.stand_in.launches import waits_in_mid_step
-from support.stand_in.values import variable
 from tsugi_kpool import FinetuneConfig, finetune, load_gguf, use_backend
 from tsugi_kpool.backend.frozen import gguf_weight
 from tsugi_kpool.backend.frozen.gguf_blocks import TORCH_FORMATS
@@ -46,14 +44,14 @@ def quantized(model):
     return {name for name, each in model.named_parameters() if isinstance(each, GgufWeight)}
 
 
-@only_as(75)
+@once_as(75)
 @pytest.mark.parametrize("format", TORCH_FORMATS)
 def test_decoding_is_exact_and_does_not_wait(format):
     blocks = random_blocks(format, 5, 512)
     weight = GgufWeight(blocks.cuda(), format, 512, HALF)
-    before = variable("waits").value
+    before = calls.waits()
     values = weight.dequantize()
-    assert variable("waits").value == before
+    assert calls.waits() == before
     assert values.cpu().equal(reference_values(blocks, format).to(HALF))
 
 
@@ -64,7 +62,7 @@ def test_step(name):
     assert not report.fallback_calls and has_called("addcmul")
 
 
-@only_as(75)
+@once_as(75)
 def test_a_step_decodes_each_layer_twice_and_the_head_once_without_waiting(monkeypatch):
     model, _ = Step(weights=SMALL_BLOCKS).models()
     decoded = Counter()
@@ -78,10 +76,10 @@ def test_a_step_decodes_each_layer_twice_and_the_head_once_without_waiting(monke
         use_backend(model, **LEAN)
         loss_and_gradients(model, batch_of())
     assert decoded[model.get_output_embeddings().weight.blocks.data_ptr()] == 1
-    assert max(decoded.values()) == 2 and waits_in_mid_step() == 0
+    assert max(decoded.values()) == 2 and calls.waits_in_mid_step() == 0
 
 
-@only_as(75)
+@once_as(75)
 def test_load_gguf_decodes_if_there_is_room_and_the_base_stays_recognizable(monkeypatch):
     file = save_gguf("smollm2", "Q8_0")
     (decoded, _), (kept, _) = load_gguf(file, device="cuda"), load_gguf(file, device="cuda", decode=False)
@@ -98,7 +96,7 @@ def test_load_gguf_decodes_if_there_is_room_and_the_base_stays_recognizable(monk
     assert quantized(load_gguf(file, device="cuda")[0]) == quantized(kept)
 
 
-@only_as(75)
+@once_as(75)
 def test_formats_that_need_the_cpu_are_decoded_first(monkeypatch):
     base = Step(weights=("IQ4_NL", "Q4_0")).models()[0].get_base_model()
     monkeypatch.setattr(decoding, "free_memory", lambda _: 0)
@@ -111,7 +109,7 @@ def test_formats_that_need_the_cpu_are_decoded_first(monkeypatch):
     assert {base.get_parameter(name).format for name in quantized(base)} == {"Q4_0"}
 
 
-@only_as(75)
+@once_as(75)
 @pytest.mark.usefixtures("one_gpu", "brief_report")
 def test_a_run_on_decoded_weights_merges_and_resumes_without_them(monkeypatch, capsys):
     file = save_gguf("smollm2", "Q8_0", num_hidden_layers=1)

@@ -4,16 +4,20 @@ import copy
 import itertools
 
 import bitsandbytes as bnb
+import numpy as np
 import peft
 import pytest
 import torch
 from torch import nn
 
-from gpu_steps import HALF, assert_as_close_as_peft, has_called, only_as, quantize, trained, worst_error
+from gpu_steps import HALF, assert_as_close_as_peft, once_as, only_as, quantize, trained, worst_error
+from observed import IS_STAND_IN, calls, has_called
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import dequantized
+from tsugi_kpool.backend.rewrites.base.layout import Layout
 from tsugi_kpool.backend.rewrites.layers import norm
 from tsugi_kpool.ops import kinds, selftest_families, varlen
+from tsugi_kpool.util.rows import upload
 
 #: The dtypes of the input and of the adapters, and whether autocast is on.
 PRECISIONS = {
@@ -58,7 +62,7 @@ def results(model, dtype=HALF, autocast=False, needs_grad=True):
 
 
 @pytest.mark.sample(1)
-@only_as(75, 80)
+@once_as(75, 80)
 @pytest.mark.parametrize("base", ["dense", "hooked", "nf4"])
 @pytest.mark.parametrize("precision", PRECISIONS)
 @pytest.mark.parametrize("options", [{}, {"adapters": 2, "lora_bias": True}], ids=["one", "two with biases"])
@@ -107,7 +111,7 @@ def test_4bit_layer_that_computes_in_another_dtype_is_called():
     assert dequantized.read_weight(layer, x) is None
 
 
-@only_as(80)
+@once_as(80)
 @pytest.mark.parametrize("shape", [(64,), (0, 64), (0, 3, 64), (5, 64), (2, 3, 64)], ids=str)
 def test_small_layers_use_torchs_matmuls_and_have_second_derivatives(shape):
     model, exact = layers(dtype=torch.float32)
@@ -121,7 +125,7 @@ def test_small_layers_use_torchs_matmuls_and_have_second_derivatives(shape):
     assert not has_called("tsugi_lora") or not given.numel()
 
 
-@only_as(80)
+@once_as(80)
 @pytest.mark.parametrize(("adapters", "is_large"), [(1, False), (2, False), (1, True)])
 def test_large_layers_and_several_adapters_use_the_kernels(adapters, is_large, monkeypatch):
     monkeypatch.setattr("tsugi_kpool.backend.lora.linear._SHORT", 140 * 64 * 128 - is_large)
@@ -130,7 +134,7 @@ def test_large_layers_and_several_adapters_use_the_kernels(adapters, is_large, m
     assert has_called("tsugi_lora") == (adapters > 1 or is_large)
 
 
-@only_as(75)
+@once_as(75)
 @pytest.mark.parametrize("add_one", [False, True])
 def test_torchs_norm_keeps_the_dtype_and_the_digits_of_a_small_weight(add_one):
     x, weight = torch.randn(64, 32).bfloat16(), (torch.randn(32) / 300).bfloat16()
@@ -140,7 +144,7 @@ def test_torchs_norm_keeps_the_dtype_and_the_digits_of_a_small_weight(add_one):
     assert y.dtype is torch.bfloat16 and worst_error([y], [exact]) < 3e-3
 
 
-@only_as(80)
+@once_as(80)
 @pytest.mark.parametrize("has_prefix", [False, True])
 def test_uneven_segments_attend_in_groups_with_little_padding(has_prefix):
     lengths = [3] * 10 + [90] + [2] * 20 + [70, 1, 1]
@@ -156,7 +160,7 @@ def test_uneven_segments_attend_in_groups_with_little_padding(has_prefix):
     assert torch.equal(*both)
 
 
-@only_as(75, 80)
+@once_as(75, 80)
 @pytest.mark.parametrize(
     "family",
     [
@@ -171,10 +175,51 @@ def test_self_test_passes(family):
 
 @only_as(90)
 @pytest.mark.parametrize("capability", [(9, 0), (99, 0)])
-def test_self_test_says_what_it_waits_for(capability, monkeypatch, capsys):
+def test_self_test_says_what_it_waits_for(capability, monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr(kinds, "cache_folder", lambda: tmp_path)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
     monkeypatch.setattr(kinds, "_run_subprocess", lambda *_: {})
     kinds.verdict_on(torch.device("cuda", 0))
     message = capsys.readouterr().err
-    assert "testing and timing the kernels on stand-in" in message
+    assert f"testing and timing the kernels on {torch.cuda.get_device_name()}" in message
     assert ("The driver must first compile them" in message) == (capability > (9, 0))
+
+
+@once_as(75)
+@pytest.mark.parametrize("way", ["attention", "unpack", "to_rows"])
+def test_the_gradients_of_a_prefix_of_many_sequences_are_rounded_once(way):
+    """In GRPO, they come from all answers to a prompt."""
+    answers, prompt = 256, 4
+    real = np.ones((answers, prompt + 1), bool)
+    keys = np.pad(np.arange(1, answers + 1)[:, None], ((0, 0), (prompt, 0)))
+    layout = Layout(real, real.cumsum(1) == 1, keys, torch.device("cuda", 0))
+    query, key, tokens = torch.randn(3, 1, 1, prompt + answers, 16).bfloat16().to("cuda", HALF)
+
+    def attend(value):
+        states, options = [0 * query.to(value.dtype), key.to(value.dtype), value], varlen.Options(1.0)
+        return varlen.attend(varlen.find_kernel(*states, options), states, layout.segments(value.device), options)
+
+    ways = {"attention": attend, "unpack": lambda x: layout.unpack(x[0]), "to_rows": lambda x: layout.to_rows(x[0, 0])}
+
+    def gradient(x):
+        y = ways[way](x.requires_grad_())
+        return torch.autograd.grad(y, x, torch.full_like(y, 1.1))
+
+    assert worst_error(gradient(tokens.clone()), gradient(tokens.float())) < 1.5 * torch.finfo(HALF).eps
+
+
+@once_as(75)
+@pytest.mark.parametrize("count", [8, 2**20])
+def test_uploading_indexes_does_not_wait_for_the_device(count):
+    values, device = np.arange(count), torch.device("cuda", 0)
+    upload(values, device)  # which allocates the pinned memory
+    torch.cuda.synchronize()
+    before = calls.waits()
+
+    if IS_STAND_IN:
+        uploaded = upload(values, device)
+    else:  # the profiler does not see a wait within the driver
+        torch.cuda._sleep(3_000_000_000)
+        uploaded = upload(values, device)
+        assert not torch.cuda.current_stream().query()
+    assert calls.waits() == before and uploaded.cpu().equal(torch.arange(count))

@@ -5,7 +5,8 @@ import torch
 from peft import LoraConfig, get_peft_model
 from torch import nn
 
-from gpu_steps import calls, has_called, only_as, paths_of_a_real_model, trained, worst_error
+from gpu_steps import only_as, paths_of_a_real_model, trained, worst_error
+from observed import calls, has_called
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.core.plan import has_kernels
 from tsugi_kpool.ops import selftest

@@ -19,19 +19,17 @@ from gpu_steps import (
     SIZES,
     assert_as_close_as_peft,
     batch_of,
-    has_called,
     on_gpu,
+    once_as,
     only_as,
     paths_of_a_real_model,
     trained,
 )
+from observed import IS_STAND_IN, calls, has_called
 from support.causal_models import facts, tiny_model
 from support.chat_models import byte_tokenizer
 from support.encoders import labeled_rows, save_encoder
 from support.manual import block_with
-from support.stand_in.computing import cudnn_plans
-from support.stand_in.launches import calls
-from support.stand_in.values import variable
 from tsugi_kpool import FinetuneConfig, finetune
 from tsugi_kpool.ops.selftest import dtype_name
 
@@ -106,7 +104,8 @@ def in_float32():
 @pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")
 def test_recipe_of_the_manual(text, monkeypatch):
     pytest.importorskip("trl", reason="TRL's newest needs Python 3.11")
-    monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)  # its interpreter is slow
+    if IS_STAND_IN:  # where Triton's interpreter is slow
+        monkeypatch.setattr("trl.kernels.chunked_logprob._TRITON_AVAILABLE", False)
     save()
     run = functools.partial(run_snippet, "frameworks.md", text)
     with mock.patch.object(tsugi_kpool, "use_backend"):
@@ -120,7 +119,7 @@ def test_recipe_of_the_manual(text, monkeypatch):
     assert not has_called("gemm_4bit")
 
 
-@only_as(75, 80)
+@once_as(75, 80)
 @pytest.mark.filterwarnings("error:tsugi_kpool|use_backend")
 def test_readme_trains_on_the_gpu():
     save(num_hidden_layers=1)
@@ -225,16 +224,16 @@ def test_train(name):
 
     assert_as_close_as_peft(first_gradients(run), of_peft, exact)
     assert has_called("addmm_") or has_called("tsugi_lora")
-    assert not cudnn_plans
+    assert not calls.cudnn_plans()
 
 
-@only_as(80)
+@once_as(80)
 def test_train_follows_the_cpu_and_waits_only_to_check_the_gradient():
     save(num_hidden_layers=1, vocab_size=len(byte_tokenizer()), max_position_embeddings=96)
     want, waits = train(facts(2), max_steps=3, use_cpu=True, dtype="float32"), []
 
     def count(*_, **__):
-        waits.append(variable("waits").value)
+        waits.append(calls.waits())
 
     found = train(facts(2), max_steps=3, merge=True, gguf="none", on_step_begin=count, on_optimizer_step=count)
     assert found.loss == pytest.approx(want.loss, rel=0.01) and found.merged.is_dir()
@@ -250,7 +249,7 @@ def test_an_encoders_step_is_one_pass(packs, monkeypatch):
         row | {"text": " ".join([row["text"]] * (9 if n % 8 == 0 else 1))} for n, row in enumerate(labeled_rows(160))
     ]
     first_gradients(functools.partial(train, rows))
-    assert calls["_efficient_attention_backward"] == 1
+    assert calls.counts()["_efficient_attention_backward"] == 1
 
 
 @only_as(75)

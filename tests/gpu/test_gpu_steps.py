@@ -3,23 +3,20 @@
 import pytest
 import torch
 
-from benches.device import steps, workloads
 from gpu_steps import (
     HALF,
     IS_T4,
     LEAN,
-    SIZES,
     Step,
     batch_of,
-    has_called,
     loss_and_gradients,
     on_gpu,
+    once_as,
     only_as,
     paths_of_a_real_model,
     worst_error,
 )
-from support.stand_in.computing import cudnn_plans
-from support.stand_in.launches import waits_in_mid_step
+from observed import IS_STAND_IN, calls, has_called
 from tsugi_kpool import check_backend, use_backend
 from tsugi_kpool.backend.frozen import dequantized
 from tsugi_kpool.backend.lora import group, linear
@@ -30,6 +27,7 @@ from tsugi_kpool.backend.rewrites.layers import attention, norm
 from tsugi_kpool.backend.rewrites.probing.trainers import TrainerStep
 from tsugi_kpool.ops import varlen
 
+fails_an_assertion_on_the_device = pytest.mark.skipif(not IS_STAND_IN, reason="a real device is then unusable")
 WINDOW = dict(sliding_window=24)
 FLOAT32 = dict(dtype=torch.float32, autocast=False)
 EXPERTS = dict(target_modules=["q_proj"], target_parameters=["experts.gate_up_proj", "experts.down_proj"])
@@ -107,7 +105,7 @@ def test_step_with_experts(name):
     assert IS_T4 or (has_called("tsugi_lora_experts_dy_pass") and not report.fallback_calls)
 
 
-@only_as(75)
+@once_as(75)
 def test_step_with_lengths_rounded_as_on_mps(monkeypatch):
     monkeypatch.setattr(lengths, "ROUNDING", {"cuda"})
     report = Step(rows="prefixes", checkpointing="plain", is_large=True).compare()
@@ -177,11 +175,11 @@ def test_the_host_waits_only_before_the_first_layer(options, checkpointing):
     with paths_of_a_real_model():
         report = use_backend(model, **options)
         loss_and_gradients(model, batch)
-    assert waits_in_mid_step() == 0
+    assert calls.waits_in_mid_step() == 0
     assert has_called("tsugi_softmax") and (report.packed_share < 1) == bool(options)
 
 
-@only_as(75)
+@once_as(75)
 def test_a_loss_that_reads_padding_is_reported_in_the_next_pass():
     (model, _), batch = Step().models(), on_gpu(batch_of())
     use_backend(model, packing=True)
@@ -191,6 +189,7 @@ def test_a_loss_that_reads_padding_is_reported_in_the_next_pass():
 
 
 @only_as(75)
+@fails_an_assertion_on_the_device
 def test_a_wrong_guess_about_the_caller_fails_its_own_backward_pass(monkeypatch):
     (model, _), batch = Step().models(), on_gpu(batch_of())
     step = TrainerStep(batch.pop("labels"), [])
@@ -201,6 +200,7 @@ def test_a_wrong_guess_about_the_caller_fails_its_own_backward_pass(monkeypatch)
 
 
 @only_as(75)
+@fails_an_assertion_on_the_device
 def test_labels_that_train_nothing_or_are_no_classes():
     (model, _), batch = Step().models(), batch_of()
     use_backend(model)
@@ -210,7 +210,7 @@ def test_labels_that_train_nothing_or_are_no_classes():
         loss_and_gradients(model, batch | {"labels": batch["labels"] + 1500})
 
 
-@only_as(75)
+@once_as(75)
 def test_a_short_common_prefix_is_not_worth_its_copies():
     (model, _), batch = Step().models(), batch_of()
     batch["input_ids"][:, 0] = 7
@@ -233,20 +233,29 @@ def test_packing_gives_cudnn_no_new_shape(rows, dropout):
     model, _ = Step(fields=dict(num_hidden_layers=1, attention_dropout=dropout)).models()
     batches = [{name: value[row : row + rows] for name, value in batch_of().items()} for row in (1, 2)]
     loss_and_gradients(model, batches[0])
-    assert len(cudnn_plans) == 1
+    assert len(calls.cudnn_plans()) == 1
 
     report = use_backend(model, **LEAN)
     for batch in batches:
         loss_and_gradients(model, batch)
-    assert len(cudnn_plans) == 1 and report.packed_share < 1 and torch.backends.cuda.cudnn_sdp_enabled()
+    assert len(calls.cudnn_plans()) == 1 and report.packed_share < 1 and torch.backends.cuda.cudnn_sdp_enabled()
 
 
-@only_as(75, 80)
-def test_make_gpu_compares_gradients(monkeypatch):
-    monkeypatch.setitem(workloads.MODELS, "tiny", SIZES | dict(num_hidden_layers=1, num_attention_heads=4))
-    monkeypatch.setattr(steps, "_STEPS", 1)
-    assert [row["contender"] for row in steps.step_table(is_tiny=True) if "measured_ms" in row] == [*steps.CONTENDERS]
+@once_as(75, 80)
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("weights", ["dense", "nf4"])
+def test_a_step_takes_fewer_launches_and_less_memory_than_pefts(weights):
+    model, _ = Step(weights=weights).models()
 
-    monkeypatch.setattr(*changing_result(loss, "_weigh_rows", lambda gradient: 1.3 * gradient))
-    with pytest.raises(AssertionError, match="ours: the gradient differs"):
-        list(steps.step_table(is_tiny=True))
+    def launches_and_peak():
+        torch.cuda.reset_peak_memory_stats()
+        loss_and_gradients(model, batch_of())
+        launches = sum(count for name, count in calls.counts().items() if " " not in name)
+        return launches, torch.cuda.max_memory_allocated()
+
+    of_peft = launches_and_peak()
+    with paths_of_a_real_model(is_large=True):
+        use_backend(model, **LEAN)
+        launches_and_peak()  # which runs the probes
+        ours = launches_and_peak()
+    assert ours[0] < of_peft[0] and ours[1] < of_peft[1]

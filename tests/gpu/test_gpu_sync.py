@@ -6,7 +6,8 @@ import torch
 from torch import nn
 
 import tsugi_kpool
-from gpu_steps import HALF, SIZES, assert_as_close_as_peft, batch_of, has_called, trained, worst_error
+from gpu_steps import HALF, SIZES, assert_as_close_as_peft, batch_of, trained, worst_error
+from observed import has_called
 from support.causal_models import tiny_model
 from support.thread_ranks import run_ranks
 from tsugi_kpool.ops import selftest

@@ -131,15 +131,6 @@ def test_fault_without_a_subprocess_gives_an_actionable_error(tmp_path):
         run(tmp_path, "-c", call, STAND_IN_FAULTS="lora_x_pass")
 
 
-@pytest.mark.sample(1, of="slow benchmarks")
-def test_gpu_benchmark_completes_on_the_mock_driver(tmp_path):
-    run(tmp_path, "benchmarks/gpu_worker.py", str(tmp_path / "results"))
-    found = [json.loads(file.read_text()) for file in sorted((tmp_path / "results").glob("stand-in-*.json"))]
-    speed, verify = found
-    assert verify["failed"] == speed["failed"] == {}
-    assert len(verify["products"]) == 8 and len(speed["variants"]) == 10
-
-
 @pytest.mark.sample(1, of="errors of the driver")
 def test_toolkit_stub_is_detected(tmp_path):
     said = run(tmp_path, "-c", CALL, driver="-DSTUB")

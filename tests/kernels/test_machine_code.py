@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import os
 import re
 import subprocess
@@ -153,11 +152,6 @@ def test_step_stays_within_its_instruction_budget(kernels, name, most):
 def test_dropout_step_stays_within_its_instruction_budget(kernels, name, most):
     name = f"tsugi_{name}"
     assert kernel_model.work(name, kernels[name], (1, 1, 1), 8192, 4096, 4096, [16, 16], 0.1).instructions <= most
-
-
-def test_expected_timings_match_the_model(kernels):
-    """Regenerate the file with ``python tools/kernel_model.py --write``."""
-    assert json.loads(kernel_model.EXPECTED.read_text()) == kernel_model.expected(kernels)
 
 
 def test_the_page_on_kernels_has_the_models_numbers(kernels):

@@ -118,7 +118,7 @@ def test_only_their_own_tests_import_the_benchmarks():
     importers = [
         path for path in tests.rglob("*.py") if re.search(r"^\s*(from|import) benches", path.read_text(), re.M)
     ]
-    assert {path.parent for path in importers} == {tests / "benchmarks", tests / "gpu"}
+    assert {path.parent for path in importers} == {tests / "benchmarks"}
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""CUDA correctness checks as plain functions, run by pytest (test_cuda.py) and by ``python -m benches gpu``."""
+"""CUDA correctness checks as plain functions, which test_cuda.py runs on a device."""
 
 from __future__ import annotations
 

@@ -31,6 +31,8 @@ from .outline import outline
 
 PACKAGES = (("peft", "0.20"), ("transformers", None), ("accelerate", None), ("numpy", None))
 FLAGS = "avx2 f16c avx512f avx512_bf16 avx512_fp16 avx512_vnni amx_tile amx_bf16 amx_fp16 asimd bf16 sve".split()
+#: The GPUs on which each hash of the kernels has passed. tools/tables.py writes it from the results of `make gpu`.
+GPU_RUNS = Path(__file__).with_name("gpu_runs.json")
 TIME_LIMIT_S = 300  # per device; the first call on a GPU can take a minute
 
 
@@ -76,6 +78,8 @@ def facts() -> Iterator[tuple[str, str]]:
         fix = "; run `make setup` to build them" if checkout() else ""
         missing = f"not in this build, so GPU layers fall back to PEFT{fix}"
         yield "CUDA kernels", "in this build" if info["cuda_kernels"] else missing
+        if info["cuda_kernels"]:
+            yield "GPU runs", gpu_runs(info["kernels_hash"])
     elif ops.is_pure_python():
         fix = "; run `make setup` to build it" if checkout() else f". {ops.how_to_get_kernels()}"
         yield "native", f"not included: {ops.unavailable_reason}{fix}"
@@ -97,6 +101,13 @@ def facts() -> Iterator[tuple[str, str]]:
         yield from ops.native.check_matmuls()
     yield "threads", threads()
     yield "GPU", gpus()
+
+
+def gpu_runs(kernels_hash: str) -> str:
+    """Say on which GPUs the kernels with this hash have passed the checks of ``make gpu``."""
+    if devices := json.loads(GPU_RUNS.read_text()).get(kernels_hash):
+        return f"these kernels ({kernels_hash}) have passed the tests and the sanitizers on {', '.join(devices)}"
+    return f"none is stored for these kernels ({kernels_hash}); a self-test checks them on your GPU"
 
 
 def int16_gemm(kernels: dict[str, str]) -> str:

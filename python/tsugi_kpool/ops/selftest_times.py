@@ -69,7 +69,8 @@ def _contest(device: torch.device, family: str, dtypes: Dtypes) -> tuple[Functio
         return torch.randn(shape, generator=generator, dtype=dtype, device=device)
 
     if family == "loss":
-        return passes.loss, passes.loss_by_torch, [noise(512, TOKENS * WIDTH // 512), torch.arange(512, device=device)]
+        logits = noise(512, TOKENS * WIDTH // 512)
+        return passes.loss, passes.loss_by_torch, [logits, logits.argmin(1)]
     if family == "rope":
         states = [noise(1, TOKENS, WIDTH // 128, 128) for _ in range(2)]
         return passes.rope, passes.rope_by_torch, [*states, noise(1, TOKENS, 128), noise(1, TOKENS, 128)]

@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.backends.cuda import SDPAParams, can_use_efficient_attention, can_use_flash_attention
 
+from ..util.rows import repeat_rows, upload
+
 #: The dtypes and head widths that the self-test covers. torch selects among its kernels by both.
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 WIDTHS = (16, 32, 64, 80, 96, 128, 256)
@@ -36,7 +38,7 @@ class Offsets(NamedTuple):
     def of(cls, lengths: np.ndarray, device: torch.device) -> "Offsets":
         """``lengths`` [2, segments] has the numbers of queries and of keys."""
         starts = np.pad(lengths.cumsum(1), ((0, 0), (1, 0))).astype(np.int32)
-        query_starts, key_starts = torch.from_numpy(starts).to(device, non_blocking=True)
+        query_starts, key_starts = upload(starts, device)
         return cls(query_starts, key_starts, *lengths.max(1).tolist())
 
 
@@ -58,7 +60,7 @@ class Segments(NamedTuple):
         for start, end, parent in zip((0, *ends), ends, parents):
             own = np.arange(start, end)
             paths.append(own if parent < 0 else np.concatenate([paths[parent], own]))
-        keys = torch.from_numpy(np.concatenate(paths)).to(device, non_blocking=True) if max(parents) >= 0 else None
+        keys = upload(np.concatenate(paths), device) if max(parents) >= 0 else None
 
         lengths = np.array([np.diff((0, *ends)), [*map(len, paths)]])
         offsets = Offsets.of(lengths, device)
@@ -103,7 +105,7 @@ def attend(kernel: Kernel, states: Sequence[Tensor], segments: Segments, options
     """Map queries, keys and values of shape [1, heads, tokens, width] to [1, tokens, heads, width]."""
     query, key, value = (each.squeeze(0).transpose(0, 1) for each in states)
     if segments.keys is not None:
-        key, value = key.index_select(0, segments.keys), value.index_select(0, segments.keys)
+        key, value = repeat_rows(key, segments.keys), repeat_rows(value, segments.keys)
     return kernel(query, key, value, segments, options)[None]
 
 

@@ -6,8 +6,10 @@ memory. ``formulas.py`` has the operators without one, and ``launches.py`` runs 
 """
 
 import contextlib
+import functools
 import re
 import warnings
+import weakref
 
 import torch
 import torch.nn.functional as F
@@ -25,13 +27,16 @@ _LAUNCHES_NOTHING = re.compile(
 _ALSO_REPLACED = ("aten::copy_", "aten::convolution", "aten::convolution_backward")
 _MIXES_DEVICES = re.compile("copy_|index|_index_put_impl_|_foreach_.*")
 _RETURNS_TO_THE_HOST = re.compile("nonzero|masked_select|equal|bincount|_?unique.*")
-_MATMULS = ("mm", "bmm", "addmm", "addmm_", "baddbmm")
+MATMULS = ("mm", "bmm", "addmm", "addmm_", "baddbmm")
 
 #: The calls for which torch has chosen cuDNN's attention, which builds a plan for each.
 cudnn_plans = set()
 _libraries = []
+#: The tensors that stand for pinned ones, by address.
+_pinned = weakref.WeakValueDictionary()
 
 
+@functools.cache
 def start():
     import bitsandbytes  # noqa: F401
 
@@ -40,7 +45,14 @@ def start():
         warnings.filterwarnings("ignore", "(?s).*Overriding a previously registered kernel")
         _replace_kernels("bitsandbytes")
         _replace_kernels("aten").impl("_scaled_dot_product_cudnn_attention", _instead_of_cudnn, "AutogradCUDA")
+    Tensor.pin_memory = _pin_memory
     stand_in.pass_self_tests()
+
+
+def _pin_memory(tensor, device=None):
+    pinned = tensor.clone()
+    _pinned[pinned.data_ptr()] = pinned
+    return pinned
 
 
 def _replace_kernels(namespace):
@@ -113,7 +125,8 @@ def _waits(name, args):
     """Return whether the real kernel makes the host wait for the device."""
     if name == "copy_":
         target, source, *non_blocking = args
-        return target.is_cuda != source.is_cuda and not any(non_blocking) and target.numel() > 0
+        is_pageable = source.is_cpu and source.nbytes > 2**16 and source.data_ptr() not in _pinned
+        return target.is_cuda != source.is_cuda and (is_pageable or not any(non_blocking)) and target.numel() > 0
     if name == "index":
         return any(index.dtype is torch.bool or index.is_cpu for index in tensors_in(args[1]))
     return bool(_RETURNS_TO_THE_HOST.fullmatch(name))
@@ -126,15 +139,24 @@ def _call(op, args, options):
         return op(args[0].float(), args[1], False)
     if name.endswith("softmax_backward_data"):
         return op(*args[:3], args[0].dtype).to(args[3])
+    if name in ("index_add", "index_add_") and args[0].itemsize == 2 and not options:
+        return _add_atomically(args[0] if name == "index_add_" else args[0].clone(), *args[1:])
     if name == "histc":
         return op(args[0].double(), *args[1:]).to(args[0].dtype)
-    if name in _MATMULS and args[1].dtype is not torch.float64:
+    if name in MATMULS and args[1].dtype is not torch.float64:
         return _matmul(name, args, **options)
 
     # The dispatcher passes a number that it has wrapped in a tensor as a number again.
     has_number = len(args) > 1 and type(args[1]) in (int, float) and str(op._schema.arguments[1].type) == "Tensor"
     needs_other_overload = has_number and not name.startswith(("add", "mul", "div", "sub"))
     return (op.overloadpacket if needs_other_overload else op)(*args, **options)
+
+
+def _add_atomically(target, dim, index, source):
+    """Round to 16 bits after each addition, where the CPU's kernel sums in float32."""
+    for position, place in enumerate(index.tolist()):
+        target.select(dim, place).add_(source.select(dim, position))
+    return target
 
 
 def _matmul(name, args, out=None, **factors):

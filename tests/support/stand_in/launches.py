@@ -21,10 +21,12 @@ from support.stand_in.values import at_address, variable
 _ROOT = HERE.parents[2]
 _SOURCES = [*sorted((_ROOT / "kernels").iterdir()), HERE / "kernel.cpp"]
 _COMPILER = ["c++", "-std=c++17", "-O1", "-w", "-fPIC", "-fno-strict-aliasing", "-fvisibility=hidden"]
-_CUDA_DATA_TYPES = {0: torch.float32, 2: torch.float16, 14: torch.bfloat16}
+_CUDA_DATA_TYPES = {0: torch.float32, 1: torch.float64, 2: torch.float16, 14: torch.bfloat16}
 
-#: The calls of each operator and kernel, and of matmuls by dtype.
+#: The calls of each operator, and of matmuls by dtype.
 calls = Counter()
+#: The key of ``calls`` for the number of waits before the first matmul.
+EARLIER_WAITS = "earlier waits"
 #: The places that have launched a kernel of torch for which nothing has computed.
 uncomputed = Counter()
 _thread = threading.local()
@@ -37,13 +39,8 @@ def install():
 
 
 def count_matmul(dtype):
-    calls.setdefault("earlier waits", variable("waits").value)
+    calls.setdefault(EARLIER_WAITS, variable("waits").value)
     calls[f"matmul in {dtype}"] += 1
-
-
-def waits_in_mid_step():
-    """Return how often the host has waited for a device since the first matmul in :data:`calls`."""
-    return variable("waits").value - calls["earlier waits"]
 
 
 @contextlib.contextmanager
@@ -67,7 +64,6 @@ def _on_torch_launch(arguments):
 
 @ctypes.CFUNCTYPE(c_int, c_char_p, *[c_int] * 5, c_void_p)
 def _on_launch(name, x, y, z, threads, shared, parameters):
-    calls[name.decode()] += 1
     return _kernel(name.decode())(x, y, z, threads, shared, c_void_p(parameters))
 
 
@@ -79,8 +75,9 @@ def _on_gemm(data_type, transposes_a, transposes_b, m, n, k, alpha, a, lda, b, l
     b = at_address(b, dtype, (k, n), (ldb, 1) if transposes_b else (1, ldb))
     c = at_address(c, dtype, (m, n), (1, ldc))
 
-    alpha, beta = (ctypes.c_float.from_address(address).value for address in (alpha, beta))
-    c.copy_(torch.addmm(c.float(), a.float(), b.float(), alpha=alpha, beta=beta))
+    wide = torch.promote_types(dtype, torch.float32)
+    alpha, beta = (at_address(address, wide, (), ()).item() for address in (alpha, beta))
+    c.copy_(torch.addmm(c.to(wide), a.to(wide), b.to(wide), alpha=alpha, beta=beta))
 
 
 @functools.cache

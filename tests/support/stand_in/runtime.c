@@ -328,9 +328,13 @@ PRODUCT(
     cublasSgemmStridedBatched, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n,
     int k, const float* alpha, const float* A, int lda, long long strideA, const float* B, int ldb, long long strideB,
     const float* beta, float* C, int ldc, long long strideC, int count)
-PRODUCT(
-    cublasDgemm_v2, cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k,
-    const double* alpha, const double* A, int lda, const double* B, int ldb, const double* beta, double* C, int ldc)
+
+cublasStatus_t cublasDgemm_v2(
+    cublasHandle_t handle, cublasOperation_t transa, cublasOperation_t transb, int m, int n, int k, const double* alpha,
+    const double* A, int lda, const double* B, int ldb, const double* beta, double* C, int ldc) {
+  if (stand_in_on_gemm) stand_in_on_gemm(CUDA_R_64F, transa, transb, m, n, k, alpha, A, lda, B, ldb, beta, C, ldc);
+  return CUBLAS_STATUS_SUCCESS;
+}
 
 // Used for single-row matmuls and matmuls with a bias.
 cublasStatus_t cublasLtMatmulAlgoGetHeuristic(

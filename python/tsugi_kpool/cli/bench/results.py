@@ -26,7 +26,7 @@ class ResultsFile:
             system=f"{platform.system()} on {platform.machine()}",
             processor=processor(),
             threads=torch.get_num_threads(),
-            gpu=_gpu(device) if device.type == "cuda" else None,
+            gpu=describe_gpu(device) if device.type == "cuda" else None,
             build=ops.native.build_info() if ops.available() else "pure Python",
         )
 
@@ -36,7 +36,7 @@ class ResultsFile:
             self._path.write_text(json.dumps(self._fields, indent=1, default=dataclasses.asdict) + "\n")
 
 
-def _gpu(device: torch.device) -> dict[str, object]:
+def describe_gpu(device: torch.device) -> dict[str, object]:
     properties = torch.cuda.get_device_properties(device)
     # The driver's own text also names the host on which it was built.
     driver = re.search(r"\d+\.\d+(\.\d+)?", system.nvidia_driver())

@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 
 from ...backend.rewrites.backbones import find_backbones, is_decoder
-from ...backend.rewrites.base.layout import upload
 from ...backend.rewrites.decisions import refuse_head
 from ...backend.rewrites.head import chunked as head
 from ...backend.rewrites.head.chunks import chunk_rows
 from ...backend.rewrites.planning import can_pack
 from ...data.tokens.encoder import Tokens
+from ...util.rows import upload
 from ..progress import advance
 from . import passes
 from .shape import sparsity_of

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...backend.rewrites.base.layout import upload
 from ...data.tokens.encoder import Tokens
+from ...util.rows import upload
 from ..models.batches import Collator
 from . import head
 from .base import Model

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from ...backend.rewrites.base.layout import upload
 from ...data.tokens.encoder import Tokens
 from ...data.tokens.store import TokenStore
+from ...util.rows import upload
 from ..errors import FinetuneError
 from ..scoring.score import sample_rows
 from .encoder_inputs import LabelEncoder

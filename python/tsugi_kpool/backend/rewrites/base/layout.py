@@ -7,16 +7,11 @@ import torch
 from torch import Tensor
 
 from ....ops.varlen import Segments
+from ....util.rows import repeat_rows, upload
 from . import lengths
 
 #: The keyword argument that takes the layout of a packed batch through a model's layers.
 LAYOUT = "tsugi_layout"
-
-
-def upload(values: Tensor | np.ndarray, device: torch.device) -> Tensor:
-    """Move values to a device. A copy from the host does not wait for a GPU's queue."""
-    tensor = values if isinstance(values, Tensor) else torch.from_numpy(values)
-    return tensor.to(device, non_blocking=device.type == "cuda")
 
 
 class Layout:
@@ -101,7 +96,11 @@ class Layout:
     def unpack(self, packed: Tensor) -> Tensor:
         """Turn [1, tokens, width] into [rows, length, width], with zeros for padding."""
         rows = torch.cat((packed.squeeze(0), packed.new_zeros(1, packed.shape[2])))
-        return rows.index_select(0, upload(self.source.ravel(), rows.device)).unflatten(0, self.source.shape)
+        return self._gather(rows, upload(self.source.ravel(), rows.device)).unflatten(0, self.source.shape)
+
+    def _gather(self, tokens: Tensor, index: Tensor) -> Tensor:
+        """A token of a common prefix gets a gradient from each of its sequences."""
+        return repeat_rows(tokens, index) if self.shared else tokens.index_select(0, index)
 
     @functools.cached_property
     def shared(self) -> int:
@@ -122,11 +121,15 @@ class Layout:
 
     def to_rows(self, tokens: Tensor) -> Tensor:
         """Turn the forest's tokens [tokens, ...] into one right-padded row per sequence."""
-        return _select(tokens, self._row_indexes[0]).unflatten(0, (-1, self._row_length))
+        index = self._row_indexes[0]
+        rows = tokens if index is None else self._gather(tokens, index.to(tokens.device))
+        return rows.unflatten(0, (-1, self._row_length))
 
     def from_rows(self, rows: Tensor) -> Tensor:
         """Return the :attr:`attended` tokens. Left padding among them gets zeros."""
-        tokens = _select(rows.flatten(0, 1), self._row_indexes[1])
+        tokens = rows.flatten(0, 1)
+        if (index := self._row_indexes[1]) is not None:
+            tokens = tokens.index_select(0, index.to(tokens.device))
         isolated = slice(self.ends[-1], self.attended - self.fillers)
         if isolated.start == isolated.stop:
             return tokens
@@ -170,7 +173,3 @@ class Layout:
         from_rows[self.ends[-1] :] = from_rows[0]
         with torch.inference_mode(False):
             return upload(to_rows.ravel(), self.device), upload(from_rows, self.device)
-
-
-def _select(tokens: Tensor, index: Tensor | None) -> Tensor:
-    return tokens if index is None else tokens.index_select(0, index.to(tokens.device))

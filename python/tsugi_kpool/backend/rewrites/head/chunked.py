@@ -16,11 +16,11 @@ from torch.utils.checkpoint import checkpoint
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ....util.rows import upload
 from ...core.plan import original_class
 from ...core.refusal import Refusal
 from ..base.arguments import Inputs
 from ..base.callers import BYPASSED, IGNORED, Caller, Intercept, caller_of, calling, targets_of
-from ..base.layout import upload
 from ..base.lengths import rounded_length
 from ..base.rewrite import Rewrite
 from ..packing.forms import CallForm, float_outputs, probe_batch

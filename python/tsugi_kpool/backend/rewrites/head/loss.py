@@ -15,11 +15,11 @@ from torch import Tensor, nn
 
 from .... import ops
 from ....ops import autograd
+from ....util.rows import upload
 from ...core.calls import CALLS
 from ...core.plan import has_kernels
 from ...core.refusal import Refusal
 from ..base.arguments import Inputs, bind, signature_of
-from ..base.layout import upload
 from ..base.rewrite import TOO_SMALL, Rewrite, no_kernel, warn_of_version
 from ..probing import provenance
 from ..probing.probe import Mismatch, functions_agree, noise, run_probe

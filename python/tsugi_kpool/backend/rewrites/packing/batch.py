@@ -10,13 +10,14 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
+from ....util.rows import upload
 from ...core.calls import DecoderCalls
 from ...core.plan import is_capturing, original_class
 from ...core.refusal import Refusal
 from ..base.arguments import Inputs, parameters_of
 from ..base.boundaries import BOUNDARIES, has_boundaries, starts_of
 from ..base.callers import caller_of
-from ..base.layout import Layout, upload
+from ..base.layout import Layout
 from ..base.rewrite import CAPTURED
 from ..probing.copies import Path, can_replace, part_at
 from ..probing.provenance import has_own_hooks

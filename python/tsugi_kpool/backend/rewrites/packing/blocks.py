@@ -16,9 +16,10 @@ from torch.autograd.function import FunctionCtx
 from transformers.utils import ModelOutput
 
 from ....ops.autograd import eager_apply
+from ....util.rows import upload
 from ...core.plan import original_class
 from ..base.arguments import Inputs
-from ..base.layout import Layout, upload
+from ..base.layout import Layout
 from ..probing.copies import Path, Replacements, replacing
 from .batch import on_device, unpack_router_logits
 

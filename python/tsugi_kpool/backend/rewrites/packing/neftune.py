@@ -5,7 +5,8 @@ import functools
 import numpy as np
 from torch import Tensor, nn
 
-from ..base.layout import Layout, upload
+from ....util.rows import upload
+from ..base.layout import Layout
 from ..probing.copies import Path, Replacements
 from ..probing.provenance import adds_noise
 

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 
 from ....ops.autograd import transformed
+from ....util.rows import upload
 from ...core.calls import DecoderCalls
-from ..base.layout import upload
 from ..base.lengths import rounded_length
 
 

@@ -16,7 +16,6 @@ import torch
 from peft import PeftModel
 from torch import Tensor, nn
 
-from ....backend.rewrites.base.layout import upload
 from ....comm.base_model import describe_base
 from ....comm.consistency import base_model_difference, describe_values
 from ....comm.frozen_weights import differing
@@ -24,6 +23,7 @@ from ....comm.job import RankGroup, all_ranks, from_all_ranks
 from ....data.tokens.encoder import Tokens
 from ....ops.selftest import dtype_name
 from ....sync.batch_sizer import StepTimer
+from ....util.rows import upload
 from ....util.tensors import flatten, unflatten
 from ...config import FinetuneConfig
 from ...errors import FinetuneError

@@ -1,0 +1,1 @@
+"""``make gpu``: the checks and benchmarks that need a GPU."""
