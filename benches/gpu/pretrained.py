@@ -2,7 +2,6 @@
 
 import argparse
 import copy
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -33,6 +32,11 @@ def launches() -> int:
     return sum(_native.launch_counts().values())
 
 
+def counts_of(report: tsugi_kpool.BackendReport) -> dict[str, int]:
+    print(report)
+    return {"calls": report.fast_calls, "fallbacks": sum(report.fallback_calls.values()), "launches": launches()}
+
+
 def record_checked(is_right: bool, failure: str, **row: object) -> None:
     record(**row, **{} if is_right else {"failure": failure})
 
@@ -41,8 +45,7 @@ def readme(model: str, _: bool) -> None:
     """README's first script, and ``check_backend`` on its model."""
     script = argparse.Namespace()
     exec(block_with("../README.md", "# the one line").replace(PRETRAINED, model), vars(script))
-    report = script.report
-    counts = {"calls": report.fast_calls, "fallbacks": sum(report.fallback_calls.values()), "launches": launches()}
+    counts = counts_of(script.report)
 
     check = tsugi_kpool.check_backend(script.model, script.collator(script.rows).to("cuda"))
     print(check)
@@ -50,13 +53,14 @@ def readme(model: str, _: bool) -> None:
     record_checked(check.agrees, "check_backend does not agree", script="README", **counts, **errors)
 
 
-class KeepsModel(transformers.TrainerCallback):
-    def on_train_begin(self, *_: object, model: PeftModel, **__: object) -> None:
-        self.report = tsugi_kpool.use_backend(model, packing=True, logits=False)
+class ReadsReport(transformers.TrainerCallback):
+    """``finetune`` does not return the backend's report. Calling ``use_backend`` again, with its options, gives one."""
 
-    def on_train_end(self, *_: object, **__: object) -> None:
-        print(self.report)
-        self.counts = {"calls": self.report.fast_calls, "fallbacks": sum(self.report.fallback_calls.values())}
+    def __init__(self) -> None:
+        self.counts: dict[str, int] = {}
+
+    def on_train_end(self, *_: object, model: PeftModel, **__: object) -> None:
+        self.counts = counts_of(tsugi_kpool.use_backend(model, packing=True, logits=False))
 
 
 def train(weights: str, model: str, is_tiny: bool) -> None:
@@ -75,11 +79,11 @@ def train(weights: str, model: str, is_tiny: bool) -> None:
         max_steps=1 if is_tiny else None,
         merge=True,
     )
-    callback = KeepsModel()
+    callback = ReadsReport()
     result = tsugi_kpool.finetune(config, callbacks=[callback], verbose=True)
 
     assert result.merged and (result.merged / "model.gguf").is_file(), "there is no merged GGUF file"
-    row = {"train": weights, "facts": result.reproduced, **callback.counts, "launches": launches()}
+    row = {"train": weights, "facts": result.reproduced, **callback.counts}
     record_checked(is_tiny or result.reproduced >= _FEWEST_FACTS, f"fewer than {_FEWEST_FACTS} facts", **row)
 
 
@@ -150,7 +154,6 @@ def _tiny_copy(folder: str) -> str:
     """Save a model with random weights and the pretrained model's tokenizer."""
     sizes = dict(num_hidden_layers=1, hidden_size=64, intermediate_size=128, head_dim=32)
     config = transformers.AutoConfig.from_pretrained(PRETRAINED, **sizes, num_attention_heads=2, num_key_value_heads=1)
-    shutil.rmtree(folder, ignore_errors=True)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     transformers.AutoTokenizer.from_pretrained(PRETRAINED).save_pretrained(folder)
     return folder

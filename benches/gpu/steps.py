@@ -9,14 +9,18 @@ import time
 import traceback
 import zlib
 from collections import Counter
+from collections.abc import Iterator
 from importlib.metadata import version
 
 import torch
 import transformers
 from datasets import Dataset
 from peft import LoraConfig, PeftModel, get_peft_model
+from torch._C._autograd import DeviceType
+from torch.profiler import ProfilerActivity, profile
 from trl import SFTConfig, SFTTrainer  # type: ignore[attr-defined]
 
+import tsugi_kpool
 from benches.gpu import workloads
 from benches.gpu.results import record
 from benches.gpu.workloads import Setup
@@ -28,38 +32,39 @@ _EXPERTS = ["experts.gate_up_proj", "experts.down_proj"]
 _MAX_LENGTH = 16384
 _WARM_STEPS = 2
 _LIBRARY = {workloads.UNSLOTH: "unsloth", workloads.LIGER: "liger-kernel"}
+#: The tokens of each row of a step.
+Rows = list[list[int]]
 
 
 class Clock(transformers.TrainerCallback):
-    """Notes when each step has ended on the device, and profiles the step after the timed ones."""
+    """Notes when each step has ended on the device, and profiles the step after ``profiled_after`` steps."""
 
-    def __init__(self, timed_steps: int, is_profiled: bool):
+    def __init__(self, profiled_after: int | None):
         self.ends: list[float] = []
-        #: The nanoseconds and the launches of each kernel in the profiled step.
+        #: The nanoseconds of each kernel in the profiled step, and the number of all launches.
         self.kernel_ns: Counter[str] = Counter()
         self.launches = 0
-        self._last_timed = _WARM_STEPS + timed_steps
-        self._profiler = (
-            torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CUDA]) if is_profiled else None
-        )
+        self._profiled_after = profiled_after
+        self._profiler: profile | None = None
 
     def on_step_end(self, *_: object, **__: object) -> None:
         torch.cuda.synchronize()
         self.ends.append(time.perf_counter())
-        if self._profiler is None or len(self.ends) < self._last_timed:
-            return
-        if len(self.ends) == self._last_timed:
-            self._profiler.start()
-            return
 
-        self._profiler.stop()
-        for event in self._profiler.profiler.kineto_results.events():  # type: ignore[union-attr]
-            if event.device_type() == torch._C._autograd.DeviceType.CUDA and not event.is_user_annotation():
-                self.kernel_ns[event.name()] += event.duration_ns()
-                self.launches += 1
+        if len(self.ends) == self._profiled_after:
+            self._profiler = profile(activities=[ProfilerActivity.CUDA])
+            self._profiler.start()
+        elif self._profiler:
+            self._profiler.stop()
+            for event in self._profiler.profiler.kineto_results.events():  # type: ignore[union-attr]
+                if event.device_type() == DeviceType.CUDA and not event.is_user_annotation():
+                    self.kernel_ns[event.name()] += event.duration_ns()
+                    self.launches += 1
 
 
 class Contender:
+    """A rehearsal has the same batches as the timing, so it fills every cache that depends on their lengths."""
+
     def __init__(self, name: str, is_tiny: bool):
         self._name = name
         self._is_tiny = is_tiny
@@ -71,13 +76,9 @@ class Contender:
     def run(self, setup: Setup, is_rehearsal: bool) -> bool:
         """Record a row for each kind of batch, and return whether all have run."""
         row = {"contender": self._name, "setup": setup.name, "is_rehearsal": is_rehearsal}
-        folder = workloads.folder_of(setup.model, is_rehearsal)
         try:
-            if not os.path.isdir(folder):
-                raise torch.OutOfMemoryError("the checkpoint could not be built")
-            model = self._load(folder, setup)
-            for batches in setup.batches:
-                record(**row, batches=batches, **self._train(model, folder, setup, batches, is_rehearsal))
+            for figures in self._figures(setup, is_rehearsal):
+                record(**row, **figures)
             return True
         except torch.OutOfMemoryError:
             record(**row, skipped="out of memory")
@@ -85,37 +86,53 @@ class Contender:
             traceback.print_exc()
             record(**row, failure=anonymous(f"{type(error).__name__}: {error}")[:300])
         finally:
-            model = None
             gc.collect()
             torch.cuda.empty_cache()
         return False
 
-    def _load(self, folder: str, setup: Setup) -> PeftModel:
+    def _figures(self, setup: Setup, is_rehearsal: bool) -> Iterator[dict[str, object]]:
+        folder = workloads.folder_of(setup.model, is_rehearsal)
+        if not os.path.isdir(folder):
+            raise torch.OutOfMemoryError("the checkpoint could not be built")
+        left_over = torch.cuda.memory_allocated()  # a library may have kept an earlier model alive
         model = _load_by_unsloth(folder, setup) if self._name == workloads.UNSLOTH else _load_by_peft(folder, setup)
         _initialize_adapter(model)
+        report = self._accelerate(model)
 
+        for name in setup.batches:
+            torch.cuda.reset_peak_memory_stats()
+            figures = self._train(model, folder, setup, workloads.BATCHES[name], is_rehearsal)
+            peak = torch.cuda.max_memory_allocated() - left_over
+            yield {"batches": name, **figures, "peak_gb": round(peak / 1e9, 1)}
+        if report:
+            print(report)
+
+    def _accelerate(self, model: PeftModel) -> "tsugi_kpool.BackendReport | None":
         if self._name in (workloads.OURS, workloads.PURE_PYTHON):
-            from tsugi_kpool import ops, use_backend
-
+            ops = importlib.import_module("tsugi_kpool.ops")
             assert ops.is_pure_python() == (self._name == workloads.PURE_PYTHON), ops.unavailable_reason
-            self._report = use_backend(model)
-        elif self._name == workloads.COMPILED:
+            return tsugi_kpool.use_backend(model)
+
+        if self._name == workloads.COMPILED:
             for layer in model.get_base_model().model.layers:
                 layer.compile()
-        return model
+        return None
 
-    def _train(self, model: PeftModel, folder: str, setup: Setup, name: str, is_rehearsal: bool) -> dict[str, object]:
-        batches = workloads.BATCHES[name]
-        timed_steps = 1 if is_rehearsal or self._is_tiny else batches.timed_steps
+    def _train(
+        self, model: PeftModel, folder: str, setup: Setup, batches: workloads.Batches, is_rehearsal: bool
+    ) -> dict[str, object]:
+        steps = _random_steps(batches, self._is_tiny)
         is_profiled = not (is_rehearsal or self._is_tiny)
-        steps = _WARM_STEPS + timed_steps + is_profiled
-        rows_per_step = batches.rows * batches.accumulation
-        rows = _random_rows(batches, steps * rows_per_step, self._is_tiny)
+        clock = Clock(len(steps) if is_profiled else None)
+        # The profiler slows the host, so it watches a repetition of the last timed step.
+        rows = [row for step in steps + steps[-1:] * is_profiled for row in step]
+        dataset = Dataset.from_dict({"input_ids": rows, "attention_mask": [[1] * len(row) for row in rows]})
+        tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
 
         start = time.perf_counter()
         arguments = SFTConfig(
             output_dir=f"out-{os.getpid()}",
-            max_steps=steps,
+            max_steps=len(steps) + is_profiled,
             per_device_train_batch_size=batches.rows,
             gradient_accumulation_steps=batches.accumulation,
             gradient_checkpointing=setup.is_checkpointed,
@@ -131,43 +148,34 @@ class Contender:
             report_to=[],
             disable_tqdm=True,
         )
-        clock = Clock(timed_steps, is_profiled)
-        dataset = Dataset.from_dict({"input_ids": rows, "attention_mask": [[1] * len(row) for row in rows]})
-        tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
         trainer = SFTTrainer(model, arguments, train_dataset=dataset, processing_class=tokenizer, callbacks=[clock])
-        torch.cuda.reset_peak_memory_stats()
         trainer.train()
         trainer.accelerator.free_memory()
 
-        found: dict[str, object] = {"first_step_s": round(clock.ends[0] - start, 1)}
+        first_step_s = round(clock.ends[0] - start, 1)
         if is_rehearsal:
-            return found
-        if self._name == workloads.OURS:
-            print(self._report)
-
-        tokens = [sum(map(len, rows[step * rows_per_step :][:rows_per_step])) for step in range(steps)]
+            return {"first_step_s": first_step_s}
         first_log = trainer.state.log_history[0]
-        packages = "trl", _LIBRARY.get(self._name, "peft")
-        return found | _speed(clock, tokens, timed_steps) | {
-            "peak_gb": round(torch.cuda.max_memory_allocated() / 1e9, 1),
+        return {
+            **_speed(clock, steps),
+            "first_step_s": first_step_s,
             "loss": float(first_log["loss"]),
             "gradient_norm": float(first_log["grad_norm"]),
             "trained": sum(p.numel() for p in model.parameters() if p.requires_grad),
-            "versions": {package: version(package) for package in packages},
-        }  # fmt: skip
+            "versions": {package: version(package) for package in ("trl", _LIBRARY.get(self._name, "peft"))},
+        }
 
 
-def _speed(clock: Clock, tokens: list[int], timed_steps: int) -> dict[str, object]:
-    """The medians leave out a step in which a contender compiles again."""
-    timed = range(_WARM_STEPS, _WARM_STEPS + timed_steps)
-    rates = [round(tokens[step] / (clock.ends[step] - clock.ends[step - 1])) for step in timed]
-    rate = statistics.median(rates)
+def _speed(clock: Clock, steps: list[Rows]) -> dict[str, object]:
+    """The median leaves out a step in which a contender compiles again."""
+    timed = range(_WARM_STEPS, len(steps))
+    seconds = [clock.ends[step] - clock.ends[step - 1] for step in timed]
+    rates = [round(sum(map(len, steps[step])) / duration) for step, duration in zip(timed, seconds)]
 
     for kernel, nanoseconds in clock.kernel_ns.most_common(40):
         print(f"{nanoseconds / 1e6:9.2f} ms  {kernel[:150]}")
-    # The profiler slows the host, so the profiled step's duration is taken from the rate of the others.
-    busy = clock.kernel_ns.total() / 1e9 / (tokens[-1] / rate)
-    return {"tokens_s": rate, "rates": rates, "busy": round(min(busy, 1.0), 2), "launches": clock.launches}
+    busy = round(clock.kernel_ns.total() / 1e9 / seconds[-1], 2)
+    return {"tokens_s": statistics.median(rates), "rates": rates, "busy": busy, "launches": clock.launches}
 
 
 def _load_by_unsloth(folder: str, setup: Setup) -> PeftModel:
@@ -212,7 +220,12 @@ def _initialize_adapter(model: PeftModel) -> None:
             parameter.copy_(0.01 * torch.randn(parameter.shape, generator=generator, device=parameter.device))
 
 
-def _random_rows(batches: workloads.Batches, count: int, is_tiny: bool) -> list[list[int]]:
+def _random_steps(batches: workloads.Batches, is_tiny: bool) -> list[Rows]:
     draw = random.Random(1)
-    rows = [[1, *draw.choices(range(20, 49000), k=batches.length(draw) - 1)] for _ in range(count)]
-    return [row[: 4 + len(row) % 5] for row in rows] if is_tiny else rows
+
+    def row() -> list[int]:
+        length = batches.length(draw)
+        return [1, *draw.choices(range(20, 49000), k=3 + length % 5 if is_tiny else length - 1)]
+
+    steps = _WARM_STEPS + (1 if is_tiny else batches.timed_steps)
+    return [[row() for _ in range(batches.rows * batches.accumulation)] for _ in range(steps)]

@@ -63,6 +63,12 @@ def pass_of(model: PeftModel, tokens: int) -> Callable[[], torch.Tensor]:
     return run
 
 
+@torch.no_grad()
+def next_logits(model: PeftModel, ids: torch.Tensor) -> torch.Tensor:
+    with torch.autocast("cuda", torch.bfloat16):
+        return model(input_ids=ids).logits
+
+
 def compare(
     run: Callable[[], torch.Tensor], module: ModuleType, threshold: str, paths: Mapping[str, int], **case: object
 ) -> None:
@@ -100,10 +106,8 @@ def few_rows_of_nf4(model: str) -> None:
     for tokens in (4, 32, 128, 512):
         paths = {"dequantized": 0, "bitsandbytes": _NEVER}
         compare(pass_of(peft_model, tokens), dequantized, "MIN_ROWS", paths, model=model, tokens=tokens)
-        with torch.no_grad(), torch.autocast("cuda", torch.bfloat16):
-            ids = torch.randint(3, 512, (tokens, 1), device=DEVICE)
-            run = lambda: peft_model(input_ids=ids).logits  # noqa: E731
-            compare(run, dequantized, "MIN_ROWS", paths, model=model, tokens=tokens, is_inference=True)
+        generate = partial(next_logits, peft_model, torch.randint(3, 512, (tokens, 1), device=DEVICE))
+        compare(generate, dequantized, "MIN_ROWS", paths, model=model, tokens=tokens, is_inference=True)
 
 
 def fixed_cost_of_a_pass(model: str) -> None:
