@@ -22,6 +22,7 @@ import numpy as np
 import torch.distributed as dist
 
 from . import ops
+from .comm import key_exchange
 from .comm.errors import SyncError, format_ranks
 from .comm.interfaces import reachable_from
 from .comm.ranks import process_group
@@ -56,7 +57,7 @@ class Sideband:
             empty, they are exchanged through the torch.distributed store: every rank of ``group`` must call
             :meth:`start`, and the lowest rank on each host runs the agent.
         psk_file: File with the shared key (64 hex digits, mode 600). Default: ``KPOOL_PSK_FILE``. Required with
-            ``peers``; otherwise, if unset, rank 0 generates a key and shares it through the store in plain text.
+            ``peers``; otherwise, if unset, rank 0 generates a key and encrypts it for each of the other hosts.
         group: Process group. Default: all ranks.
         heartbeat_ms: Heartbeat interval, from 1 to 10000 ms.
         dead_after_ms: Time without a heartbeat after which a node is considered dead.
@@ -163,10 +164,10 @@ class Sideband:
         rendezvous = _Rendezvous(ranks, rank, self._timeout_s)
         hello: dict[str, Any] = {"host": _host_identity(), "has_key_file": self._psk_file is not None, **self._times}
         hello["address"] = own_address(dist.distributed_c10d._get_default_store())
+        hello["public_key"] = key_exchange.public_key()
         if rank == first:
             hello["epoch"] = restarts()  # restart counts can differ between hosts, so use the first rank's
             hello["job"] = secrets.token_hex(16)
-            hello["key"] = None if self._psk_file else secrets.token_hex(32)
         hellos = {other: json.loads(text) for other, text in rendezvous.exchange("hello", json.dumps(hello)).items()}
         _starts[tuple(ranks)] += 1  # only now, so that all ranks can retry if one did not join
 
@@ -178,7 +179,9 @@ class Sideband:
             _check_compatible(first, hellos[first], leader, hellos[leader], self._times)
         node = list(leaders).index(hello["host"])
         if leaders[hello["host"]] == rank:
-            key, job, epoch = hellos[first].get("key"), self._job + hellos[first]["job"], hellos[first]["epoch"]
+            job, epoch = self._job + hellos[first]["job"], hellos[first]["epoch"]
+            public_keys = {leader: hellos[leader].get("public_key", "") for leader in leaders.values()}
+            key = None if self._psk_file else _agree_on_key(rendezvous, rank, public_keys)
             addresses = [each["address"] for each in hellos.values() if "address" in each]  # earlier releases send none
             reachable = reachable_from(addresses, hello["address"])
             self._start_as_leader(rendezvous, node, list(leaders.values()), key, job, epoch, reachable)
@@ -338,6 +341,25 @@ class _Rendezvous:
             "sideband_enabled=True (or calls Sideband.start()) and that none failed earlier.",
             absence.missing,
         )
+
+
+def _agree_on_key(rendezvous: _Rendezvous, rank: int, public_keys: dict[int, str]) -> str:
+    """Return a new key that the ranks of ``public_keys`` share. The first generates it, and encrypts it for the others."""
+    if earlier := [other for other, public in public_keys.items() if not public]:
+        raise ValueError(
+            f"the release on {format_ranks(earlier)} would share the sideband's key in plain text: install the same "
+            "release on every host, or set KPOOL_PSK_FILE on all"
+        )
+
+    first, *others = public_keys
+    if rank != first:
+        messages = json.loads(rendezvous.exchange("key", "{}", list(public_keys))[first])
+        return key_exchange.decrypt(messages[str(rank)], public_keys[first])
+
+    key = secrets.token_hex(32)
+    messages = {other: key_exchange.encrypt(key, public_keys[other]) for other in others}
+    rendezvous.exchange("key", json.dumps(messages), list(public_keys))
+    return key
 
 
 def _check_compatible(

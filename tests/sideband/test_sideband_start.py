@@ -7,13 +7,16 @@ import signal
 import socket
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from support import sideband_worker
 from test_sideband import ALIVE, until
 from tsugi_kpool import KPoolLoraConfig, Sideband
+from tsugi_kpool.comm import key_exchange
 
 pytestmark = pytest.mark.long("starts ranks, and waits for timeouts")
 
@@ -150,6 +153,30 @@ def test_missing_rank_times_out_and_retry_succeeds(ranks, present):
     assert [rank.do("listening") for rank in ranks] == listening
     assert [answer[:2] for answer in call_all(ranks, "start", timeout_s=60.0)] == [(0, None), (1, None), (2, None)]
     assert all(rank.do("stop") for rank in ranks)
+
+
+def test_hosts_get_a_new_key_that_is_not_in_the_store(ranks):
+    earlier = set()
+    for _ in range(2):
+        keys, written = zip(*(answer[0] for answer in call_all(ranks, "start_and_show_secrets")))
+        assert all(rank.do("stop") for rank in ranks)
+        (key,) = set(keys) - earlier
+        assert len(bytes.fromhex(key)) == 32 and key not in "".join(written) and key.encode().hex() not in written[0]
+        earlier.add(key)
+
+
+def test_only_the_recipient_decrypts_a_key():
+    sender, recipient, other = (X25519PrivateKey.generate() for _ in range(3))
+
+    def call_as(private_key, function, *arguments):
+        with mock.patch.object(key_exchange, "_private_key", return_value=private_key):
+            return function(*arguments)
+
+    message = call_as(sender, key_exchange.encrypt, "a key", call_as(recipient, key_exchange.public_key))
+    from_sender = message, call_as(sender, key_exchange.public_key)
+    assert call_as(recipient, key_exchange.decrypt, *from_sender) == "a key"
+    with pytest.raises(ValueError, match="meant for another process"):
+        call_as(other, key_exchange.decrypt, *from_sender)
 
 
 def test_ctrl_c_interrupts_start(ranks):

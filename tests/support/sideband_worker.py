@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -14,6 +15,7 @@ import torch.distributed as dist
 from support.ports import free_ports
 from tsugi_kpool import sideband as module
 from tsugi_kpool._native import read_sideband_key
+from tsugi_kpool.comm.rendezvous import Rendezvous
 
 _running: module.Sideband | None = None
 _groups: dict[tuple[int, ...], dist.ProcessGroup] = {}
@@ -26,6 +28,16 @@ def start(**options: Any) -> int | None:
     address = options.pop("address", "127.0.0.1:0")
     _running = module.Sideband(address, group=members and _groups[tuple(members)], **options)
     return _running.start().node
+
+
+def start_and_show_secrets() -> tuple[str, str]:
+    """Return the key that the agent got, and everything that this rank wrote to the store."""
+    with (
+        mock.patch.object(module.Sideband, "_run", autospec=True, side_effect=module.Sideband._run) as run,
+        mock.patch.object(Rendezvous, "hold", autospec=True, side_effect=Rendezvous.hold) as hold,
+    ):
+        start(timeout_s=60.0)
+    return run.call_args.args[4], "".join(call.args[1] for call in hold.call_args_list)
 
 
 def make_group(members: list[int]) -> None:
