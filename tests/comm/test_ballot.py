@@ -16,16 +16,16 @@ def with_wishes(rank, folder, wishes):
     decided = {}
     with open_job(torch.device("cpu")) as ranks:
         ballots, own = Ballots(ranks), wishes[rank]
-        assert ballots.is_possible
+        assert not ballots.must_wait
         for step in range(1, 61):
             if step == 10 * rank + 10:
                 reach(folder, rank, 0)
                 stall_until(folder, range(ranks.size), 0)
                 if not own:  # it is blocked elsewhere, and its thread must vote
                     stall_until(folder, [wishes.index(max(wishes))], 1)
-            if wish := ballots.decide(step, own * (step >= 10 * rank + 10)):
+                ballots.add(own)
+            while wish := ballots.decide(ends_moment=True):
                 decided[step] = wish
-                own *= wish < own
             if step == 30:
                 reach(folder, rank, 1)
         ranks.barrier("end")

@@ -267,7 +267,7 @@ def test_the_ranks_of_each_host_are_one_worker_of_local_sgd(llama, scaler):
 
 @pytest.mark.sample(1, of="hosts")
 def test_ranks_that_cannot_run_ahead_say_why(llama):
-    patch = "from tsugi_kpool.comm import job; job.RankGroup.reaches_all = os.environ['RANK'] == '0'"
+    patch = "from tsugi_kpool.comm import ranks; ranks.Ranks.reaches_all = os.environ['RANK'] == '0'"
     output = run(2, llama, "out", "--sync-method", "local-sgd", patch=patch)
     assert output.count("will stall the others, because some ranks could not connect to each other") == 1
     assert results("out")["steps"] == 8

@@ -333,7 +333,7 @@ def test_ranks_may_take_unequal_numbers_of_steps(results, kind):
 
 def test_a_checkpoint_of_unequal_steps_loads_while_syncs_are_pending(results):
     loaded, weights = zip(*results["saved"])
-    assert loaded == ((10, True),) * RANKS and all_equal(weights)
+    assert loaded == ((4, True),) * RANKS and all_equal(weights)
 
 
 @pytest.mark.parametrize("kind", KINDS)

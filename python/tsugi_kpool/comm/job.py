@@ -10,9 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .liveness import Position
 from .ranks import Ranks
-from .rendezvous import wait_until
 
 T = TypeVar("T")
 #: How long a rank waits for another, which is torch's default too, and how long in :meth:`RankGroup.patiently`.
@@ -75,25 +73,6 @@ class RankGroup(Ranks):
             buffer = torch.frombuffer(data, dtype=torch.uint8)
             self.wait(self._launch(what, dist.broadcast, buffer, src=self.names[source], group=self._control))
         return pickle.loads(data)
-
-    @property
-    def reaches_all(self) -> bool:
-        """Whether :meth:`send_message` reaches every other member."""
-        return len(self._open_lines.peers) == self.size - 1
-
-    def send_message(self, values: list[int]) -> None:
-        """Send some numbers to the other members without a collective, and without waiting."""
-        self._open_lines.send_message(values)
-
-    def on_message(self, receive: Callable[[int, list[int]], None]) -> None:
-        """Call ``receive`` in a background thread with the sender and the values of each message."""
-        self._open_lines.on_message = receive
-
-    def wait_for_messages(self, what: str, have_arrived: Callable[[], bool]) -> None:
-        """Poll ``have_arrived``, which may block briefly. Raises like :meth:`wait`."""
-        lines, position = self._open_lines, Position(0)
-        with self._guarded(what, position):
-            wait_until(have_arrived, self._timeout_s, lambda: bool(lines.departures), self._notice(what, position))
 
     @contextlib.contextmanager
     def patiently(self) -> Iterator[None]:

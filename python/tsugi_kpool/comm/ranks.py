@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -330,6 +331,32 @@ class Ranks:
         _, exchange = self.gather(torch.zeros(1, dtype=torch.float64), what)
         self.control_bytes += exchange.bytes
         self.wait(exchange)
+
+    @property
+    def reaches_all(self) -> bool:
+        """Whether :meth:`send_message` reaches every other rank."""
+        return len(self._open_lines.peers) == self.size - 1
+
+    def send_message(self, values: list[int]) -> None:
+        """Send some numbers to the other ranks without a collective, and without waiting. Any thread may call it."""
+        if (lines := self._lines) is not None:
+            lines.send_message(values)
+
+    def on_message(self, receive: Callable[[int, list[int]], None]) -> None:
+        """Call the method ``receive`` in a background thread with the sender and the values of each message."""
+        method = weakref.WeakMethod(receive)  # the thread must not keep a handle alive that was never closed
+
+        def deliver(rank: int, values: list[int]) -> None:
+            if (alive := method()) is not None:
+                alive(rank, values)
+
+        self._open_lines.on_message = deliver
+
+    def wait_for_messages(self, what: str, have_arrived: Callable[[], bool]) -> None:
+        """Poll ``have_arrived``, which may block briefly. Raises like :meth:`wait`."""
+        lines, position = self._open_lines, Position(0)
+        with self._guarded(what, position):
+            wait_until(have_arrived, self._timeout_s, lambda: bool(lines.departures), self._notice(what, position))
 
     def wait(self, exchange: Collective, overdue_s: float = 0.0) -> None:
         """Wait for a collective to complete.
@@ -656,6 +683,11 @@ class CollectiveEngine:
 
     _ranks: Ranks
     _diagnostics: Any
+
+    @property
+    def ranks(self) -> Ranks:
+        """For collectives on the control group, which all ranks must start at the same step."""
+        return self._ranks
 
     @property
     def progress(self) -> tuple[int, float]:

@@ -22,6 +22,7 @@ from ..backend.core.calls import CALLS, count_calls
 from ..checkpoints import state as state_
 from ..checkpoints.checks import check_same_pool
 from ..checkpoints.state import State
+from ..comm.ballot import Ballots
 from ..comm.ddp import DDPWatcher
 from ..comm.errors import SyncError
 from ..diagnostics.metrics import Diagnostics
@@ -64,6 +65,8 @@ class Pool(ABC):
 
     #: The :class:`tsugi_kpool.Sideband`, if it is enabled and has peers.
     sideband: Any = None
+    #: How the ranks agree on a step, if they may be at different ones.
+    ballots: Ballots | None = None
     #: The decisions at the end of the last step.
     decisions: list[AggregationDecision]
     _engine: Engine  # set by the subclass
@@ -193,6 +196,27 @@ class Pool(ABC):
         ``torch.amp.GradScaler`` is detected automatically.
         """
         self._check_in_step("record_found_inf")
+
+    def agree(self, wish: bool) -> bool:
+        """Return True on all ranks after the same step, once any rank has passed True. Call it once after every step.
+
+        Use it to save or stop on a signal or by the clock. The chosen step is that of the leading rank, and no rank
+        waits here while none has a wish. With a coordinator, each worker decides for itself.
+
+        Examples:
+            >>> if sync.agree(time.monotonic() > deadline):
+            ...     sync.save("checkpoint")
+        """
+        self._check_not_closed("agree")
+        self._check_between_steps("agree")
+        if self.ballots is None:
+            return any(self._engine.gather_objects("agree on a step", bool(wish)))
+
+        self.ballots.add(bool(wish))
+        is_granted = False
+        while self.ballots.decide(ends_moment=True):
+            is_granted = True
+        return is_granted
 
     @abstractmethod
     def flush(self) -> list[AggregationDecision]:

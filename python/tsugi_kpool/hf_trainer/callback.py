@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_utils import has_length
 
 from ..attachment import Coordinator, attach_with, find_coordinator, is_config, is_ordinary, uses_local_sgd
 from ..checkpoints.state import State, read_candidates
@@ -20,7 +22,8 @@ from ..sync.collective import CollectiveSync
 from ..sync.handle import Sync
 from ..util.warn import warn_user
 from ..util.wrappers import unwrap
-from .local_steps import LocalSteps, calling_trainer, hint_of_steering, steering_callback
+from .local_steps import LocalSteps, calling_trainer, hint_of_steering, hint_of_waiting, steering_callback
+from .requests import Requests
 from .states import checkpoint_folder, has_state, read_states
 
 if TYPE_CHECKING:
@@ -44,7 +47,8 @@ class SyncCallback(TrainerCallback):
     whole pool, so that evaluations match the exported adapter.
 
     Between flushes, a rank does not wait for the others. It normalizes the loss by its own tokens, and logs the mean of
-    the losses that have reached it.
+    the losses that have reached it. If a callback on any rank asks to save, evaluate or stop, all ranks do so after the
+    same step, which is that of the leading one.
 
     With a coordinator, the workers divide the data and follow one schedule to one end: ``max_steps`` counts the steps of
     the run, and an epoch counts the samples of all workers.
@@ -71,6 +75,10 @@ class SyncCallback(TrainerCallback):
     pool: Pool | None = None
     #: The progress of the run during training, if workers or ranks divide it.
     shared_run: SharedRun | None = None
+    #: The callbacks' requests during training, if the ranks may be at different steps.
+    requests: Requests | None = None
+    #: The steps for which this rank has data, if other ranks have data for more.
+    own_steps: int | None = None
     #: Set it if training stops in order to be resumed, so that an elastic run stays open.
     is_interrupted = False
     #: The elastic run that the checkpoint belongs to, if it does not say so itself.
@@ -83,6 +91,7 @@ class SyncCallback(TrainerCallback):
     _hooks: tuple[Any, ...] = ()
     _losses: tuple[Tensor, ...] = ()
     _flushed_at: int | None = None
+    _finished_at: int | None = None
 
     def __init__(
         self,
@@ -134,7 +143,8 @@ class SyncCallback(TrainerCallback):
         if rotates and self.global_batch:
             raise ValueError("SyncCallback: global_batch is True, but a K-of-N pool has no local SGD. Leave it out")
         pool = self.pool = attach_with(model, optimizer, None, clip, self.config, coordinator, intent)
-        pool.state_is_saved, self._flushed_at, self.is_interrupted = True, None, False
+        pool.state_is_saved, self.is_interrupted = True, False
+        self._flushed_at = self._finished_at = None
         self._prepare_pool(model, for_optimizer=False)  # with model_init, this is a new model
         try:
             if rotates:
@@ -143,7 +153,7 @@ class SyncCallback(TrainerCallback):
                 self._rotation = Rotation(pool, model, optimizer, args)
                 self._hooks += (self._rotation,)
             if pool.world_size > 1 and (not rotates or pool.config.hold_action == "local"):
-                _check_checkpoints("hold_action='local'" if rotates else "local SGD", self.flush_on_save, args)
+                _check_checkpoints("hold_action='local'" if rotates else "local SGD", self.flush_on_save, args, pool)
             if state.global_step > 0 and not (plan and plan.is_binding and coordinator):  # else it has joined with it
                 with pool.resuming() if isinstance(pool, Sync) else contextlib.nullcontext():
                     self._load(pool, args, state)
@@ -154,6 +164,7 @@ class SyncCallback(TrainerCallback):
                 self.shared_run = SharedRun(pool, plan, args, state, kwargs, sizing)
                 self._hooks += (self.shared_run,)
             self._stop_waiting(pool, model, kwargs["train_dataloader"])
+            self.requests = self._open_requests(pool, args, kwargs["train_dataloader"])
         except BaseException as error:
             self.abort(error)
             raise
@@ -172,6 +183,17 @@ class SyncCallback(TrainerCallback):
             return
         self._local_steps = LocalSteps(trainer, loader, pool, losses)
         self._hooks += (self._local_steps,)
+
+    def _open_requests(self, pool: Pool, args: TrainingArguments, loader: Any) -> Requests | None:
+        if pool.ballots is None:
+            return None
+        if pool.ballots.must_wait:
+            cause = "some ranks could not connect to each other, as they must to agree on a checkpoint"
+            hint_of_waiting(pool.rank, cause)
+
+        lengths = pool.gather(len(loader) if has_length(loader) else None)
+        has_common_epochs = self.shared_run is not None or len(set(lengths)) == 1
+        return Requests(pool.ballots, has_common_epochs, functools.partial(self._meet, pool, args))
 
     def _intent(
         self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
@@ -210,7 +232,7 @@ class SyncCallback(TrainerCallback):
         if self.shared_run is not None:
             self.shared_run.end_micro_batch()
 
-    def on_pre_optimizer_step(self, args: TrainingArguments, *_: Any, **kwargs: Any) -> None:
+    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None:
             self._record_loss(self.pool, args)
             weight, samples = 1.0, None
@@ -218,6 +240,9 @@ class SyncCallback(TrainerCallback):
                 weight = self.pool.weight_of(tokens) if isinstance(self.pool, Sync) else tokens
             if self.shared_run is not None:
                 weight, samples = self.shared_run.trained()
+            if self.own_steps is not None and state.global_step >= self.own_steps:  # its loader repeats rows
+                weight = 0.0
+                kwargs["model"].zero_grad(set_to_none=not args.fp16)  # a GradScaler needs gradients
             self.pool.record_samples(samples)
             self.pool.end(self.pool.current_step, self.pool.active, weight)
             if self._rotation is not None:
@@ -226,21 +251,35 @@ class SyncCallback(TrainerCallback):
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         if self.pool is None:
             return
-        if self.shared_run is not None and self.shared_run.end_step(state, control):
+        if self.shared_run is not None and self._ends_run(self.shared_run, state, control):
             self._flush(self.pool)
             self.shared_run.settle()
-        # save_strategy="best" decides after the evaluation, and saves the weights that were evaluated.
-        may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
-        wants_flush = (may_save and self.flush_on_save) or (control.should_evaluate and self.flush_on_evaluate)
-        if wants_flush or control.should_training_stop:
-            self._flush(self.pool)
-        elif may_save or control.should_evaluate:
-            self.pool.abandon()
-            self.pool.finish()
+        if self.requests is not None:
+            self.requests.review(control)
+        if control.should_save or control.should_evaluate or control.should_training_stop:
+            self._meet(self.pool, args, control)
         if self.shared_run is not None:
             self.shared_run.record(state)
 
     on_epoch_end = on_step_end
+
+    def _ends_run(self, run: SharedRun, state: TrainerState, control: TrainerControl) -> bool:
+        end_step = functools.partial(run.end_step, state, control)
+        return end_step() if self.requests is None else self.requests.exempt(control, end_step)
+
+    def _meet(self, pool: Pool, args: TrainingArguments, control: TrainerControl) -> None:
+        """Wait for the other ranks, and flush if ``Trainer`` is about to use the weights."""
+        # save_strategy="best" decides after the evaluation, and saves the weights that were evaluated.
+        may_save = control.should_save or (control.should_evaluate and args.save_strategy == "best")
+        wants_flush = (may_save and self.flush_on_save) or (control.should_evaluate and self.flush_on_evaluate)
+        if wants_flush or control.should_training_stop:
+            self._flush(pool)
+            return
+
+        pool.abandon()
+        if pool.current_step not in (self._flushed_at, self._finished_at):
+            pool.finish()
+            self._finished_at = pool.current_step
 
     def on_save(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         if self.pool is not None and not state.is_hyper_param_search:  # a trial's folder is not known here
@@ -250,6 +289,8 @@ class SyncCallback(TrainerCallback):
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **kwargs: Any) -> None:
         self._flush_at_end(args, state)
+        if self.requests is not None:
+            self.requests.close()
         if self.pool is not None and state.is_world_process_zero:
             self.show_summary(self.pool.summary())
         self._release(is_finished=not self.is_interrupted)
@@ -288,13 +329,10 @@ class SyncCallback(TrainerCallback):
 
     def _flush(self, pool: Pool) -> None:
         pool.abandon()  # an epoch may end within a step
-        if self._rotation is not None:
-            self._rotation.flush()
-        elif self._flushed_at != pool.current_step:
-            pool.flush()
-            self._flushed_at = pool.current_step
-        else:
+        if self._flushed_at == pool.current_step:
             return
+        (self._rotation or pool).flush()
+        self._flushed_at = pool.current_step
         if self._local_steps is not None:
             self._local_steps.correct_counts()
 
@@ -307,7 +345,7 @@ class SyncCallback(TrainerCallback):
         for hook in self._hooks:
             hook.remove()
         pool, self.pool, self._rotation, self.shared_run, self._hooks = self.pool, None, None, None, ()
-        self._local_steps = None
+        self._local_steps = self.requests = None
         if pool is not None:
             _detach(pool, is_finished)
 
@@ -408,11 +446,11 @@ def _check_supported(args: TrainingArguments, optimizer: Any) -> None:
         )
 
 
-def _check_checkpoints(mode: str, flush_on_save: bool, args: TrainingArguments) -> None:
+def _check_checkpoints(mode: str, flush_on_save: bool, args: TrainingArguments, pool: Pool) -> None:
     """Reject options that would save the weights while they differ between ranks."""
     if not flush_on_save:
         raise ValueError(f"flush_on_save is False with {mode}, so a checkpoint would hold only rank 0's weights")
-    if getattr(args, "enable_jit_checkpoint", False):
+    if getattr(args, "enable_jit_checkpoint", False) and pool.ballots is None:
         warn_user(
             f"SyncCallback: with {mode}, the checkpoint that enable_jit_checkpoint writes on SIGTERM holds only rank "
             "0's weights, and cannot be resumed exactly. Set save_steps, so that there is an earlier one"

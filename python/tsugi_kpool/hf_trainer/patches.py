@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import math
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +11,7 @@ from transformers import Trainer, TrainerControl, TrainerState, TrainingArgument
 from transformers.trainer_callback import CallbackHandler, DefaultFlowCallback
 
 from ..comm.frozen_weights import without_broadcast
+from ..comm.job import from_all_ranks
 from .callback import SPARE_EPOCHS, SyncCallback
 
 _call_event = CallbackHandler.call_event
@@ -22,13 +24,16 @@ def _call_in_order(
     """Add metrics before the trackers run, and make local SGD independent of its callback's position in the list.
 
     Any callback may request a checkpoint, and any may write or upload one. So the adapter is flushed right after each
-    request, and the state is saved before other callbacks see the folder.
+    request, and the state is saved before other callbacks see the folder. Ranks that may be at different steps first
+    agree on the request.
     """
     ours: Any = next((c for c in self.callbacks if isinstance(c, SyncCallback) and c.pool is not None), None)
     if ours is not None and event == "on_log":
         ours.add_scalars(state, kwargs["logs"])
-    if ours is None or ours._rotation is not None:
+    if ours is None or (ours._rotation is not None and ours.requests is None):
         return _call_event(self, event, args, state, control, **kwargs)
+    if ours.requests is not None:
+        ours.requests.begin_event(event, control)
     handler = copy.copy(self)
     is_after_step = (event == "on_evaluate" or "loss" in kwargs.get("logs", ())) and not ours.pool.is_open
     if event == "on_save":
@@ -41,7 +46,10 @@ def _call_in_order(
         first = next((i for i, each in enumerate(self.callbacks) if isinstance(each, DefaultFlowCallback)), 0)
         flushing = [each for callback in self.callbacks[first:] for each in (callback, flush)]
         handler.callbacks = self.callbacks[:first] + flushing
-    return _call_event(handler, event, args, state, control, **kwargs)
+    control = _call_event(handler, event, args, state, control, **kwargs)
+    if ours.requests is not None:
+        ours.requests.end_event(control)
+    return control
 
 
 CallbackHandler.call_event = _call_in_order
@@ -51,10 +59,20 @@ _initial_values = Trainer.set_initial_training_values
 
 @functools.wraps(_initial_values)
 def _allow_more_steps(self: Any, args: TrainingArguments, *more: Any, **kwargs: Any) -> tuple[Any, ...]:
-    """Let ``SharedRun`` end the loop. A worker whose helpers die needs more steps of its own than the run has."""
-    epochs, *others = _initial_values(self, args, *more, **kwargs)
-    is_binding = any(isinstance(each, SyncCallback) and each.is_binding for each in self.callback_handler.callbacks)
-    return epochs * (SPARE_EPOCHS if is_binding else 1), *others
+    """Lengthen the loop of a rank that needs more steps than its own arguments and data give it."""
+    epochs, *others, steps = _initial_values(self, args, *more, **kwargs)
+    ours = next((each for each in self.callback_handler.callbacks if isinstance(each, SyncCallback)), None)
+    if ours is None:
+        return epochs, *others, steps
+
+    # A checkpoint has one step, so a rank with a shorter loader takes the remaining steps without training.
+    most = steps if args.max_steps > 0 else max(from_all_ranks("compare the steps", steps, args.world_size))
+    ours.own_steps = steps if 0 < steps < most else None
+    if ours.own_steps is not None:
+        epochs, steps = math.ceil(epochs * most / steps), most
+
+    # ``SharedRun`` ends the loop. A worker whose helpers die needs more steps of its own than the run has.
+    return epochs * (SPARE_EPOCHS if ours.is_binding else 1), *others, steps
 
 
 Trainer.set_initial_training_values = _allow_more_steps
@@ -80,11 +98,17 @@ with contextlib.suppress(ImportError):  # older versions of transformers do not 
 
     @functools.wraps(_execute)
     def _save_state_too(self: Any) -> None:
-        """``Trainer`` does not call ``on_save`` for the checkpoint that it writes on SIGTERM."""
+        """``Trainer`` saves at each rank's own step on SIGTERM, and does not call ``on_save``."""
+        trainer = self.trainer
+        ours = next((each for each in trainer.callback_handler.callbacks if isinstance(each, SyncCallback)), None)
+        if ours is not None and ours.requests is not None:
+            self.is_checkpoint_requested = False
+            ours.requests.interrupt(trainer.control)
+            return
+
         _execute(self)
-        for callback in self.trainer.callback_handler.callbacks:
-            if isinstance(callback, SyncCallback):
-                callback.is_interrupted = True
-                callback.on_save(self.trainer.args, self.trainer.state, self.trainer.control)
+        if ours is not None:
+            ours.is_interrupted = True
+            ours.on_save(trainer.args, trainer.state, trainer.control)
 
     CheckpointManager.execute_jit_checkpoint = _save_state_too

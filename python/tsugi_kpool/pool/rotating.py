@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
 from ..checkpoints.state import State
+from ..comm.ballot import Ballots
 from ..handle.base import Adapters, AggregationDecision, Begin, Pool, ReadCandidates, ReadStates
 from ..sync.handle import start_sideband
 from ..util.warn import warn_user
@@ -84,6 +85,7 @@ class RotatingPool(Pool):
         if self.sideband is None or self.world_size == 1:
             return False
         try:
+            self.ballots = Ballots(self._aggregator.ranks)
             return use_sideband(self.sideband, self._aggregator, self.config, self._optimizer is not None)
         except BaseException as error:
             self.sideband.stop()

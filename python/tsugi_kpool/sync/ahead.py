@@ -21,6 +21,7 @@ from ..util.tensors import all_finite, outside_autograd
 from ..util.warn import warn_user
 from .collective import CollectiveSync
 from .engine import PendingSync
+from .position import Position
 from .reports import Status
 from .stand_in import StandIn
 
@@ -36,6 +37,7 @@ class AheadSync(CollectiveSync):
         super().__init__(*args, **kwargs)
         self._noticed_at = {False: -math.inf, True: -math.inf}  # by whether the reports showed a slow rank
         self._is_alone = False
+        self._position = Position(self.world_size)
         self._deferred: list[Callable[[], None]] = []  # by the stand-in
         self._stand_in = StandIn(self._answer, self.device)
         if self.runs_ahead:
@@ -212,24 +214,30 @@ class AheadSync(CollectiveSync):
     @outside_autograd
     def finish(self) -> None:
         with self._present():
-            if self.runs_ahead and self._has_steps:
+            if self.runs_ahead:
                 self._meet(Status.FINISHING, "finish the syncs")
 
     @outside_autograd
     def flush(self) -> list[int]:
         with self._present():
-            return super().flush()
+            if not self.runs_ahead:
+                return super().flush()
+            self._meet(Status.FLUSHING, "flush")  # even without steps of its own, because the others may have some
+            return self._flush_together()
 
-    def _await_flush(self) -> None:
-        if self.runs_ahead:
-            self._meet(Status.FLUSHING, "flush")
-        else:
-            super()._await_flush()
+    def _flush_together(self) -> list[int]:
+        """Complete a flush after all ranks have met, and return the fragments that changed."""
+        steps = [report.step for report in self._reports]
+        if not self._position.has_advanced(steps):
+            self._begin_flush()
+            self._end_flush()
+            return []
 
-    def _send_everything(self) -> None:
-        if self.runs_ahead:  # a rank with fewer steps counts as having had no data in the others
-            self.step = max(report.step for report in self._reports) - 1
-        super()._send_everything()
+        with uninterrupted():
+            self.step = max(steps) - 1  # a rank with fewer steps counts as having had no data in the others
+            self._position.flush(steps)
+        self._send_everything()
+        return [f.index for f in self._fragments]
 
     @outside_autograd
     def flush_and_close(self) -> None:
@@ -242,7 +250,7 @@ class AheadSync(CollectiveSync):
                 while self._has_steps or self._pending or ranks.others_train_on():
                     self._meet(Status.CLOSING, "close")
                     is_last = all(report.status == Status.CLOSING for report in self._reports)
-                    self._send_everything()
+                    self._flush_together()
                     if is_last:
                         break
                     ranks.closing(self.step + 1, is_idle=True)
@@ -255,14 +263,33 @@ class AheadSync(CollectiveSync):
         self._stand_in.close()
         super().close(error)
 
+    def state_dict(self) -> State:
+        """Store the last step count that no rank has yet to reach, and whose steps are all in this rank's weights."""
+        state = super().state_dict()
+        steps = leading = self.step + 1
+        if self._ranks.broken is not None:  # the weights lack the last deltas of the other ranks
+            steps, leading = self.synchronized_steps, max(leading, self._pacing.leading_step)
+
+        steps = max(steps - self._position.missed_steps, self._position.first_step)
+        return state if steps == leading else state | {"step": steps - 1, "leading_step": leading - 1}
+
     @outside_autograd
     def resume(self, state: State) -> None:
         with contextlib.suppress(NonFiniteError, SyncError), self._stand_in.excluded():
             self._stand_in.rest()
         self._deferred = []
-        if self.runs_ahead and self._has_steps and self._ranks.broken is None:
+        is_connected = self.runs_ahead and self._ranks.broken is None
+        if is_connected and any(self.gather_objects("load a state", self._has_steps)):
             self._drop_syncs()
         super().resume(state)
+        self._position = Position(self.world_size, self.step + 1)
+
+        if (leading := state.get("leading_step", self.step)) > self.step:
+            warn_user(
+                f"the state was saved after a rank had taken {leading + 1} steps, but has only {self.step + 1} steps "
+                f"of every rank. Training resumes at step {self.step + 1}, so that no batch is skipped. Take the data "
+                "position from current_step"
+            )
 
     def _drop_syncs(self) -> None:
         """Complete the syncs that any rank has started, without changing the weights that were loaded."""

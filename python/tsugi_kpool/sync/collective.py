@@ -135,11 +135,6 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         return self._background is not None
 
     @property
-    def ranks(self) -> Ranks:
-        """For collectives on the control group, which all ranks must start at the same step."""
-        return self._ranks
-
-    @property
     def held(self) -> list[int]:
         if self.world_size == 1:
             return [0] * len(self._fragments)
@@ -359,12 +354,9 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         self._ranks.check_usable()
         if self.world_size == 1 or not self._has_steps:
             return []
-        self._await_flush()
+        self._ranks.barrier("flush")
         self._send_everything()
         return [f.index for f in self._fragments]
-
-    def _await_flush(self) -> None:
-        self._ranks.barrier("flush")
 
     def _send_everything(self) -> None:
         """Set the local weights to the weighted mean of all ranks. No sync may be pending on any."""
@@ -379,10 +371,13 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         finally:
             self._status = Status.TRAINING
 
-        for f in self._fragments:
-            f.carried, f.last_weight = None, 0.0  # what is carried is negligible by now, and is not in a checkpoint
         for f in self._fragments if is_schedule_free(self._optimizer) else ():
             average_z(self._ranks, self._optimizer, f.params, self._unflushed)
+        self._end_flush()
+
+    def _end_flush(self) -> None:
+        for f in self._fragments:
+            f.carried, f.last_weight = None, 0.0  # what is carried is negligible by now, and is not in a checkpoint
         self._has_steps, self._unflushed = False, 0.0
         for f in self._fragments:
             with atomic(undo=[backup_tensors(f.params, self)]):

@@ -17,6 +17,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from ..checkpoints.state import State
+from ..comm.ballot import Ballots
 from ..comm.errors import SyncError
 from ..handle.base import AggregationDecision, Pool, ReadCandidates, ReadStates
 from ..handle.engine import Engine
@@ -92,6 +93,7 @@ class Sync(Pool):
                     fragments, config, group=group, schedule=self._router, user_config=user_config, **common
                 )
                 self._is_distributed = self.world_size > 1
+                self.ballots = Ballots(self.engine.ranks) if self.engine.runs_ahead else None
             else:
                 from .coordinator.variance import VarianceCoordinatorSync
 

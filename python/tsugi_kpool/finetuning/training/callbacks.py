@@ -13,10 +13,10 @@ import torch
 from tqdm import tqdm
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from ...comm.ballot import Ballots
 from ...comm.job import all_ranks
 from ...comm.ranks import Collective
 from ...data.rows.report import counted
+from ...hf_trainer.callback import SyncCallback
 from ...hf_trainer.shared_run import record_progress
 from ...runlog.rows import RowSet
 from ..console import SILENT_S, Console
@@ -143,16 +143,16 @@ class Checkpoints(TrainerCallback):
 
     Args:
         vote_steps: The steps between two votes of the ranks.
-        ballots: If given, they replace the votes, so that the ranks need not stay in step.
+        sync: If given, its requests replace the votes, so that the ranks need not stay in step.
     """
 
-    def __init__(self, signals: Signals, guard: NonFiniteGuard, vote_steps: int, ballots: Ballots | None) -> None:
+    def __init__(self, signals: Signals, guard: NonFiniteGuard, vote_steps: int, sync: SyncCallback | None) -> None:
         #: Whether a signal to any rank has stopped training.
         self.has_stopped = False
         self._signals = signals
         self._guard = guard
         self._vote_steps = vote_steps
-        self._ballots = ballots
+        self._sync = sync
         self._ranks = all_ranks()
         self._saved_at = self._stepped_at = time.monotonic()
         self._saving_s = 0.0
@@ -160,12 +160,13 @@ class Checkpoints(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._stepped_at = time.monotonic()
-        if self._ballots is None and state.global_step % self._vote_steps:
+        requests = None if self._sync is None else self._sync.requests
+        if requests is None and state.global_step % self._vote_steps:
             return
 
         interval_s = max(_SAVE_INTERVAL_S, min(_SAVE_RATIO * self._saving_s, _LONGEST_INTERVAL_S))
         # Ranks that run ahead learn of a failure only when they wait for each other, as before a checkpoint.
-        must_report = self._ballots is not None and self._guard.has_failed
+        must_report = requests is not None and self._guard.has_failed
         wish = _Wish.CONTINUE
         if self._signals.received:
             wish = _Wish.STOP
@@ -173,7 +174,15 @@ class Checkpoints(TrainerCallback):
             self._saved_at = time.monotonic()
             wish = _Wish.SAVE
 
-        agreed = self._ballots.decide(state.global_step, wish) if self._ballots else self._agree(wish)
+        if requests is not None:
+            if wish == _Wish.STOP:
+                requests.interrupt(control)
+            control.should_save |= wish == _Wish.SAVE
+            requests.end_event(control)  # the later callbacks must see the result
+            self.has_stopped = requests.is_interrupted
+            return
+
+        agreed = self._agree(wish)
         self.has_stopped |= agreed == _Wish.STOP
         control.should_save |= agreed >= _Wish.SAVE
         control.should_training_stop |= self.has_stopped

@@ -94,7 +94,8 @@ class AdapterTrainer(Trainer):
 
         self.progress = Progress(self.run_step, lambda: self.mode.workers, console)
         self.guard = NonFiniteGuard(self.accelerator, self.has_float16, console)
-        self.checkpoints = Checkpoints(self.signals, self.guard, self.mode.role.vote_steps, self.mode.ballots)
+        agreeing = self.sync if self.mode.runs_ahead else None
+        self.checkpoints = Checkpoints(self.signals, self.guard, self.mode.role.vote_steps, agreeing)
         self._add_callbacks(callbacks)
 
     def _choose_mode(self, sync: Synchronized, method: Method | None, callbacks: list[TrainerCallback]) -> Mode:

@@ -9,7 +9,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ....comm.ballot import Ballots
 from ....comm.job import all_ranks
 from ....comm.ranks import Collective
 from ....sync.ahead import AheadSync
@@ -31,9 +30,10 @@ class _Evaluation(NamedTuple):
 class RunningAhead(LocalSGD):
     """All ranks must create it together."""
 
-    def __init__(self, workload: Workload, role: Role, sync: Synchronized, ballots: Ballots, job: Job, plan: SyncPlan):
+    runs_ahead = True
+
+    def __init__(self, workload: Workload, role: Role, sync: Synchronized, job: Job, plan: SyncPlan):
         super().__init__(workload, role, sync)
-        self.ballots = ballots
         self._step_s = plan.seconds
         self._ranks = all_ranks()
         self._ranks.longest_record = 2

@@ -7,9 +7,8 @@ from pathlib import Path
 
 from transformers import TrainerCallback, TrainerState
 
-from ....comm.ballot import Ballots
 from ....comm.job import all_ranks, from_all_ranks
-from ....hf_trainer.local_steps import hint_of_steering, hint_of_waiting, steering_callback
+from ....hf_trainer.local_steps import hint_of_steering, steering_callback
 from ....hf_trainer.shared_run import has_shared_progress
 from ...console import Console
 from .ahead import RunningAhead
@@ -65,8 +64,8 @@ class ModeChoice:
         sync.use_workers({worker[0]: throughput_of(job, worker) for worker in plan.workers})
         if sync.experiment is not None:
             return Elastic(workload, role, sync)
-        if sync.config.overlap and (ballots := self._ballots()):
-            return RunningAhead(workload, role, sync, ballots, job, plan)
+        if sync.config.overlap and not self._must_share_logs():
+            return RunningAhead(workload, role, sync, job, plan)
         return LocalSGD(workload, role, sync)
 
     def _measure(self, method: Method | None) -> Job:
@@ -90,16 +89,9 @@ class ModeChoice:
         is_in_worker = any(rank in ranks for ranks in plan.workers)
         return Role(worker, is_in_worker, stepping_ranks, steps_per_exchange(job, plan, _VOTING_SHARE))
 
-    def _ballots(self) -> Ballots | None:
-        """Return the ballots with which the ranks can run ahead, or tell why they must wait for each other."""
-        rank = self.workload.args.process_index
+    def _must_share_logs(self) -> bool:
+        """Return whether a callback on any rank keeps the ranks from running ahead, and say so."""
         names = from_all_ranks("compare the callbacks", steering_callback(self.callbacks))
         if name := next(filter(None, names), None):
-            hint_of_steering(rank, name)
-            return None
-
-        ballots = Ballots(all_ranks())
-        if not ballots.is_possible:
-            hint_of_waiting(rank, "some ranks could not connect to each other, as they must to agree on a checkpoint")
-            return None
-        return ballots
+            hint_of_steering(self.workload.args.process_index, name)
+        return name is not None

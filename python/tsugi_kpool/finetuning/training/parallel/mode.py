@@ -21,7 +21,6 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
-from ....comm.ballot import Ballots
 from ....comm.job import from_all_ranks
 from ....data.tokens.encoder import Tokens
 from ....data.tokens.store import TokenStore
@@ -88,8 +87,8 @@ class Mode:
     is_elastic = False
     #: The callback that synchronizes the workers, if there may be several.
     sync: Synchronized | None = None
-    #: If set, it replaces the votes on a checkpoint, so that the ranks need not stay in step.
-    ballots: Ballots | None = None
+    #: Whether the ranks may be at different steps.
+    runs_ahead = False
 
     def __init__(self, workload: Workload, role: Role):
         self.workload = workload
