@@ -122,7 +122,7 @@ def bounded(rank, folder):
 
     log = logging.getLogger("tsugi_kpool.sync.ahead")
     with (
-        mock.patch.multiple(lead, MAX_LEAD_STEPS=20, _FIRST_LEAD_STEPS=20),
+        mock.patch.object(lead, "MAX_LEAD_STEPS", 20),
         mock.patch.object(Pacing, "link", math.inf),  # a slow link adds to the lead, and so would a busy machine
         mock.patch.object(log, "warning", side_effect=notice) as said,
     ):
@@ -166,7 +166,7 @@ def saved_at_unequal_steps(rank, folder):
 
 def with_own_collectives(rank, kind):
     """The program has a barrier now and then, and each rank in turn is slow. The lead is short, so ranks reach it."""
-    with mock.patch.multiple(lead, MAX_LEAD_STEPS=4, _FIRST_LEAD_STEPS=4):
+    with mock.patch.object(lead, "MAX_LEAD_STEPS", 4):
         run = Run(kind)
         for step in range(90):
             time.sleep(0.02 * (step // 10 % RANKS == rank))
@@ -197,10 +197,11 @@ def with_nan(rank, kind, folder):
 
 def closing_after_the_same_error(rank, folder):
     run = Run()
+    run.train(2)  # a longer lead needs the time of a step
     if rank == LAST:
         stall_until(folder, [0], 20, and_s=0.2)
     try:
-        run.train(20)
+        run.train(18)
         reach(folder, rank, 20)
         raise StopIteration
     except StopIteration:
@@ -211,10 +212,11 @@ def closing_after_the_same_error(rank, folder):
 def without_a_flush(rank, folder):
     """The others have left by the time that the last rank takes most of its steps. It then tries one more."""
     run = Run()
+    run.train(2)
     if rank == LAST:
         stall_until(folder, range(LAST), 20)
     with mock.patch("warnings.warn_explicit") as warn:
-        run.train(20)
+        run.train(18)
     if rank == LAST:
         with pytest.raises(SyncError, match="rank [01] closed its pool"):
             run.train(100)

@@ -52,6 +52,7 @@ class AheadSync(CollectiveSync):
             return super().before_step(step)
 
         with self._present():
+            self._pause()
             has_arrived = self._transfer is not None and self._transfer.has_ended()
             if ended := ranks.ended_after(step):  # which also ends the transfer, so ask in this order
                 return self._warn_of_training_alone(ended)
@@ -69,6 +70,13 @@ class AheadSync(CollectiveSync):
             super().after_step(step, weight)
         if self._background is not None:
             self._background.count_steps(step + 1)
+
+    def _pause(self) -> None:
+        """Stay near hosts that are always slower. The pause counts as a wait, and not as a part of the step's time."""
+        if seconds := self._pacing.speeds.pause_s(self.rank):
+            began = time.monotonic()
+            time.sleep(seconds)
+            self._ranks.waited_s += time.monotonic() - began
 
     def _warn_of_training_alone(self, ended: Sequence[int]) -> None:
         if not self._is_alone:
@@ -96,7 +104,7 @@ class AheadSync(CollectiveSync):
 
     def _notice_lead(self, step: int) -> None:
         """Say for whom this rank waits. The reports may show a slow rank only after the sync that is now late."""
-        if self._transfer is None:
+        if self._transfer is None or math.isnan(self._pacing.speeds.longest_step_s):  # the first lead is short
             return
         slowest, late = self._pacing.slowest_step, []
         if self._reports and slowest < self._reports[self.rank].step - self._pacing.span:

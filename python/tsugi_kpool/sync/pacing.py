@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 
 from .lead import lead_steps
 from .reports import Report, Status
+from .speeds import Speeds
 
 #: The unspent budget of this many steps is kept, so that the syncs after a late one can be larger.
 MAX_SURPLUS = 16
@@ -32,17 +33,23 @@ class Pacing:
         self.surplus = 0
         #: The usual steps from the start of a sync to the end of the next.
         self.span = 0
+        self.speeds = Speeds()
 
     def restart(self, step: int) -> None:
         """Begin with ``step``, at which all ranks are."""
         self._next_start = step + 1.0
         self.surplus = 0
+        self.speeds.restart()
         #: The last step that this rank may begin before it has applied another sync. It never falls, so a rank that
         #: has begun a step has taken part in every sync that another needs for it. That rules out a deadlock with
         #: the program's own collectives.
-        self.last_step = step + self.span + lead_steps(self.step_s, self._timeout_s)
+        self.last_step = step + self._lead
         #: The last known step of the slowest rank, and of the fastest one that has data.
         self.slowest_step = self.leading_step = step
+
+    @property
+    def _lead(self) -> int:
+        return lead_steps(self.speeds.longest_step_s, self._timeout_s, self.span)
 
     @property
     def link(self) -> float:
@@ -89,8 +96,8 @@ class Pacing:
         self.surplus = min((report.surplus for report in training), default=0)
         self.leading_step = max((report.step for report in reports if report.weight), default=self.leading_step)
         self.slowest_step = min((report.step for report in training), default=self.slowest_step)
-        lead = self.span + lead_steps(self.step_s, self._timeout_s)
-        self.last_step = max(self.last_step, self.slowest_step + lead)
+        self.speeds.update(reports)
+        self.last_step = max(self.last_step, self.slowest_step + self._lead)
 
 
 def _known(values: Iterable[float]) -> list[float]:
