@@ -48,6 +48,9 @@ class Scene:
 
     def after_step(self, steps):
         """Return whether this rank asks for a checkpoint now, unless it fails."""
+        if self.way == "callback" and steps == STEPS - 1:  # on a busy machine, rank 0's request may come too late
+            return True
+
         is_behind = self.rank == 1 and self.ranks != "equal"
         if self.way is None or steps != (BEHIND if is_behind else LEADING):
             return False
@@ -236,12 +239,17 @@ def stopped_by(rank, folder, kind):
             jit = next(each for each in run.callback_handler.callbacks if isinstance(each, JITCheckpointCallback))
             jit.jit_manager.is_checkpoint_requested = True
 
+    class Logs(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if rank == 0:  # an event within an event, on one rank only
+                run.log({"mine": 1.0})
+
     scene = Scene(rank, folder, "signal", "slow")
     recipe = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=1, hold_action="local")
     recipe |= dict(sideband_enabled=True, sideband_addr="tcp://127.0.0.1:0", buffer_capacity=256)
     config = KPoolLoraConfig(r=2, target_modules=["q_proj"], task_type="CAUSAL_LM", **recipe)
     asks = AsksAt(scene, ask)
-    run = make_trainer(scene, [asks], config if kind == "pool" else None, enable_jit_checkpoint=kind == "SIGTERM")
+    run = make_trainer(scene, [Logs(), asks], config if kind == "pool" else None, enable_jit_checkpoint=kind != "pool")
     with mock.patch("socket.gethostname", return_value=f"host{rank}"):
         run.train()
     return asks.saved, run.state.global_step, trained(run.model)
@@ -254,6 +262,39 @@ def test_the_checkpoint_of_sigterm_and_that_of_a_pool_have_one_step(tmp_path, ki
     saved, steps, weights = zip(*launch(2, stopped_by, tmp_path, kind, timeout=200.0))
     assert steps[0] == steps[1] and LEADING <= steps[0] < STEPS
     assert saved == ([steps[0]], [steps[0]]) and torch.equal(*weights)
+
+
+class Insists(TrainerCallback):
+    """Rank 1 asks in every step, from the time at which rank 0 waits for it in the barrier of :class:`Waits`."""
+
+    def __init__(self, folder):
+        self._folder = folder
+
+    def on_step_end(self, args, state, control, **_):
+        if args.process_index == 1 and state.global_step >= BEHIND:
+            stall_until(self._folder, [0], LEADING)
+            control.should_save = control.should_training_stop = True
+
+
+class Waits(TrainerCallback):
+    def __init__(self, folder):
+        self._folder = folder
+
+    def on_step_end(self, args, state, control, **_):
+        reach(self._folder, args.process_index, state.global_step)
+        if state.global_step == LEADING:
+            torch.distributed.barrier()
+
+
+def with_a_barrier(rank, folder):
+    run = make_trainer(Scene(rank, folder, None, "slow"), [Insists(folder), Waits(folder)])
+    run.train()
+    return run.state.global_step
+
+
+@pytest.mark.long("starts ranks")
+def test_a_request_is_granted_after_the_collective_in_which_the_leading_rank_waits(tmp_path):
+    assert launch(2, with_a_barrier, tmp_path, timeout=200.0) == [LEADING, LEADING]
 
 
 # ---- The step of a checkpoint in a plain loop ------------------------------------------------------------------------

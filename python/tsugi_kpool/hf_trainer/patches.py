@@ -32,8 +32,6 @@ def _call_in_order(
         ours.add_scalars(state, kwargs["logs"])
     if ours is None or (ours._rotation is not None and ours.requests is None):
         return _call_event(self, event, args, state, control, **kwargs)
-    if ours.requests is not None:
-        ours.requests.begin_event(event, control)
     handler = copy.copy(self)
     is_after_step = (event == "on_evaluate" or "loss" in kwargs.get("logs", ())) and not ours.pool.is_open
     if event == "on_save":
@@ -46,10 +44,8 @@ def _call_in_order(
         first = next((i for i, each in enumerate(self.callbacks) if isinstance(each, DefaultFlowCallback)), 0)
         flushing = [each for callback in self.callbacks[first:] for each in (callback, flush)]
         handler.callbacks = self.callbacks[:first] + flushing
-    control = _call_event(handler, event, args, state, control, **kwargs)
-    if ours.requests is not None:
-        ours.requests.end_event(control)
-    return control
+    with contextlib.nullcontext() if ours.requests is None else ours.requests.during(event, control):
+        return _call_event(handler, event, args, state, control, **kwargs)
 
 
 CallbackHandler.call_event = _call_in_order

@@ -5,7 +5,8 @@ ranks at the moment that they choose. A request that depends only on the step is
 leading rank makes it first. One that follows a signal or the clock is granted when the others have reached that rank.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 
 from transformers import TrainerControl
 
@@ -33,13 +34,31 @@ class Requests:
         self._has_common_epochs = has_common_epochs
         self._on_grant = on_grant
         self._granted = 0  # the flags that are set on all ranks
+        self._reviews = 0  # in the current event, which identifies a callback
+        self._askers: set[int] = set()  # the callbacks that have asked since the last grant
+        self._is_in_event = False
         self._is_moment = False  # whether all ranks pass the current event, and can act after it
         self._is_deciding = False  # whether new flags are requests
         #: Whether the ranks have agreed to stop because one of them has called :meth:`interrupt`.
         self.is_interrupted = False
 
-    def begin_event(self, event: str, control: TrainerControl) -> None:
-        """Call it before the callbacks of every event."""
+    @contextlib.contextmanager
+    def during(self, event: str, control: TrainerControl) -> Iterator[None]:
+        """Run the callbacks of an event in this block. An event that a callback causes belongs to the outer one."""
+        if self._is_in_event:
+            yield
+            return
+
+        self._begin_event(event, control)
+        self._is_in_event = True
+        try:
+            yield
+        finally:
+            self._is_in_event = False
+        self.end_event(control)
+
+    def _begin_event(self, event: str, control: TrainerControl) -> None:
+        self._reviews = 0
         self._granted &= _flags_of(control)
         if event == "on_epoch_end":  # these flags are from logs, evaluations or checkpoints, which the ranks share
             self._granted = _flags_of(control)
@@ -49,8 +68,13 @@ class Requests:
         self._is_deciding = event in ("on_substep_end", "on_step_end", "on_epoch_end")
 
     def review(self, control: TrainerControl) -> None:
-        """Put new flags to the vote. Call it after each callback, so that the next one sees what is granted."""
-        if self._withhold(control) and self._is_moment:
+        """Put new flags to the vote. Call it after each callback, so that the next one sees what is granted.
+
+        A repeated request waits for the end of the event, because the leading rank may be in a callback's collective.
+        """
+        self._reviews += 1
+        if self._withhold(control) and self._is_moment and self._reviews not in self._askers:
+            self._askers.add(self._reviews)
             self._decide(control, ends_moment=False)
 
     def end_event(self, control: TrainerControl) -> None:
@@ -90,6 +114,7 @@ class Requests:
         while granted := self._ballots.decide(ends_moment=ends_moment):
             self.is_interrupted |= bool(granted & _INTERRUPT)
             self._granted |= granted
+            self._askers.clear()
             _set(control, granted, True)
             self._on_grant(control)
 
