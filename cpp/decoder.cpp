@@ -70,18 +70,18 @@ List list(const std::vector<Tensor>& out) {
 
 std::tuple<Torch, Torch> _attention(
     Torch q, Torch k, Torch v, Integers ends, Integers parents, double scale, int64_t window, Integers key_ends,
-    Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit) {
+    Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit, bool has_sinks) {
   return pair(*bridge::attention(
       {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
-       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit}));
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit, has_sinks}));
 }
 
 std::tuple<Torch, Torch, Torch> _attention_backward(
     Torch grad, Torch q, Torch k, Torch v, Torch out, Torch logsumexp, Integers ends, Integers parents, double scale,
-    int64_t window, Integers key_ends, Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit) {
+    int64_t window, Integers key_ends, Maybe bias, double dropout_p, Maybe rng, bool allow_16_bit, bool has_sinks) {
   return triple(*bridge::attention_backward(
       {BORROW(q), BORROW(k), BORROW(v), borrow(ends), borrow(parents), scale, window, borrow(key_ends),
-       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit},
+       BORROW_ALL(bias), dropout_p, BORROW_ALL(rng), allow_16_bit, has_sinks},
       BORROW(grad), BORROW(out), BORROW(logsumexp)));
 }
 
@@ -206,8 +206,8 @@ std::tuple<Torch, Torch> _head_loss(
 } // namespace tsugi
 
 STABLE_TORCH_LIBRARY_FRAGMENT(tsugi, m) {
-  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False) -> (Tensor, Tensor)");
-  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False) -> (Tensor, Tensor, Tensor)");
+  m.def("_attention(Tensor q, Tensor k, Tensor v, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False, bool has_sinks=False) -> (Tensor, Tensor)");
+  m.def("_attention_backward(Tensor grad, Tensor q, Tensor k, Tensor v, Tensor out, Tensor logsumexp, int[] ends, int[] parents, float scale, int window, int[] key_ends=[], Tensor? bias=None, float dropout_p=0.0, Tensor? rng=None, bool allow_16_bit=False, bool has_sinks=False) -> (Tensor, Tensor, Tensor)");
   m.def("_rms_norm(Tensor x, Tensor weight, float eps, bool add_one, bool round_once=False) -> (Tensor, Tensor)");
   m.def("_rms_norm_backward(Tensor grad, Tensor x, Tensor weight, Tensor rstd, bool add_one) -> Tensor");
   m.def("_rope(Tensor x, Tensor cos, Tensor sin, bool inverse) -> Tensor");

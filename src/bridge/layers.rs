@@ -40,6 +40,7 @@ mod ffi {
         dropout_p: f64,
         rng: &'a CxxVector<Tensor>,
         allow_16_bit: bool,
+        has_sinks: bool,
     }
 
     unsafe extern "C++" {
@@ -105,6 +106,7 @@ impl ffi::Attention<'_> {
                 bias: optional_view(op, &bias)?,
                 dropout_p: self.dropout_p,
                 rng: self.rng.iter().next().map(|rng| rng.view(op)).transpose()?,
+                has_sinks: self.has_sinks,
             };
             body(&attention::check(op, &inputs.views(op)?, &options)?)
         })

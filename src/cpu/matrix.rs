@@ -54,7 +54,6 @@ impl Matrix {
     }
 
     /// The vector at `column` of each of the first `rows` rows.
-    #[cfg(target_arch = "x86_64")]
     #[inline(always)]
     pub fn column<S: Simd>(
         &self,

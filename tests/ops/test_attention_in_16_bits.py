@@ -92,9 +92,10 @@ def test_any_magnitude(dtype, of_grad, of_q, of_v, precision):
 @dtypes
 @pytest.mark.parametrize("is_flat", [False, True])
 def test_the_largest_sums_do_not_overflow(dtype, is_flat):
-    """All tokens point the same way, with all of their norm in one value or spread over all."""
+    """All tokens of a sequence point the same way, with all of their norm in one value or spread over all."""
     direction = torch.ones(64) if is_flat else torch.eye(64)[0]
-    tensors = [direction.expand(560, 1, 64).to(dtype)] * 4
+    signs = torch.tensor([1, -1]).repeat_interleave(280)  # a head with a common offset would run in float32
+    tensors = [(signs[:, None, None] * direction).to(dtype)] * 4
     out, _, _, dv = attend(*tensors, **ROWS)
     wanted, _, _, wanted_dv = attend(*tensors, False, **ROWS)
     assert error(out, wanted) < TOLERANCE[dtype] and error(dv, wanted_dv) < TOLERANCE[dtype]
@@ -112,6 +113,63 @@ def test_keys_with_a_common_offset_cost_little_accuracy(dtype):
         assert error(got, want) < 1.5 * error(rounded, want)
 
 
+@pytest.fixture
+def in_int16(precision):
+    precision("high")
+    if not KERNELS[torch.float32].startswith("int16"):
+        pytest.skip("this CPU does not attend in int16")
+
+
+@pytest.mark.parametrize(("of_q", "of_k"), [(0, 600), (20, 3000), (0, 72)])
+@pytest.mark.parametrize("width", [41, 64])
+def test_keys_with_a_common_offset_are_centered(in_int16, of_q, of_k, width):
+    """The reference gets the keys without their offset, which changes no probability."""
+    grad, q, k, v = inputs(torch.float32, width=width)
+    q[..., 1] += of_q
+    offset = of_k * torch.eye(width)[0]
+    found, wanted = attend(grad, q, k + offset, v, **FOREST), attend(grad, q, k, v, False, **FOREST)
+    exact = attend(grad, q, k + offset, v, False, **FOREST)
+    for got, want, in_float32 in zip(found, wanted, exact):
+        assert error(got, want) < TOLERANCE[torch.float32] and not got.equal(in_float32)
+
+    got, want = (
+        native._attention(q, k + offset, v, **FOREST, scale=0.3, allow_16_bit=each)[1] for each in (True, False)
+    )
+    torch.testing.assert_close(got, want, rtol=0, atol=0.01)
+
+
+@pytest.mark.parametrize("excess", ["one query", "one key", "offset of queries", "offset of values", "sinks"])
+def test_only_the_head_beyond_the_bound_runs_in_float32(in_int16, excess):
+    grad, q, k, v = tensors = inputs(torch.float32)
+    entries = {
+        "one query": q[300, 5],
+        "one key": k[300, 1],
+        "offset of queries": q[:, 3:],
+        "offset of values": v[:, 1],
+        "sinks": k[:, 1],
+    }
+    entries[excess][..., 0] += 400
+    options = FOREST | {"has_sinks": excess == "sinks"}
+    for got, want in zip(attend(*tensors, **options), attend(*tensors, False, **options)):
+        (first, second), (wanted_first, wanted_second) = got.chunk(2, 1), want.chunk(2, 1)
+        assert 0 < error(first, wanted_first) < TOLERANCE[torch.float32]
+        assert_equal(second, wanted_second)
+
+
+@dtypes
+@pytest.mark.parametrize("length", [100, 280], ids=["short", "long"])
+@pytest.mark.parametrize("dropout_p", [0.0, 0.2])
+def test_large_operands_do_not_amplify_the_rounding_of_the_output(dtype, length, dropout_p):
+    """The reference has the same operands in float32, so its saved output is not rounded."""
+    _, q, k, v = tensors = inputs(dtype, 2 * length)
+    q[..., 0] += 100
+    k[..., 1] += 200
+    v[..., 2] += 30
+    options = ROWS | {"ends": [length, 2 * length], "dropout_p": dropout_p, "rng": ops.draw_rng()}
+    for got, want in zip(attend(*tensors, **options), attend(*(each.float() for each in tensors), False, **options)):
+        assert error(got, want) < TOLERANCE[dtype]
+
+
 @dtypes
 def test_no_result_depends_on_later_tokens_or_other_sequences(dtype):
     grad, q, k, v = tensors = inputs(dtype)
@@ -121,7 +179,7 @@ def test_no_result_depends_on_later_tokens_or_other_sequences(dtype):
     alone = attend(*(each[151:] for each in tensors), ends=[409], parents=[-1], window=0)
     assert_equal(alone[:2], (out[151:], gradients[0][151:]))
 
-    k[101:151] *= 300
+    k[101:151] *= 3  # which stays within the bound of 16 bits
     v[101:151] *= 300
     changed, *of_changed = attend(grad, q, k, v, **options)
     assert_equal((changed[:101], changed[151:]), (out[:101], out[151:]))

@@ -3,15 +3,16 @@
 //! A tile owns its rows of dq, but many tiles add to the same rows of dk and dv. A task therefore sums a run of tiles into its
 //! own buffer, and the buffers are added in order. The runs depend on the shapes only, so the thread count changes no bit.
 
-use super::Attention;
 use super::forest::{MAX_TILE_ROWS, Tile};
 use super::matmuls::{KeysAndValues, Matmuls, Role, Weights};
 use super::operands::{Panel, mask};
 use super::overlay::Overlay;
+use super::{Attention, KvHead};
 use crate::cpu::matrix::{Matrix, store_row};
 use crate::cpu::rows::{Rows, RowsMut, with_element};
 use crate::cpu::simd::{Isa, Simd, with_simd};
 use crate::error::Result;
+use crate::tensor::DType;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
@@ -41,17 +42,21 @@ impl Sums {
     }
 }
 
-/// Returns whether the format could hold the keys and the values. If not, the results are incomplete.
+/// Computes the results of these heads.
 pub(super) fn run<M: Matmuls>(
     isa: Isa,
     matmuls: M,
     attention: &Attention<'_>,
+    heads: &[KvHead],
     saved: &Saved<'_>,
     [dq, dk, dv]: &[RowsMut<'_, 2>; 3],
-) -> Result<bool> {
+) -> Result<()> {
+    if heads.is_empty() {
+        return Ok(());
+    }
     let tiles = attention.tiles(M::TILING)?;
     if tiles.is_empty() {
-        return Ok(true);
+        return Ok(());
     }
     let runs = split_evenly(&tiles, TASKS.div_ceil(attention.kv_heads()));
     let totals: Vec<Mutex<Total>> = (0..attention.kv_heads())
@@ -69,9 +74,11 @@ pub(super) fn run<M: Matmuls>(
     };
     attention.for_each_task(
         (matmuls, roles),
+        heads,
         runs.len(),
         || Workspace::new(matmuls, attention),
-        |workspace, kv_head, head, task| {
+        |workspace, source, head, task| {
+            let kv_head = source.index;
             // The first task's buffer becomes the total, so it covers all tokens.
             let tokens = match task {
                 0 => 0..attention.keys(),
@@ -83,7 +90,7 @@ pub(super) fn run<M: Matmuls>(
             };
             for tile in runs[task] {
                 for tile in matmuls.isolate_non_finite(isa, head, tile) {
-                    with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile, &mut part));
+                    with_simd!(isa, simd => pass.tile(simd, workspace, source, head, &tile, &mut part));
                 }
             }
             let mut total = totals[kv_head].lock().unwrap_or_else(PoisonError::into_inner);
@@ -168,6 +175,28 @@ fn add_row<S: Simd>(simd: S, to: &mut [f32], from: &[f32]) {
     }
 }
 
+/// Adds each query's sums of `p` and of `p dp` over a block, given the scores and `dp` as [keys, queries].
+#[inline(always)]
+fn add_sums<S: Simd, M: Matmuls>(
+    simd: S,
+    [scores, dp]: [&Matrix; 2],
+    [keys, queries]: [usize; 2],
+    logsumexps: &[f32],
+    [totals, dots]: [&mut [f32]; 2],
+) {
+    for at in simd.offsets(queries) {
+        let logsumexp = simd.load(&logsumexps[at..]);
+        let (mut total, mut dot) = (simd.load(&totals[at..]), simd.load(&dots[at..]));
+        for (score, dp) in scores.column::<S>(keys, at).zip(dp.column::<S>(keys, at)) {
+            let probability = M::exp(simd.load(score) - logsumexp);
+            total = total + probability;
+            dot = probability.mul_add(simd.load(dp), dot);
+        }
+        total.store(&mut totals[at..]);
+        dot.store(&mut dots[at..]);
+    }
+}
+
 struct Pass<'a, M> {
     matmuls: M,
     attention: &'a Attention<'a>,
@@ -215,23 +244,53 @@ impl<M: Matmuls> Pass<'_, M> {
             scratch,
             overlay,
         }: &mut Workspace<M>,
-        kv_head: usize,
+        source: &KvHead,
         head: &KeysAndValues<M::Head>,
         tile: &Tile<'_>,
         part: &mut Part,
     ) {
         let (matmuls, attention, saved) = (self.matmuls, self.attention, self.saved);
-        let (queries, head_dim) = (tile.len(), attention.head_dim());
+        let (kv_head, queries, head_dim) = (source.index, tile.len(), attention.head_dim());
         matmuls.load_panel(simd, q, &attention.q, (kv_head, tile), attention.scale);
         matmuls.load_panel(simd, grad, &saved.grad, (kv_head, tile), 1.0);
         // The softmax's gradient needs the sum of p dp over all keys, which equals grad . out.
         let (mut logsumexps, mut dots) = ([0.0f32; MAX_TILE_ROWS], [0.0f32; MAX_TILE_ROWS]);
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
-            logsumexps[row] = saved.logsumexp.get([token])[head];
+            let shift = source.shift(simd, attention, [token, head]);
+            logsumexps[row] = saved.logsumexp.get::<f32>([token])[head] - shift;
             dots[row] = with_element!(saved.out.dtype(), E => {
                 let (grad, out) = (saved.grad.get::<E>([token, head]), saved.out.get::<E>([token, head]));
                 simd.sum(head_dim, #[inline(always)] |at| simd.load(&grad[at]) * simd.load(&out[at]))
             });
+        }
+
+        // The output was rounded to its dtype. Large keys and queries would amplify that error, so the sums are computed again.
+        if source.is_sensitive && saved.out.dtype() != DType::F32 {
+            let mut totals = [0.0f32; MAX_TILE_ROWS];
+            dots.fill(0.0);
+            for block in tile.blocks() {
+                let keys = block.tokens.len();
+                matmuls.dots(simd, &head.keys, &block, q, p);
+                overlay.add_bias(simd, attention, (kv_head, tile, &block), p);
+                mask(simd, p, tile, &block);
+                matmuls.dots(simd, &head.values, &block, grad, ds);
+                if let Some(factors) = overlay.factors(simd, attention, (kv_head, tile, &block)) {
+                    ds.scale(simd, factors, keys, queries);
+                }
+                add_sums::<S, M>(
+                    simd,
+                    [p, ds],
+                    [keys, queries],
+                    &logsumexps,
+                    [&mut totals, &mut dots],
+                );
+            }
+            // This removes the rounding of a large logsumexp. With sinks, the probabilities need not sum to 1.
+            for (dot, total) in dots.iter_mut().zip(totals) {
+                if total > 0.0 && !attention.has_sinks {
+                    *dot /= total;
+                }
+            }
         }
 
         for (index, (block, [current, next])) in

@@ -3,8 +3,8 @@
 use super::Attention;
 use super::forest::{Block, Tile, Tiling};
 use super::matmuls::{KeysAndValues, Matmuls, Role, Weights};
-use super::operands::{Panel, prefetch_later_token};
-use crate::cpu::matrix::{Matrix, View, load_row};
+use super::operands::{Panel, load_centered, prefetch_later_token};
+use crate::cpu::matrix::{Matrix, View};
 use crate::cpu::rows::Rows;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
 use crate::error::Result;
@@ -42,15 +42,16 @@ impl Matmuls for Float32 {
         attention: &Attention<'_>,
         from: &Rows<'_, 2>,
         kv_head: usize,
+        center: Option<&[f32]>,
         _: Role,
-    ) -> Result<Option<Head>> {
+    ) -> Result<Head> {
         let head_dim = attention.head_dim();
         let mut rows = Matrix::new(attention.op, attention.keys(), head_dim)?;
         with_simd!(self.0, simd => for token in 0..attention.keys() {
             prefetch_later_token(from, [token, kv_head]);
-            load_row(simd, from, [token, kv_head], 1.0, rows.row_mut(token));
+            load_centered(simd, from, [token, kv_head], center, rows.row_mut(token));
         });
-        Ok(Some(Head { rows, head_dim }))
+        Ok(Head { rows, head_dim })
     }
 
     fn new_panel(self, attention: &Attention<'_>) -> Result<Panel> {

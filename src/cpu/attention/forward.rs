@@ -1,10 +1,10 @@
 //! The forward pass: an online softmax over a tile's blocks of keys.
 
-use super::Attention;
 use super::forest::{MAX_TILE_ROWS, Tile};
 use super::matmuls::{KeysAndValues, Matmuls, Role, Weights};
 use super::operands::{Panel, mask};
 use super::overlay::Overlay;
+use super::{Attention, KvHead};
 use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::RowsMut;
 use crate::cpu::simd::{Isa, Simd, Vector, with_simd};
@@ -13,14 +13,18 @@ use crate::error::Result;
 /// A tile prefetches the next one, so a thread takes several at once.
 const TILES_PER_TASK: usize = 4;
 
-/// Returns whether the format could hold the keys and the values. If not, the results are incomplete.
+/// Computes the results of these heads.
 pub(super) fn run<M: Matmuls>(
     isa: Isa,
     matmuls: M,
     attention: &Attention<'_>,
+    heads: &[KvHead],
     out: &RowsMut<'_, 2>,
     logsumexp: &RowsMut<'_, 1>,
-) -> Result<bool> {
+) -> Result<()> {
+    if heads.is_empty() {
+        return Ok(());
+    }
     let tiles = attention.tiles(M::TILING)?;
     let runs: Vec<_> = tiles.chunks(TILES_PER_TASK).collect();
     let pass = Pass {
@@ -35,12 +39,13 @@ pub(super) fn run<M: Matmuls>(
     };
     attention.for_each_task(
         (matmuls, roles),
+        heads,
         runs.len(),
         || Workspace::new(matmuls, attention),
-        |workspace, kv_head, head, task| {
+        |workspace, source, head, task| {
             for tile in runs[task] {
                 for tile in matmuls.isolate_non_finite(isa, head, tile) {
-                    with_simd!(isa, simd => pass.tile(simd, workspace, kv_head, head, &tile));
+                    with_simd!(isa, simd => pass.tile(simd, workspace, source, head, &tile));
                 }
             }
             Ok(())
@@ -121,13 +126,13 @@ impl OnlineSoftmax {
         decay
     }
 
-    /// Returns the factor that normalizes a query's weights, and its logsumexp.
+    /// Returns the factor that normalizes a query's weights, and the logsumexp of its scores plus `shift`.
     #[inline(always)]
-    fn finish(&self, query: usize) -> (f32, f32) {
+    fn finish(&self, query: usize, shift: f32) -> (f32, f32) {
         match self.sums[query] {
             // All scores are -inf. As in torch, the output and the logsumexp are then 0.
             0.0 => (1.0, 0.0),
-            sum => (sum.recip(), self.maxima[query] + sum.ln()),
+            sum => (sum.recip(), self.maxima[query] + sum.ln() + shift),
         }
     }
 }
@@ -144,12 +149,12 @@ impl<M: Matmuls> Pass<'_, M> {
             scratch,
             overlay,
         }: &mut Workspace<M>,
-        kv_head: usize,
+        source: &KvHead,
         head: &KeysAndValues<M::Head>,
         tile: &Tile<'_>,
     ) {
         let (matmuls, attention, queries) = (self.matmuls, self.attention, tile.len());
-        let head_dim = attention.head_dim();
+        let (kv_head, head_dim) = (source.index, attention.head_dim());
         matmuls.load_panel(simd, q, &attention.q, (kv_head, tile), attention.scale);
         let mut softmax = OnlineSoftmax::new();
 
@@ -179,7 +184,8 @@ impl<M: Matmuls> Pass<'_, M> {
 
         let mut factors = [0.0; MAX_TILE_ROWS];
         for (row, [token, head]) in tile.queries(kv_head).enumerate() {
-            let (factor, logsumexp) = softmax.finish(row);
+            let (factor, logsumexp) =
+                softmax.finish(row, source.shift(simd, attention, [token, head]));
             factors[row] = factor;
             // SAFETY: each query belongs to one tile, and each tile to one task.
             unsafe { *self.logsumexp.element([token], head) = logsumexp };

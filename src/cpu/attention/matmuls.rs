@@ -36,14 +36,15 @@ pub(super) trait Matmuls: Copy + Sync {
     /// e^x, as accurately as this format needs it, and 0 for x <= -44.1.
     fn exp<S: Simd>(x: Vector<S>) -> Vector<S>;
 
-    /// Returns `None` if this format cannot hold the values.
+    /// `center` is subtracted from each token.
     fn load_head(
         self,
         attention: &Attention<'_>,
         from: &Rows<'_, 2>,
         kv_head: usize,
+        center: Option<&[f32]>,
         role: Role,
-    ) -> Result<Option<Self::Head>>;
+    ) -> Result<Self::Head>;
 
     fn new_panel(self, attention: &Attention<'_>) -> Result<Self::Panel>;
 

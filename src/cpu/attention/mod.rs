@@ -13,6 +13,7 @@
 //! Both passes are written once for all formats of the operands (`matmuls`). Those are `float32`, and 16 bits in `paired`.
 
 mod backward;
+mod bounds;
 mod float32;
 mod forest;
 mod forward;
@@ -28,21 +29,23 @@ pub use backward::Saved;
 pub use forest::Forest;
 pub use kernel::Kernel;
 
+use crate::cpu::matrix::Matrix;
 use crate::cpu::room;
-use crate::cpu::rows::{Rows, RowsMut};
-use crate::cpu::simd::Isa;
+use crate::cpu::rows::{Rows, RowsMut, with_element};
+use crate::cpu::simd::{Isa, Simd};
 use crate::error::Result;
 use crate::host::{parallel_tasks, threads};
 use crate::philox::Dropout;
+use crate::tensor::DType;
+use bounds::divide_heads;
 use float32::Float32;
 use forest::{Tile, Tiling};
 use matmuls::{KeysAndValues, Matmuls, Role};
 use shared::Shared;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 /// Computes `out` [tokens, heads, head_dim] and the float32 `logsumexp` [tokens, heads] of the scores.
 ///
-/// If a key or a value is not finite, both passes use float32, whatever the kernel.
+/// Whatever the kernel, both passes use float32 for a head that is beyond the bounds of 16 bits (`bounds`).
 pub fn forward(
     isa: Isa,
     kernel: Kernel,
@@ -50,11 +53,16 @@ pub fn forward(
     out: RowsMut<'_, 2>,
     logsumexp: RowsMut<'_, 1>,
 ) -> Result<()> {
-    match kernel {
+    let in_float32 = match kernel {
+        Kernel::Float32 => attention.all_heads(),
         #[cfg(target_arch = "x86_64")]
-        Kernel::Paired(paired) if forward::run(isa, paired, attention, &out, &logsumexp)? => Ok(()),
-        _ => forward::run(isa, Float32(isa), attention, &out, &logsumexp).map(drop),
-    }
+        Kernel::Paired(paired) => {
+            let [heads, others] = divide_heads(isa, attention, paired.may_center(attention))?;
+            forward::run(isa, paired, attention, &heads, &out, &logsumexp)?;
+            others
+        }
+    };
+    forward::run(isa, Float32(isa), attention, &in_float32, &out, &logsumexp)
 }
 
 /// Computes the gradients of q, k and v.
@@ -65,12 +73,53 @@ pub fn backward(
     saved: &Saved<'_>,
     gradients: [RowsMut<'_, 2>; 3],
 ) -> Result<()> {
-    match kernel {
+    let in_float32 = match kernel {
+        Kernel::Float32 if attention.q.dtype() == DType::F32 => attention.all_heads(),
+        // The saved output has 16 bits.
+        Kernel::Float32 => divide_heads(isa, attention, false)?
+            .into_iter()
+            .flatten()
+            .collect(),
         #[cfg(target_arch = "x86_64")]
-        Kernel::Paired(paired) if backward::run(isa, paired, attention, saved, &gradients)? => {
-            Ok(())
+        Kernel::Paired(paired) => {
+            let [heads, others] = divide_heads(isa, attention, paired.may_center(attention))?;
+            backward::run(isa, paired, attention, &heads, saved, &gradients)?;
+            others
         }
-        _ => backward::run(isa, Float32(isa), attention, saved, &gradients).map(drop),
+    };
+    backward::run(isa, Float32(isa), attention, &in_float32, saved, &gradients)
+}
+
+/// A key/value head that a kernel computes.
+struct KvHead {
+    index: usize,
+    /// [1, head_dim], which is subtracted from each key. That lowers all scores of a query by the same amount.
+    center: Option<Matrix>,
+    /// Whether it is known to be beyond the bounds of 16 bits.
+    is_sensitive: bool,
+}
+
+impl KvHead {
+    fn new(index: usize) -> Self {
+        KvHead {
+            index,
+            center: None,
+            is_sensitive: false,
+        }
+    }
+
+    /// By how much centering lowers the scores of this query, and so their logsumexp.
+    #[inline(always)]
+    fn shift<S: Simd>(&self, simd: S, attention: &Attention<'_>, query: [usize; 2]) -> f32 {
+        let Some(center) = &self.center else {
+            return 0.0;
+        };
+        let center = &center.row(0)[..attention.head_dim()];
+        let dot = with_element!(attention.q.dtype(), E => {
+            let query = attention.q.get::<E>(query);
+            simd.sum(center.len(), #[inline(always)] |at| simd.load(&query[at]) * simd.load(&center[at]))
+        });
+        attention.scale * dot
     }
 }
 
@@ -89,6 +138,8 @@ pub struct Attention<'a> {
     pub bias: Option<Rows<'a, 3>>,
     /// Of the probabilities. The mask's row is `token * heads + head`, and its column is the key's position.
     pub dropout: Option<Dropout>,
+    /// Whether the caller adds further scores to the logsumexp, so that a query's probabilities sum to less than 1.
+    pub has_sinks: bool,
 }
 
 impl Attention<'_> {
@@ -112,50 +163,46 @@ impl Attention<'_> {
         Ok(tiles)
     }
 
-    /// Calls `body(workspace, kv_head, keys_and_values, task)` for `tasks` tasks of each key/value head. Returns whether the
-    /// format could hold all heads.
+    fn all_heads(&self) -> Vec<KvHead> {
+        Vec::from_fn(self.kv_heads(), KvHead::new)
+    }
+
+    /// Calls `body(workspace, kv_head, keys_and_values, task)` for `tasks` tasks of each of these heads.
     ///
     /// The tasks are taken head by head, which keeps the keys and values in the cache. The last task of a head frees them.
     fn for_each_task<M: Matmuls, W>(
         &self,
         (matmuls, roles): (M, KeysAndValues<Role>),
+        heads: &[KvHead],
         tasks: usize,
         workspace: impl Fn() -> Result<W> + Sync,
-        body: impl Fn(&mut W, usize, &KeysAndValues<M::Head>, usize) -> Result<()> + Sync,
-    ) -> Result<bool> {
-        let load = |kv_head: usize| {
-            let keys = matmuls.load_head(self, &self.k, kv_head, roles.keys)?;
-            let values = matmuls.load_head(self, &self.v, kv_head, roles.values)?;
-            Ok(keys
-                .zip(values)
-                .map(|(keys, values)| KeysAndValues { keys, values }))
+        body: impl Fn(&mut W, &KvHead, &KeysAndValues<M::Head>, usize) -> Result<()> + Sync,
+    ) -> Result<()> {
+        let load = |head: &KvHead| {
+            let center = head.center.as_ref().map(|center| center.row(0));
+            Ok(KeysAndValues {
+                keys: matmuls.load_head(self, &self.k, head.index, center, roles.keys)?,
+                values: matmuls.load_head(self, &self.v, head.index, None, roles.values)?,
+            })
         };
-        let heads = Vec::from_fn(self.kv_heads(), |_| Shared::new(tasks));
+        let loaded = Vec::from_fn(heads.len(), |_| Shared::new(tasks));
 
         // Threads that share a head would wait while one loads it. So the place before its tasks loads the next head.
         let places = tasks + usize::from(tasks > 1 && threads() > 1);
-        let fits = AtomicBool::new(true);
         parallel_tasks(
             self.op,
             heads.len() * places,
             workspace,
             |workspace, index| {
-                let kv_head = index / places;
-                if !fits.load(Relaxed) {
-                    return Ok(());
-                }
+                let at = index / places;
                 let Some(task) = (index % places).checked_sub(places - tasks) else {
-                    let next = heads.get(kv_head + 1);
-                    return next.map_or(Ok(()), |next| next.prepare(|| load(kv_head + 1)));
+                    let next = loaded.get(at + 1);
+                    return next.map_or(Ok(()), |next| next.prepare(|| load(&heads[at + 1])));
                 };
-                let Some(head) = &*heads[kv_head].take(|| load(kv_head))? else {
-                    fits.store(false, Relaxed);
-                    return Ok(());
-                };
-                body(workspace, kv_head, head, task)
+                let tokens = loaded[at].take(|| load(&heads[at]))?;
+                body(workspace, &heads[at], &tokens, task)
             },
-        )?;
-        Ok(fits.into_inner())
+        )
     }
 }
 

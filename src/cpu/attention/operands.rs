@@ -16,6 +16,23 @@ pub(super) fn prefetch_later_token(tensor: &Rows<'_, 2>, [token, head]: [usize; 
     tensor.prefetch(&[token + AHEAD..token + AHEAD + 1, head..head + 1]);
 }
 
+/// Sets `to` to one row of a tensor, minus the center if there is one.
+#[inline(always)]
+pub(super) fn load_centered<S: Simd>(
+    simd: S,
+    from: &Rows<'_, 2>,
+    index: [usize; 2],
+    center: Option<&[f32]>,
+    to: &mut [f32],
+) {
+    load_row(simd, from, index, 1.0, to);
+    if let Some(center) = center {
+        for at in simd.offsets(from.width()) {
+            (simd.load(&to[at..]) - simd.load(&center[at..])).store(&mut to[at..]);
+        }
+    }
+}
+
 /// One vector of `head_dim` values for each query of a tile, in both layouts.
 pub(super) struct Panel {
     /// [queries, head_dim]

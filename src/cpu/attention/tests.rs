@@ -108,6 +108,7 @@ impl Case {
             scale: SCALE as f32,
             bias: None,
             dropout: None,
+            has_sinks: false,
         };
 
         println!("{kernel} with {}", isa.name());

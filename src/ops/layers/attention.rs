@@ -30,6 +30,7 @@ pub struct Options<'a> {
     pub bias: Option<TensorRef<'a>>,
     pub dropout_p: f64,
     pub rng: Option<TensorRef<'a>>,
+    pub has_sinks: bool,
 }
 
 pub fn check<'a>(
@@ -81,6 +82,7 @@ pub fn check<'a>(
         forest,
         scale: options.scale as f32,
         dropout: dropout.into_iter().flatten().next(),
+        has_sinks: options.has_sinks,
     })
 }
 

@@ -25,6 +25,7 @@ use crate::cpu::matrix::Matrix;
 use crate::cpu::rows::Rows;
 use crate::cpu::simd::{Isa, Simd, Vector};
 use crate::error::Result;
+use crate::tensor::DType;
 use choice::with_words;
 use microkernel::Product;
 use operands::{Packed, Tokens};
@@ -37,6 +38,11 @@ pub(super) struct Panel {
 }
 
 impl Paired {
+    /// Whether centered keys are as accurate as others. bfloat16 holds a bfloat16 model's keys exactly, but not their differences.
+    pub(super) fn may_center(self, attention: &Attention<'_>) -> bool {
+        self.is_integer() || attention.q.dtype() != DType::BF16
+    }
+
     /// Returns the steps, unless the format has none.
     fn integer_steps(self, steps: &[f32]) -> Option<&[f32]> {
         self.is_integer().then_some(steps)
@@ -61,8 +67,9 @@ impl Matmuls for Paired {
         attention: &Attention<'_>,
         from: &Rows<'_, 2>,
         kv_head: usize,
+        center: Option<&[f32]>,
         role: Role,
-    ) -> Result<Option<Tokens>> {
+    ) -> Result<Tokens> {
         // A block may begin at an even or an odd token.
         let parities = if role == Role::Sums { 2 } else { 0 };
         let mut head = Tokens::new(attention, attention.keys(), parities)?;
@@ -70,9 +77,8 @@ impl Matmuls for Paired {
             .map(|token| [token, kv_head])
             .inspect(|index| prefetch_later_token(from, *index));
 
-        let mut is_finite = false;
-        with_words!(self, words => is_finite = head.load(words, from, indices, 1.0));
-        Ok(is_finite.then_some(head))
+        with_words!(self, words => head.load(words, from, indices, center, 1.0));
+        Ok(head)
     }
 
     fn new_panel(self, attention: &Attention<'_>) -> Result<Panel> {
@@ -99,7 +105,7 @@ impl Matmuls for Paired {
     ) {
         let tokens = &mut panel.tokens;
         with_words!(self, words => {
-            tokens.load(words, from, tile.queries(kv_head), factor);
+            tokens.load(words, from, tile.queries(kv_head), None, factor);
         });
 
         panel.queries = tile.len();

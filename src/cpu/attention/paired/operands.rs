@@ -14,9 +14,11 @@
 
 use super::instructions::Words;
 use crate::cpu::attention::Attention;
+use crate::cpu::attention::bounds::{ORDINARY_SQUARES, norm_in_float64};
 use crate::cpu::attention::forest::Tiling;
 use crate::cpu::attention::matmuls::Weights;
-use crate::cpu::matrix::{Matrix, View, dot, load_row, scale};
+use crate::cpu::attention::operands::load_centered;
+use crate::cpu::matrix::{Matrix, View, dot, scale};
 use crate::cpu::rows::Rows;
 use crate::cpu::simd::{MAX_WIDTH, Simd, Vector};
 use crate::cpu::zeros;
@@ -27,8 +29,6 @@ use std::ops::Range;
 const NORM: f32 = 32700.0;
 /// The least step, whose inverse is finite. Values that are smaller become zero.
 const MIN_STEP: f32 = f32::MIN_POSITIVE;
-/// Sums of squares in which none has overflowed, and none that matters has underflowed.
-const ORDINARY_SQUARES: Range<f32> = 1e-25..1e35;
 /// The values in two of the widest vectors, which become one vector of words.
 const SPAN: usize = 2 * MAX_WIDTH;
 
@@ -71,22 +71,22 @@ impl Tokens {
         self.pairs[tokens.start % 2].view(words, self.head_dim)
     }
 
-    /// Loads `factor` times these rows of a tensor. Returns whether they are finite.
+    /// Loads `factor` times these rows of a tensor, after subtracting the center.
     #[inline(always)]
     pub fn load<W: Words>(
         &mut self,
         words: W,
         from: &Rows<'_, 2>,
         indices: impl Iterator<Item = [usize; 2]>,
+        center: Option<&[f32]>,
         factor: f32,
-    ) -> bool {
+    ) {
         let simd = words.simd();
-        let (mut count, mut is_finite) = (0, true);
+        let mut count = 0;
         for index in indices {
             let values = self.latest[count % 2].row_mut(0);
-            load_row(simd, from, index, 1.0, values);
+            load_centered(simd, from, index, center, values);
             let step = step_of(simd, values, self.head_dim);
-            is_finite &= step.is_finite();
             if W::IS_INTEGER && step > 0.0 {
                 scale(simd, values, step.recip(), self.head_dim);
             }
@@ -109,7 +109,6 @@ impl Tokens {
             self.latest[count % 2].row_mut(0).fill(0.0);
             self.pair_with_next(words, count - 1);
         }
-        is_finite
     }
 
     /// Stores the pair of the two `latest` tokens, of which this is the first.
@@ -142,13 +141,13 @@ fn step_of<S: Simd>(simd: S, values: &[f32], width: usize) -> f32 {
 
 #[cold]
 fn step_in_float64(values: &[f32]) -> f32 {
-    let squares: f64 = values.iter().map(|value| f64::from(*value).powi(2)).sum();
-    if squares == 0.0 {
+    let norm = norm_in_float64(values);
+    if norm == 0.0 {
         // The least step would make subnormal products, which Intel's CPUs multiply very slowly.
         return 0.0;
     }
     // Unlike a maximum, a sum keeps a NaN.
-    (squares.sqrt() / f64::from(NORM)) as f32 + MIN_STEP
+    (norm / f64::from(NORM)) as f32 + MIN_STEP
 }
 
 /// The weights of a tile and a block, times the steps of the tokens that they weigh.

@@ -47,16 +47,19 @@ fn results(matmuls: impl Matmuls) -> Result<[Vec<f32>; 4]> {
         scale: 0.5,
         bias: None,
         dropout: None,
+        has_sinks: false,
     };
 
     let mut results = [0; 4].map(|_| vec![0.0; TOKENS * HEAD_DIM]);
     let [out, gradients @ ..] = &mut results;
     let mut logsumexp = vec![0.0; TOKENS];
     let isa = Isa::fastest();
+    let heads = attention.all_heads();
     forward::run(
         isa,
         matmuls,
         &attention,
+        &heads,
         &rows_mut(out).with_one_head(),
         &rows_mut(&mut logsumexp),
     )?;
@@ -69,7 +72,7 @@ fn results(matmuls: impl Matmuls) -> Result<[Vec<f32>; 4]> {
     let gradients = gradients
         .each_mut()
         .map(|values| rows_mut(values).with_one_head());
-    backward::run(isa, matmuls, &attention, &saved, &gradients)?;
+    backward::run(isa, matmuls, &attention, &heads, &saved, &gradients)?;
     Ok(results)
 }
 

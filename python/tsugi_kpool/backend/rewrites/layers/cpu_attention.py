@@ -41,7 +41,9 @@ class Problem:
 
     def arguments(self, bias: Tensor | None, rng: Tensor | None) -> tuple[object, ...]:
         allow_16_bit = True
-        return self.ends, self.parents, self.scale, self.window, self.key_ends, bias, self.dropout_p, rng, allow_16_bit
+        has_sinks = self.sinks is not None
+        mask = self.window, self.key_ends, bias
+        return self.ends, self.parents, self.scale, *mask, self.dropout_p, rng, allow_16_bit, has_sinks
 
 
 def is_in_16_bits(dtype: torch.dtype, length: int) -> bool:
