@@ -1,5 +1,6 @@
 //! The right-hand operands of up to `NC` output columns, packed.
 
+use super::bound::squared_scales;
 use super::pack::{Checksum, Packed, Source, Stage};
 use super::{NC, STRIPS, chunks};
 use crate::cpu::aligned::Aligned;
@@ -13,6 +14,8 @@ pub(super) struct Columns<const WORDS: usize> {
     pub range: Range<usize>,
     /// Indexed by `[block][strip]`.
     pub weight: Vec<Packed<WORDS>>,
+    /// For each block, the sum of the squared scales of all columns.
+    pub squared_scales: Vec<f64>,
     /// The right factor of the low-rank term, as `[r][NC]` float32 values.
     pub low_rank: Aligned<f32>,
     /// The exact rows of x times the part of the weight that was packed.
@@ -82,6 +85,7 @@ impl<const WORDS: usize> Columns<WORDS> {
         self.checksum = None;
         self.exact_sums.clear();
         self.exact_sums.resize(source.exact_rows().len(), [0.0; NC]);
+        self.squared_scales.clear();
         self.weight.clear();
         self.weight
             .try_reserve_exact(source.blocks(depth) * STRIPS)
@@ -108,6 +112,11 @@ impl<const WORDS: usize> Columns<WORDS> {
         );
         // SAFETY: `pack` initializes its whole target.
         unsafe { self.weight.set_len(self.weight.len() + count) };
+
+        let blocks = self.weight[self.weight.len() - count..].chunks(STRIPS);
+        let columns = self.range.len();
+        self.squared_scales
+            .extend(blocks.map(|strips| squared_scales(strips, columns)));
         ok
     }
 }

@@ -11,13 +11,15 @@
 //! The bias and the adapters' low-rank term are added in float32 before the result is rounded, once, to the output dtype.
 //!
 //! Blocks that hold a NaN, an infinity or a value near 2^100 or above cannot be quantized. [`gemm`] leaves the affected outputs
-//! untouched and returns them, so that the caller computes them in floating point.
+//! untouched and returns them, so that the caller computes them in floating point. [`bounded_gemm`] does the same with tiles whose
+//! products cancel so much that their error would be large (`bound.rs`).
 
 #[cfg(target_arch = "aarch64")]
 mod arm;
 mod balance;
 #[cfg(target_arch = "x86_64")]
 mod bfloat16;
+mod bound;
 mod columns;
 #[cfg(target_arch = "x86_64")]
 mod int16;
@@ -93,6 +95,14 @@ pub enum Instructions {
 #[repr(C, align(64))]
 struct Tile([[f32; NC]; LINES]);
 
+/// What is known of the error of one output tile.
+#[derive(Clone, Copy, Default)]
+struct Estimate {
+    /// The sum over all blocks so far, and all values, of the squared products of both scales.
+    squared_scales: f64,
+    is_rejected: bool,
+}
+
 /// The part of a tile and of a pair of blocks that holds data.
 #[derive(Clone, Copy)]
 struct Shape {
@@ -113,14 +123,27 @@ pub struct Region {
 /// Returns the regions of the output that were left untouched because an operand could not be quantized. They depend only on
 /// the operands.
 pub fn gemm(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
+    gemm_within(kernel, matmul, f64::INFINITY)
+}
+
+/// Like [`gemm`], but also leaves the tiles untouched whose estimated error exceeds the bound of the format.
+pub fn bounded_gemm(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
+    gemm_within(kernel, matmul, kernel.max_error())
+}
+
+fn gemm_within(kernel: Kernel, matmul: &Matmul<'_>, max_error: f64) -> Result<Vec<Region>> {
     match kernel.is_narrow() {
-        true => by_rows::<{ int8::NARROW }>(kernel, matmul),
-        false => by_rows::<{ kernel::WIDE }>(kernel, matmul),
+        true => by_rows::<{ int8::NARROW }>(kernel, matmul, max_error),
+        false => by_rows::<{ kernel::WIDE }>(kernel, matmul, max_error),
     }
 }
 
 /// [`gemm`] for a kernel whose blocks have `WORDS` words per line.
-fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Vec<Region>> {
+fn by_rows<const WORDS: usize>(
+    kernel: Kernel,
+    matmul: &Matmul<'_>,
+    max_error: f64,
+) -> Result<Vec<Region>> {
     let m = matmul.x.rows;
     let step = m.div_ceil(m.div_ceil(MC).max(1));
     let balance = matmul.balance.filter(|_| kernel.format() == Format::Int8);
@@ -139,11 +162,12 @@ fn by_rows<const WORDS: usize>(kernel: Kernel, matmul: &Matmul<'_>) -> Result<Ve
             balanced: balanced.transpose()?,
             out: Out::one(matmul.out, matmul.accumulate),
             n: matmul.out.mat().cols,
+            max_error,
         };
         let untouched = problem.run(kept.as_mut().map(kept::Taken::get))?;
-        skipped.extend(untouched.into_iter().map(|columns| Region {
-            rows: rows.clone(),
-            columns,
+        skipped.extend(untouched.into_iter().map(|region| Region {
+            rows: rows.start + region.rows.start..rows.start + region.rows.end,
+            ..region
         }));
     }
     Ok(skipped)
@@ -162,6 +186,8 @@ struct Problem<'a, const WORDS: usize> {
     balanced: Option<Balanced>,
     out: Out,
     n: usize,
+    /// Relative to the norm of a tile.
+    max_error: f64,
 }
 
 /// One pass over a range of the reduction dimension. A *group* is `NC` columns of the output.
@@ -170,6 +196,8 @@ struct Pass<'a, const WORDS: usize> {
     source: Source<'a>,
     /// Accumulators between passes, one per tile. Unused if there is a single pass.
     partial: &'a Shared<Tile>,
+    /// One for each tile.
+    estimates: &'a Shared<Estimate>,
     /// For each group, whether the weight could not be quantized.
     failed: &'a [AtomicBool],
     /// For each group, the operands that threads share, and whether this pass has packed them.
@@ -179,9 +207,19 @@ struct Pass<'a, const WORDS: usize> {
     is_kept: bool,
 }
 
+/// One pass's part of x. Both fields are indexed by `[panel][block]`.
+struct Input<'a, const WORDS: usize> {
+    blocks: &'a [Packed<WORDS>],
+    squared_scales: Vec<f64>,
+}
+
 impl<const WORDS: usize> Problem<'_, WORDS> {
     fn panels(&self) -> usize {
         self.matmul.x.rows.div_ceil(LINES)
+    }
+
+    fn rows(&self, panel: usize) -> Range<usize> {
+        panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES)
     }
 
     fn columns(&self, group: usize) -> Range<usize> {
@@ -192,8 +230,8 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         Source::new(self.kernel, side, matrix, self.balanced.as_ref())
     }
 
-    /// Computes the output and returns the columns that were left untouched. `kept` has a slot for each pass and group.
-    fn run(&self, kept: Option<&mut Vec<Slot<WORDS>>>) -> Result<Vec<Range<usize>>> {
+    /// Computes the output and returns the regions that were left untouched. `kept` has a slot for each pass and group.
+    fn run(&self, kept: Option<&mut Vec<Slot<WORDS>>>) -> Result<Vec<Region>> {
         let (op, k) = (self.matmul.op, self.matmul.x.cols);
         let (panels, groups) = (self.panels(), self.n.div_ceil(NC));
         let passes = k.div_ceil(KC * self.kernel.values_per_word());
@@ -204,6 +242,8 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         slots.resize_with(groups * if is_kept { passes } else { 1 }, Slot::default);
         let failed = Vec::from_fn(groups, |_| false.into());
         let mut partial = room::<Tile>(op, if k > step { groups * panels } else { 0 })?;
+        let mut estimates = room(op, groups * panels)?;
+        estimates.resize(groups * panels, Estimate::default());
         let mut x = room::<Packed<WORDS>>(op, panels * step / self.kernel.depth())?;
 
         for (index, depth) in chunks(0..k, step).enumerate() {
@@ -212,20 +252,49 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                 depth,
                 source: self.source(Side::Weight, self.matmul.weight),
                 partial: &Shared(partial.as_mut_ptr()),
+                estimates: &Shared(estimates.as_mut_ptr()),
                 failed: &failed,
                 slots: &slots[if is_kept { index * groups } else { 0 }..][..groups],
                 packed: vec![OnceLock::new(); groups],
                 is_kept,
             };
             if !self.pack_operands(&pass, &mut x)? {
-                return Ok(std::iter::once(0..self.n).collect());
+                return Ok(vec![Region {
+                    rows: 0..self.matmul.x.rows,
+                    columns: 0..self.n,
+                }]);
             }
+            let x = self.with_scales(&x)?;
             parallel_queue(op, groups * panels, grain, panels, &|tiles| {
                 self.multiply(&pass, &x, tiles);
             })?;
         }
-        let untouched = (0..groups).filter(|group| failed[*group].load(Relaxed));
-        Ok(untouched.map(|group| self.columns(group)).collect())
+
+        let is_untouched =
+            |tile: &usize| estimates[*tile].is_rejected || failed[tile / panels].load(Relaxed);
+        let untouched = (0..groups * panels)
+            .filter(is_untouched)
+            .map(|tile| Region {
+                rows: self.rows(tile % panels),
+                columns: self.columns(tile / panels),
+            });
+        Ok(bound::joined(untouched.collect()))
+    }
+
+    fn with_scales<'x>(&self, blocks: &'x [Packed<WORDS>]) -> Result<Input<'x, WORDS>> {
+        let mut squared_scales = room(self.matmul.op, blocks.len())?;
+        for (panel, blocks) in blocks.chunks(blocks.len() / self.panels()).enumerate() {
+            let rows = self.rows(panel).len();
+            squared_scales.extend(
+                blocks
+                    .chunks(1)
+                    .map(|block| bound::squared_scales(block, rows)),
+            );
+        }
+        Ok(Input {
+            blocks,
+            squared_scales,
+        })
     }
 
     /// Packs this pass's part of x into the capacity of `x`, as `[panel of LINES rows][block]`. Returns whether all values could
@@ -261,7 +330,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
                 let target = unsafe {
                     std::slice::from_raw_parts_mut(target.get().add(panel * blocks), blocks)
                 };
-                let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
+                let rows = self.rows(panel);
                 if !source.pack(
                     depth.clone(),
                     rows,
@@ -314,7 +383,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     }
 
     /// Computes output tiles, which are numbered by rows first so that consecutive ones share the packed weight.
-    fn multiply(&self, pass: &Pass<'_, WORDS>, x: &[Packed<WORDS>], tiles: Range<usize>) {
+    fn multiply(&self, pass: &Pass<'_, WORDS>, x: &Input<'_, WORDS>, tiles: Range<usize>) {
         let panels = self.panels();
         let stage = &mut Stage::new();
         let mut private: [Columns<WORDS>; BAND] = Default::default();
@@ -352,7 +421,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     fn multiply_group(
         &self,
         pass: &Pass<'_, WORDS>,
-        x: &[Packed<WORDS>],
+        x: &Input<'_, WORDS>,
         tiles: Range<usize>,
         right: &Columns<WORDS>,
     ) {
@@ -361,7 +430,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
             return;
         }
 
-        let steps = tiles.len() * x.len() / self.panels();
+        let steps = tiles.len() * x.blocks.len() / self.panels();
         let (source, depth) = (&pass.source, pass.depth.clone());
         let most = match self.kernel.instructions() {
             Instructions::AvxVnni | Instructions::Avx512Vnni => PREFETCHED_DEPTH_WITH_VNNI,
@@ -380,7 +449,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     fn multiply_band(
         &self,
         pass: &Pass<'_, WORDS>,
-        x: &[Packed<WORDS>],
+        x: &Input<'_, WORDS>,
         first: usize,
         band: &mut [Columns<WORDS>],
         stage: &mut Stage,
@@ -437,14 +506,14 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
     fn tile(
         &self,
         pass: &Pass<'_, WORDS>,
-        x: &[Packed<WORDS>],
+        x: &Input<'_, WORDS>,
         task: usize,
         right: &Columns<WORDS>,
         next: &mut Prefetcher,
     ) {
         let (columns, weight) = (right.range.clone(), &right.weight);
         let (panel, width) = (task % self.panels(), columns.len());
-        let rows = panel * LINES..self.matmul.x.rows.min((panel + 1) * LINES);
+        let rows = self.rows(panel);
         let mut own = MaybeUninit::uninit();
         // SAFETY: with several passes there is one accumulator per task, which no other thread has. The first pass initializes it.
         let tile = unsafe {
@@ -465,7 +534,7 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
             columns.clone(),
             blocks,
         );
-        let operands = x[panel * blocks..].iter().zip(weight.as_chunks().0);
+        let operands = x.blocks[panel * blocks..].iter().zip(weight.as_chunks().0);
         for ((x, weight), depth) in operands.zip(chunks(pass.depth.clone(), self.kernel.depth())) {
             next.advance();
             out.advance();
@@ -479,7 +548,19 @@ impl<const WORDS: usize> Problem<'_, WORDS> {
         if let Some(balanced) = &self.balanced {
             balanced.add(&right.exact_sums, rows.clone(), tile);
         }
+
+        // SAFETY: there is one estimate per task, which no other thread has.
+        let estimate = unsafe { &mut *pass.estimates.get().add(task) };
+        let squares = x.squared_scales[panel * blocks..]
+            .iter()
+            .zip(&right.squared_scales);
+        estimate.squared_scales += squares.map(|(x, weight)| x * weight).sum::<f64>();
         if !is_last {
+            return;
+        }
+        let error = (estimate.squared_scales * self.kernel.variance()).sqrt();
+        if !bound::reaches(tile, [rows.len(), width], error / self.max_error) {
+            estimate.is_rejected = true;
             return;
         }
         self.out

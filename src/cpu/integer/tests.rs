@@ -448,6 +448,69 @@ fn a_band_leaves_out_only_the_group_that_cannot_be_quantized() {
 }
 
 #[test]
+fn tiles_whose_products_cancel_are_left_untouched() {
+    for &kernel in Kernel::all() {
+        let large = if kernel.format() == Format::Int8 {
+            100.0
+        } else {
+            1e4
+        };
+        for (m, k) in [
+            (4 * LINES + 3, 200),
+            (MC + 40, 128),
+            (40, pass_depth(kernel) + 70),
+        ] {
+            let (rng, n) = (&mut StdRng::seed_from_u64(0), 4 * NC + 9);
+            let (rows, columns) = (LINES..m, NC..3 * NC);
+            // The weight ignores the large values of x in these columns. Some rows of x are zero, as for padding.
+            let x = Matrix::new((m, k), 0, |i, k| match i {
+                ..LINES => 0.0,
+                _ => values(0, rng) * if k % 64 == 0 { large } else { 1.0 },
+            });
+            let w = Matrix::new((k, n), 0, |k, j| {
+                match k % 64 == 0 && columns.contains(&j) {
+                    true => 0.0,
+                    false => values(0, rng),
+                }
+            });
+            let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+            let matmul = Matmul::new("test", x.view(), Weight::Dense(w.view()), out.view_mut());
+            let regions = bounded_gemm(kernel, &matmul).unwrap();
+
+            assert_eq!(regions.len(), m.div_ceil(MC), "{kernel}: {regions:?}");
+            for (i, j) in (0..m).flat_map(|i| (0..n).map(move |j| (i, j))) {
+                let cancels = rows.contains(&i) && columns.contains(&j);
+                let has = |region: &Region| region.rows.contains(&i) && region.columns.contains(&j);
+                assert_eq!(regions.iter().any(has), cancels, "{kernel} at ({i}, {j})");
+                assert_eq!(out.get(i, j).is_nan(), cancels, "{kernel} at ({i}, {j})");
+            }
+        }
+    }
+}
+
+#[test]
+fn the_estimate_is_close_to_the_error() {
+    for &kernel in Kernel::all() {
+        let (rng, (m, k, n)) = (&mut StdRng::seed_from_u64(0), (LINES, 512, NC));
+        let x = Matrix::new((m, k), 0, |_, _| values(0, rng));
+        let w = Matrix::new((k, n), 0, |_, _| values(0, rng));
+        let mut out = Matrix::new((m, n), 0, |_, _| f32::NAN);
+        assert_eq!(multiply(kernel, &x, &w, &mut out), []);
+
+        let (mut errors, mut squares) = (0.0, 0.0);
+        for (i, j) in (0..m).flat_map(|i| (0..n).map(move |j| (i, j))) {
+            let want = exact(kernel, &x, &w, i, j).0;
+            errors += (out.get(i, j) - want).powi(2);
+            squares += want.powi(2);
+        }
+        let error = (errors / squares).sqrt();
+        let matmul = Matmul::new("test", x.view(), Weight::Dense(w.view()), out.view_mut());
+        let rejects = |bound: f64| !gemm_within(kernel, &matmul, bound).unwrap().is_empty();
+        assert!(rejects(0.8 * error) && !rejects(1.25 * error), "{kernel}");
+    }
+}
+
+#[test]
 fn a_balance_removes_outliers_and_keeps_rows_exact() {
     let size = |k: usize| if k % 29 == 3 { 300.0 } else { 1.0 };
     for &kernel in Kernel::all()

@@ -101,7 +101,7 @@ impl Matmul<'_> {
         match kernel {
             Gemm::Torch | Gemm::Float32 => self.in_floating_point(0..self.out.mat().cols),
             Gemm::Integer(kernel) => {
-                let mut skipped = integer::gemm(kernel, self)?.into_iter();
+                let mut skipped = integer::bounded_gemm(kernel, self)?.into_iter();
                 skipped
                     .try_for_each(|region| self.rows(region.rows).in_floating_point(region.columns))
             }

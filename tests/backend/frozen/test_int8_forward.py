@@ -169,7 +169,8 @@ def test_outliers_in_some_rows_and_columns_do_no_harm(factor):
     want = decision_of(model, int8="off")[2]
     int8, _, got = decision_of(model)
     assert int8 == "all" and error(got, want) < 0.08
-    assert error(decision_of(model, int8="all", logits=True)[2], want) > 0.1
+    # Without the probe's scales, these layers exceed the bound of the int8 GEMM, and lose its speed and its rounding.
+    assert error(decision_of(model, int8="all", logits=True)[2], want) < error(got, want)
 
 
 def test_sensitive_layers_stay_out_of_int8():
