@@ -84,7 +84,7 @@ def test_gradients_are_those_on_the_dequantized_weights(family, dtype, bound, us
     name = write_published(family, format="Q4_K_M", changes=changes)
     ours = adapted(load_gguf(name, dtype=dtype)[0], 0.1)
     theirs = adapted(dequantized(load_gguf(name, dtype=torch.float32)[0]), 0.1)
-    # With reentrant checkpointing, transformers drops the gradient of keys and values that later layers reuse.
+    # Without the backend, reentrant checkpointing drops the gradient of keys and values that later layers reuse.
     reuses_keys = getattr(ours.config, "num_kv_shared_layers", 0) > 0
     ours.gradient_checkpointing_enable({"use_reentrant": use_reentrant and not reuses_keys})
     assert error(gradient_of(ours), gradient_of(theirs)) < bound

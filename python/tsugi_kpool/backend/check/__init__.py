@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from ..frozen.prepacking import is_prepacked
 from ..injection import options_of
 from ..rewrites.base.callers import has_labels
+from ..rewrites.base.shared_keys import avoid_reentrant_checkpointing
 from ..rewrites.head import trl_head
 from ..swap import use_backend
 from . import setups
@@ -98,6 +99,8 @@ def check_backend(
     step = contextlib.nullcontext((batch, own_loss)) if trainer is None else step_of(trainer, batch)
     # Switching to PEFT first also gives this check its own counters.
     with setups.training(model), use_backend(model, "peft"), step as (inputs, default_loss):
+        for module in model.modules():  # PEFT's own gradient would be wrong
+            avoid_reentrant_checkpointing(module)
         with setups.with_nonzero_adapters(model):
             runner = Runner(model, inputs, loss or default_loss)
             check = dataclasses.replace(compare(runner, accelerate), reads_left_padding=_reads_left_padding(inputs))

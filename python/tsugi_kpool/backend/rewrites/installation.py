@@ -17,6 +17,7 @@ from .base import small_passes
 from .base.arguments import by_name
 from .base.outer_call import run_outer_call
 from .base.rewrite import Forward
+from .base.shared_keys import avoid_reentrant_checkpointing
 from .head import loss
 from .layers import attention
 from .layers.layer_rewrite import LayerRewrite
@@ -102,6 +103,8 @@ def _backbone_forward(plain: type[PreTrainedModel]) -> Callable[..., object]:
     @functools.wraps(plain.forward)
     def forward(self: PreTrainedModel, *args: object, **kwargs: object) -> object:
         calls = self.__dict__.get(CALLS)
+        if calls is not None and self.training:
+            avoid_reentrant_checkpointing(self)
         inputs = by_name(plain.forward, args, kwargs) if calls is not None and is_ordinary_call() else None
         if calls is None or inputs is None:
             return plain.forward(self, *args, **kwargs)
