@@ -86,6 +86,16 @@ def worst_error(got, want):
     return max(float((a - b).norm() / b.norm()) for a, b in zip(got, want, strict=True) if b.numel())
 
 
+def test_the_index_after_the_last_expert_skips_a_choice():
+    experts = with_extras(dense())
+    x, routing = inputs_of(experts, 30)
+    routing.indices[::2, 1] = routing.indices[2] = experts.count
+    assert worst_error(ours(experts, x, routing), exact(experts, x, routing)) < LIMITS[torch.float32]
+
+    projected = experts.forward(x, routing, "off")[1]
+    assert not projected[-16:].any() and projected[-17].all()
+
+
 @pytest.mark.parametrize("gate", GATES)
 @pytest.mark.parametrize("tokens", [1, 7, 150])
 @pytest.mark.parametrize("parts", [1, 2])
@@ -200,7 +210,7 @@ BLOCKS = torch.zeros(3, 64, 34, dtype=torch.uint8)
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"indices": torch.full((4, 2), 3)}, "indices has 3, but there are 3 experts"),
+        ({"indices": torch.full((4, 2), 4)}, "indices has 4, but there are 3 experts"),
         ({"indices": torch.full((4, 2), -1)}, "indices has -1"),
         ({"indices": torch.zeros(5, 2, dtype=torch.int64)}, "indices is [5, 2]"),
         ({"weights": torch.ones(4, 2).half()}, "weights is [4, 2] of float16"),

@@ -33,7 +33,8 @@ pub const BACKWARD: &str = "_experts_backward";
 pub struct Args<'a> {
     /// `[tokens, hidden]`
     pub x: TensorRef<'a>,
-    /// Each token's experts as int64, and their weights as float32. Both are `[tokens, choices]`.
+    /// Each token's experts as int64, and their weights as float32. Both are `[tokens, choices]`. As in transformers, the index
+    /// after the last expert skips a choice.
     pub indices: TensorRef<'a>,
     pub weights: TensorRef<'a>,
     /// `gate_up` and `down`, or `gate`, `up` and `down`. Each is `[experts, outputs, inputs]`, or has rows of blocks as uint8.
@@ -81,9 +82,9 @@ impl<'a> Experts<'a> {
         let choices = args.indices.last();
         let sizes = [tokens as i64, choices as i64];
         let indices: &[i64] = per_choice(op, "indices", &args.indices, sizes)?;
-        let experts = 0..down.experts() as i64;
+        let experts = 0..=down.experts() as i64;
         if let Some(index) = indices.iter().find(|index| !experts.contains(index)) {
-            let count = experts.end;
+            let count = experts.end();
             refuse!(op, "indices has {index}, but there are {count} experts");
         }
 

@@ -39,6 +39,12 @@ impl Experts<'_> {
         mut projected: RowsMut<'_, 1>,
     ) -> Result<()> {
         let (hidden, width) = (self.x.width(), self.down.inputs());
+        let groups = self.groups(|_| true);
+        // Skipped choices leave the last rows unused.
+        with_element!(projected.dtype(), E => for row in routing::rows_of(&groups)..self.indices.len() {
+            // SAFETY: no other thread has started.
+            unsafe { projected.get::<E>([row]) }.fill(E::narrow(0.0f32));
+        });
         let projected = projected.mat();
 
         let compute = |group: &Group, rows: MatMut| {
@@ -55,7 +61,6 @@ impl Experts<'_> {
                 .forward(group.expert, *activations.mat(), of_down.as_ref(), tokens)
         };
 
-        let groups = self.groups(|_| true);
         let sums = self.sum(isa, &groups, hidden + width, compute, |choice| {
             self.weight_of(choice)
         })?;

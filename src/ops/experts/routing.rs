@@ -31,6 +31,8 @@ impl Group {
 }
 
 /// Groups the choices of the wanted tokens by expert, the largest group first. A choice's row does not depend on what is wanted.
+///
+/// A choice of the index `experts` belongs to no group, and has no row.
 pub(super) fn groups(
     indices: &[i64],
     per_token: usize,
@@ -43,7 +45,10 @@ pub(super) fn groups(
     };
     let mut groups = Vec::from_fn(experts, empty);
     for (position, expert) in indices.iter().enumerate() {
-        groups[*expert as usize].choices.push(Choice {
+        let Some(group) = groups.get_mut(*expert as usize) else {
+            continue;
+        };
+        group.choices.push(Choice {
             token: position / per_token,
             rank: position % per_token,
             row: 0,

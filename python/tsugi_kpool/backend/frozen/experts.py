@@ -40,7 +40,7 @@ class Gate(NamedTuple):
 
 
 class Routing(NamedTuple):
-    """Each token's experts and their weights, as [tokens, choices]."""
+    """Each token's experts and their weights, as [tokens, choices]. The index after the last expert skips a choice."""
 
     indices: Tensor
     weights: Tensor
@@ -73,7 +73,7 @@ class Experts:
 
     def compute(self, x: Tensor, routing: Routing, int8: Passes = "off") -> Tensor:
         """Return the weighted sum of each token's experts. It is differentiable in x, the weights and the factors."""
-        routing = Routing(routing.indices.long(), routing.weights.float())
+        routing = Routing(routing.indices.long().contiguous(), routing.weights.float().contiguous())
         if wants_grad(x, routing.weights, self.factors):
             return _apply(self, int8, x, *routing, *self.factors)
         return self.forward(x, routing, int8)[0]

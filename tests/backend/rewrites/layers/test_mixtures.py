@@ -26,7 +26,7 @@ def mixture(family, count=8, width=32, **fields):
     sizes = dict(intermediate_size=width, moe_intermediate_size=width, shared_expert_intermediate_size=width)
     counts = dict(num_local_experts=count, num_experts=count, num_experts_per_tok=2, top_k_experts=2)
     torch.manual_seed(0)
-    # With reentrant checkpointing, transformers loses the gradient of the keys that Gemma 4's layers share.
+    # With reentrant checkpointing, the reference would lose the gradient of the keys that Gemma 4's layers share.
     others = dict(enable_moe_block=True, swiglu_limit=0.5, num_kv_shared_layers=0)
     return tiny_model(family, **sizes | counts | others | fields)
 
@@ -90,6 +90,22 @@ def test_routers_get_their_gradient_with_an_auxiliary_loss(family):
     assert not assert_agrees(model, reference)[1]
     for (name, got), want in zip(model.named_parameters(), reference.parameters()):
         assert got.grad is None or error(got.grad, want.grad) < 1e-4, name
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda weights, indices: (weights[:, :2], indices[:, :2]),
+        lambda weights, indices: (weights, indices.masked_fill(indices % 3 == 0, 8)),
+    ],
+    ids=["the first choices", "skipped choices"],
+)
+def test_a_hook_may_change_the_routing(change):
+    model = adapted(mixture("qwen3_moe", num_experts_per_tok=4, experts_implementation="eager"), WEIGHTS)
+    for layer in model.get_base_model().model.layers:
+        layer.mlp.gate.register_forward_hook(lambda _, __, output: (output[0], *change(*output[1:])))
+    fast, fallbacks = assert_agrees(model)
+    assert fast > 0 and not fallbacks
 
 
 def test_several_adapters_and_a_switch_between_the_passes():
