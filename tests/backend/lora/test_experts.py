@@ -330,6 +330,25 @@ def test_gradients_of_gathered_rows(pick, known):
     torch.testing.assert_close(*found, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_sizes_and_requires_grad_materialize_nothing(has_gradients):
+    weight, whole, reasons = stand_in()
+    assert (weight.numel(), weight.itemsize, weight.element_size()) == (whole.numel(), whole.itemsize, whole.itemsize)
+    with torch.set_grad_enabled(has_gradients):
+        assert weight.requires_grad == has_gradients
+    assert not reasons
+
+
+def test_report_of_adapters_that_are_partitioned():
+    """DeepSpeed's ZeRO-3 leaves each parameter empty between calls."""
+    report = use_backend(model := adapted_moe("mixtral"))
+    for parameter in model.parameters():
+        parameter.data = parameter.new_empty(0)
+    reasons = [layer.reason for layer in report.layers if layer.parameter]
+    assert reasons and all("not a plain nn.Parameter (sharded" in reason for reason in reasons)
+    assert "sharded" in str(report)
+
+
 @pytest.mark.parametrize("count", [1, 2])
 def test_materialized_weight_is_cached(count):
     weight, whole, reasons = stand_in(count)

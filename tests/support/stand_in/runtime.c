@@ -88,6 +88,7 @@ cudaError_t cudaGetDeviceProperties(struct cudaDeviceProp* found, int device) {
   found->sharedMemPerBlockOptin = (CAPABILITY == 75 ? 64 : CAPABILITY == 80 ? 163 : CAPABILITY == 90 ? 227 : 99) * 1024;
   found->sharedMemPerMultiprocessor = 228 * 1024;
   found->regsPerMultiprocessor = 65536;
+  found->memoryBusWidth = 5120;
   found->l2CacheSize = 50 << 20;
   for (int i = 0; i < 3; ++i) found->maxGridSize[i] = i ? 65535 : 0x7fffffff;
   for (int i = 0; i < 3; ++i) found->maxThreadsDim[i] = i < 2 ? 1024 : 64;
@@ -98,6 +99,8 @@ cudaError_t cudaDeviceGetAttribute(int* value, enum cudaDeviceAttr which, int de
   *value = which == cudaDevAttrComputeCapabilityMajor   ? CAPABILITY / 10
            : which == cudaDevAttrComputeCapabilityMinor ? CAPABILITY % 10
            : which == cudaDevAttrMultiProcessorCount    ? 132
+           : which == cudaDevAttrMemoryClockRate        ? 2619000
+           : which == cudaDevAttrGlobalMemoryBusWidth   ? 5120
                                                         : 0;
   return cudaSuccess;
 }

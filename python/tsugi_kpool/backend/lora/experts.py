@@ -121,7 +121,8 @@ def _read(layer: Any, args: tuple, kwargs: dict) -> ParameterPlan | Refusal:
     plan = ParameterPlan(module, layer.parameter_name, weight, args, kwargs)
     for name in names:
         a, b = lora_A[name]._parameters.get("weight"), lora_B[name]._parameters.get("weight")
-        if type(a) is not Parameter or type(b) is not Parameter:
+        # Between calls, DeepSpeed's ZeRO-3 leaves a parameter empty.
+        if type(a) is not Parameter or type(b) is not Parameter or not a.ndim == b.ndim == 2:
             return PARAMETER
         if a.device != weight.device or b.device != weight.device:
             return Refusal("the adapters are on another device than the parameter")
@@ -177,7 +178,7 @@ class Use:
 
 
 #: Attributes that W + s B A shares with W.
-_LIKE_BASE = frozenset({"shape", "dtype", "device", "ndim", "is_cuda", "is_cpu", "dim", "size"})
+_LIKE_BASE = frozenset("shape dtype device ndim is_cuda is_cpu dim size numel itemsize element_size".split())
 
 
 @dataclass(eq=False, repr=False)
@@ -202,6 +203,11 @@ class FactoredWeight:
 
     def __repr__(self) -> str:
         return f"FactoredWeight({[*self.shape]}, {self.dtype}, {len(self.left)} adapters)"
+
+    @property
+    def requires_grad(self) -> bool:
+        """What the sum would say if it were computed now."""
+        return torch.is_grad_enabled() and any(each.requires_grad for each in (self.base, *self.left, *self.right))
 
     def transpose(self, a: int, b: int) -> Any:
         n = self.base.ndim
