@@ -25,7 +25,7 @@ from tsugi_kpool import use_backend
 from tsugi_kpool.backend.core.plan import original_class
 from tsugi_kpool.backend.rewrites.base import grants
 from tsugi_kpool.backend.rewrites.head import loss
-from tsugi_kpool.backend.rewrites.probing import evidence, probe
+from tsugi_kpool.backend.rewrites.probing import evidence, probe, twin
 from tsugi_kpool.backend.rewrites.probing.probe import run_probe
 
 pytestmark = pytest.mark.filterwarnings("ignore:use_backend|tsugi_kpool cannot use")
@@ -315,3 +315,20 @@ def test_probes_depend_on_no_choice_of_kernels(precision):
     with sdpa_kernel(SDPBackend.EFFICIENT_ATTENTION):  # which the CPU lacks
         got = run_probe(lambda: nn.functional.scaled_dot_product_attention(x, x, x, is_causal=True) @ x)
     assert got.dtype is torch.float32 and error(got, want) < 1e-6
+
+
+@pytest.mark.parametrize("multiply", [nn.functional.linear, torch.matmul, nn.functional.conv1d])
+def test_a_weight_without_data_fails_the_probe(multiply):
+    refusal = run_probe(lambda: multiply(torch.ones(4, 4), torch.empty(4, 4, device="meta")))
+    assert "uses a weight that is too large for a probe" in str(refusal)
+
+
+def test_large_fp8_layers_are_probed_as_linear_layers(monkeypatch):
+    fp8 = pytest.importorskip("transformers.integrations.finegrained_fp8")
+    monkeypatch.setattr(twin, "MAX_ELEMENTS", 2**13)
+    model = adapted(intermediate_size=512, lora={"target_modules": ["q_proj"]})
+    for layer in model.get_base_model().model.layers:
+        replacement = fp8.FP8Linear(layer.mlp.up_proj.in_features, 512)
+        replacement.weight = layer.mlp.up_proj.weight  # with which it computes as nn.Linear does
+        layer.mlp.up_proj = replacement.requires_grad_(False)
+    assert compare_step(model, chats(), packing=True)[2].packed_share < 0.7

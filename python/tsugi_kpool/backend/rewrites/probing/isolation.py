@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 #: The functions that ``torch.set_float32_matmul_precision`` may let round to bfloat16.
 _MATMULS = frozenset({"linear", "matmul", "__matmul__", "mm", "bmm", "addmm", "baddbmm", "einsum"})
@@ -30,6 +30,8 @@ class Isolated(TorchFunctionMode):
     ) -> object:
         kwargs = kwargs or {}
         name = getattr(function, "__name__", "")
+        if name in _MATMULS or name.startswith("conv"):
+            _require_data(name, args, kwargs)
         if name == "scaled_dot_product_attention":
             return _in_float64(_attention, args, kwargs)
         if name in _MATMULS and "out" not in kwargs and _is_rounded():
@@ -40,6 +42,13 @@ class Isolated(TorchFunctionMode):
                 return torch.ones(())
             raise DrawsRandomNumbers(name)
         return function(*args, **kwargs)
+
+
+def _require_data(name: str, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
+    """torch multiplies a real tensor by one without data, and returns uninitialized memory. Other operators raise."""
+    is_meta = {each.is_meta for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)}
+    if len(is_meta) > 1:
+        raise RuntimeError(f"{name} uses a weight that is too large for a probe")
 
 
 def _is_rounded() -> bool:

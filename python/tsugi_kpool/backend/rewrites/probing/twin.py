@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from transformers import PretrainedConfig
 
 from ...core.calls import CALLS
-from ...core.plan import is_linear, original_class
+from ...core.plan import class_name, is_linear, original_class
 from . import liger
 from .probe import Mismatch, noise
 from .provenance import QUANTIZERS, package_of
@@ -29,6 +29,7 @@ from .provenance import QUANTIZERS, package_of
 WINDOWS = ("sliding_window", "attention_chunk_size")
 #: ModernBERT's config has twice its window under this name.
 _BOTH_SIDES = "local_attention"
+_FP8_LINEAR = "transformers.integrations.finegrained_fp8.FP8Linear"
 _RANK = 8
 #: The number of offsets at which synthetic tensors begin in one run of random values.
 _OFFSETS = 2**12
@@ -211,7 +212,8 @@ def features_of(module: nn.Module) -> tuple[int, int] | None:
     """Return the input and output features of a linear layer, or None for any other module."""
     cls = original_class(module)
     own = vars(module)
-    if is_linear(module) or cls.forward is nn.Linear.forward or package_of(cls.__module__) in QUANTIZERS:
+    is_quantized = package_of(cls.__module__) in QUANTIZERS or class_name(cls) == _FP8_LINEAR
+    if is_linear(module) or cls.forward is nn.Linear.forward or is_quantized:
         if "in_features" in own:
             return own["in_features"], own["out_features"]
         if "nf" in own:  # GPT-2's Conv1D
