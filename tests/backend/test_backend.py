@@ -607,6 +607,18 @@ def test_fully_sharded_data_parallel(x, one_process_mesh, first, whole_adapters)
     ours = {name: t.full_tensor() if hasattr(t, "full_tensor") else t for name, t in run(model, x).items()}
     assert_same(ours, expected)
     assert calls(report) == (2, 0)
+    assert all(layer.op and not layer.reason for layer in report.layers)
+
+
+def test_report_under_fsdp_has_the_reason_of_the_calls(x, one_process_mesh):
+    from torch.distributed.fsdp import fully_shard
+
+    report = use_backend(model := lora_model())
+    fully_shard(model.base_model.model, mesh=one_process_mesh)
+    with pytest.warns(UserWarning, match="global module hooks"):
+        with nn.modules.module.register_module_forward_hook(lambda *_: None):
+            run(model, x)
+    assert [(layer.op, layer.reason) for layer in report.layers] == [(None, "global module hooks are registered")] * 2
 
 
 def test_individually_sharded_layer(x, one_process_mesh):

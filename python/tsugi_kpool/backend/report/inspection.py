@@ -10,7 +10,7 @@ from torch import nn
 
 from ... import ops
 from ...ops import selftest
-from ..core.calls import CALLS
+from ..core.calls import CALLS, count_calls
 from ..core.plan import BY_TORCH, DEVICE_TYPES, Plan, class_name, is_idle, original_class, weight_of
 from ..core.refusal import Refusal
 from ..frozen.dense import frozen_layers, is_experts, is_widened, kernel_of
@@ -156,4 +156,14 @@ def _expected_op(layer: TunerLayer) -> tuple[str | None, str]:
         return "addmm" if by_torch else None, absent
     if isinstance(plan, Plan):
         return plan.op, ""
+    if not is_idle(plan) and _is_sharded_between_calls(module):
+        # A call sees the gathered parameters, so only the calls so far tell whether it falls back.
+        reasons = count_calls([module])[1]
+        return (None, reasons.most_common(1)[0][0]) if reasons else (kind.idle_op(module), "")
     return (kind.idle_op(module) if is_idle(plan) else None), str(plan)
+
+
+def _is_sharded_between_calls(layer: nn.Module) -> bool:
+    """Return whether FSDP2 has replaced parameters of this layer by their shards."""
+    is_managed = any(vars(module).get("_is_fsdp_managed_module") for module in layer.modules())
+    return is_managed and any(type(parameter).__name__ == "DTensor" for parameter in layer.parameters())
