@@ -43,6 +43,28 @@ def test_dynamic_shapes_compile_once():
             torch.testing.assert_close(compiled(**values), ops.lora_linear(**values))
 
 
+@pytest.mark.parametrize("name", ["lora_linear", "lora_delta", "lora_experts"])
+def test_vmap_over_stacked_adapters(name):
+    values = typical(name) | {"dropout_p": 0.0, "rng": None}
+    stacked = [torch.stack([a, -2 * a]) for a in values["A"]]
+
+    def call(A):
+        return getattr(torch.ops.tsugi, name)(**values | {"A": A})
+
+    expected = torch.stack([call([*A]) for A in zip(*stacked)])
+    torch.testing.assert_close(torch.vmap(call)(stacked), expected)
+
+
+def test_sparse_operators_compile():
+    def round_trip(values):
+        total = torch.zeros_like(values)
+        ops.sparse_add_(total, ops.sparse_pack(values, 60)[0], 2.0)
+        return total
+
+    values = torch.randn(300)
+    assert torch.compile(round_trip, fullgraph=True, backend="aot_eager")(values).equal(round_trip(values))
+
+
 def test_a_trainable_weight_is_refused_as_in_the_native_build():
     values = typical("lora_linear")
     values["weight"].requires_grad_()

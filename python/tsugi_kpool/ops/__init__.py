@@ -127,7 +127,9 @@ def _portable(family: str) -> Callable[[_Function], _Function]:
 
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            kernel = function if available() else torch.no_grad()(getattr(reference, name))
+            # The compiler cannot trace a reference whose shapes depend on the data, but it can call its operator.
+            is_operator = available() or (is_pure_python() and torch.compiler.is_compiling())
+            kernel = function if is_operator else torch.no_grad()(getattr(reference, name))
             first = next((value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)), None)
             if first is None or _has_kernel(family, first):
                 return kernel(*args, **kwargs)

@@ -56,15 +56,15 @@ def register(measurements: tuple[str, ...]) -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
     for name, schema in SCHEMAS.items():
         library.define(name + schema)
+        op = autograd.overload(name)
+        library.impl(name, fakes.composed(op), "FuncTorchBatched")
         if name in _TRACED:
             library.impl(name, checked_reference(name), "CompositeImplicitAutograd")
             continue
 
-        op = autograd.overload(name)
         differentiated = autograd.KERNELS.get(name) or autograd.by_reference(op)
         library.impl(name, checked_reference(name), "CompositeExplicitAutograd")
         library.impl(name, torch.library.fallthrough_kernel if name in measurements else differentiated, "Autograd")
-        library.impl(name, fakes.composed(op), "FuncTorchBatched")
         torch.library.register_fake(f"tsugi::{name}", fakes.fake(op), lib=library)
 
     for device_type, key in _AUTOCAST_KEYS.items():
