@@ -1,15 +1,17 @@
 """A lead is bounded in time, and shrinks if it is over a host that is always slower. The reports are made up."""
 
+import itertools
 import math
 
 import pytest
 
 from tsugi_kpool.sync.pacing import Pacing
 from tsugi_kpool.sync.reports import Report, Status
+from tsugi_kpool.sync.speeds import Speeds
 
 
-def report(step, step_s, weight=1.0, status=Status.TRAINING):
-    return Report(weight, 0.0, 0.0, step, 1, 0, math.nan, math.nan, step_s, 0, status)
+def report(step, step_s, weight=1.0, status=Status.TRAINING, usual_s=None):
+    return Report(weight, 0.0, 0.0, step, 1, 0, math.nan, math.nan, step_s, 0, status, usual_s or step_s)
 
 
 def pacing_after(*syncs):
@@ -37,19 +39,28 @@ def test_a_lead_takes_the_slowest_rank_at_most_two_minutes(reports, lead):
 
 
 def test_only_a_rank_that_leads_a_host_that_is_always_slower_pauses():
-    speeds = pacing_after(*[[report(20, 1.0), report(10, 3.0), report(5, 1.0), report(20, 3.0)]] * 5).speeds
+    speeds = pacing_after([report(20, 1.0), report(10, 3.0), report(5, 1.0), report(20, 3.0)]).speeds
     assert [speeds.pause_s(rank) for rank in range(4)] == [2.75, 0.0, 0.0, 0.0]
 
 
 @pytest.mark.parametrize(
-    "times",
-    [[1.1] * 20, [1.0] * 20 + [3.0] * 10, [3.0] * 20 + [1.0], [3.0] * 2],
-    ids=["nearly equal", "a slow phase", "has recovered", "too early"],
+    ("times", "pauses"),
+    [
+        pytest.param([3.0] * 4, True, id="always slower"),
+        pytest.param([1.1] * 20, False, id="nearly equal"),
+        pytest.param([4.0, 4.0, 1.0, 4.0], False, id="stalls"),
+        pytest.param([1.0] * 20 + [3.0] * 40, False, id="a slow phase"),
+        pytest.param([3.0] * 60 + [1.0], False, id="has recovered"),
+        pytest.param([3.0] * 3, False, id="too early"),
+    ],
 )
-def test_other_leads_are_kept(times):
-    assert pacing_after(*[[report(50, 1.0), report(10, seconds)] for seconds in times]).speeds.pause_s(0) == 0.0
+def test_other_leads_are_kept(times, pauses):
+    behind = Speeds()
+    for now in itertools.accumulate([0.0, *times]):
+        behind.begin_step(now)
+    speeds = pacing_after([report(90, 1.0), report(10, times[-1], usual_s=behind.usual_s)]).speeds
+    assert (speeds.pause_s(0) > 0) == pauses
 
 
 def test_no_rank_pauses_for_one_that_has_run_out():
-    syncs = [[report(20, 1.0), report(10, 3.0)]] * 5 + [[report(21, 1.0), report(10, 3.0, 0.0, Status.CLOSING)]]
-    assert pacing_after(*syncs).speeds.pause_s(0) == 0.0
+    assert pacing_after([report(21, 1.0), report(10, 3.0, 0.0, Status.CLOSING)]).speeds.pause_s(0) == 0.0

@@ -73,6 +73,7 @@ class AheadSync(CollectiveSync):
 
     def _pause(self) -> None:
         """Stay near hosts that are always slower. The pause counts as a wait, and not as a part of the step's time."""
+        self._pacing.speeds.begin_step(time.monotonic() - self._ranks.waited_s)
         if seconds := self._pacing.speeds.pause_s(self.rank):
             began = time.monotonic()
             time.sleep(seconds)

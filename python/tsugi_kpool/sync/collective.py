@@ -245,7 +245,8 @@ class CollectiveSync(LocalSGD, CollectiveEngine):
         step_s = self._limit.step_s
         timing = self._last_link, step_s / self._limit.link_s(1), step_s
         surplus = MAX_SURPLUS if self._is_absent else self._surplus
-        return Report(weight, 0.0, 0.0, step, steps, unsent, *timing, surplus, self._status)
+        usual_s = self._pacing.speeds.usual_s
+        return Report(weight, 0.0, 0.0, step, steps, unsent, *timing, surplus, self._status, usual_s)
 
     def _begin_transfer(self) -> None:
         if self._background is not None:

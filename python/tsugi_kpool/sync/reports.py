@@ -33,10 +33,11 @@ class Report(NamedTuple):
     step_s: float  # NaN if unknown
     surplus: int  # steps whose budget this rank has not spent
     status: int
+    usual_s: float = math.nan  # the time of a step that does not stall; NaN if unknown
 
 
 _HEADER = struct.Struct(f"<{HEADER_LENGTH}d")
-_REPORT = struct.Struct("<ddfiiifffHH")
+_REPORT = struct.Struct("<ddfiiifffBBe")
 #: The rest of a record is free for the variance trigger.
 REPORT_END = _HEADER.size + _REPORT.size
 
