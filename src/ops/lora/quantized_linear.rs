@@ -182,7 +182,7 @@ fn part<'a, E: Element>(
     length: usize,
 ) -> Result<&'a [E]> {
     let part = &parts[index];
-    same_device(op, &format!("weight[{index}]"), part, Device::Cpu, "x")?;
+    same_device(op, format_args!("weight[{index}]"), part, Device::Cpu, "x")?;
     match part.as_slice() {
         Some(values) if values.len() == length => Ok(values),
         _ => refuse!(
