@@ -99,7 +99,7 @@ OTHERS = {
     "test_probe_benchmark": "probe",
     "test_scores_trains_each_contender": "scores",
     "test_sets_and_numbers_are_scored": "targets",
-    "test_the_device_benchmark_runs_without_a_device": "gpu",
+    "test_a_stage_runs_on_the_stand_in_and_stores_the_hash_of_the_kernels": "gpu",
     "test_thread_estimate_has_parallel_regions_and_equal_gradients": "threads",
     "test_train_and_its_peers_are_scored": "classifiers",
     "test_trigger_benchmark_trains_every_method": "trigger",
