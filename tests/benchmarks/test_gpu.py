@@ -135,6 +135,7 @@ def test_a_pack_unpacks_whole_and_make_gpu_then_uses_the_machines_python(tmp_pat
 def test_a_stage_runs_on_the_stand_in_and_stores_the_hash_of_the_kernels(tmp_path):
     command = [sys.executable, "-m", "support.stand_in", "90", "-m", "benches", "gpu", "tests", "--tiny"]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    environment.pop("PYTEST_XDIST_WORKER", None)  # which would mark the job's pytest as a worker too
     subprocess.run([*command, "--results", tmp_path], cwd=ROOT, env=environment, check=True)
 
     header, counts, job, end = results.read(tmp_path / "tests.jsonl")

@@ -3,10 +3,12 @@
 import pytest
 import torch
 
+from gpu_steps import only_as
 from support.moe_models import adapted_moe, experts_of
 from tsugi_kpool import use_backend
 
 
+@only_as(80, 90)
 @pytest.mark.parametrize("has_gradients", [False, True])
 def test_the_automatic_implementation_keeps_the_factors(has_gradients):
     properties = torch.cuda.get_device_properties(0)

@@ -35,6 +35,7 @@ class World:
         self.size, self.failed = size, False
         self.turn = threading.Condition()
         self.posted: defaultdict[int, dict[int, tuple[Tensor, Tensor]]] = defaultdict(dict)  # input and output by rank
+        self.objects: dict[int, Any] = {}  # by rank
         self.transfers: list[ThreadTransfer] = []  # of the sync that not all ranks have started
         self.now = 0.0
         #: Per rank, when it may continue.
@@ -92,6 +93,21 @@ class ThreadRanks(BackgroundRanks):
 
     def transfer(self, payloads: Sequence[Phased]) -> Any:
         return ThreadTransfer(self, payloads)
+
+    @property
+    def reaches_all(self) -> bool:
+        """These ranks send no messages, so they would vote in collectives."""
+        return False
+
+    def gather_objects(self, what: str, value: Any) -> list[Any]:
+        self.world.objects[self.rank] = value
+        self.barrier(what)
+        values = [self.world.objects[rank] for rank in range(self.size)]
+        self.barrier(what)  # before any rank replaces its value
+        return values
+
+    def on_message(self, receive: Callable[[int, list[int]], None]) -> None:
+        pass
 
     def check_failed_before(self, step: int) -> None:
         pass
