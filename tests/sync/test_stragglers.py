@@ -128,7 +128,8 @@ def bounded(rank, folder):
     ):
         run, furthest = Run(), None
         for step in range(200):
-            if (rank, step) == (LAST, 5):
+            has_full_lead = not math.isnan(run.sync.engine._pacing.speeds.longest_step_s)
+            if rank == LAST and step >= 5 and has_full_lead and furthest is None:
                 stall_until(folder, range(LAST), 1000)
                 furthest = max(at for at in range(200) if has_reached(folder, 0, at) or not at)
             run.train(1)
@@ -322,7 +323,8 @@ def test_a_rank_waits_beyond_its_lead_and_says_for_whom(results):
     furthest, said, weights = zip(*results["bounded"])
     assert 20 <= furthest[LAST] < 100 and all_equal(weights)
     for rank in range(LAST):
-        assert len(said[rank]) <= 2 and all(message.startswith(f"rank {rank} is ") for message in said[rank])
+        assert len(said[rank]) <= 4, "one for the network, and one for each set of other ranks"
+        assert all(message.startswith(f"rank {rank} is ") for message in said[rank])
         assert any(f"rank {LAST} on {os.uname().nodename}" in message for message in said[rank])
 
 

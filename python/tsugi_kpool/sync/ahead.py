@@ -27,7 +27,7 @@ from .stand_in import StandIn
 
 _log = logging.getLogger(__name__)
 _NAN_CHECK_STEPS = 8  # while a sync is late
-_LEAD_NOTICE_S = 300.0  # between two messages that this rank has reached its lead
+_LEAD_NOTICE_S = 300.0  # between two messages that this rank waits for the same ranks
 
 
 class AheadSync(CollectiveSync):
@@ -35,7 +35,7 @@ class AheadSync(CollectiveSync):
 
     def __init__(self, *args: Any, **kwargs: Any):
         super().__init__(*args, **kwargs)
-        self._noticed_at = {False: -math.inf, True: -math.inf}  # by whether the reports showed a slow rank
+        self._noticed_at: dict[tuple[int, ...], float] = {}  # by the slow ranks that the reports showed
         self._is_alone = False
         self._position = Position(self.world_size)
         self._deferred: list[Callable[[], None]] = []  # by the stand-in
@@ -111,10 +111,9 @@ class AheadSync(CollectiveSync):
         if self._reports and slowest < self._reports[self.rank].step - self._pacing.span:
             late = [name for name, report in zip(self._ranks.names, self._reports) if report.step == slowest]
 
-        is_reported = bool(late)
-        if time.monotonic() < self._noticed_at[is_reported] + _LEAD_NOTICE_S:
+        if time.monotonic() < self._noticed_at.get(tuple(late), -math.inf) + _LEAD_NOTICE_S:
             return
-        self._noticed_at[False] = self._noticed_at[is_reported] = time.monotonic()
+        self._noticed_at[()] = self._noticed_at[tuple(late)] = time.monotonic()
 
         late = late or self._transfer.late_ranks()
         whom = ", ".join(map(self._ranks.label, late)) or "the network"
