@@ -1,7 +1,7 @@
 //! Per-thread arithmetic instructions with up to four operands. Values are raw bits in the low end of a u64.
 
 use half::{bf16, f16};
-use std::cmp::Ordering::{Greater, Less};
+use std::cmp::Ordering;
 
 fn f(bits: u64) -> f32 {
     f32::from_bits(bits as u32)
@@ -90,6 +90,26 @@ macro_rules! compare {
     };
 }
 
+/// The comparisons of floats that are also true if either operand is NaN, and the tests for NaN.
+macro_rules! compare_unordered {
+    ($how:expr, $read:expr) => {{
+        fn order(v: [u64; 4]) -> Option<Ordering> {
+            $read(v[0]).partial_cmp(&$read(v[1]))
+        }
+        match $how {
+            "equ" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_eq))),
+            "neu" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_ne))),
+            "ltu" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_lt))),
+            "leu" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_le))),
+            "gtu" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_gt))),
+            "geu" => Some(|v| u64::from(order(v).is_none_or(Ordering::is_ge))),
+            "nan" => Some(|v| u64::from(order(v).is_none())),
+            "num" => Some(|v| u64::from(order(v).is_some())),
+            _ => None,
+        }
+    }};
+}
+
 type Function = fn([u64; 4]) -> u64;
 
 fn comparison(how: &str, kind: &str) -> Option<Function> {
@@ -104,13 +124,9 @@ fn comparison(how: &str, kind: &str) -> Option<Function> {
         "f64" => compare!(how, d),
         _ => None,
     };
-    ordered.or(match (how, kind) {
-        ("num", "f32") => Some(|v| u64::from(!f(v[0]).is_nan() && !f(v[1]).is_nan())),
-        // True if either operand is NaN.
-        ("leu", "f64") => Some(|v| u64::from(d(v[0]).partial_cmp(&d(v[1])) != Some(Greater))),
-        ("ltu", "f64") => {
-            Some(|v| u64::from(matches!(d(v[0]).partial_cmp(&d(v[1])), None | Some(Less))))
-        }
+    ordered.or(match kind {
+        "f32" => compare_unordered!(how, f),
+        "f64" => compare_unordered!(how, d),
         _ => None,
     })
 }
