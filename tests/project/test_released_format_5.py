@@ -62,6 +62,10 @@ import os, sys
 from tsugi_kpool.__main__ import main
 sys.exit(main(sys.argv[1:-1] + [sys.argv[-1] + ("/desk", "/laptop")[int(os.environ["RANK"])]]))
 """
+IN_STEP = """
+import functools, tsugi_kpool
+tsugi_kpool.SyncConfig.__init__ = functools.partialmethod(tsugi_kpool.SyncConfig.__init__, overlap=False)
+"""
 
 pytestmark = pytest.mark.long("continues the runs of an earlier version")
 
@@ -129,10 +133,21 @@ def test_stopped_folder_resumes(expected, name):
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("name", APART)
 def test_two_hosts_resume_from_their_own_folders(expected, name):
+    """The ranks stay in step, because the weights of overlapped local SGD depend on when its syncs arrive."""
     line, tolerance = APART[name]
-    for rank in forked.run_ranks(2, "-c", ON_EACH_HOST, *line.split(), "--out", f"apart/{name}"):
+    for rank in forked.run_ranks(2, "-c", IN_STEP + ON_EACH_HOST, *line.split(), "--out", f"apart/{name}"):
         assert rank.returncode == 0, rank.stderr
     assert_ended_as_it_did(f"apart/{name}/desk", expected[f"apart/{name}"], tolerance)
+
+
+def test_two_hosts_resume_with_overlapped_syncs(expected):
+    line, _ = APART["local-sgd"]
+    ranks = forked.run_ranks(2, "-c", ON_EACH_HOST, *line.split(), "--out", "apart/local-sgd")
+    assert [rank.returncode for rank in ranks] == [0, 0], ranks[0].stderr
+    assert "resuming after step 8" in ranks[0].stdout
+
+    results = json.loads(Path("apart/local-sgd/desk/train_results.json").read_text())
+    assert results["steps"] == expected["apart/local-sgd"]["results"]["steps"]
 
 
 @pytest.mark.parametrize("name", ["finished", "stopped"])
