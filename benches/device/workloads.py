@@ -16,6 +16,7 @@ from transformers.integrations import sdpa_attention
 from transformers.models.llama import modeling_llama
 
 from support.llamas import SHAPES
+from support.nf4 import to_nf4
 from tsugi_kpool import BackendReport, use_backend
 from tsugi_kpool.backend.frozen.gguf_blocks import FORMATS
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
@@ -98,7 +99,7 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
     if workload.weights == "gguf":
         _in_gguf_blocks(base)
     elif workload.weights != "16":
-        _quantize(base)
+        to_nf4(base, half_dtype())
     if workload.weights == "kbit":
         prepare_model_for_kbit_training(base, use_gradient_checkpointing=False)
     if "checkpointing" in workload.options:
@@ -113,17 +114,6 @@ def build(workload: Workload, layers: int | None = None) -> PeftModel:
         lora.target_modules = {"q_proj", "k_proj", "v_proj", "o_proj"}
         lora.target_parameters = ["experts.gate_up_proj", "experts.down_proj"]
     return get_peft_model(base, lora).train()
-
-
-def _quantize(base: transformers.PreTrainedModel) -> None:
-    from bitsandbytes.nn import Linear4bit, Params4bit
-
-    base.is_loaded_in_4bit = True
-    for name, old in [*base.model.named_modules()]:
-        if type(old) is nn.Linear:
-            new = Linear4bit(old.in_features, old.out_features, False, half_dtype(), quant_type="nf4", device="meta")
-            new.weight = Params4bit(old.weight.data, False, quant_type="nf4", module=new).to("cuda")
-            base.model.set_submodule(name, new)
 
 
 def _in_gguf_blocks(base: transformers.PreTrainedModel) -> None:

@@ -8,11 +8,11 @@ from unittest import mock
 
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
-from torch import nn
 
 from benches.gpu import checkpoints
 from benches.gpu.results import record
 from benches.measure import relative_error
+from support.nf4 import to_nf4
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen import dequantized
 from tsugi_kpool.backend.lora import linear
@@ -27,7 +27,7 @@ def adapted(model: str, rank: int = 16, is_nf4: bool = False, adapter_dtype: tor
     """Return four decoder layers of a model. The vocabulary is small, so that the head does not hide them."""
     base = checkpoints.build(model, IS_TINY, num_hidden_layers=4, vocab_size=512)
     if is_nf4:
-        quantize(base)
+        to_nf4(base, torch.bfloat16)
     lora = LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear", init_lora_weights=False)
     peft_model = get_peft_model(base, lora).train()
     for parameter in peft_model.parameters():
@@ -36,17 +36,6 @@ def adapted(model: str, rank: int = 16, is_nf4: bool = False, adapter_dtype: tor
 
     use_backend(peft_model, packing=True, logits=False)
     return peft_model
-
-
-def quantize(base: nn.Module) -> None:
-    from bitsandbytes.nn import Linear4bit, Params4bit
-
-    for name, old in [*base.named_modules()]:
-        if type(old) is nn.Linear and name != "lm_head":
-            new = Linear4bit(old.in_features, old.out_features, False, torch.bfloat16, quant_type="nf4", device="meta")
-            new.weight = Params4bit(old.weight.data, False, quant_type="nf4", module=new).to(DEVICE)
-            base.set_submodule(name, new)
-    vars(base)["is_loaded_in_4bit"] = True
 
 
 def pass_of(model: PeftModel, tokens: int) -> Callable[[], torch.Tensor]:

@@ -16,6 +16,7 @@ from torch import nn
 from observed import IS_STAND_IN, calls
 from support.causal_models import tiny_model
 from support.gguf_models import random_blocks, reference_values
+from support.nf4 import to_nf4
 from tsugi_kpool import use_backend
 from tsugi_kpool.backend.frozen.gguf_weight import GgufWeight
 
@@ -119,17 +120,10 @@ def scale_attention(model):
 
 def quantize(model, exact):
     """Replace the linear layers by NF4, and round those of a float32 copy alike."""
-    for name, old in [*model.named_modules()]:
-        if type(old) is nn.Linear and name != "lm_head":
-            new = bnb.nn.Linear4bit(old.in_features, old.out_features, False, HALF, quant_type="nf4", device="meta")
-            new.weight = bnb.nn.Params4bit(old.weight.data, False, quant_type="nf4", module=new).to("cuda")
-            new.bias = old.bias
-            model.set_submodule(name, new)
-
-            state = copy.copy(new.weight.quant_state)
-            state.dtype = torch.float32
-            exact.get_submodule(name).weight.data.copy_(bnb.functional.dequantize_4bit(new.weight.data, state))
-    model.is_loaded_in_4bit = True
+    for name, layer in to_nf4(model, HALF).items():
+        state = copy.copy(layer.weight.quant_state)
+        state.dtype = torch.float32
+        exact.get_submodule(name).weight.data.copy_(bnb.functional.dequantize_4bit(layer.weight.data, state))
 
 
 def in_gguf_blocks(model, exact, formats):
