@@ -22,7 +22,7 @@ from torch import Tensor
 from tsugi_kpool.comm import bandwidth
 from tsugi_kpool.comm.background import BackgroundRanks, Phased
 from tsugi_kpool.comm.ranks import Collective
-from tsugi_kpool.sync import collective, stand_in
+from tsugi_kpool.sync import ahead, collective, stand_in
 from tsugi_kpool.sync.variance import VarianceSync
 
 Result = TypeVar("Result")
@@ -184,10 +184,14 @@ def run_ranks(size: int, function: Callable[[ThreadRanks], Result]) -> list[Resu
     def ranks(*_: Any) -> ThreadRanks:
         return own.ranks
 
-    clock = SimpleNamespace(perf_counter=lambda: world.now)
+    def now() -> float:
+        return world.now
+
+    clock = SimpleNamespace(perf_counter=now, monotonic=now, sleep=lambda seconds: own.ranks.spend(seconds))
     with (
         mock.patch.object(stand_in.StandIn, "start", lambda self: setattr(own.ranks, "stand_in", self)),
         mock.patch.object(stand_in, "time", clock),
+        mock.patch.object(ahead, "time", clock),
         mock.patch.multiple(collective, Ranks=ranks, BackgroundRanks=ranks, check_ranks_match=mock.DEFAULT),
         mock.patch.object(VarianceSync, "_measure_latency", return_value=0.0),
         mock.patch.object(bandwidth, "time", clock),
