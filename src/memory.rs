@@ -207,7 +207,8 @@ struct Term {
 
 /// Returns whether a view has internal overlap.
 fn overlaps_itself(view: &Facts<'_>) -> bool {
-    if view.sizes.contains(&0) || is_contiguous(view) {
+    // The usual layout needs no search, which an operator on hundreds of tensors would notice.
+    if is_contiguous(view.sizes, view.strides) {
         return false;
     }
     let dims: Vec<Term> = view
@@ -237,13 +238,12 @@ fn overlaps_itself(view: &Facts<'_>) -> bool {
     })
 }
 
-/// The usual layout needs no search, which an operator on hundreds of tensors would notice.
-fn is_contiguous(view: &Facts<'_>) -> bool {
-    let mut dims = view.sizes.iter().zip(view.strides).rev();
-    dims.try_fold(1, |step, (&size, &stride)| {
+/// Whether the elements follow each other in row-major order, as those of an empty view do.
+pub fn is_contiguous(sizes: &[i64], strides: &[i64]) -> bool {
+    let next = |step: i64, (&size, &stride): (&i64, &i64)| {
         (size == 1 || stride == step).then_some(step * size)
-    })
-    .is_some()
+    };
+    sizes.contains(&0) || sizes.iter().zip(strides).try_rfold(1, next).is_some()
 }
 
 /// Whether two views share a byte.

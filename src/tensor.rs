@@ -170,14 +170,7 @@ impl<'a> TensorRef<'a> {
     }
 
     pub fn is_contiguous(&self) -> bool {
-        let mut expected = 1;
-        for (&size, &stride) in self.sizes.iter().zip(self.strides).rev() {
-            if size != 1 && stride != expected {
-                return self.numel() == 0;
-            }
-            expected *= size.max(1);
-        }
-        true
+        crate::memory::is_contiguous(self.sizes, self.strides)
     }
 
     /// The view as a matrix [product of the leading sizes, last size], if the strides allow that
