@@ -60,6 +60,7 @@ SUBJECTS = {
         "trigger": "distributed.trigger",
         "stragglers": "distributed.stragglers",
         "straggler-loss": "distributed.straggler_loss",
+        "pool-stalls": "distributed.pool_stalls",
         "users": "distributed.users",
         "faults": "distributed.faults",
     },

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 
+from benches.distributed import pool_stalls
 from tools import gpu_tables, markdown
 from tools.chart import Families, chart, without_size
 from tsugi_kpool.cli.bench.measure import Row
@@ -400,6 +401,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     of_sync = workers_table, plans_table, trigger_table, link_table, stragglers_table, straggler_loss_table
     for make in *of_layers, trl_table, against_peft_table, tasks_table, classifiers_table, *of_sync:
         yield ROOT / "docs" / "benchmark.md", make()
+    yield ROOT / "docs" / "benchmark.md", pool_stalls.table(read_lines("sync/pool-stalls-zen3.jsonl"))
 
 
 def main() -> None:

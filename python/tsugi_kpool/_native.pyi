@@ -123,7 +123,7 @@ class TriggerRule:
     def __new__(
         cls,
         trigger: str,
-        threshold: float,
+        threshold: float | None,
         *,
         capacity: int,
         max_hold_steps: int | None,
@@ -142,6 +142,7 @@ class TriggerRule:
         planned: int | None,
         agreed: _Agreed | None,
         nothing_finite: bool = False,
+        trend: tuple[float, float] | None = None,
     ) -> Decision: ...
     def plan(self, trend: tuple[float, float] | None, window: _Agreed, held: int, rate: float) -> Plan:
         """Plan the next window. ``rate`` is the learning rate relative to its maximum so far, or 1 if unknown."""

@@ -85,10 +85,12 @@ pub fn fold(ranks: &[Buffer]) -> Agreed {
     let m = mean(&mut filled().map(Buffer::effective)).unwrap_or(0.0);
     let power = mean(&mut filled().map(Buffer::power)).unwrap_or(0.0);
     let variance = mean(&mut filled().filter_map(Buffer::variance));
+    // Ranks may hold different numbers of snapshots, and the noise in each one's P depends on its own.
+    let noise = |v: f64| mean(&mut filled().map(|b| v / b.effective()));
     Agreed {
         m,
         variance,
-        signal: variance.map(|v| power - v / m),
+        signal: variance.and_then(noise).map(|noise| power - noise),
         power,
     }
 }
@@ -185,6 +187,14 @@ mod tests {
     use super::*;
     use rand::SeedableRng;
     use rand::rngs::StdRng;
+
+    #[test]
+    fn ranks_with_unequal_snapshots_find_no_signal_in_noise() {
+        let mut rng = StdRng::seed_from_u64(0);
+        let ranks = [1, 2, 30].map(|m| buffers(&mut rng, 1, m, 0.0, 1.0, 10_000, false).0[0]);
+        let agreed = fold(&ranks);
+        assert!(agreed.signal.unwrap().abs() < 0.02 * agreed.variance.unwrap());
+    }
 
     const THREE: Buffer = Buffer {
         m: 3.0,

@@ -22,6 +22,8 @@ use crate::pool::statistics::Agreed;
 pub enum Statistic {
     /// V / numel < eps.
     Variance { eps: f64 },
+    /// V / m <= the moving average of V: the window's mean is no noisier than one gradient of the earlier windows.
+    UsualVariance,
     /// The window lasts `steps` / sqrt(rate) steps, where `rate` is the learning rate relative to its peak so far.
     Steps { steps: f64 },
     /// cost V / (m^2 world_size) <= max(P - V / m, 0).
@@ -32,13 +34,18 @@ pub enum Statistic {
 }
 
 impl Statistic {
-    /// Parses the config's `trigger` field.
-    pub fn parse(trigger: &str, threshold: f64) -> Result<Self> {
-        match trigger {
-            "variance" => Ok(Self::Variance { eps: threshold }),
-            "steps" => Ok(Self::Steps { steps: threshold }),
-            "noise_scale" => Ok(Self::NoiseScale { cost: threshold }),
-            "relative" => Ok(Self::Relative { theta: threshold }),
+    /// Parses the config's `trigger` field. Only the variance can do without a threshold.
+    pub fn parse(trigger: &str, threshold: Option<f64>) -> Result<Self> {
+        match (trigger, threshold) {
+            ("variance", None) => Ok(Self::UsualVariance),
+            ("variance", Some(eps)) => Ok(Self::Variance { eps }),
+            ("steps", Some(steps)) => Ok(Self::Steps { steps }),
+            ("noise_scale", Some(cost)) => Ok(Self::NoiseScale { cost }),
+            ("relative", Some(theta)) => Ok(Self::Relative { theta }),
+            ("steps" | "noise_scale" | "relative", None) => Err(Error::argument(
+                "trigger",
+                format!("threshold is None, but the trigger \"{trigger}\" needs a number"),
+            )),
             _ => Err(Error::argument(
                 "trigger",
                 format!(
@@ -80,6 +87,8 @@ pub struct Moment {
     pub planned: Option<u64>,
     /// As of the last exchange, every gradient in this window was non-finite on every rank.
     pub nothing_finite: bool,
+    /// The moving averages of the earlier windows.
+    pub trend: Option<Trend>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,14 +168,20 @@ pub fn row_without_finite(before: u64, share: Share) -> u64 {
 }
 
 impl Rule {
-    /// Returns (statistic, threshold, fires). The comparison is < for the variance and <= for the other statistics.
-    fn compare(&self, agreed: &Agreed) -> Option<(f64, f64, bool)> {
+    /// Returns (statistic, threshold, fires). The comparison is < for a fixed variance and <= otherwise.
+    fn compare(&self, agreed: &Agreed, trend: Option<Trend>) -> Option<(f64, f64, bool)> {
         let (v, signal) = (agreed.variance?, agreed.signal?);
         Some(match self.statistic {
             Statistic::Steps { .. } => return None, // uses planned windows only
             Statistic::Variance { eps } => {
                 let value = v / self.numel as f64;
                 (value, eps, value < eps)
+            }
+            Statistic::UsualVariance => {
+                let usual = trend.map_or(v, |t| t.variance);
+                let value = v / self.numel as f64;
+                let threshold = agreed.m * usual / self.numel as f64;
+                (value, threshold, value <= threshold || usual == 0.0)
             }
             Statistic::NoiseScale { cost } => {
                 let value = cost * v / (agreed.m * agreed.m * self.world_size as f64);
@@ -185,7 +200,7 @@ impl Rule {
     pub fn decide(&self, moment: &Moment, agreed: Option<&Agreed>) -> Decision {
         let compared = match moment.planned {
             Some(length) => Some((moment.held as f64, length as f64, moment.held >= length)),
-            None => agreed.and_then(|a| self.compare(a)),
+            None => agreed.and_then(|a| self.compare(a, moment.trend)),
         };
         let (statistic, threshold, passed) = compared.unwrap_or((f64::NAN, f64::NAN, false));
         let late = self.max_hold_steps.is_some_and(|max| moment.age >= max);
@@ -222,7 +237,8 @@ impl Rule {
     /// steps: round(steps / sqrt(rate)). Noise scale: m* = ceil(sqrt(cost V / (world_size ||E g||^2))). Relative: m* = ceil(V
     /// / (world_size theta^2 ||E g||^2)). Both m* are capped at twice the previous window, `held`, because one short window
     /// gives a noisy estimate and an overlong window also delays its own correction. Variance: 1 if V / numel < eps, else
-    /// `capacity`. Every length is clamped to [1, `capacity`].
+    /// `capacity`. Usual variance: ceil(V / earlier V), with the same cap, and at least 2, which each rank needs for the
+    /// next V. Every length is clamped to [1, `capacity`].
     ///
     /// `rate` is the learning rate relative to its peak so far, or 1 if unknown.
     pub fn plan(
@@ -232,6 +248,7 @@ impl Rule {
         held: u64,
         rate: f64,
     ) -> (Option<Trend>, u64) {
+        let earlier = trend;
         let trend = match (window.variance, window.signal) {
             (Some(variance), Some(signal)) => {
                 let fresh = Trend { variance, signal };
@@ -248,6 +265,10 @@ impl Rule {
             (None, _) => 2,
             (Some(t), Statistic::Variance { eps }) if t.variance / (self.numel as f64) < eps => 1,
             (Some(_), Statistic::Variance { .. }) => self.capacity,
+            (Some(t), Statistic::UsualVariance) => {
+                let usual = earlier.unwrap_or(t).variance;
+                grown(window.variance.unwrap_or(usual) / usual).max(2)
+            }
             (Some(t), Statistic::NoiseScale { cost }) => grown((cost * noise(t)).sqrt()),
             (Some(t), Statistic::Relative { theta }) => grown(noise(t) / (theta * theta)),
         };
@@ -330,6 +351,7 @@ mod tests {
         drift_ms: None,
         planned: None,
         nothing_finite: false,
+        trend: None,
     };
 
     fn agreed(m: f64, variance: f64, signal: f64) -> Agreed {
@@ -349,9 +371,10 @@ mod tests {
             ("noise_scale", Statistic::NoiseScale { cost: 3.0 }),
             ("relative", Statistic::Relative { theta: 3.0 }),
         ] {
-            assert_eq!(Statistic::parse(name, 3.0), Ok(statistic));
+            assert_eq!(Statistic::parse(name, Some(3.0)), Ok(statistic));
+            assert_eq!(Statistic::parse(name, None).is_ok(), name == "variance");
         }
-        let wrong = Statistic::parse("norm", 3.0).unwrap_err().to_string();
+        let wrong = Statistic::parse("norm", Some(3.0)).unwrap_err().to_string();
         assert!(wrong.contains("trigger is \"norm\""), "{wrong}");
         for (reason, name) in [
             (Reason::Fire, "fire"),
@@ -365,6 +388,33 @@ mod tests {
         ] {
             assert_eq!(reason.as_str(), name);
             assert_eq!(reason.fires(), name.starts_with("fire"), "{name}");
+        }
+    }
+
+    #[test]
+    fn without_a_threshold_a_window_lasts_until_its_mean_is_as_steady_as_a_usual_gradient() {
+        let rule = Rule {
+            statistic: Statistic::UsualVariance,
+            ..RULE
+        };
+        for scale in [1e-6, 1.0, 1e6] {
+            let trend = Some(Trend {
+                variance: scale,
+                signal: 0.0,
+            });
+            let fires = |m, variance, trend| {
+                let window = agreed(m, variance * scale, 0.0);
+                let moment = Moment { trend, ..MOMENT };
+                rule.decide(&moment, Some(&window)).reason.fires()
+            };
+            assert!(fires(2.0, 1.5, trend) && fires(5.0, 4.5, trend) && fires(2.0, 99.0, None));
+            assert!(!fires(4.0, 4.5, trend));
+
+            let length = |variance: f64, held| {
+                let window = agreed(2.0, variance * scale, 0.0);
+                rule.plan(trend, &window, held, 1.0).1
+            };
+            assert_eq!([length(0.1, 4), length(4.5, 4), length(4.5, 2)], [2, 5, 4]);
         }
     }
 
@@ -605,6 +655,7 @@ mod tests {
                 drift_ms: rng.random::<bool>().then(|| wild(&mut rng)),
                 planned: rng.random::<bool>().then(|| rng.random_range(1..100)),
                 nothing_finite: rng.random(),
+                trend: None,
             };
             let seen = agreed(wild(&mut rng), wild(&mut rng), wild(&mut rng));
             let decision = rule.decide(&moment, Some(&seen));

@@ -34,6 +34,10 @@ fn agreed((m, variance, signal, power): AgreedTuple) -> Agreed {
     }
 }
 
+fn trend((variance, signal): (f64, f64)) -> Trend {
+    Trend { variance, signal }
+}
+
 fn tuple(py: Python<'_>, a: Agreed) -> PyResult<Bound<'_, PyAny>> {
     AGREED.make(py, (a.m, a.variance, a.signal, a.power))
 }
@@ -44,7 +48,7 @@ impl TriggerRule {
     #[pyo3(signature = (trigger, threshold, *, capacity, max_hold_steps, max_drift_ms, world_size, numel))]
     fn new(
         trigger: &str,
-        threshold: f64,
+        threshold: Option<f64>,
         capacity: u64,
         max_hold_steps: Option<u64>,
         max_drift_ms: f64,
@@ -73,7 +77,7 @@ impl TriggerRule {
         }))
     }
 
-    #[pyo3(signature = (*, held, age, bound, flush, drift_ms, planned, agreed, nothing_finite=false))]
+    #[pyo3(signature = (*, held, age, bound, flush, drift_ms, planned, agreed, nothing_finite=false, trend=None))]
     #[allow(clippy::too_many_arguments)] // keywords in Python
     fn decide<'py>(
         &self,
@@ -86,6 +90,7 @@ impl TriggerRule {
         planned: Option<u64>,
         agreed: Option<AgreedTuple>,
         nothing_finite: bool,
+        trend: Option<(f64, f64)>,
     ) -> PyResult<Bound<'py, PyAny>> {
         let moment = Moment {
             held,
@@ -95,6 +100,7 @@ impl TriggerRule {
             drift_ms,
             planned,
             nothing_finite,
+            trend: trend.map(self::trend),
         };
         let decision = self.0.decide(&moment, agreed.map(self::agreed).as_ref());
         let reason = decision.reason;
@@ -110,7 +116,7 @@ impl TriggerRule {
         held: u64,
         rate: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let trend = trend.map(|(variance, signal)| Trend { variance, signal });
+        let trend = trend.map(self::trend);
         let (trend, length) = self.0.plan(trend, &agreed(window), held, rate);
         let trend = trend.map(|t| TREND.make(py, (t.variance, t.signal)));
         PLAN.make(py, (trend.transpose()?, length))

@@ -30,6 +30,7 @@ TRL = "--contenders 'trl float32' 'trl bfloat16 + tsugi'"
 RUNS = [
     Run("stragglers --stalls frequent --hosts 2 --steps 20 --plot {folder}/loss.png", r"without sideband \| \d"),
     Run("straggler-loss --stalls frequent --steps 3 --seeds 0", r"variance trigger \| frequent \| 0 \| \d"),
+    Run("pool-stalls --tasks regression --stalls frequent --steps 20", r"regression \| frequent \| 0 \| -?\d"),
     Run("builds --rounds 1", r"case TRL, speedup \d"),
     Run(
         "documents {folder}/affre.txt --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2",

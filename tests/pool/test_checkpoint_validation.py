@@ -40,7 +40,7 @@ def states_of(one, ranks, size):
 
 
 def load(one, states, rank, size):
-    kind = checkpoint.PoolKind(size, rank, states[0]["hold_action"], states[0]["agreement"], None)
+    kind = checkpoint.PoolKind(size, rank, (states[0]["hold_action"],), states[0]["agreement"], None)
     return checkpoint.fitting(states, kind, one[0]._adapters)
 
 

@@ -17,8 +17,8 @@ DEFAULTS = dict(
     r=16, lora_alpha=32, lora_dropout=0.0, bias="none", n_adapters=8, k_active=2, routing_strategy="round_robin",
     routing_seed=0, sideband_enabled=False, sideband_addr="tcp://127.0.0.1:51820", sideband_peers=(),
     sideband_heartbeat_ms=50, max_drift_ms=250, aggregation_mode="synchronous", buffer_capacity=32,
-    buffer_convergence_eps=1e-3, diagnostics_dir=None, trigger="variance", hold_steps=2, fire_cost=2.0,
-    agreement=None, decision_delay=1, hold_action="defer", lr_scaling=None, wire_dtype="float32", overlap=True,
+    buffer_convergence_eps=None, diagnostics_dir=None, trigger="variance", hold_steps=2, fire_cost=2.0,
+    agreement=None, decision_delay=1, hold_action=None, lr_scaling=None, wire_dtype="float32", overlap=True,
     max_hold_steps=None, stagger=True, sync_timeout_s=600.0, sideband_psk_file=None, relative_theta=1.5,
 )  # fmt: skip
 

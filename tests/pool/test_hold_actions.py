@@ -36,14 +36,14 @@ def fields_of(**fields):
 )
 def test_lr_scaling_selection(fields, handed_over, scaling):
     stepped = optimizer() if handed_over else None
-    kind = kind_of(fields_of(**fields), stepped, stepped, None)
+    kind = kind_of("defer", fields_of(**fields), stepped, stepped, None)
     assert kind.func is Deferred and kind.keywords["scaling"] == scaling
 
 
 def test_local_steps_require_optimizer():
     local = fields_of(hold_action="local")
     check_choices(local, optimizer(), None, None)
-    assert kind_of(local, optimizer(), None, None).func is Local
+    assert kind_of("local", local, optimizer(), None, None).func is Local
     with pytest.raises(ValueError, match="hold_action is 'local'"):
         check_choices(local, None, None, None)
 

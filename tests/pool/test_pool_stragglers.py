@@ -14,24 +14,25 @@ import torch
 import torch.distributed as dist
 
 from support import sync_worker
-from support.manual import block_with
 from support.pool_models import pool_model
 from support.sines import adamw, batch, loss_of, train, trained
 from tsugi_kpool import SyncError, attach, whole_pool
 from tsugi_kpool.comm import wire
-from tsugi_kpool.pool.stragglers import RECIPE
 
 ranks = pytest.mark.long("starts ranks")
 STALL, STEPS = 3, 24
+SIDEBAND = {"aggregation_mode": "buffer_convergence", "sideband_enabled": True}
+EVERY_STEP = {"trigger": "steps", "hold_steps": 1, "hold_action": "local", "buffer_capacity": 256}
 SETTINGS = {
-    "recipe": {},
+    "every step": {},
+    "defaults": {"trigger": "variance", "hold_steps": 2, "hold_action": None, "buffer_capacity": 32},
     "float32": {"wire_dtype": "float32"},
     "random": {"routing_strategy": "random"},
     "variance": {"trigger": "variance", "buffer_convergence_eps": 1e3},
     "noise_scale": {"trigger": "noise_scale"},
     "defer": {"hold_action": "defer"},
     "discard": {"hold_action": "discard"},
-    "as 0.1": {"trigger": "variance", "hold_action": "defer", "buffer_capacity": 32},
+    "as 0.1": {"trigger": "variance", "buffer_convergence_eps": 1e-3, "hold_action": "defer", "buffer_capacity": 32},
 }
 WARNINGS = {
     "hold_action='defer'": {"hold_action": "defer", "trigger": "variance"},
@@ -47,7 +48,7 @@ WARNINGS = {
 def attached(host, optimizer_of=adamw, **settings):
     socket.gethostname = lambda: f"host{host}"
     defaults = {"sideband_addr": "tcp://127.0.0.1:0", "max_drift_ms": 5, "sync_timeout_s": 20}
-    model = pool_model(n=4, k=2, **RECIPE | defaults | settings)
+    model = pool_model(n=4, k=2, **SIDEBAND | EVERY_STEP | defaults | settings)
     optimizer = optimizer_of(model)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -232,7 +233,7 @@ def test_no_step_is_lost_or_applied_twice(results):
 def test_state_of_a_rank_that_is_ahead_resumes(results, finish):
     steps, weights, losses = zip(*results[f"finish={finish}"])
     assert set(steps) == {STEPS + 4} and all(torch.equal(weights[0], each) for each in weights)
-    assert losses[0] < held_out_loss(pool_model(n=4, k=2)) - results["recipe"][0]["fall"] / 2
+    assert losses[0] < held_out_loss(pool_model(n=4, k=2)) - results["every step"][0]["fall"] / 2
 
 
 @ranks
@@ -248,9 +249,9 @@ def test_grad_scaler_waits_for_nobody(results):
 
 @ranks
 @pytest.mark.parametrize("cause", [*WARNINGS, "one host"])
-def test_useless_setting_gets_one_warning_with_the_recipe(results, cause):
+def test_useless_setting_gets_one_warning(results, cause):
     for (message,) in results[cause]:
-        assert cause in message and "hold_steps=1, hold_action='local'" in message
+        assert cause in message and "docs/pool.md" in message
     assert results["no warning"] == [[]] * 3
 
 
@@ -271,7 +272,34 @@ def test_rank_that_is_ahead_notices_a_dead_host():
     assert sync_worker.launch(2, outlives, expect_dead=[1])[0] == (1, True, 8)
 
 
-def test_manual_has_the_recipe_of_the_warning():
-    names = {}
-    exec(block_with("pool.md", "buffer_capacity="), names)
-    assert {name: getattr(names["config"], name) for name in RECIPE} == RECIPE
+def rescues(rank, folder, settings):
+    """Rank 1 dies after STALL steps, when rank 0 has taken all of its own."""
+    pool, model, optimizer, _ = attached(rank, **settings)
+    train(pool, model, optimizer, STALL if rank == 1 else STEPS, rank)
+    dist.barrier()
+    if rank == 1:
+        os._exit(0)
+
+    with pytest.raises(SyncError):
+        pool.flush()
+    pool.save(folder)
+    torch.save(model.state_dict(), folder / "model.pt")
+
+
+def resumes_rescued(rank, folder, settings):
+    pool, model, optimizer, _ = attached(rank, **settings)
+    model.load_state_dict(torch.load(folder / "model.pt"))
+    with pool:
+        with pytest.warns(UserWarning, match="so that no batch is skipped") as caught:
+            pool.load(folder)
+        first = pool.current_step
+        train(pool, model, optimizer, STEPS - first, rank)
+    return first, len(caught), trained(model)
+
+
+@ranks
+@pytest.mark.parametrize("name", ["defaults", "defer"])
+def test_resume_after_a_failure_skips_no_batch_of_the_rank_that_was_behind(tmp_path, name):
+    sync_worker.launch(2, rescues, tmp_path, SETTINGS[name], expect_dead=[1])
+    steps, warned, weights = zip(*sync_worker.launch(2, resumes_rescued, tmp_path, SETTINGS[name]))
+    assert steps[0] == steps[1] <= STALL and warned == (1, 1) and torch.equal(*weights)

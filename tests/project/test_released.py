@@ -127,6 +127,13 @@ def test_released_pool_files_load(stored, release, tmp_path):
 CHANGED = {
     # The default follows the trigger, as it was when each was new.
     "field wire_dtype=None is 'float32'",
+    # With the earlier defaults, a pool hardly learned while hosts stalled.
+    "field hold_action='defer' is None",
+    "field buffer_convergence_eps=0.001 is None",
+    # It only logged a warning about that threshold, and the manual never showed it.
+    "config.suggest_trigger",
+    "arguments suggest_trigger",
+    "path tsugi_kpool.pool.config:suggest_trigger",
 }
 
 

@@ -28,7 +28,12 @@ class RecoveredStates(NamedTuple):
 
 
 def recover(
-    call: str, read: Callable[[], dict[Path, list[State]]], weights: int | None, rank: int, gather: Gather
+    call: str,
+    read: Callable[[], dict[Path, list[State]]],
+    weights: int | None,
+    rank: int,
+    gather: Gather,
+    repeats_held_steps: bool = False,
 ) -> RecoveredStates | None:
     """Find the newest state saved with the current model. Returns None on all ranks if there is none.
 
@@ -36,6 +41,7 @@ def recover(
         call: The method to name in a warning.
         read: Returns this rank's candidates by file, newest first.
         weights: Fingerprint of the current adapter weights.
+        repeats_held_steps: Whether the other ranks may not have taken the steps that this state holds.
     """
     try:
         files = read()
@@ -50,6 +56,10 @@ def recover(
         return None
     source = steps.index(max(steps))  # the lowest rank that has it
     head = gather(None if newest is None or rank != source else _without_buffers(newest))[source]
+    incomplete = [file for file, each in files.items() if each[0]["step"] != head["step"]]
+    if repeats_held_steps:
+        head = _before_held_steps(head, call)
+
     size = head["aggregator"]["world_size"]
     mine = [rank] if size == len(gathered) else range(size)
     found = [_rebuild_state(head, old, states) for old in mine]
@@ -59,8 +69,23 @@ def recover(
             f"pool.{call}: no file has the gradients that {format_ranks(ranks)} held at step {head['step']}; they were not "
             "saved, or the file is elsewhere. Training resumes without them"
         )
-    incomplete = [file for file, each in files.items() if each[0]["step"] != head["step"]]
     return RecoveredStates([state for state, _ in found], source, incomplete)
+
+
+def _before_held_steps(state: State, call: str) -> State:
+    """Go back to the first step of which the weights may lack a rank's gradients, with empty windows."""
+    aggregator = state["aggregator"]
+    first = min((entry["first_step"] for entry in aggregator["adapters"] if entry["held"]), default=state["step"])
+    if first == state["step"]:
+        return state
+
+    warn_user(
+        f"pool.{call}: the state was saved after a rank had taken {state['step']} steps, but has only {first} steps of "
+        f"every rank. Training resumes at step {first}, so that no batch is skipped. Take the data position from "
+        "current_step"
+    )
+    adapters = [entry | {"held": 0, "flight": None, "agreed": None} for entry in aggregator["adapters"]]
+    return state | {"step": first, "chosen": None, "aggregator": aggregator | {"step": first - 1, "adapters": adapters}}
 
 
 def _without_buffers(state: State) -> State:

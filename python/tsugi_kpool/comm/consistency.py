@@ -85,7 +85,7 @@ def facts_of(
     facts.remarks["the version of torch"] = torch.__version__
     names = {} if model is None else {id(p): name for name, p in model.named_parameters()}
     groups = group_indices(optimizer)
-    has_own_state = local_sgd or getattr(config, "hold_action", "defer") == "local"
+    has_own_state = local_sgd or settings.get("hold_action") == "local"
     states = {} if optimizer is None or has_own_state else optimizer.state
     for i, parameters in enumerate(adapters):
         for k, p in enumerate(parameters):

@@ -70,7 +70,7 @@ class Pool(ABC):
     #: The decisions at the end of the last step.
     decisions: list[AggregationDecision]
     _engine: Engine  # set by the subclass
-    _copies_optimizer = True  # whether a rank that lost its state takes the optimizer state of another
+    _holds_while_ahead = False  # whether a rank may hold steps that the others have yet to take
 
     def __init__(
         self,
@@ -507,11 +507,12 @@ class Pool(ABC):
         """Return the newest states that were saved with these weights, or None on all ranks."""
         from ..checkpoints import recovery
 
-        found = recovery.recover(call, read, weights, self.rank, self.gather)
+        found = recovery.recover(call, read, weights, self.rank, self.gather, self._holds_while_ahead)
         if found is None:
             return None
         validated = self._validated(lambda: found.states)
-        if self._optimizer is not None and self._copies_optimizer:
+        has_own_state = validated[1].get("hold_action") == "local"  # otherwise, a rank that lost it takes another's
+        if self._optimizer is not None and not has_own_state:
             recovery.copy_optimizer(self._optimizer, self._adapters, found.source, self.rank, self.gather)
         self._saved_after |= dict.fromkeys(found.incomplete, math.inf)  # they must not replace the good backup
         return validated

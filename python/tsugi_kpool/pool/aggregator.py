@@ -23,7 +23,7 @@ from torch import Tensor, nn
 
 from .. import ops
 from ..checkpoints import state as state_
-from ..checkpoints.checks import validate_across_ranks
+from ..checkpoints.checks import REPLICATED_FIELDS, validate_across_ranks
 from ..comm.background import HostRanks
 from ..comm.bandwidth import BandwidthLimit
 from ..comm.consistency import check_ranks_match
@@ -48,7 +48,7 @@ from .buffers import (
     drop_gradients,
 )
 from .choice import Choices
-from .holding import check_choices, kind_of
+from .holding import check_choices, hold_action_of, kind_of
 from .nonfinite import NonFinite, ScaledStep, Scalers, Withheld
 from .records import FireResult, pack_fire, row_of, unpack_fires
 from .stepping import clip, learning_rates
@@ -118,6 +118,8 @@ class Aggregator(CollectiveEngine):
         """True if there is one rank and no accumulation, so gradients pass through unchanged."""
         # The optimizer, if it is stepped here, one adapter at a time, when a FIRE completes.
         self._stepped = optimizer if config.overlap and not self.is_alone else None
+        self.hold_action = hold_action_of(config, optimizer)
+        """The configured hold action, or its default for this optimizer."""
         check_ranks_match(ranks, adapters, config, model=model, optimizer=optimizer, settings=self._settings)
         self._kind, self._windows = self._policies(len(adapters))
         self._adapters = [
@@ -152,12 +154,13 @@ class Aggregator(CollectiveEngine):
         """Return the adapter buffer factory and the window policy that the config selects."""
         config, optimizer = self._config, self._optimizer
         windows = Synchronous(config) if self._is_synchronous else Planned(config, optimizer)
-        return kind_of(config, optimizer, self._stepped, self._max_grad_norm), windows
+        return kind_of(self.hold_action, config, optimizer, self._stepped, self._max_grad_norm), windows
 
     def _settings(self) -> dict[str, Any]:
         """Validate this rank's arguments and return the non-config settings that must match across ranks."""
         check_choices(self._config, self._optimizer, self._stepped, self._max_grad_norm)
-        return {"max_grad_norm": self._max_grad_norm, "the router's choice": self._router_digest(0)}
+        settings = {"hold_action": self.hold_action, "max_grad_norm": self._max_grad_norm}
+        return settings | {"the router's choice": self._router_digest(0)}
 
     def use_wire(self, wire_dtype: str) -> None:
         """Set the communication format for subsequent FIREs. Call on all ranks, with nothing in flight."""
@@ -419,6 +422,8 @@ class Aggregator(CollectiveEngine):
                 a.end_window(self._config.buffer_capacity, self._spare.pop((a.device, a.shapes), None))
                 others = [self._adapters[i] for i in moment.active if i != a.index]
                 self._windows.next_window(a, window, held, others, arrival.fires)
+                if skip_reason is None:
+                    a.follow_trend(arrival)
             else:  # only a residual was flushed, so no window ends
                 a.flight = None
             known = {"held": held, "agreed": window, "sent": flight.payload.bytes, "waited_ms": arrival.waited_ms}
@@ -568,9 +573,9 @@ class Aggregator(CollectiveEngine):
         Args:
             read: Returns this rank's state or all ranks', checked for corruption. Its errors propagate to all ranks.
         """
-        hold_action, agreement = self._adapters[0].hold_action, self._windows.name
+        hold_actions = (self.hold_action, "defer") if self._config.hold_action is None else (self.hold_action,)
         groups = None if self._optimizer is None else len(self._optimizer.param_groups)
-        kind = checkpoint.PoolKind(self.world_size, self.rank, hold_action, agreement, groups)
+        kind = checkpoint.PoolKind(self.world_size, self.rank, hold_actions, self._windows.name, groups)
         return validate_across_ranks(self._ranks, lambda: checkpoint.fitting(read(), kind, self._adapters))
 
     @outside_autograd
@@ -580,6 +585,7 @@ class Aggregator(CollectiveEngine):
         self._epoch, self._step = state["epoch"] + 1, state["step"]
         self._active, self._two_phase = (), []
         self._choices = Choices(self._ranks)
+        self._use_hold_action(state["hold_action"])
         self.agreed_losses = list(state["agreed_losses"])
         for a, entry in zip(self._adapters, state["adapters"]):
             checkpoint.load_adapter(a, entry, self._config.buffer_capacity)
@@ -588,6 +594,26 @@ class Aggregator(CollectiveEngine):
                 moment = self._step_info(saved["step"], tuple(saved["active"]))
                 resent = self._fire({a: Decision(*saved["decision"])}, moment, self._wire)[a]
                 resent.rates = checkpoint.rates_on(saved["rates"], resent.rates)
+
+    def end_loaded_hold_action(self) -> None:
+        """Apply the deferred gradients of a loaded state, if this pool steps locally. Call on all ranks, before a step.
+
+        Loading cannot do this, because the optimizer may be loaded after the pool.
+        """
+        if self._adapters[0].hold_action != self.hold_action:
+            self.flush()
+            self._use_hold_action(self.hold_action)
+
+    @outside_autograd
+    def _use_hold_action(self, hold_action: str) -> None:
+        """Replace the buffers by empty ones of this hold action, unless they have it."""
+        if self._adapters[0].hold_action == hold_action:
+            return
+
+        self._kind = kind_of(hold_action, self._config, self._optimizer, self._stepped, self._max_grad_norm)
+        for old in list(self._adapters):
+            new = self._adapters[old.index] = self._kind(old.index, old.params, old.rule, self.world_size)
+            vars(new).update({name: getattr(old, name) for name in REPLICATED_FIELDS if name != "lr_factor"})
 
 
 def _norm2_increase(share: Tensor, before: Tensor | None, left: Tensor | None) -> Tensor:

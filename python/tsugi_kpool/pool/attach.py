@@ -13,7 +13,7 @@ from ..sync.handle import Sync
 from ..sync.optimizers import parameter_ids
 from ..util.warn import warn_user
 from ..util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
-from .config import KPoolLoraConfig, log_default_wire, suggest_trigger
+from .config import KPoolLoraConfig
 from .freezing import ProtectedFlags, trainable_flags, unfreeze
 from .local import LocalPool
 from .members import Members, find_members, find_tuner
@@ -61,10 +61,6 @@ def attach_pool(
                 f"attach: the pool steps the {type(optimizer).__name__} inside the {type(wrapper).__name__}, so that "
                 "wrapper has no effect on the adapters. Set overlap=False to step it yourself"
             )
-        if not pool.has_advised:
-            suggest_trigger(config)
-        if pool.world_size > 1 and not pool.has_advised:
-            log_default_wire(config)
     unfreeze(members)
     pool.remove_on_close(*watch(members, model))
     if members.is_manual:

@@ -133,6 +133,9 @@ class BacklogAggregator(LegacyAggregator):
         unsent = [self._unsent[i] for i in moment.active]
         assert self._stepped is not None
         trained = TrainedStep(moment, learning_rates(self._stepped), [a.trainable for a in unsent])
+        for a in unsent:
+            a.lr_factor = self._adapters[a.index].lr_factor
+
         with uninterrupted():
             self._accumulate(unsent, moment, given, [])
             self._backlog += (trained,)
@@ -265,10 +268,13 @@ class BacklogAggregator(LegacyAggregator):
         return state
 
     def resume(self, state: State) -> None:
-        if self._unsent:
-            self._backlog = ()
-            self.use_backlog(self._hosts_have_reached)
+        self._backlog = ()
         super().resume(state)
+
+    def _use_hold_action(self, hold_action: str) -> None:
+        super()._use_hold_action(hold_action)
+        if self._unsent:
+            self.use_backlog(self._hosts_have_reached)
 
 
 def _limit_residual(a: AdapterBuffer) -> None:

@@ -229,6 +229,9 @@ class AdapterBuffer:
         """Apply a FIRE's result, a ``records.FireResult``. ``rates`` are the learning rates at the time it was sent."""
         raise NotImplementedError
 
+    def follow_trend(self, arrival: Any) -> None:
+        """React to the statistics of the FIRE that was just applied."""
+
     def restore_synced(self, undo: Undo) -> None:
         """Restore the last synchronized weights after a FIRE with nothing to apply."""
 

@@ -25,7 +25,7 @@ class PoolKind:
 
     world_size: int
     rank: int
-    hold_action: str
+    hold_actions: tuple[str, ...]  # the pool's own, and those that it converts
     agreement: str
     groups: int | None
 
@@ -92,16 +92,16 @@ def _check_fit(head: dict[str, Any], kind: PoolKind, adapters: Sequence[AdapterB
     numels, own = [e["numel"] for e in head["adapters"]], [a.numel for a in adapters]
     if numels != own:
         raise ValueError(f"state has adapters of {numels} elements, but this pool's have {own}: {state_.OTHER_POOL}")
-    for name, here in (("hold_action", kind.hold_action), ("agreement", kind.agreement)):
-        if head[name] not in (None, here):
+    for name, (here, *converted) in (("hold_action", kind.hold_actions), ("agreement", [kind.agreement])):
+        if head[name] not in (None, here, *converted):
             raise ValueError(
                 f"state was saved with {name}={head[name]!r}, but this pool uses {here!r}: {state_.OTHER_POOL}"
             )
     for a, entry in zip(adapters, head["adapters"]):
-        _check_adapter_fits(a, entry, kind, head["world_size"])
+        _check_adapter_fits(a, entry, kind, head)
 
 
-def _check_adapter_fits(a: AdapterBuffer, entry: dict[str, Any], kind: PoolKind, world_size: int) -> None:
+def _check_adapter_fits(a: AdapterBuffer, entry: dict[str, Any], kind: PoolKind, head: State) -> None:
     name = f"state's adapters[{a.index}]"
     if kind.agreement == "planned" and not entry["planned"]:
         raise ValueError(f"{name}.planned is 0, but this pool uses planned windows: {state_.OTHER_POOL}")
@@ -112,7 +112,8 @@ def _check_adapter_fits(a: AdapterBuffer, entry: dict[str, Any], kind: PoolKind,
                 f"{name}.flight has the learning rates of {rates} parameter groups, but this optimizer has {kind.groups}: "
                 f"{state_.OTHER_POOL}"
             )
-    if world_size != kind.world_size and kind.hold_action == "local" and (entry["held"] or entry["rest"] is not None):
+    is_resized = head["world_size"] != kind.world_size
+    if is_resized and head["hold_action"] == "local" and (entry["held"] or entry["rest"] is not None):
         what = f"{entry['held']} local steps" if entry["held"] else "a quantization residual"
         raise ValueError(
             f"state holds {what} of adapter {a.index}, so the world size cannot change: flush before saving"

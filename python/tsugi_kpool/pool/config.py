@@ -2,7 +2,6 @@
 
 import functools
 import ipaddress
-import logging
 import math
 import re
 from collections.abc import Iterable, Sequence
@@ -18,9 +17,7 @@ from ..util.warn import warn_user
 from .model_card import add_loading_note
 from .peft_type import KPOOL
 
-__all__ = ["KPOOL", "KPoolLoraConfig", "recommend_buffer_convergence_eps", "suggest_trigger"]
-
-_log = logging.getLogger(__name__)
+__all__ = ["KPOOL", "KPoolLoraConfig", "recommend_buffer_convergence_eps"]
 
 RoutingStrategy = Literal["round_robin", "random", "loss_aware"]
 AggregationMode = Literal["synchronous", "buffer_convergence"]
@@ -38,7 +35,10 @@ _CHOICES = {
     "wire_dtype": WireDtype,
 }
 #: Fields that may be None.
-_OPTIONAL = "agreement lr_scaling wire_dtype max_hold_steps max_mbit_s nonfinite_limit sideband_psk_file diagnostics_dir".split()
+_OPTIONAL = (
+    "buffer_convergence_eps agreement hold_action lr_scaling wire_dtype max_hold_steps max_mbit_s nonfinite_limit "
+    "sideband_psk_file diagnostics_dir"
+).split()
 ROUTING_STRATEGIES = get_args(RoutingStrategy)
 # Each trigger, and the field with its threshold.
 TRIGGERS: dict[Trigger, str] = {
@@ -47,7 +47,6 @@ TRIGGERS: dict[Trigger, str] = {
     "noise_scale": "fire_cost",
     "relative": "relative_theta",
 }
-DEFAULT_EPS = 1e-3
 _LOCAL_SGD_FIELDS = (
     "all_learn n_adapters k_active routing_strategy routing_seed wire_dtype overlap max_mbit_s lr_scaling sync_timeout_s "
     "nonfinite_limit diagnostics_dir"
@@ -79,8 +78,9 @@ class KPoolLoraConfig(LoraConfig):
             ``"buffer_convergence"`` accumulates them (HOLD) until the trigger sends them (FIRE).
         buffer_capacity: The number of held steps that forces a FIRE; at least 2. With the sideband, also the steps of
             one adapter by which a host may run ahead.
-        buffer_convergence_eps: The threshold of ``trigger="variance"``, in squared gradient units.
-        trigger: ``"variance"``, ``"steps"`` (recommended), ``"noise_scale"`` or, for existing pools, ``"relative"``.
+        buffer_convergence_eps: The threshold of ``trigger="variance"``, in squared gradient units. None takes it from
+            the variance of the adapter's earlier windows.
+        trigger: ``"variance"``, ``"steps"``, ``"noise_scale"`` or, for existing pools, ``"relative"``.
         hold_steps: For ``trigger="steps"``: steps per FIRE at the peak learning rate. It grows as the rate decays.
         max_mbit_s: A limit on this process's mean upload rate, in Mbit/s, which extends HOLD. The slowest rank decides.
         fire_cost: For ``trigger="noise_scale"``: the time of a sync divided by the time of a step.
@@ -88,10 +88,12 @@ class KPoolLoraConfig(LoraConfig):
         agreement: How ranks agree on a decision: ``"planned"`` or ``"stepwise"``. None means stepwise for
             ``trigger="variance"`` unless the sideband runs on several hosts, and planned otherwise.
         decision_delay: With ``"stepwise"``, the steps between a record and its decision: 0 or 1.
-        hold_action: What HOLD does with a gradient: ``"defer"``, ``"local"`` or ``"discard"``.
+        hold_action: What HOLD does with a gradient: ``"defer"``, ``"local"`` or ``"discard"``. None means
+            ``"defer"``, but with the sideband, an optimizer and ``overlap`` it means ``"local"`` at a raised learning rate.
         lr_scaling: How one optimizer step stands for m held steps: ``"adam"`` (emulates m Adam steps), ``"linear"``,
             ``"sqrt"`` or ``"none"``. None means ``"adam"`` if the pool steps a ``torch.optim.Adam`` or ``AdamW``, and
-            ``"linear"`` otherwise. With ``all_learn``, see ``SyncConfig``.
+            ``"linear"`` otherwise. ``"none"`` also keeps the sideband's default ``hold_action`` from raising the rate.
+            With ``all_learn``, see ``SyncConfig``.
         max_hold_steps: The age in steps at which a held gradient fires in any case.
         wire_dtype: The format on the network: ``"float32"``, ``"bfloat16"``, or ``"int8"`` and ``"int4"`` with error
             feedback. The default is int4 with ``all_learn``, and for gradients held by ``trigger="steps"`` or
@@ -134,7 +136,7 @@ class KPoolLoraConfig(LoraConfig):
 
     aggregation_mode: AggregationMode = "synchronous"
     buffer_capacity: int = 32
-    buffer_convergence_eps: float = DEFAULT_EPS
+    buffer_convergence_eps: float | None = None
     trigger: Trigger = "variance"
     hold_steps: int = 2
     max_mbit_s: float | None = None
@@ -142,7 +144,7 @@ class KPoolLoraConfig(LoraConfig):
     relative_theta: float = 1.5
     agreement: Agreement | None = None
     decision_delay: int = 1
-    hold_action: HoldAction = "defer"
+    hold_action: HoldAction | None = None
     lr_scaling: LrScaling | None = None
     max_hold_steps: int | None = None
     wire_dtype: WireDtype | None = None
@@ -283,9 +285,10 @@ class KPoolLoraConfig(LoraConfig):
         return self.learning / self.n_adapters
 
     @property
-    def threshold(self) -> float:
-        """The threshold of the selected trigger."""
-        return float(getattr(self, TRIGGERS[self.trigger]))
+    def threshold(self) -> float | None:
+        """The threshold of the selected trigger, or None if it is taken from the gradients."""
+        threshold = getattr(self, TRIGGERS[self.trigger])
+        return None if threshold is None else float(threshold)
 
     def save_pretrained(self, save_directory: str, **kwargs: Any) -> None:
         """Save as PEFT does, and explain in the model card how to load a pool."""
@@ -340,28 +343,3 @@ def recommend_buffer_convergence_eps(samples: Iterable[float], *, quantile: floa
     below = math.floor(position)
     above = min(below + 1, len(finite) - 1)
     return max(finite[below] + (finite[above] - finite[below]) * (position - below), floor)
-
-
-@functools.cache
-def _log_once(message: str) -> None:
-    _log.warning(message)
-
-
-def log_default_wire(config: KPoolLoraConfig) -> None:
-    """Log which format held gradients are sent in, where the defaults of earlier versions disagree."""
-    if config.aggregation_mode == "buffer_convergence" and not config.names_wire and config.wire_dtype == "float32":
-        _log_once(
-            f"wire_dtype is not set, so trigger={config.trigger!r} sends gradients in float32. Some earlier builds sent "
-            "int4, which is 7.6 times smaller: set wire_dtype='int4' for that, or wire_dtype='float32' to silence this"
-        )
-
-
-def suggest_trigger(config: KPoolLoraConfig) -> None:
-    """Log which trigger is recommended, if the configuration has 0.1's default trigger and its default threshold."""
-    untouched = config.trigger == "variance" and config.buffer_convergence_eps == DEFAULT_EPS
-    if config.aggregation_mode == "buffer_convergence" and untouched:
-        _log_once(
-            f"trigger is 'variance' with its default threshold, buffer_convergence_eps={DEFAULT_EPS:g}, as in 0.1. That has "
-            "the scale of your squared gradients, so it may fire always or never: set trigger='steps', which needs no scale and "
-            "is recommended, or a buffer_convergence_eps from recommend_buffer_convergence_eps"
-        )

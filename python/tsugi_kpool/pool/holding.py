@@ -1,6 +1,7 @@
 """Implementations of ``hold_action``: how HOLD and FIRE update an adapter."""
 
 import functools
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -10,6 +11,7 @@ from torch.optim import Optimizer
 
 from .. import ops
 from ..ops.statistics import BufferSums
+from ..sync.optimizers import is_adam_like
 from ..util.rollback import Undo, backup_optimizer, backup_tensors
 from ..util.warn import warn_user
 from .buffers import AdapterBuffer, drop_gradients
@@ -49,15 +51,20 @@ class Deferred(AdapterBuffer):
 
 
 class Local(AdapterBuffer):
-    """Step the optimizer on local gradients during HOLD and average the weights across ranks on FIRE."""
+    """Step the optimizer on local gradients during HOLD and average the weights across ranks on FIRE.
+
+    Args:
+        scales_rate: Whether to raise Adam's learning rate, so that the ranks' mean step is as large as the step for
+            their mean gradient. See ``sync/lr_scale.py`` for the reason.
+    """
 
     hold_action = "local"
     is_stepped = True
     _sent: Tensor | None = None  # the weights when the FIRE in flight started, if they may have moved since
 
-    def __init__(self, *adapter: Any, optimizer: Optimizer, max_grad_norm: float | None):
+    def __init__(self, *adapter: Any, optimizer: Optimizer, max_grad_norm: float | None, scales_rate: bool):
         super().__init__(*adapter)
-        self._optimizer, self._max_grad_norm = optimizer, max_grad_norm
+        self._optimizer, self._max_grad_norm, self._scales_rate = optimizer, max_grad_norm, scales_rate
         self._is_alone = len(self.rows_without_finite) == 1
         self.anchor = self.values()
 
@@ -71,7 +78,15 @@ class Local(AdapterBuffer):
             for p in self.params:
                 p.grad = None if p.grad is None else p.grad.clone()  # keep the unclipped gradient for a retry
         clip(self.params, self._max_grad_norm)
-        step_optimizer(self._optimizer, self.params, learning_rates(self._optimizer), 1.0)
+        step_optimizer(self._optimizer, self.params, learning_rates(self._optimizer), self.lr_factor, keeps_decay=True)
+
+    def follow_trend(self, arrival: FireResult) -> None:
+        if not (self._scales_rate and self.trend and 0 < self.trend.variance < math.inf):
+            return
+        if all(is_adam_like(self._optimizer, group) for group in self._optimizer.param_groups):
+            signal, noise = max(self.trend.signal, 0.0), self.trend.variance
+            share_of_noise = math.fsum((part.sent / arrival.total) ** 2 for part in arrival.parts)
+            self.lr_factor = math.sqrt((signal + noise) / (signal + share_of_noise * noise))
 
     def take_over(self, unsent: AdapterBuffer) -> None:
         super().take_over(unsent)
@@ -104,27 +119,38 @@ class Local(AdapterBuffer):
             p.copy_(start)
 
 
+def hold_action_of(config: Any, optimizer: Optimizer | None) -> str:
+    """Return the configured hold action, or the default.
+
+    With the sideband, an adapter must learn while a host is late. That takes a pool that steps the optimizer itself.
+    """
+    if config.aggregation_mode == "synchronous":
+        return "defer"
+    is_stepped = optimizer is not None and config.overlap
+    return config.hold_action or ("local" if is_stepped and getattr(config, "sideband_enabled", False) else "defer")
+
+
 def kind_of(
-    config: Any, optimizer: Optimizer | None, stepped: Optimizer | None, max_grad_norm: float | None
+    hold_action: str, config: Any, optimizer: Optimizer | None, stepped: Optimizer | None, max_grad_norm: float | None
 ) -> Callable[..., AdapterBuffer]:
-    """Return a factory for the configured :class:`.buffers.AdapterBuffer` subclass.
+    """Return a factory for the :class:`.buffers.AdapterBuffer` subclass of ``hold_action``.
 
     ``stepped`` is the optimizer if the aggregator steps it when a FIRE completes, else None.
     """
-    if config.hold_action == "local" and config.aggregation_mode != "synchronous":
+    if hold_action == "local":
         assert optimizer is not None  # enforced by check_choices
-        return functools.partial(Local, optimizer=optimizer, max_grad_norm=max_grad_norm)
-    return functools.partial(Deferred, stepped=stepped, max_grad_norm=max_grad_norm, scaling=_scaling(config, stepped))
+        scales_rate = config.hold_action is None and config.lr_scaling != "none"
+        return functools.partial(Local, optimizer=optimizer, max_grad_norm=max_grad_norm, scales_rate=scales_rate)
+    scaling = _scaling(config, stepped) if _defers(hold_action, config) else "none"
+    return functools.partial(Deferred, stepped=stepped, max_grad_norm=max_grad_norm, scaling=scaling)
 
 
-def _defers(config: Any) -> bool:
+def _defers(hold_action: str, config: Any) -> bool:
     """Return whether gradients from several steps are applied in one optimizer step."""
-    return config.hold_action == "defer" and config.aggregation_mode != "synchronous"
+    return hold_action == "defer" and config.aggregation_mode != "synchronous"
 
 
 def _scaling(config: Any, stepped: Optimizer | None) -> str:
-    if not _defers(config):
-        return "none"
     return config.lr_scaling or ("adam" if isinstance(stepped, torch.optim.Adam) else "linear")  # includes AdamW
 
 
@@ -134,9 +160,10 @@ def check_choices(
     """Raise ValueError for inconsistent arguments, and warn about risky ``lr_scaling`` settings."""
     if max_grad_norm is not None and not max_grad_norm > 0:
         raise ValueError(f"max_grad_norm is {max_grad_norm}, expected a number > 0")
-    if config.hold_action == "local" and config.aggregation_mode != "synchronous" and optimizer is None:
+    hold_action = hold_action_of(config, optimizer)
+    if hold_action == "local" and optimizer is None:
         raise ValueError("hold_action is 'local', which steps the optimizer during HOLD: pass optimizer=")
-    if not _defers(config) or isinstance(stepped, torch.optim.Adam):
+    if not _defers(hold_action, config) or isinstance(stepped, torch.optim.Adam):
         return
     kind = type(stepped).__name__
     if config.lr_scaling == "adam":

@@ -25,8 +25,8 @@ from .stragglers import use_sideband
 from .whole import check_not_whole, end_evaluation, without_evaluation
 
 _LOGGED_FIELDS = (
-    "all_learn k_active routing_strategy aggregation_mode trigger threshold buffer_capacity hold_action max_drift_ms"
-).split()
+    "all_learn k_active routing_strategy aggregation_mode trigger threshold buffer_capacity max_drift_ms".split()
+)
 
 
 class RotatingPool(Pool):
@@ -56,7 +56,7 @@ class RotatingPool(Pool):
         self._chosen: tuple[int, tuple[int, ...]] | None = None  # the last step that was begun, and its adapters
         self._is_chosen = False  # whether the caller chose the adapters of the last step
         self._clips = max_grad_norm is not None
-        self._copies_optimizer = config.hold_action != "local"
+        self._holds_while_ahead = config.sideband_enabled
         try:
             self._engine = self._aggregator = BacklogAggregator(
                 members.parameters,
@@ -77,16 +77,18 @@ class RotatingPool(Pool):
         self.checks.alone, self.checks.steps_itself = self.world_size == 1, self._aggregator.steps_itself
         patch_grad_scaler()
         self.sideband = start_sideband(config, group, self._aggregator, self.world_size > 1)
-        #: Whether a warning has recommended other settings for the sideband.
-        self.has_advised = self._use_sideband()
-        self._register(model, {name: getattr(config, name) for name in _LOGGED_FIELDS})
+        #: The configured hold action, or its default.
+        self.hold_action = self._aggregator.hold_action
+        self._use_sideband()
+        logged = {name: getattr(config, name) for name in _LOGGED_FIELDS}
+        self._register(model, logged | {"hold_action": self.hold_action})
 
-    def _use_sideband(self) -> bool:
+    def _use_sideband(self) -> None:
         if self.sideband is None or self.world_size == 1:
-            return False
+            return
         try:
             self.ballots = Ballots(self._aggregator.ranks)
-            return use_sideband(self.sideband, self._aggregator, self.config, self._optimizer is not None)
+            use_sideband(self.sideband, self._aggregator, self.config, self._optimizer is not None)
         except BaseException as error:
             self.sideband.stop()
             self._aggregator.close(error)
@@ -109,6 +111,7 @@ class RotatingPool(Pool):
             self.checks.check_not_overridden(self._active or self.select(0), active)
         # A leftover gradient, even a zero one, would make the optimizer update an inactive adapter.
         self.drop_gradients(set(self._active) - set(active))
+        self._aggregator.end_loaded_hold_action()
         self._aggregator.before_step(step, active)
         self.members.activate_in(self._model(), active)
         if self.members.tuner is not None:
@@ -237,7 +240,7 @@ class RotatingPool(Pool):
     def _close(self, flush: bool, error: BaseException | None) -> None:
         if flush and not self._aggregator.is_alone:
             self._check_between_steps("close")
-            if self.config.hold_action == "defer" and not self._aggregator.steps_itself and any(self.held):
+            if self.hold_action == "defer" and not self._aggregator.steps_itself and any(self.held):
                 warn_user(
                     f"close: gradients of {self.held} steps were held and are in .grad now: call optimizer.step() once "
                     "more, or call pool.flush() and optimizer.step() before closing"

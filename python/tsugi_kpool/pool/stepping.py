@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ..sync.optimizers import has_decoupled_decay
+
 
 @dataclass(frozen=True)
 class Scaled:
@@ -46,11 +48,17 @@ stepped_alone: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
 
 
 def step_optimizer(
-    optimizer: torch.optim.Optimizer, params: Sequence[nn.Parameter], rates: Sequence, factor: float, steps: int = 1
+    optimizer: torch.optim.Optimizer,
+    params: Sequence[nn.Parameter],
+    rates: Sequence,
+    factor: float,
+    steps: int = 1,
+    keeps_decay: bool = False,
 ) -> None:
     """Step only ``params``, at ``rates`` times ``factor``, and set their gradients to None.
 
     With ``steps > 1``, emulate that many Adam steps. The gradient must be scaled by ``factor = sqrt(steps)``.
+    With ``keeps_decay``, ``factor`` does not apply to a decoupled weight decay.
     """
     mine = {id(p) for p in params}
     groups, alone = optimizer.param_groups, []
@@ -62,6 +70,8 @@ def step_optimizer(
             if steps > 1:
                 entries["betas"] = tuple(beta**steps for beta in group["betas"])
                 entries["weight_decay"] = group["weight_decay"] * factor
+            elif keeps_decay and factor != 1 and group.get("weight_decay") and has_decoupled_decay(optimizer, group):
+                entries["weight_decay"] = group["weight_decay"] / factor
             alone.append((group, places[0], entries))
     stepped_alone.add(optimizer)
     try:

@@ -7,19 +7,9 @@ from ..util.warn import warn_user
 from .backlog import BacklogAggregator
 from .config import KPoolLoraConfig
 
-#: The settings that docs/pool.md recommends.
-RECIPE = {
-    "aggregation_mode": "buffer_convergence",
-    "trigger": "steps",
-    "hold_steps": 1,
-    "hold_action": "local",
-    "buffer_capacity": 256,
-    "sideband_enabled": True,
-}
 
-
-def use_sideband(sideband: Sideband, aggregator: BacklogAggregator, config: KPoolLoraConfig, is_stepped: bool) -> bool:
-    """Stop held steps from waiting for other hosts, as far as the settings allow. Return whether this warned.
+def use_sideband(sideband: Sideband, aggregator: BacklogAggregator, config: KPoolLoraConfig, is_stepped: bool) -> None:
+    """Stop held steps from waiting for other hosts, as far as the settings allow.
 
     Call on all ranks, before the first step. ``is_stepped`` says whether the pool has the optimizer.
     """
@@ -31,15 +21,8 @@ def use_sideband(sideband: Sideband, aggregator: BacklogAggregator, config: KPoo
     if problem is None:
         aggregator.use_backlog(functools.partial(_hosts_have_reached, sideband, config.max_drift_ms))
         problem = _why_little_is_gained(config)
-    if problem is None:
-        return False
-
-    recipe = ", ".join(f"{name}={value!r}" for name, value in RECIPE.items())
-    warn_user(
-        f"attach: sideband_enabled is True, but {problem}. For hosts that stall, use the recipe under 'Stragglers' in "
-        f"docs/pool.md: KPoolLoraConfig({recipe}) with attach(model, optimizer=opt)"
-    )
-    return True
+    if problem is not None:
+        warn_user(f"attach: sideband_enabled is True, but {problem}. See 'Stragglers' in docs/pool.md")
 
 
 def _hosts_have_reached(sideband: Sideband, max_drift_ms: float, step: int) -> bool:
@@ -65,7 +48,7 @@ def _why_steps_wait(config: KPoolLoraConfig, hosts: int, has_optimizer: bool, is
 
 
 def _why_little_is_gained(config: KPoolLoraConfig) -> str | None:
-    if config.hold_action != "local":
+    if config.hold_action not in (None, "local"):
         return f"with hold_action={config.hold_action!r} an adapter stops learning while a host is late"
     if config.max_hold_steps is not None and config.max_hold_steps <= config.n_adapters / config.k_active:
         return f"max_hold_steps={config.max_hold_steps} lets no host run ahead"

@@ -129,7 +129,7 @@ def _run(run: Run) -> str:
         else:
             caption = f"{some} adapters per step on {ranks}, {known.get('aggregation_mode')}"
         if not all_learn and known.get("aggregation_mode") != "synchronous":
-            caption += f", trigger {known.get('trigger')} {known.get('threshold')}, wire_dtype {wire}"
+            caption += f", trigger {known.get('trigger')} {known.get('threshold') or 'auto'}, wire_dtype {wire}"
         caption += ". "
     parts = [_timeline(run.decisions, all_learn)] if run.decisions else []
     if sparse:
