@@ -6,7 +6,7 @@
 
 use crate::error::{Error, Result};
 use crate::refuse;
-use crate::tensor::shape;
+use crate::tensor::{is_contiguous, shape};
 
 /// A tensor's metadata, untrusted until [`Facts::check`] succeeds.
 #[derive(Clone, Copy)]
@@ -236,14 +236,6 @@ fn overlaps_itself(view: &Facts<'_>) -> bool {
         let offset: i128 = rest.map(|term| term.step * term.most).sum();
         can_sum_to(terms, offset - dim.step)
     })
-}
-
-/// Whether the elements follow each other in row-major order, as those of an empty view do.
-pub fn is_contiguous(sizes: &[i64], strides: &[i64]) -> bool {
-    let next = |step: i64, (&size, &stride): (&i64, &i64)| {
-        (size == 1 || stride == step).then_some(step * size)
-    };
-    sizes.contains(&0) || sizes.iter().zip(strides).try_rfold(1, next).is_some()
 }
 
 /// Whether two views share a byte.

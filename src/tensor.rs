@@ -170,7 +170,7 @@ impl<'a> TensorRef<'a> {
     }
 
     pub fn is_contiguous(&self) -> bool {
-        crate::memory::is_contiguous(self.sizes, self.strides)
+        is_contiguous(self.sizes, self.strides)
     }
 
     /// The view as a matrix [product of the leading sizes, last size], if the strides allow that
@@ -577,6 +577,14 @@ pub enum Precision {
     High,
     /// About 1%, which is enough for input gradients.
     Low,
+}
+
+/// Whether the elements follow each other in row-major order, as those of an empty view do.
+pub fn is_contiguous(sizes: &[i64], strides: &[i64]) -> bool {
+    let next = |step: i64, (&size, &stride): (&i64, &i64)| {
+        (size == 1 || stride == step).then_some(step * size)
+    };
+    sizes.contains(&0) || sizes.iter().zip(strides).try_rfold(1, next).is_some()
 }
 
 #[cfg(test)]
