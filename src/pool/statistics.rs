@@ -243,7 +243,7 @@ mod tests {
         let folded = Agreed {
             m,
             variance: Some(6.4), // of the one rank that has one
-            signal: Some(5.0 - 6.4 / m),
+            signal: Some(5.0 - (6.4 / (16.0 / 6.0) + 6.4 / 1.0) / 2.0),
             power: 5.0, // of 1 and 9
         };
         assert_eq!(fold(&ranks), folded);
