@@ -109,7 +109,9 @@ def test_optimizer_step_rollback():
 
 def local(max_norm=None):
     params = buffered().params
-    return Local(0, params, None, 2, optimizer=torch.optim.SGD(params, lr=0.5), max_grad_norm=max_norm)
+    return Local(
+        0, params, None, 2, optimizer=torch.optim.SGD(params, lr=0.5), max_grad_norm=max_norm, scales_rate=False
+    )
 
 
 @pytest.mark.parametrize("max_norm", [None, 1.0, 100.0])
