@@ -1,6 +1,6 @@
 """Pack everything that `make gpu` needs, for a machine that has torch, transformers and a GPU, but no network.
 
-Each of four archives is written in parts of at most 50 MB. An archive whose inputs have not changed is kept.
+Each of four archives is written in parts of at most 40 MB. An archive whose inputs have not changed is kept.
 """
 
 import argparse
@@ -24,7 +24,8 @@ from benches.gpu.workloads import PRETRAINED
 from tsugi_kpool.cli.workload import PLAYS, packaged_text
 
 ROOT = Path(__file__).resolve().parents[1]
-PART_BYTES = 50_000_000
+#: A part and the checkout together stay below 64 MiB, a common limit on one upload.
+PART_BYTES = 40_000_000
 #: The packages that the other machine has, with their dependencies.
 _PRESENT = ("torch", "transformers")
 #: The packages that few such machines have. Their other dependencies go with the common packages.
