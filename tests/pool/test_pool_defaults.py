@@ -140,7 +140,7 @@ def decays(rank):
 
 def resumes_deferred_gradients(rank):
     """Only rank 0 has data. Each of its steps must reach the weights once, before and after the hold action changes."""
-    explicit = {"hold_action": "defer", "buffer_convergence_eps": 1e-30, "lr_scaling": "linear"}
+    explicit = {"hold_action": "defer", "trigger": "steps", "hold_steps": 32, "wire_dtype": "float32"}
     old, model, _ = on_host(rank, sgd, **SIDEBAND | explicit)
     start = trained(model)
     for _ in range(7):

@@ -318,9 +318,9 @@ def test_saved_learning_rates_are_copies():
 @pytest.mark.parametrize("groups", [None, 2, 3])
 def test_in_flight_param_group_mismatch_raises(groups):
     entry = {"anchor": None, "planned": 1, "flight": {"rates": [0.1, 0.2]}, "held": 1, "rest": None}
-    kind = SimpleNamespace(agreement="stepwise", groups=groups, world_size=2, hold_action="accumulate")
+    kind = SimpleNamespace(agreement="stepwise", groups=groups, world_size=2)
     with pytest.raises(ValueError, match="rates of 2 parameter groups, .* has 3") if groups == 3 else nullcontext():
-        checkpoint._check_adapter_fits(SimpleNamespace(index=0), entry, kind, 2)
+        checkpoint._check_adapter_fits(SimpleNamespace(index=0), entry, kind, {"world_size": 2, "hold_action": "defer"})
 
 
 @pytest.mark.parametrize(
@@ -328,15 +328,15 @@ def test_in_flight_param_group_mismatch_raises(groups):
 )
 def test_local_steps_reject_world_size_change(held, rest, pattern):
     entry = {"anchor": "there", "planned": 1, "flight": None, "held": held, "rest": rest}
-    kind = SimpleNamespace(agreement="stepwise", groups=None, world_size=2, hold_action="local")
+    kind = SimpleNamespace(agreement="stepwise", groups=None, world_size=2)
     a = SimpleNamespace(index=5, anchor="there")
-    checkpoint._check_adapter_fits(a, entry, kind, 2)
+    checkpoint._check_adapter_fits(a, entry, kind, {"world_size": 2, "hold_action": "local"})
     with (
         pytest.raises(ValueError, match=f"holds {pattern} of adapter 5, so the world size")
         if pattern
         else nullcontext()
     ):
-        checkpoint._check_adapter_fits(a, entry, kind, 1)
+        checkpoint._check_adapter_fits(a, entry, kind, {"world_size": 1, "hold_action": "local"})
 
 
 def test_long_values_are_truncated():
