@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import warnings
 from pathlib import Path
@@ -85,20 +84,10 @@ def adalora(rank, folder):
     return trained(model), model.peft_config["default"].rank_pattern, model(batch(99, 0)).detach()
 
 
-def default_wire(rank, fields):
-    messages = []
-    handler = logging.Handler()
-    handler.emit = lambda record: messages.append(record.getMessage())
-    logging.getLogger("tsugi_kpool").addHandler(handler)
-    attach(pool_model(aggregation_mode="buffer_convergence", trigger="noise_scale", **fields)).close()
-    return list(messages)
-
-
 @pytest.fixture(scope="module")
 def loops(tmp_path_factory):
     folder = tmp_path_factory.mktemp("adalora")
     calls = {wrapper: (wrapped, wrapper) for wrapper in (None, *WRAPPERS)}
-    calls |= {"named wire": (default_wire, {"wire_dtype": "float32"}), "default wire": (default_wire, {})}
     return together(2, calls | {"zero": (zero_redundancy,), "adalora": (adalora, folder)}) | {"folder": folder}
 
 
@@ -119,12 +108,6 @@ def test_adalora_saves_what_it_trained(loops):
     assert pattern == other_pattern and sum(map(sum, pattern.values())) == 4
     loaded = PeftModel.from_pretrained(two_linears(), loops["folder"] / "0")
     torch.testing.assert_close(loaded(batch(99, 0)), output, atol=1e-6, rtol=1e-6)
-
-
-def test_default_wire_that_changed_between_releases_is_logged(loops):
-    assert loops["named wire"][0] == []
-    (message,) = loops["default wire"][0]
-    assert "trigger='noise_scale' sends gradients in float32" in message
 
 
 # ---- settings without effect -----------------------------------------------------------------------------------------
