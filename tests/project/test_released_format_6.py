@@ -28,7 +28,7 @@ from safetensors.torch import load_file, save_file
 import tsugi_kpool
 from support import forked
 from support.sync_worker import launch
-from test_released_format_5 import INT8, LOCAL, LOCAL_SGD, ON_EACH_HOST, ROUNDING, tensors_of
+from test_released_format_5 import IN_STEP, INT8, LOCAL, LOCAL_SGD, ON_EACH_HOST, ROUNDING, tensors_of
 from test_released_runs import Net, distance, stored
 from test_released_train import assert_ended_as_it_did, command, expected, extracted
 from tsugi_kpool.__main__ import main
@@ -122,7 +122,7 @@ def test_pull_writes_the_adapter_with_its_record():
 
 def test_two_hosts_resume_from_their_own_folders(expected):
     line = f"train model facts.jsonl --lora-r 2 {LOCAL} --epochs 6 --sync-method local-sgd --out apart"
-    for rank in forked.run_ranks(2, "-c", ON_EACH_HOST, *line.split()):
+    for rank in forked.run_ranks(2, "-c", IN_STEP + ON_EACH_HOST, *line.split()):
         assert rank.returncode == 0, rank.stderr
     assert_ended_as_it_did("apart/desk", expected["apart"], LOCAL_SGD)
 
@@ -151,8 +151,16 @@ def resume_late(rank, archive, folder):
     return found | {"end": adapter_of(model)}
 
 
-@pytest.mark.parametrize("folder", ["late/sync", "late/pool"])
-def test_ranks_that_were_at_different_steps_resume_and_end_equal(expected, folder):
+def test_pool_that_was_ahead_repeats_the_steps_that_326eb137_skipped(expected):
+    ranks = launch(2, resume_late, os.getcwd(), "late/pool")
+    assert distance(ranks[0]["end"], ranks[1]["end"]) == 0
+    for now, then in zip(ranks, expected["late/pool"]):
+        assert (now["step"], then["step"]) == (1, 12)
+        assert distance(now["start"], then["start"]) == 0 < distance(now["end"], now["start"])
+
+
+def test_ranks_that_were_at_different_steps_resume_and_end_equal(expected):
+    folder = "late/sync"
     ranks = launch(2, resume_late, os.getcwd(), folder)
     assert distance(ranks[0]["end"], ranks[1]["end"]) == 0
     for now, then in zip(ranks, expected[folder]):
