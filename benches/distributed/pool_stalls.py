@@ -7,15 +7,11 @@ that step's time. The loss is compared with a synchronous pool's at equal steps.
 import argparse
 import itertools
 import json
-import logging
 import multiprocessing
-import os
-import socket
 import statistics
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -75,12 +71,8 @@ def _own_share(batches: Sequence[Batch]) -> Sequence[Batch]:
 def host_main(
     rank: int, task: Task, fields: dict[str, Any], durations: stalls.Durations, seed: int, folder: str
 ) -> None:
-    torch.set_num_threads(1)
+    stragglers.join_as_host(rank, HOSTS, folder)
     silence_transformers()
-    logging.disable(logging.WARNING)
-    socket.gethostname = lambda: f"host{rank}"  # the sideband runs once per host
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    dist.init_process_group("gloo", f"file://{folder}/store", timedelta(minutes=10), HOSTS, rank)
 
     torch.manual_seed(seed)
     configure = partial(tsugi_kpool.KPoolLoraConfig, r=4, lora_alpha=8, sideband_addr="tcp://127.0.0.1:0", **fields)

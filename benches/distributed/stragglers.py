@@ -157,8 +157,8 @@ def in_trainer(model: PeftModel, mode: Mode, host: Host, steps: int, folder: str
         trainer.train()
 
 
-def host_main(rank: int, name: str, durations: stalls.Durations, folder: str, coordinator: str | None) -> None:
-    hosts, steps = durations.shape
+def join_as_host(rank: int, hosts: int, folder: str) -> None:
+    """Make this process a host of its own, on loopback and with one thread."""
     torch.set_num_threads(1)
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
@@ -166,6 +166,11 @@ def host_main(rank: int, name: str, durations: stalls.Durations, folder: str, co
     os.environ |= {"RANK": str(rank), "WORLD_SIZE": str(hosts), "LOCAL_RANK": "0", "GLOO_SOCKET_IFNAME": "lo"}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     dist.init_process_group("gloo", f"file://{folder}/store", timedelta(minutes=10), hosts, rank)
+
+
+def host_main(rank: int, name: str, durations: stalls.Durations, folder: str, coordinator: str | None) -> None:
+    hosts, steps = durations.shape
+    join_as_host(rank, hosts, folder)
 
     mode = MODES[name]
     config = LoraConfig(r=8, target_modules=["layer"])

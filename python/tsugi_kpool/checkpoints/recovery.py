@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from ..comm.errors import format_ranks
 from ..util.warn import warn_user
-from .state import State, checksum
+from .state import State, checksum, warn_of_repeated_steps
 
 Gather = Callable[[Any], list[Any]]  # all-gather in rank order
 
@@ -58,7 +58,7 @@ def recover(
     head = gather(None if newest is None or rank != source else _without_buffers(newest))[source]
     incomplete = [file for file, each in files.items() if each[0]["step"] != head["step"]]
     if repeats_held_steps:
-        head = _before_held_steps(head, call)
+        head = _before_held_steps(head)
 
     size = head["aggregator"]["world_size"]
     mine = [rank] if size == len(gathered) else range(size)
@@ -72,18 +72,14 @@ def recover(
     return RecoveredStates([state for state, _ in found], source, incomplete)
 
 
-def _before_held_steps(state: State, call: str) -> State:
+def _before_held_steps(state: State) -> State:
     """Go back to the first step of which the weights may lack a rank's gradients, with empty windows."""
     aggregator = state["aggregator"]
     first = min((entry["first_step"] for entry in aggregator["adapters"] if entry["held"]), default=state["step"])
     if first == state["step"]:
         return state
 
-    warn_user(
-        f"pool.{call}: the state was saved after a rank had taken {state['step']} steps, but has only {first} steps of "
-        f"every rank. Training resumes at step {first}, so that no batch is skipped. Take the data position from "
-        "current_step"
-    )
+    warn_of_repeated_steps(state["step"], first)
     adapters = [entry | {"held": 0, "flight": None, "agreed": None} for entry in aggregator["adapters"]]
     return state | {"step": first, "chosen": None, "aggregator": aggregator | {"step": first - 1, "adapters": adapters}}
 

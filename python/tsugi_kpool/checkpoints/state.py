@@ -21,6 +21,7 @@ from torch import Tensor
 
 from ..ops.statistics import LENGTH
 from ..util import system
+from ..util.warn import warn_user
 
 #: Current state version. Version 1 had no checksum, and stored the version only in the aggregator's state.
 VERSION = 2
@@ -255,6 +256,14 @@ def parts(state: Any) -> list[Any]:
             raise ValueError("state is an empty list, expected one state per rank")
         return list(state)
     return [state]
+
+
+def warn_of_repeated_steps(leading: int, common: int) -> None:
+    """Say that a run resumes after ``common`` steps, although a rank had taken ``leading``."""
+    warn_user(
+        f"the state was saved after a rank had taken {leading} steps, but has only {common} steps of every rank. "
+        f"Training resumes at step {common}, so that no batch is skipped. Take the data position from current_step"
+    )
 
 
 def check_same_step(steps: Mapping[int, int]) -> None:

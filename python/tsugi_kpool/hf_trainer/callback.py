@@ -152,7 +152,7 @@ class SyncCallback(TrainerCallback):
 
                 self._rotation = Rotation(pool, model, optimizer, args)
                 self._hooks += (self._rotation,)
-            if pool.world_size > 1 and (not rotates or getattr(pool, "hold_action", None) == "local"):
+            if pool.world_size > 1 and (self._rotation is None or self._rotation.steps_locally):
                 mode = "hold_action='local', which is the sideband's default" if rotates else "local SGD"
                 _check_checkpoints(mode, self.flush_on_save, args, pool)
             if state.global_step > 0 and not (plan and plan.is_binding and coordinator):  # else it has joined with it

@@ -33,7 +33,7 @@ from ..comm.ranks import CollectiveEngine, Ranks
 from ..comm.records import StepInfo, check_sync, header_at
 from ..comm.wire import Payload, Wire, make_wire
 from ..handle.base import AggregationDecision
-from ..util.rollback import Undo, atomic
+from ..util.rollback import Undo, atomic, uninterrupted
 from ..util.tensors import outside_autograd
 from ..util.warn import warn_user
 from . import checkpoint
@@ -602,7 +602,8 @@ class Aggregator(CollectiveEngine):
         """
         if self._adapters[0].hold_action != self.hold_action:
             self.flush()
-            self._use_hold_action(self.hold_action)
+            with uninterrupted():
+                self._use_hold_action(self.hold_action)
 
     @outside_autograd
     def _use_hold_action(self, hold_action: str) -> None:

@@ -267,13 +267,11 @@ class BacklogAggregator(LegacyAggregator):
             entry["loss"] = (a.loss + unsent.loss).cpu()
         return state
 
-    def resume(self, state: State) -> None:
-        self._backlog = ()
-        super().resume(state)
-
     def _use_hold_action(self, hold_action: str) -> None:
+        """Begin again with an empty backlog. Every resume comes here, also if the hold action stays."""
         super()._use_hold_action(hold_action)
         if self._unsent:
+            self._backlog = ()
             self.use_backlog(self._hosts_have_reached)
 
 

@@ -10,6 +10,7 @@ from ..handle.base import Pool
 from ..util.wrappers import unwrap
 from .config import KPoolLoraConfig
 from .freezing import unfreeze
+from .holding import hold_action_of
 from .members import find_members, find_tuner
 from .stepping import learning_rates
 from .watch import allow_partial_eval
@@ -41,6 +42,8 @@ class Rotation:
         self._pool, self._optimizer, self._args, self._max_grad_norm = pool, optimizer, args, args.max_grad_norm or 0.0
         pooled = {p for own in pool.adapter_params.values() for p in own}
         self._others = [p for p in model.parameters() if p not in pooled]  # some may be unfrozen later
+        #: Whether the ranks' weights differ between flushes.
+        self.steps_locally = hold_action_of(pool.config, optimizer) == "local"
         self._rates: list[float | Tensor] | None = None
         if self._max_grad_norm > 0:
             _log.info(

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from .. import ops
 from ..ops.statistics import BufferSums
+from ..sync.lr_scale import factor_for
 from ..sync.optimizers import is_adam_like
 from ..util.rollback import Undo, backup_optimizer, backup_tensors
 from ..util.warn import warn_user
@@ -84,9 +85,8 @@ class Local(AdapterBuffer):
         if not (self._scales_rate and self.trend and 0 < self.trend.variance < math.inf):
             return
         if all(is_adam_like(self._optimizer, group) for group in self._optimizer.param_groups):
-            signal, noise = max(self.trend.signal, 0.0), self.trend.variance
             share_of_noise = math.fsum((part.sent / arrival.total) ** 2 for part in arrival.parts)
-            self.lr_factor = math.sqrt((signal + noise) / (signal + share_of_noise * noise))
+            self.lr_factor = factor_for(max(self.trend.signal, 0.0), self.trend.variance, share_of_noise)
 
     def take_over(self, unsent: AdapterBuffer) -> None:
         super().take_over(unsent)

@@ -77,11 +77,9 @@ class RotatingPool(Pool):
         self.checks.alone, self.checks.steps_itself = self.world_size == 1, self._aggregator.steps_itself
         patch_grad_scaler()
         self.sideband = start_sideband(config, group, self._aggregator, self.world_size > 1)
-        #: The configured hold action, or its default.
-        self.hold_action = self._aggregator.hold_action
         self._use_sideband()
         logged = {name: getattr(config, name) for name in _LOGGED_FIELDS}
-        self._register(model, logged | {"hold_action": self.hold_action})
+        self._register(model, logged | {"hold_action": self._aggregator.hold_action})
 
     def _use_sideband(self) -> None:
         if self.sideband is None or self.world_size == 1:
@@ -240,7 +238,7 @@ class RotatingPool(Pool):
     def _close(self, flush: bool, error: BaseException | None) -> None:
         if flush and not self._aggregator.is_alone:
             self._check_between_steps("close")
-            if self.hold_action == "defer" and not self._aggregator.steps_itself and any(self.held):
+            if self._aggregator.hold_action == "defer" and not self._aggregator.steps_itself and any(self.held):
                 warn_user(
                     f"close: gradients of {self.held} steps were held and are in .grad now: call optimizer.step() once "
                     "more, or call pool.flush() and optimizer.step() before closing"

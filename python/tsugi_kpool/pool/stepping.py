@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..sync.optimizers import has_decoupled_decay
+from ..sync.lr_scale import raised
 
 
 @dataclass(frozen=True)
@@ -66,12 +66,11 @@ def step_optimizer(
         places = [place for place, p in enumerate(group["params"]) if id(p) in mine]
         if places:
             entries = with_own(group, places[0])
-            entries |= {"params": [group["params"][place] for place in places], "lr": lr * factor}
+            entries |= {"params": [group["params"][place] for place in places], "lr": lr}
+            entries |= raised(optimizer, entries, factor) if keeps_decay else {"lr": lr * factor}
             if steps > 1:
                 entries["betas"] = tuple(beta**steps for beta in group["betas"])
                 entries["weight_decay"] = group["weight_decay"] * factor
-            elif keeps_decay and factor != 1 and group.get("weight_decay") and has_decoupled_decay(optimizer, group):
-                entries["weight_decay"] = group["weight_decay"] / factor
             alone.append((group, places[0], entries))
     stepped_alone.add(optimizer)
     try:

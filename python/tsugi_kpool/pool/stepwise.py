@@ -21,9 +21,9 @@ from ..handle.base import AggregationDecision
 from ..util.rollback import Undo, atomic
 from ..util.tensors import outside_autograd
 from .aggregator import Aggregator
-from .buffers import AdapterBuffer, Contribution, Decision, GradientSum, PendingFire, Trend, WindowStats
+from .buffers import AdapterBuffer, Contribution, Decision, GradientSum, PendingFire
 from .holding import Deferred
-from .records import AdapterStats, FireRecord, mean_loss
+from .records import AdapterStats, mean_loss
 from .windows import Planned, Windows, fold
 
 _PART = len(AdapterStats._fields)
@@ -37,17 +37,6 @@ class Stepwise(Windows):
 
     def decide(self, a: AdapterBuffer, step: int, flush: bool) -> Decision:
         return self.decision(a, step, flush, drift_ms=self.drift_ms, planned=None, agreed=a.agreed, trend=a.trend)
-
-    def next_window(
-        self,
-        a: AdapterBuffer,
-        window: WindowStats | None,
-        held: int,
-        others: Sequence[AdapterBuffer],
-        fires: Sequence[FireRecord],
-    ) -> None:
-        trend, _ = a.rule.plan(a.trend, window, held, 1.0)
-        a.trend = None if trend is None else Trend(*trend)
 
 
 class Discard(Deferred):

@@ -81,7 +81,9 @@ class Windows:
         others: Sequence[AdapterBuffer],
         fires: Sequence[FireRecord],
     ) -> None:
-        """Plan the adapter's next window after one of ``held`` steps."""
+        """Prepare the adapter's next window after one of ``held`` steps."""
+        if window is not None:
+            _follow(a, window, held)
 
 
 class Synchronous(Windows):
@@ -144,8 +146,7 @@ class Planned(Windows):
         lr = largest(fire.lr for fire in fires)
         a.highest_lr = max(a.highest_lr, lr or 0.0)
         share = lr / a.highest_lr if lr is not None and a.highest_lr > 0 else 1.0
-        trend, wanted = a.rule.plan(a.trend, window, held, share)
-        a.trend = None if trend is None else Trend(*trend)
+        wanted = _follow(a, window, held, share)
         self._min_window = self._steps_for_link(fires)
         a.wanted = max(wanted, self._min_window)
         self.place(a, others)
@@ -171,6 +172,13 @@ class Planned(Windows):
         a.planned = a.wanted
         if self._stagger:
             a.planned = a.rule.apart(a.wanted, [(max(o.planned - o.held, 0), o.wanted) for o in others])
+
+
+def _follow(a: AdapterBuffer, window: WindowStats | None, held: int, share_of_peak_lr: float = 1.0) -> int:
+    """Add a window to the adapter's moving averages, and return the length that its trigger wants for the next."""
+    trend, wanted = a.rule.plan(a.trend, window, held, share_of_peak_lr)
+    a.trend = None if trend is None else Trend(*trend)
+    return wanted
 
 
 def fold(parts: Sequence[AdapterStats]) -> WindowStats:

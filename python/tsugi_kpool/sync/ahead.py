@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ..checkpoints.state import State
+from ..checkpoints.state import State, warn_of_repeated_steps
 from ..comm.errors import NonFiniteError, SyncError, format_ranks
 from ..comm.waiting import WaitNotice
 from ..util.rollback import backup_tensors, uninterrupted
@@ -293,11 +293,7 @@ class AheadSync(CollectiveSync):
         self._position = Position(self.world_size, self.step + 1)
 
         if (leading := state.get("leading_step", self.step)) > self.step:
-            warn_user(
-                f"the state was saved after a rank had taken {leading + 1} steps, but has only {self.step + 1} steps "
-                f"of every rank. Training resumes at step {self.step + 1}, so that no batch is skipped. Take the data "
-                "position from current_step"
-            )
+            warn_of_repeated_steps(leading + 1, self.step + 1)
 
     def _drop_syncs(self) -> None:
         """Complete the syncs that any rank has started, without changing the weights that were loaded."""

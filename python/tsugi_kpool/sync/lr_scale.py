@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .optimizers import has_decoupled_decay, is_adam_like
+from .optimizers import Group, has_decoupled_decay, is_adam_like
 
 #: Elements of the sketch from which the variance trigger estimates the factor.
 SKETCH = 24
@@ -52,7 +52,23 @@ def estimate_factor(own: Tensor, moved: Tensor, weights: MixingWeights, steps: f
         return None
     correlation = min(max((product / square - weights.own) / weights.others, 0.0), 1.0)
     signal, noise = correlation / steps, 1 - correlation  # per step: signal adds up linearly, noise in squares
-    return math.sqrt((signal + noise) / (signal + weights.noise * noise))
+    return factor_for(signal, noise, weights.noise)
+
+
+def factor_for(signal: float, noise: float, share_of_noise: float) -> float:
+    """Return the factor for an average that keeps this share of one worker's noise."""
+    return math.sqrt((signal + noise) / (signal + share_of_noise * noise))
+
+
+def raised(optimizer: torch.optim.Optimizer, group: Group, factor: float) -> Group:
+    """Return the entries of a group that multiply its learning rate by ``factor``, but not the decay of its weights."""
+    entries = {"lr": group["lr"] * factor}
+    if group.get("weight_decay") and has_decoupled_decay(optimizer, group):
+        # A tensor lr indicates a compiled step, which is compiled again for each new value of a float.
+        is_compiled = isinstance(group["lr"], Tensor)
+        divisor = 2 ** (round(2 * math.log2(factor)) / 2) if is_compiled else factor
+        entries["weight_decay"] = group["weight_decay"] / divisor
+    return entries
 
 
 def gradients_in(steps: int, momentum: float) -> float:
@@ -127,12 +143,8 @@ class LRScaler:
         _restore(optimizer)  # the wrapper and the hook both come here, as do two adapters that share the optimizer
         entries = _scaled[optimizer] = []
         for group in _adam_groups(optimizer):
-            values = {"lr": group["lr"] * self.factor * self._boost}
-            if group.get("weight_decay") and has_decoupled_decay(optimizer, group):
-                # A tensor lr indicates a compiled step, which is compiled again for each new value of a float.
-                is_compiled = isinstance(group["lr"], Tensor)
-                divisor = 2 ** (round(2 * math.log2(self.factor)) / 2) if is_compiled else self.factor
-                values["weight_decay"] = group["weight_decay"] / divisor
+            values = raised(optimizer, group, self.factor)
+            values["lr"] = values["lr"] * self._boost
             entries += [(group, name, group[name], value) for name, value in values.items()]
             group.update(values)
 
