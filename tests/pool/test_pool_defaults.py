@@ -170,6 +170,7 @@ FACTORS = {
 def results():
     calls = {name: (rate_factors, *arguments) for name, (arguments, _) in FACTORS.items()}
     calls |= {"synchronous": (learns, {}), "sideband": (learns, SIDEBAND)}
+    calls |= {"held": (learns, HELD), "shortest windows": (learns, HELD | {"buffer_convergence_eps": 1e30})}
     calls |= {"decay": (decays,), "resumed": (resumes_deferred_gradients,)}
     return sync_worker.together(RANKS, calls, timeout=300.0)
 
@@ -177,6 +178,12 @@ def results():
 @ranks
 def test_the_sideband_learns_as_much_as_a_synchronous_pool_without_a_warning(results):
     (wanted, _), (fall, messages) = results["synchronous"][0], results["sideband"][0]
+    assert fall > 0.95 * wanted > 0 and not messages
+
+
+@ranks
+def test_deferred_gradients_learn_as_much_as_with_a_threshold_that_always_fires(results):
+    (wanted, _), (fall, messages) = results["shortest windows"][0], results["held"][0]
     assert fall > 0.95 * wanted > 0 and not messages
 
 

@@ -148,8 +148,9 @@ def resumes(rank, finish):
     model.load_state_dict(weights[0])
     with pool, warnings.catch_warnings(record=True):
         pool.load_state_dict(state)
-        train(pool, model, optimizer, 4, rank)
-    return pool.current_step, trained(model), held_out_loss(model)
+        first = pool.current_step
+        train(pool, model, optimizer, STEPS + 4 - first, rank)
+    return first, trained(model), held_out_loss(model)
 
 
 def moves_between_hosts(rank):
@@ -166,8 +167,8 @@ def moves_between_hosts(rank):
     return agreements, pool.current_step
 
 
-def overflows(rank):
-    pool, model, optimizer, _ = attached(rank)
+def overflows(rank, settings):
+    pool, model, optimizer, _ = attached(rank, **settings)
     scaler = torch.amp.GradScaler("cpu")
     with pool, warnings.catch_warnings(record=True):
         for step in range(8):
@@ -196,7 +197,8 @@ def results():
     calls |= {name: (warns, None, settings) for name, settings in WARNINGS.items()}
     calls |= {"one host": (warns, 0, {}), "no warning": (warns, None, {})}
     calls |= {f"finish={finish}": (resumes, finish) for finish in (True, False)}
-    calls |= {"sums": (sums_gradients,), "moves": (moves_between_hosts,), "overflows": (overflows,)}
+    calls |= {"sums": (sums_gradients,), "moves": (moves_between_hosts,)}
+    calls |= {("overflows", name): (overflows, SETTINGS[name]) for name in ("every step", "defaults")}
     return sync_worker.together(3, calls)
 
 
@@ -232,7 +234,9 @@ def test_no_step_is_lost_or_applied_twice(results):
 @pytest.mark.parametrize("finish", [True, False])
 def test_state_of_a_rank_that_is_ahead_resumes(results, finish):
     steps, weights, losses = zip(*results[f"finish={finish}"])
-    assert set(steps) == {STEPS + 4} and all(torch.equal(weights[0], each) for each in weights)
+    (first,) = set(steps)
+    assert first == STEPS if finish else first <= STALL, "rank 0's weights lack the later steps of the stalled rank"
+    assert all(torch.equal(weights[0], each) for each in weights)
     assert losses[0] < held_out_loss(pool_model(n=4, k=2)) - results["every step"][0]["fall"] / 2
 
 
@@ -242,8 +246,9 @@ def test_state_loads_on_any_number_of_hosts(results):
 
 
 @ranks
-def test_grad_scaler_waits_for_nobody(results):
-    first, *others = results["overflows"]
+@pytest.mark.parametrize("name", ["every step", "defaults"])
+def test_grad_scaler_waits_for_nobody(results, name):
+    first, *others = results["overflows", name]
     assert first.isfinite().all() and all(torch.equal(first, other) for other in others)
 
 
@@ -272,18 +277,20 @@ def test_rank_that_is_ahead_notices_a_dead_host():
     assert sync_worker.launch(2, outlives, expect_dead=[1])[0] == (1, True, 8)
 
 
-def rescues(rank, folder, settings):
-    """Rank 1 dies after STALL steps, when rank 0 has taken all of its own."""
+def rescues(rank, folder, settings, way):
+    """Rank 1 stops after STALL steps, when rank 0 has taken all of its own. The manual's handler then saves."""
     pool, model, optimizer, _ = attached(rank, **settings)
     train(pool, model, optimizer, STALL if rank == 1 else STEPS, rank)
     dist.barrier()
-    if rank == 1:
+    if way == "failure" and rank == 1:
         os._exit(0)
 
-    with pytest.raises(SyncError):
-        pool.flush()
+    if way == "failure":
+        with pytest.raises(SyncError):
+            pool.flush()
     pool.save(folder)
-    torch.save(model.state_dict(), folder / "model.pt")
+    if rank == 0:
+        torch.save(model.state_dict(), folder / "model.pt")
 
 
 def resumes_rescued(rank, folder, settings):
@@ -298,8 +305,12 @@ def resumes_rescued(rank, folder, settings):
 
 
 @ranks
-@pytest.mark.parametrize("name", ["defaults", "defer"])
-def test_resume_after_a_failure_skips_no_batch_of_the_rank_that_was_behind(tmp_path, name):
-    sync_worker.launch(2, rescues, tmp_path, SETTINGS[name], expect_dead=[1])
-    steps, warned, weights = zip(*sync_worker.launch(2, resumes_rescued, tmp_path, SETTINGS[name]))
-    assert steps[0] == steps[1] <= STALL and warned == (1, 1) and torch.equal(*weights)
+@pytest.mark.parametrize(
+    ("name", "way", "size"),
+    [("defaults", "failure", 2), ("defer", "failure", 2), ("defaults", "failure", 1), ("defaults", "Ctrl-C", 2)],
+)
+def test_resume_skips_no_batch_of_the_rank_that_was_behind(tmp_path, name, way, size):
+    sync_worker.launch(2, rescues, tmp_path, SETTINGS[name], way, expect_dead=[1] * (way == "failure"))
+    steps, warned, weights = zip(*sync_worker.launch(size, resumes_rescued, tmp_path, SETTINGS[name]))
+    assert len(set(steps)) == 1 and steps[0] <= STALL and set(warned) == {1}
+    assert torch.equal(weights[0], weights[-1])

@@ -31,6 +31,7 @@ from tsugi_kpool.sync import division
 from tsugi_kpool.sync.position import Position
 
 STEPS, LEADING, BEHIND = 30, 20, 10
+SIDEBAND = dict(aggregation_mode="buffer_convergence", sideband_enabled=True, sideband_addr="tcp://127.0.0.1:0")
 
 
 class Scene:
@@ -245,9 +246,7 @@ def stopped_by(rank, folder, kind):
                 run.log({"mine": 1.0})
 
     scene = Scene(rank, folder, "signal", "slow")
-    recipe = dict(aggregation_mode="buffer_convergence", trigger="steps", hold_steps=1, hold_action="local")
-    recipe |= dict(sideband_enabled=True, sideband_addr="tcp://127.0.0.1:0", buffer_capacity=256)
-    config = KPoolLoraConfig(r=2, target_modules=["q_proj"], task_type="CAUSAL_LM", **recipe)
+    config = KPoolLoraConfig(r=2, target_modules=["q_proj"], task_type="CAUSAL_LM", **SIDEBAND)
     asks = AsksAt(scene, ask)
     run = make_trainer(scene, [Logs(), asks], config if kind == "pool" else None, enable_jit_checkpoint=kind != "pool")
     with mock.patch("socket.gethostname", return_value=f"host{rank}"):

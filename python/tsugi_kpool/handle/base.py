@@ -471,12 +471,12 @@ class Pool(ABC):
             raise
         except Exception as raised:  # on all ranks
             error = raised
-        if error or not any(self.gather(states[0]["weights"] in (None, weights))):
+        if error or not self._has_weights_of(states, weights):
             if (found := self._recover(call, read_candidates, weights)) is not None:
                 states, resumed = found
             elif error:
                 raise error
-        head = next((each for each in states if each["aggregator"]["rank"] == self.rank), states[0])
+        head = self._head_of(states)
         if head["weights"] not in (None, weights):
             warn_user(
                 f"pool.{call}: the adapters' weights differ from those saved with this state at step {head['step']}, so "
@@ -484,6 +484,19 @@ class Pool(ABC):
                 "hold_action='local', call pool.flush() before saving"
             )
         self._restore(head, resumed)
+
+    def _head_of(self, states: list[State]) -> State:
+        """Return the state of this rank, or else the first."""
+        return next((each for each in states if each["aggregator"]["rank"] == self.rank), states[0])
+
+    def _has_weights_of(self, states: list[State], weights: int) -> bool:
+        """Return, alike on all ranks, whether the loaded model belongs to these states.
+
+        Where a rank trains ahead, only its own weights have the steps that it holds.
+        """
+        if self._holds_while_ahead:
+            return all(self.gather(self._head_of(states)["weights"] in (None, weights)))
+        return any(self.gather(states[0]["weights"] in (None, weights)))
 
     def _restore(self, head: State, resumed: State) -> None:
         self._router.losses, self._active = head["router"]["losses"], tuple(head["active"])

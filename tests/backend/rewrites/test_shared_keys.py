@@ -53,6 +53,9 @@ def test_another_packages_function_stops_only_if_it_is_reentrant():
     with pytest.raises(RuntimeError, match=r"share keys and values.*\"use_reentrant\": False"):
         step(with_own_function(model, True), chats())
 
+    model.gradient_checkpointing_enable({"use_reentrant": False})  # as the error says
+    assert error(step(model, chats())[1], want) < 2e-4
+
 
 def test_other_models_keep_reentrant_checkpointing():
     use_backend(model := adapted("gemma4_text", num_kv_shared_layers=0))
