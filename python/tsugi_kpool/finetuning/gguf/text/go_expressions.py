@@ -14,6 +14,8 @@ _CONSTANTS = {"true": "true", "false": "false", "nil": "none"}
 _PRINTERS = {"Arguments": "go_json", "Tools": "go_tools", "Type": "go_type"}
 _METHODS = ("String", "ToTypeScriptType")
 _VERB = re.compile(r"(%\*?.)", re.DOTALL)
+#: ``print`` and ``eq`` repeat the code of their operands, so nested calls grow exponentially without this limit.
+_MAX_OPERAND_CHARACTERS = 1000
 
 
 class Value(NamedTuple):
@@ -32,7 +34,7 @@ def compile_pipeline(words: Sequence[str], scope: Scope) -> Value:
     """Compile what is not supported to an error, so that only the conversations that reach it fail."""
     try:
         return _pipeline(deque(words), scope)
-    except (LookupError, TypeError, ValueError, SyntaxError):
+    except (LookupError, TypeError, ValueError, SyntaxError, RecursionError):
         cause = f"Ollama's template uses {{{{ {' '.join(words)} }}}}, which is not supported"
         return Value(f"raise_exception({quoted(cause)})")
 
@@ -91,6 +93,9 @@ def _field(value: Value, path: str) -> Value:
 
 
 def _call(name: str, arguments: list[Value]) -> Value:
+    if any(len(each.code) > _MAX_OPERAND_CHARACTERS for each in _repeated_operands(name, arguments)):
+        raise ValueError(name)
+
     codes = [each.code for each in arguments]
     if name in _COMPARISONS:
         left, right = codes
@@ -98,6 +103,12 @@ def _call(name: str, arguments: list[Value]) -> Value:
     if name in _FORMATTERS:
         return Value(f"({_FORMATTERS[name](*arguments)})")
     return Value(f"({_FUNCTIONS[name](*codes)})", arguments[0].field if name == "slice" else "")
+
+
+def _repeated_operands(name: str, arguments: list[Value]) -> list[Value]:
+    if name == "print" and len(arguments) > 1:
+        return [each for each in arguments if each.literal is None]
+    return arguments[:1] if name == "eq" and len(arguments) > 2 else []
 
 
 def _print(*values: Value) -> str:

@@ -8,10 +8,14 @@ from typing import NamedTuple
 from ..errors import UnsupportedError
 
 _STRING = r'"(?:\\.|[^"\\])*"|`[^`]*`'
-#: An action with the whitespace that it trims. Its group is the code between the braces.
-ACTION = re.compile(
-    rf'(?:\s*\{{\{{-\s|\{{\{{)(/\*.*?\*/|(?:{_STRING}|[^"`])*?)(?:\s-\}}\}}\s*|\}}\}})', re.DOTALL | re.ASCII
-)
+_OPENING = r"(?:(?<!\s)\s+)?\{\{-\s|\{\{"
+_CODE = rf'/\*.*?\*/|(?!/\*)(?:{_STRING}|[^"`])*?'
+_CLOSING = r"\s-\}\}\s*|\}\}"
+#: An action with the whitespace that it trims. Its group is the code between the braces. An action that is not closed
+#: has no group and takes the rest of the template, so that the search for its end is not repeated for later ones.
+ACTION = re.compile(rf"(?:{_OPENING})({_CODE})(?:{_CLOSING})|\{{\{{.*", re.DOTALL | re.ASCII)
+#: These limits are far above what a chat template needs.
+MAX_CHARACTERS, MAX_DEPTH = 200_000, 100
 _WORD = re.compile(rf"{_STRING}|:=|\)[.\w]*|[(=|]|[^\s(),:=|]+")
 _ESCAPE = re.compile(r"((?:\\x..|\\[0-7]{3})+)|\\u.{4}|\\U.{8}|\\.")
 
@@ -28,13 +32,21 @@ Node = str | Action
 
 
 def parse(template: str) -> list[Node]:
-    nodes, closing = _parse(enumerate(ACTION.split(template)))
+    if len(template) > MAX_CHARACTERS:
+        raise UnsupportedError(
+            f"Ollama's template has {len(template):,} characters, and the limit is {MAX_CHARACTERS:,}"
+        )
+    pieces = ACTION.split(template)
+    if None in pieces:
+        raise UnsupportedError("Ollama's template has a {{ that is not closed")
+
+    nodes, closing = _parse(enumerate(pieces), depth=0)
     if closing:
         raise UnsupportedError(f"Ollama's template has an {closing[0]} outside of any block")
     return nodes
 
 
-def _parse(pieces: Iterator[tuple[int, str]]) -> tuple[list[Node], list[str]]:
+def _parse(pieces: Iterator[tuple[int, str]], depth: int) -> tuple[list[Node], list[str]]:
     """Read texts and actions, which alternate, up to ``else`` or ``end``. Return them, and the words of that action."""
     nodes: list[Node] = []
     for index, piece in pieces:
@@ -49,19 +61,22 @@ def _parse(pieces: Iterator[tuple[int, str]]) -> tuple[list[Node], list[str]]:
             raise UnsupportedError(f"Ollama's template uses {{{{ {piece.strip()} }}}}, which is not supported")
         if words[0] in ("else", "end"):
             return nodes, words
-        nodes.append(_parse_block(words, pieces) if words[0] in ("if", "with", "range") else Action(words))
+        nodes.append(_parse_block(words, pieces, depth + 1) if words[0] in ("if", "with", "range") else Action(words))
     return nodes, []
 
 
-def _parse_block(words: list[str], pieces: Iterator[tuple[int, str]]) -> Action:
-    body, closing = _parse(pieces)
+def _parse_block(words: list[str], pieces: Iterator[tuple[int, str]], depth: int) -> Action:
+    if depth > MAX_DEPTH:
+        raise UnsupportedError(f"Ollama's template nests more than {MAX_DEPTH} blocks, counting each else if")
+
+    body, closing = _parse(pieces, depth)
     if not closing:
         raise UnsupportedError(f"Ollama's template does not end its {' '.join(words)}")
     if closing[0] == "end":
         return Action(words, body)
     if chained := closing[1:]:
-        return Action(words, body, [_parse_block(chained, pieces)])
-    return Action(words, body, _parse(pieces)[0])
+        return Action(words, body, [_parse_block(chained, pieces, depth + 1)])
+    return Action(words, body, _parse(pieces, depth)[0])
 
 
 def string_of(word: str) -> str:

@@ -14,6 +14,9 @@ from .go_expressions import Value, as_text, compile_pipeline
 from .go_syntax import Action, Node, fields_in, parse, reasoning_tags, until_response
 from .template import quoted
 
+#: A call with many operands can be far longer in Jinja than in Go.
+_MAX_COMPILED_CHARACTERS = 2_000_000
+
 
 class Settings(NamedTuple):
     """What the compiled template needs besides the Go code. Ollama itself never closes the last answer."""
@@ -38,6 +41,10 @@ def to_jinja(template: str, settings: Settings) -> str:
     else:  # such a template describes one exchange, and the last one ends with its response
         nodes += [] if "Response" in fields else [Action([".Response"])]
         macros = _macro("go_exchange", nodes) + _macro("go_last", until_response(nodes)[0])
+    if (size := sum(map(len, macros))) > _MAX_COMPILED_CHARACTERS:
+        raise UnsupportedError(
+            f"Ollama's template has {size:,} characters in Jinja, and the limit is {_MAX_COMPILED_CHARACTERS:,}"
+        )
 
     tags = reasoning_tags(nodes) or ("", "")
     values = {**settings._asdict(), "has_messages": has_messages, "opens": tags[0], "closes": tags[1]}

@@ -3,14 +3,15 @@
 import re
 from collections.abc import Iterator
 
+from ..errors import UnsupportedError
 from .go_syntax import ACTION, literal_of, string_of
 
 #: Three quotes at the end of a line would end a value.
 _EARLY_END = re.compile(r'"""(?=\s*[\r\n])')
-_COMMAND = re.compile(
-    r'^(?:PARAMETER +(?P<parameter>\w+)|(?P<command>[A-Z]+)) +(?:"""(.*?)"""|"(.*?)"|([^\n]*?)) *\r?$',
-    re.DOTALL | re.MULTILINE,
-)
+_COMMAND = re.compile(r"^(?:PARAMETER +(?P<parameter>\w+)|(?P<command>[A-Z]+)) +(?P<line>[^\n]*)", re.MULTILINE)
+#: Each kind of quote, and where it ends a value.
+_ENDS = {quote: re.compile(rf"{quote} *\r?$", re.MULTILINE) for quote in ('"""', '"')}
+MAX_CHARACTERS = 10_000_000
 
 
 def is_dropped(character: str) -> bool:
@@ -56,5 +57,27 @@ def parameter(name: str, value: object) -> str:
 
 def commands_in(modelfile: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the value of each command. Commands are in upper case, and parameters in lower case."""
-    for match in _COMMAND.finditer(modelfile):
-        yield match["parameter"] or match["command"], match[3] or match[4] or match[5] or ""
+    if len(modelfile) > MAX_CHARACTERS:
+        raise UnsupportedError(f"its Modelfile has {len(modelfile):,} characters, and the limit is {MAX_CHARACTERS:,}")
+
+    ends = dict(_ENDS)
+    position = 0
+    while match := _COMMAND.search(modelfile, position):
+        value, position = _quoted_value(modelfile, match.start("line"), ends) or _plain_value(match)
+        yield match["parameter"] or match["command"], value
+
+
+def _quoted_value(modelfile: str, start: int, ends: dict[str, re.Pattern[str]]) -> tuple[str, int] | None:
+    """Return the value and the position after it, or None if no quote encloses it.
+
+    A kind of quote that does not end is removed from ``ends``, because it cannot end for a later command either.
+    """
+    for quote in [quote for quote in ends if modelfile.startswith(quote, start)]:
+        if end := ends[quote].search(modelfile, start + len(quote)):
+            return modelfile[start + len(quote) : end.start()], end.end()
+        del ends[quote]
+    return None
+
+
+def _plain_value(match: re.Match[str]) -> tuple[str, int]:
+    return match["line"].removesuffix("\r").rstrip(" "), match.end()
