@@ -42,6 +42,7 @@ SUBJECTS = {
     "Precision": {
         "precision": "steps.precision",
         "rounding": "steps.rounding",
+        "gradients": "steps.gradients",
     },
     "Fine-tuning from data": {
         "sft": "finetuning.sft",

@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import mean
 
 from benches.distributed import pool_stalls
+from benches.steps import gradients
 from tools import gpu_tables, markdown
 from tools.chart import Families, chart, without_size
 from tsugi_kpool.cli.bench.measure import Row
@@ -394,6 +395,7 @@ def tables() -> Iterator[tuple[Path, str]]:
     """Yield (page, table). A table is found on its page by the first cell of its header."""
     yield ROOT / "docs" / "engines.md", gguf_families_table()
     yield ROOT / "docs" / "kernels.md", step_cost_table()
+    yield ROOT / "docs" / "precision.md", gradients.table(read_lines("layers/gradients-zen3.jsonl"))
     yield ROOT / "docs" / "operators.md", operators_table()
     yield ROOT / "docs" / "benchmark.md", trainer_table()
     yield ROOT / "docs" / "benchmark.md", mixtures_table()

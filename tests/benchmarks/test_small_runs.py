@@ -31,6 +31,7 @@ RUNS = [
     Run("stragglers --stalls frequent --hosts 2 --steps 20 --plot {folder}/loss.png", r"without sideband \| \d"),
     Run("straggler-loss --stalls frequent --steps 3 --seeds 0", r"variance trigger \| frequent \| 0 \| \d"),
     Run("pool-stalls --tasks regression --stalls frequent --steps 20", r"regression \| frequent \| 0 \| -?\d"),
+    Run("gradients --models GPT-2 --tokens 32", r"GPT-2 \| 32 \| \d"),
     Run("builds --rounds 1", r"case TRL, speedup \d"),
     Run(
         "documents {folder}/affre.txt --model HuggingFaceTB/SmolLM2-135M-Instruct --max-steps 2",
