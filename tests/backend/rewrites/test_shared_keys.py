@@ -30,6 +30,10 @@ def test_a_compiled_model_gets_the_right_gradient():
     model.gradient_checkpointing_enable({"use_reentrant": True})
     assert error(step(torch.compile(model, backend="eager"), chats())[1], want) < 2e-4
 
+    report = use_backend(other := adapted("gemma4_text", hidden_size=48), packing=True)
+    step(other, chats())
+    assert report.packed_share < 1, "what the compiler has left in the family's module is no patch"
+
 
 def test_check_backend_compares_with_the_right_gradient():
     model = adapted("gemma4_text")

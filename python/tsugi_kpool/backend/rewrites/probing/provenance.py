@@ -41,6 +41,8 @@ _WRAPPERS = ("forward", "_old_forward", "_gradient_checkpointing_func")
 #: Functions that only ``repr`` calls.
 _DESCRIPTIONS = ("extra_repr", "_get_name")
 _COMPILED = "torch.compile"
+#: Dynamo leaves these in the Python module of a function that it has compiled. Only its own code calls them.
+_OF_DYNAMO = ("__compiled_fn_", "__resume_at_")
 
 
 def package_of(name: str) -> str:
@@ -107,7 +109,7 @@ def functions_of(module_name: str) -> list[tuple[str, object]]:
     namespace = vars(sys.modules[module_name]) if module_name in sys.modules else {}
     short_name = module_name.rpartition(".")[2]
     found = ((name, value) for name, value in namespace.items() if callable(value) and not isinstance(value, type))
-    return [(f"{short_name}.{name}", value) for name, value in found]
+    return [(f"{short_name}.{name}", value) for name, value in found if not name.startswith(_OF_DYNAMO)]
 
 
 def model_classes(cls: type) -> list[type]:
