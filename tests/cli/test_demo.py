@@ -15,6 +15,7 @@ import torch
 
 from support import sampling
 from support.peft_models import tiny_llama
+from support.sync_worker import launch
 from tsugi_kpool import ops, use_backend
 from tsugi_kpool.__main__ import main
 from tsugi_kpool.cli import demo, doctor, workload
@@ -121,12 +122,17 @@ def test_chat_rows_are_compared_with_pefts_fastest_batching(run, monkeypatch, fa
     assert list(results["runs"]) == ["LoRA"] and {"together", "pool"} <= results.keys()
 
 
-def test_peak_memory_has_the_weights_and_the_temporary_tensors_of_its_own_block():
+def peak_of_a_block(rank):
     model = torch.nn.Embedding(1000, 5000)
     torch.ones(50_000_000)
     with peak_memory(model) as peak:
         torch.ones(25_000_000)
-    assert peak.megabytes == pytest.approx(120, abs=10)
+    return peak.megabytes
+
+
+def test_peak_memory_has_the_weights_and_the_temporary_tensors_of_its_own_block():
+    """It needs a process of its own, because the peak also counts what earlier tests' threads and heap add."""
+    assert launch(1, peak_of_a_block) == [pytest.approx(120, abs=10)]
 
 
 def test_local_sgd_beats_one_process(run, monkeypatch):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decoders import adapted, chats, compare_step, step
+from decoders import adapted, chats, compare_step, error, step
 from test_every_architecture import replay_errors
 from tsugi_kpool import check_backend, ops, use_backend
 from tsugi_kpool.backend.rewrites.layers.attention import NAME, NO_KERNEL
@@ -24,11 +24,15 @@ def gemma4(width=512, **fields):
 @pytest.mark.parametrize("packing", [False, True])
 @pytest.mark.parametrize("checkpointing", [None, {"use_reentrant": False}, {"use_reentrant": True}], ids=str)
 def test_long_rows(packing, checkpointing):
-    model = gemma4()
+    """The reference has no checkpointing, because PEFT's reentrant kind loses the gradient of the shared keys."""
+    model, batch = gemma4(), chats(length=530)
+    want, want_gradient = step(model, batch)
     if checkpointing:
         model.gradient_checkpointing_enable(checkpointing)
 
-    _, _, report = compare_step(model, chats(length=530), packing=packing)
+    report = use_backend(model, packing=packing)
+    got, got_gradient = step(model, batch)
+    assert error(got.loss, want.loss) < 2e-5 and error(got_gradient, want_gradient) < 2e-4
     assert report.rewrite_calls[NAME].fast_calls >= 4 and not report.rewrite_calls[NAME].fallback_calls
 
 
