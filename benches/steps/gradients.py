@@ -9,7 +9,6 @@ The exit status is 1 if this package's error exceeds 1.5 times that with torch's
 import argparse
 import contextlib
 import copy
-import math
 import statistics
 from collections.abc import Iterator
 from pathlib import Path
@@ -119,15 +118,16 @@ def run(name: str, length: int) -> Result:
 
 
 def is_within_bound(result: Result) -> bool:
-    """A dtype in which the model overflows with both attentions does not count."""
-    pairs = [(result[dtype], result[f"{dtype}, torch"]) for dtype in DTYPES]
-    return all(ours <= 1.5 * torchs + 0.005 or (math.isnan(ours) and math.isnan(torchs)) for ours, torchs in pairs)
+    return all(result[dtype] <= 1.5 * result[f"{dtype}, torch"] + 0.005 for dtype in DTYPES)
+
+
+def percent(error: float) -> str:
+    if error < 0.01:
+        return f"{error:.2%}"
+    return f"{error:.1%}" if error < 0.2 else f"{error:.0%}"
 
 
 def table(rows: list[list[Any]]) -> str:
-    def percent(error: float) -> str:
-        return "overflows" if math.isnan(error) else f"{error:.{2 if error < 0.01 else 1 if error < 0.2 else 0}%}"
-
     lines = ['| Model | Tokens | float32 under `"high"` | bfloat16 | float16 | bfloat16 with int8 |']
     lines += ["| --- | ---: | ---: | ---: | ---: | ---: |"]
     for name, length, result in rows:

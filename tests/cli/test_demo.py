@@ -131,7 +131,7 @@ def peak_of_a_block(rank):
 
 
 def test_peak_memory_has_the_weights_and_the_temporary_tensors_of_its_own_block():
-    """It needs a process of its own, because the peak also counts what earlier tests' threads and heap add."""
+    """It needs a process of its own, because the peak is that of the whole process."""
     assert launch(1, peak_of_a_block) == [pytest.approx(120, abs=10)]
 
 
