@@ -1,8 +1,9 @@
 """Ask a model about a document after ``train --goal answer``, and with the document in its prompt instead.
 
-Each DOCUMENT needs a table of the same name in --questions, with the columns kind ("direct" or "reworded"), question
-and key. A reply is right if its first 200 characters match the key, so reciting the document does not count. The
-general questions are those of ``tasks``. For the prompt, they are asked without the document.
+Each DOCUMENT needs a table of the same name in --questions, with the columns kind, question and key. The kinds are
+"direct", "reworded" and "rule", which asks what is forbidden or conditional. A reply is right if its first 400
+characters match the key, so reciting the document does not count. The general questions are those of ``tasks``.
+For the prompt, they are asked without the document.
 
 A language model wrote the tables in benches/tables/documents after the recipe was fixed, and before any training on
 their documents. The README of that folder says where the documents are.
@@ -23,7 +24,7 @@ from tsugi_kpool.data import Report, read_examples
 MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 TABLES = Path(__file__).parents[1] / "tables"
 ARMS = ("trained", "prompt")
-_READ_CHARACTERS, _REPLY_TOKENS = 200, 56
+_READ_CHARACTERS, _REPLY_TOKENS = 400, 112
 Question = dict[str, str]
 
 
@@ -32,16 +33,22 @@ def read_questions(path: Path) -> list[Question]:
         return list(csv.DictReader(file))
 
 
+def matches(key: str, reply: str) -> bool:
+    """Where "No" is right, "Yes" is wrong, even if the reply goes on to quote the rule."""
+    is_reversed = key.startswith("^no") and reply.startswith("Yes")
+    return not is_reversed and re.search(key, reply[:_READ_CHARACTERS], re.IGNORECASE) is not None
+
+
 def count_right(model: str | Path, questions: Sequence[Question], before: str, shows: bool) -> dict[str, str]:
     prompts = [before + each["question"] for each in questions]
     replies = [str(row["prediction"]) for row in tsugi_kpool.predict(model, prompts, max_new_tokens=_REPLY_TOKENS)]
 
     marks: dict[str, list[bool]] = {}
     for each, reply in zip(questions, replies, strict=True):
-        is_right = re.search(each["key"], reply[:_READ_CHARACTERS], re.IGNORECASE) is not None
+        is_right = matches(each["key"], reply)
         marks.setdefault(each.get("kind", "general"), []).append(is_right)
-        if shows and not is_right:
-            print(f"{each['question']} {reply!r}")
+        if shows:
+            print(f"{'right' if is_right else 'wrong'}: {each['question']} {reply!r}")
     return {kind: f"{sum(own)} of {len(own)}" for kind, own in marks.items()}
 
 
@@ -70,7 +77,7 @@ def main(arguments: list[str]) -> None:
     parser.add_argument("--model", default=MODEL, help="default: %(default)s")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
     parser.add_argument("--max-steps", type=int, help="default: that of train")
-    parser.add_argument("--verbose", action="store_true", help="print the run and the wrong replies")
+    parser.add_argument("--verbose", action="store_true", help="print the run and the replies")
     parser.add_argument("--json", type=Path, help="JSONL results file; completed runs are skipped")
     options = parser.parse_args(arguments)
     for document in options.documents:

@@ -10,11 +10,14 @@ import tracemalloc
 
 import pytest
 
-from tsugi_kpool.data import Report, read_examples
+from tsugi_kpool.data import Report
+from tsugi_kpool.data.examples import examples_of
+from tsugi_kpool.data.files.sources import Sources
 from tsugi_kpool.data.questions import with_questions
 from tsugi_kpool.data.questions.passages import passages_of
-from tsugi_kpool.data.questions.sentences import MAX_ANSWER
+from tsugi_kpool.data.questions.sentences import MAX_SENTENCE
 from tsugi_kpool.data.questions.wordings import MIN_WORDINGS
+from tsugi_kpool.data.rows.columns import Columns
 
 HANDBOOK = """# Larkfield handbook
 
@@ -34,7 +37,8 @@ def passages(text):
 
 def rows_of(source):
     report = Report()
-    examples = with_questions(read_examples(source, report), report)
+    texts = examples_of(source, Sources(Columns({}), report, is_for_answers=True), None, None, None)
+    examples = with_questions(texts, report)
     return [tuple(message["content"] for message in example["messages"]) for _, example in examples]
 
 
@@ -68,11 +72,10 @@ CASES = {
     "Phone: 555\nMail: a@b.org": [("Phone: 555", ()), ("Mail: a@b.org", ())],
     "See **the** [form](https://a.org) ![logo](a.png)now.": [("See the form now.", ())],
     "See `the form <https://a.org>`_ now [#]_.\n\n.. [#] It is free.": [("See the form now.", ()), ("It is free.", ())],
-    "Bring these:\n\n- a pen\n- a photo": [("Bring these:", ()), ("a pen; a photo", ("Bring these:",))],
+    "Bring these:\n\n- a pen\n- a photo": [("a pen; a photo", ("Bring these:",))],
     "1. Knock twice.\n2. Wait.": [("Knock twice.", ()), ("Wait.", ())],
     "| Room | Floor | Seats |\n| --- | --- | --- |\n| Oak | 2 | 12 |": [("Room: Oak; Floor: 2; Seats: 12", ())],
     "Run this:\n```sh\n# not a heading\nmake all\n```": [
-        ("Run this:", ()),
         ("# not a heading\nmake all", ("Run this:",)),
     ],
 }
@@ -84,12 +87,12 @@ def test_the_passages_of_a_text(text):
 
 
 @pytest.mark.parametrize("separator", [", ", " ", ""])
-def test_a_long_sentence_is_cut_and_loses_nothing(separator):
-    sentence = separator.join(f"part{number}" for number in range(300)) + "."
-    parts = [text for text, _ in passages(sentence)]
+def test_a_sentence_beyond_the_limit_is_cut_and_each_part_keeps_its_opening(separator):
+    words = [f"part{number}x" for number in range(300)]
+    parts = [text for text, _ in passages(f"Never {separator.join(words)}.")]
 
-    assert "".join(parts).replace(" ", "") == sentence.replace(" ", "")
-    assert all(MAX_ANSWER // 5 < len(part) <= MAX_ANSWER for part in parts)
+    assert all(part.startswith("Never part0x") and len(part) <= MAX_SENTENCE for part in parts)
+    assert sum(any(word in part for part in parts) for word in words) >= len(words) - len(parts) * (not separator)
 
 
 def test_each_sentence_is_the_answer_of_its_own_questions():

@@ -247,7 +247,7 @@ def with_answer(**fields) -> dict:
         ),
         (chat("a", "b") | {"label": False}, "'label' marks the answer as rejected"),
         ({"prompt": "a", "completion": "b", "label": 0}, "'label' marks the answer as rejected"),
-        (with_answer(content=[{"type": "image"}]), "content other than text is not supported"),
+        (with_answer(content=[{"type": "image"}]), "images, audio and video are not supported"),
     ],
 )
 def test_unusable_rows_are_skipped_with_a_count(row, cause):
@@ -300,10 +300,10 @@ def test_remarks(name, content, remark):
         ("mac-roman", "café"),
     ],
 )
-def test_code_page_of_a_few_words_needs_its_name(encoding, text):
-    with pytest.raises(DataError, match="line 2: not valid UTF-8.*--encoding"):
-        read("a.csv", f"text\n{text}".encode(encoding))
-    assert read("a.csv", encoding=encoding)[0] == [{"text": text}]
+def test_code_page_of_a_few_words_is_assumed_unless_it_is_named(encoding, text):
+    examples, remarks = read("a.csv", f"text\n{text}".encode(encoding))
+    assert examples == [{"text": text}] and "is assumed; see --encoding" in remarks
+    assert read("a.csv", encoding=encoding) == ([{"text": text}], "")
 
 
 @pytest.mark.parametrize(
@@ -312,6 +312,10 @@ def test_code_page_of_a_few_words_needs_its_name(encoding, text):
         ("cp1251", "Где находится офис?", "В Лиссабоне рядом с рекой."),
         ("koi8-r", "Где находится офис?", "В Лиссабоне рядом с рекой."),
         ("cp1250", "Kiedy się otwiera w Łodzi?", "O dziewiątej będzie już czynne, była też środa."),
+        ("cp1254", "Şube saat kaçta açılıyor?", "Mağaza sabah dokuzda açılır ve akşam altıda kapanır."),
+        ("cp1250", "Kdy otevírá pobočka?", "Otevírá ráno v devět a zavírá večer. V neděli je zavřeno."),
+        ("cp1250", "Mikor nyit az üzlet?", "Hétfőn és kedden délelőtt nyit a bejárat előtt."),
+        ("cp1257", "Kada atidaromas skyrius?", "Dirba nuo devynių. Šeštadienį nedirba dėl remonto."),
         ("cp1253", "Πού είναι το γραφείο", "Στη Λισαβόνα κοντά στο ποτάμι."),
         ("shift-jis", "オフィスはどこですか", "リスボンの川の近くです。"),
         ("gbk", "办公室在哪里？", "在里斯本的河边。"),

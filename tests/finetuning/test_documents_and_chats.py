@@ -2,7 +2,9 @@
 
 import csv
 import json
+import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -68,7 +70,8 @@ def test_a_text_says_what_it_teaches_and_prints_the_other_command(llama, documen
 def test_the_table_is_the_same_data_and_corrections_are_never_lost(train, llama, document, capsys):
     first = train(data=document, goal="answer", verbose=True)
     printed, table = capsys.readouterr().out, Path("adapter/questions.csv")
-    assert all(f"\n{label} " in printed for label in ("answers", "unseen", "drift")) and "easier than" in printed
+    assert all(f"\n{label} " in printed for label in ("answers", "recall", "drift"))
+    assert "recall of trained passages" in printed and "unseen" not in printed
 
     digests = {plan_of(llama, data, goal="answer").settings["data"] for data in (document, table)}
     assert len(digests) == 1
@@ -132,14 +135,52 @@ def test_a_chat_is_trained_evaluated_and_repeated_with_its_assistant(train, caps
     assert json.loads(capsys.readouterr().out)["trained_rows"] == 3
 
 
-def test_the_advice_for_a_conversation_that_is_cut_off_works(llama):
-    messages = [{"role": ("user", "assistant")[n % 2], "content": f"message {n}"} for n in range(2000)]
+@pytest.mark.parametrize("assistant", [None, "assistant"])
+def test_a_long_conversation_is_split_by_tokens_and_loses_no_answer(llama, assistant):
+    messages = [{"role": ("user", "assistant")[n % 2], "content": f"message {n}"} for n in range(400)]
     console = Console(False)
-    plan_of(llama, [{"messages": messages}], console, max_length=256)
-    assert any("pass --assistant assistant" in warning for warning in console.warnings)
+    plan = plan_of(llama, [{"messages": messages}], console, assistant=assistant, max_length=256, eval_fraction=0)
 
-    plan = plan_of(llama, [{"messages": messages}], assistant="assistant")
-    assert sum(len(example["messages"]) for _, example in plan.data.examples) == 2000 and plan.data.examples.count > 10
+    train = plan.data.train
+    trained = "".join(plan.source.tokenizer.decode(train[i].ids[train[i].trained]) for i in range(len(train)))
+    assert re.findall(r"message \d+", trained) == [message["content"] for message in messages[1::2]]
+    assert plan.data.longest <= 256 and all(warning.startswith("split") for warning in console.warnings)
+
+
+def as_earlier_run(**settings):
+    """Make the run in the folder one of format 6, whose reader gave other rows."""
+    file = Path("adapter/train_settings.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"format": 6} | settings))
+
+
+@pytest.mark.long("trains five times")
+def test_an_earlier_run_resumes_on_its_table_or_else_on_the_corrected_rows(train, llama, document, capsys):
+    Path("old.csv").write_text("question,answer\n" + "".join(f"Question {n}?,Answer.\n" for n in range(30)))
+    train(data=document, goal="answer")
+    shutil.copy("old.csv", "adapter/questions.csv")
+    as_earlier_run(data=plan_of(llama, "old.csv", out="other", goal="answer").settings["data"])
+
+    assert train(data=document, goal="answer", max_steps=4, verbose=True).steps == 4
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "differently. It continues on adapter/questions.csv" in printed and "expected Answer." in printed
+
+    Path("adapter/questions.csv").unlink()
+    assert train(data=document, goal="answer", max_steps=5, verbose=True).steps == 5
+    assert "differently. It continues on the corrected rows" in " ".join(capsys.readouterr().out.split())
+
+    with pytest.raises(FinetuneError, match="holds a run with"):
+        train(data=shutil.copy(document, "other.md"), goal="answer", max_steps=6)
+
+
+@pytest.mark.long("trains three times")
+def test_only_an_earlier_run_on_a_chat_resumes_on_other_rows(train):
+    Path("chat.txt").write_text(CHAT.replace("r 1", "call 0171 2345678"))
+    assert train(data="chat.txt", assistant="B", keep_personal_data=True, run_format=6).config.goal == "memorize"
+    assert train(data="chat.txt", assistant="B", max_steps=4).steps == 4
+
+    train(data="chat.txt", assistant="B", keep_personal_data=True, overwrite=True)
+    with pytest.raises(FinetuneError, match="holds a run with"):
+        train(data="chat.txt", assistant="B", max_steps=4)
 
 
 @pytest.mark.parametrize("option", [{"goal": "answer"}, {"assistant": "B"}])

@@ -280,6 +280,18 @@ def test_a_tag_that_is_no_type_is_taken_for_one_of_ollama():
         finetune(FinetuneConfig("ada/tiny:7b-q4_K_M", ROWS, "faq"))
 
 
+@pytest.mark.parametrize("name", ["llama3.2", "hf.co/ada/tiny-GGUF:Q4_K_M"])
+def test_a_name_that_ollama_has_gets_the_prefix(name, monkeypatch):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("OLLAMA_MODELS", "store")
+    for stored in ("registry.ollama.ai/library/llama3.2/latest", "hf.co/ada/tiny-GGUF/Q4_K_M"):
+        Path("store/manifests", stored).parent.mkdir(parents=True)
+        Path("store/manifests", stored).touch()
+
+    with pytest.raises(FinetuneError, match=f"Ollama has a model of this name. Pass ollama:{name}"):
+        finetune(FinetuneConfig(name, ROWS, "faq"))
+
+
 def test_a_repository_without_a_type_gets_an_example(hub):
     home = Path("cache/models--ada--tiny").rename("cache/models--ada--tiny-GGUF")
     (home / ".no_exist" / COMMIT).mkdir(parents=True)

@@ -68,6 +68,7 @@ def test_keys_and_towers_without_an_effect_are_accepted_silently(name, keys):
     towers = dict.fromkeys(("v.patch_embd.weight", "a.conv1d.0.weight", "mm.input_projection.weight"), np.ones((4, 32)))
     with warnings.catch_warnings():
         warnings.simplefilter("error", UserWarning)
+        warnings.filterwarnings("ignore", ".*omits YaRN's scale")  # which is about the family, and not these keys
         model, _ = load_gguf(write_published(name, "more.gguf", changes=changes, tensors=towers))
     assert model(IDS[None]).logits.equal(load_gguf(write_published(name))[0](IDS[None]).logits)
 
@@ -125,6 +126,9 @@ def test_keys_that_change_the_model_are_refused(name, changes, message):
 def test_train_warns_of_an_engine_that_computes_something_else(name, changes, warning, capsys):
     assert main(["train", write_published(name, changes=changes), "builtin:faq", "--out", "faq", "--dry-run"]) == 0
     assert warning in " ".join(capsys.readouterr().err.split())
+
+    with pytest.warns(UserWarning, match=warning):
+        load_gguf(write_published(name, changes=changes))
 
 
 @pytest.mark.long("trains")

@@ -31,6 +31,9 @@ class Hub(BaseHTTPRequestHandler):
         if "/tree/merged" in self.path:
             self.reply(200, [dict(type="file", path=name, size=1, oid="0") for name in self.server.merged])
             return
+        if self.path.partition("?")[0] == "/api/models/me/shop":
+            self.reply(200, {"id": "me/shop", "private": self.server.is_private})
+            return
         self.reply(401, X_Error_Code="GatedRepo" if "gated" in self.path else "RepoNotFound")
 
     do_HEAD = do_GET
@@ -73,6 +76,7 @@ class Hub(BaseHTTPRequestHandler):
 def hub(monkeypatch, tmp_path):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
     server.url, server.files, server.created = f"http://127.0.0.1:{server.server_port}", {}, []
+    server.is_private = True
     values = {
         "ENDPOINT": server.url,
         "HF_HUB_OFFLINE": False,
@@ -126,6 +130,21 @@ def test_push_leaves_out_the_users_files_and_names_the_owner(train, hub):
     assert {"chat_settings.json", "generation_config.json", "tokenizer_config.json"} <= set(hub.files)
     assert not set(own) & set(hub.files)
     assert b"from_pretrained('me/shop')" in hub.files["README.md"]
+
+
+def test_an_adapter_of_dialogue_goes_to_a_public_repository_only_on_request(train, hub):
+    chat = {"data": [{"speaker": who, "text": "hi"} for who in ("Al", "Me")], "assistant": "Me"}
+    train(**chat, out="chat", push_to_hub="me/shop")
+    assert "adapter_model.safetensors" in hub.files
+
+    hub.is_private, hub.files = False, {}
+    for options in (chat, {"model": "chat"}):  # the second continues that adapter on other rows
+        with pytest.raises(FinetuneError, match="me/shop is a public repository.*--hub-public"):
+            train(**options, push_to_hub="me/shop")
+    assert not hub.files and not Path("adapter").exists()
+
+    train(**chat, push_to_hub="me/shop", hub_public=True)
+    assert "adapter_model.safetensors" in hub.files
 
 
 def test_token_that_may_only_read_is_reported_before_training(train, hub, monkeypatch):

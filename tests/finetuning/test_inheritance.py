@@ -141,6 +141,8 @@ def test_renderer_and_parser_are_inherited(ollama, family, renderer, changes):
     trained = REQUESTS | (UNUSUAL_REQUESTS if changes else {})
     assert differences(open_model(FinetuneConfig("faq", "")).tokenizer, rendered(ollama, "base", trained)) == {}
     assert reply(ollama, "faq", conversation("And tea?"), think=False)["content"] == "Oslo"
+    if family == "qwen3.5":  # whose default prompt opens the reasoning
+        assert reply(ollama, "faq", conversation("And tea?"))["content"] == "Oslo"
 
 
 @in_ollama

@@ -106,6 +106,23 @@ def test_each_answer_gets_its_mode(family):
     assert sorted(prompts_of(plan)) == sorted(expected) and plan.task.answer_settings()["enable_thinking"]
 
 
+@pytest.mark.parametrize("goal", ["memorize", "generalize"])
+@pytest.mark.parametrize(
+    ("family", "run_format", "closes"), [("qwen3.5", 7, True), ("qwen3.5", 6, False), ("qwen3", 7, False)]
+)
+def test_answers_also_close_the_reasoning_that_a_prompt_opens(family, run_format, closes, goal, monkeypatch):
+    save_adapter(family)
+    tokenizer, answers, losses = AutoTokenizer.from_pretrained("base"), set(), Collator.losses
+
+    def record(self, examples):
+        answers.update(tokenizer.decode(ids[trained]).removesuffix("<|im_end|>") for ids, trained in examples)
+        return losses(self, examples)
+
+    monkeypatch.setattr(Collator, "losses", record)
+    finetune(config_of(PLAIN * 8, goal=goal, run_format=run_format, eval_fraction=0))
+    assert answers == {"Lima", *["\n</think>\n\nLima"] * closes}
+
+
 def test_option_without_a_switch_warns_and_leaves_the_settings(capsys):
     save_adapter("smollm2")
     assert plan_of(PLAIN, thinking="off").settings == plan_of(PLAIN).settings

@@ -112,7 +112,8 @@ def _show(result: _Result, rows: _Rows, console: Console) -> None:
         total = counted(len(rows.trained) + len(rows.unseen), "row")
         console.say("trained", f"the model was trained on {len(rows.trained):,} of these {total}")
     if result.scores:
-        unseen.show(result.scores, result.kind, console, "unseen" if rows.trained else "scores")
+        is_unseen = rows.trained and result.kind != "passages"  # whose answers were all trained
+        unseen.show(result.scores, result.kind, console, "unseen" if is_unseen else "scores")
     if winner := unseen.winner(result.scores, result.kind):
         remedy = f". {unseen.EMBEDDING_ADVICE}" * (winner is result.scores.get("cosine"))
         console.say("note", f"the model scores below this one: {winner.name}{remedy}")

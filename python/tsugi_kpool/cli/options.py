@@ -208,7 +208,7 @@ def add_evaluate(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--against", metavar="URL", help="URL of an OpenAI-compatible server")
     parser.add_argument("--max-rows", type=positive, metavar="N", help="evaluate a fixed sample of the rows")
     parser.add_argument("--json", action="store_true", help=JSON_HELP)
-    add_config_options(parser, (*DATA_OPTIONS, "assistant", *MODEL_OPTIONS))
+    add_config_options(parser, (*DATA_OPTIONS, "assistant", "keep_personal_data", *MODEL_OPTIONS))
 
 
 @command(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from .dialogue import check_dialogue, examples_of_dialogue
-from .dialogue.files import read_file, read_folder
+from .dialogue.files import is_archive, read_archive, read_file, read_folder
 from .dialogue.notice import Watcher
 from .dialogue.records import NAMES as DIALOGUE_FIELDS
 from .dialogue.records import RecordColumns, read_records
@@ -23,7 +23,7 @@ from .rows.dialects import translate
 from .rows.fields import UnknownLayout, as_option, listed
 from .rows.formats import CURRENT, FORMATS
 from .rows.layouts import STORED, Example, marking_pair, to_example, to_prompt, trained_turns, unmarked
-from .rows.messages import MEDIA, as_answer
+from .rows.messages import MEDIA, as_answer, is_media
 from .rows.report import DataError, Report, SkipRow, Unrecognized, shorten
 from .rows.suggestions import input_choices, suggesting
 from .rows.targets.column import stored_number
@@ -38,7 +38,6 @@ Source = str | os.PathLike[str] | Iterable[Any]
 _MAX_IGNORED = 100
 #: The rows from whose values other columns are suggested.
 _SAMPLE_ROWS = 200
-_MEDIA_COLUMN = re.compile(r"(image|img|audio|video)s?(_(url|path|file)s?)?")
 #: The tables that ship in the package, so that the manual's examples need no file. A language model wrote them.
 BUILTIN = "builtin:faq"
 _BUILTIN_FILES = {BUILTIN: "faq.csv", "builtin:inbox": "inbox.csv", "builtin:bookings": "bookings.jsonl"}
@@ -56,6 +55,7 @@ def read_examples(
     convert: Callable[[dict[str, Any]], Example] | None = None,
     is_legacy: bool = False,
     assistant: str | None = None,
+    keep_personal_data: bool = False,
 ) -> Iterator[tuple[str, Example]]:
     """Yield the location and the content of each example, as ``{"messages": [...]}`` or ``{"text": ...}``.
 
@@ -70,11 +70,13 @@ def read_examples(
         convert: Builds an example from a row's fields, in place of the usual rules.
         is_legacy: Read as the release did that wrote folders of format 2, without later layouts and corrections.
         assistant: Read the source as dialogue, in which this speaker is the assistant.
+        keep_personal_data: Leave the numbers, mail addresses and locations in dialogue unmasked.
 
     Raises:
         DataError: The data is invalid or ambiguous, or has no examples.
     """
-    sources = Sources(Columns(columns or {}, FORMATS[2] if is_legacy else CURRENT), report, encoding, split)
+    matcher = Columns(columns or {}, FORMATS[2] if is_legacy else CURRENT)
+    sources = Sources(matcher, report, encoding, split, keeps_personal_data=keep_personal_data)
     for where, example in examples_of(source, sources, config, exclude, convert, assistant):
         yield where, unmarked(example)
 
@@ -90,7 +92,8 @@ def examples_of(
     """Like :func:`read_examples`, but with ``layouts.PAIR`` in the examples that have two texts."""
     name, report, columns = name_of(source), sources.report, sources.columns
     if assistant is not None or "speaker" in columns.given:
-        yield from examples_of_dialogue(name, _utterances(source, sources, config, exclude), assistant, report)
+        utterances = _utterances(source, sources, config, exclude)
+        yield from examples_of_dialogue(name, utterances, assistant, report, sources.keeps_personal_data)
         return
     if unused := columns.given.keys() & {"time", "thread"}:
         raise DataError(f"--columns has {min(unused)}, which is a field of dialogue. Also pass --assistant SPEAKER")
@@ -105,7 +108,8 @@ def examples_of(
         check_dialogue(name, lambda: _utterances(source, quiet, config, exclude), error, bool(report.layouts))
 
     list(report.pop_remarks())  # which are about the other reading
-    yield from examples_of_dialogue(name, _utterances(source, sources, config, exclude), None, report)
+    utterances = _utterances(source, sources, config, exclude)
+    yield from examples_of_dialogue(name, utterances, None, report, sources.keeps_personal_data)
 
 
 def _utterances(source: Source, sources: Sources, config: str | None, exclude: Path | None) -> list[Utterance]:
@@ -118,7 +122,7 @@ def _utterances(source: Source, sources: Sources, config: str | None, exclude: P
     if path and path.is_dir():
         return list(read_folder(path, exclude, sources, chosen))
     if path and path.is_file():
-        return read_file(path, sources, chosen)
+        return (read_archive if is_archive(path) else read_file)(path, sources, chosen)
     return read_records(_rows(source, sources, config, exclude), chosen, sources.report)
 
 
@@ -313,7 +317,7 @@ def _check_other_columns(others: Mapping[str, Any], layout: str) -> str | None:
     remark = None
     for name, value in others.items():
         key = normalize(name)
-        if _MEDIA_COLUMN.fullmatch(key) and not (is_blank(value) or (isinstance(value, str) and value == "[]")):
+        if is_media(key, value):
             raise SkipRow(f"{MEDIA}; remove the column {name!r} to train on the text alone")
         if key in ("label", "kto_tag") and layout != "text" and as_flag(value) is False:
             if str(value).strip().lower() == "false" or key == "kto_tag" or layout == "prompt/completion":

@@ -111,6 +111,8 @@ class FinetuneConfig:
     base: str | None = _option(None, "model", "the base model of an adapter or of the run to resume, if it has moved or was replaced (default: the recorded one)", str, "MODEL")
     thinking: str | None = _option(None, "model", "the mode of thinking for answers without reasoning, if the chat template has a switch (default: off in training, and later as trained)", choices=("on", "off"))
     assistant: str | None = _option(None, "data", "read DATA as dialogue, such as a chat export, and train the messages of this speaker", str, "SPEAKER")
+    keep_personal_data: bool = _option(False, "data", "train the card, account and phone numbers, mail addresses and locations in dialogue, instead of masking them")
+    hub_public: bool = _option(False, "", "let --push-to-hub create a public repository, and upload an adapter of dialogue to one")
     # fmt: on
 
     def __post_init__(self) -> None:
@@ -124,6 +126,8 @@ class FinetuneConfig:
                 raise ValueError(f"{field.name}: {error}") from None
         if self.gguf not in (None, "none"):
             object.__setattr__(self, "merge", True)
+        if self.hub_public and not self.push_to_hub:
+            raise ValueError("hub_public needs push_to_hub, which names the repository")
         if self.keep_best and self.eval_fraction == 0 and self.eval_data is None:
             raise ValueError("keep_best needs held-out data, but eval_fraction is 0")
         if self.global_batch_size and self.per_device_train_batch_size:

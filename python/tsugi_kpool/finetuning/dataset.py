@@ -54,7 +54,9 @@ class Examples:
             columns: Columns = TrainedColumns(Columns, chosen, trained)
         else:
             columns = Columns(chosen, self.format, for_encoder=column is not None)
-        sources = Sources(columns, self.report, config.encoding, split, config.goal == "answer")
+        sources = Sources(
+            columns, self.report, config.encoding, split, config.goal == "answer", config.keep_personal_data
+        )
         convert = to_earlier_example if self.format.is_identified_by_tokens else None
         examples = examples_of(source, sources, config.dataset_config, Path(config.out), convert, config.assistant)
         if config.goal == "answer":
@@ -73,6 +75,8 @@ class Examples:
                 _count(toolsets, json.dumps(example["tools"]))
         #: A hash of the content, which depends neither on the file's format nor on the model.
         self.digest = digest.hexdigest()
+        #: Those of a resumed run whose rows these replace; see ``planning/earlier_rows.py``.
+        self.earlier_settings: dict[str, object] = {}
         #: The system prompt and the tools of most conversations, if they have any.
         self.system = _of_most(systems, self.count - self.texts)
         self.tools = json.loads(_of_most(toolsets, self.count - self.texts) or "null")

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ..util import system
+from ..util.private_files import private
 from .errors import FinetuneError
 
 #: With less free space, a failure is put down to the disk.
@@ -89,10 +90,11 @@ def delete_staged(folder: Path) -> None:
         shutil.rmtree(staging, ignore_errors=True)
 
 
-def write_whole(file: Path, data: bytes) -> None:
+def write_whole(file: Path, data: bytes, is_private: bool = False) -> None:
     """Replace a file, or leave it as it was."""
     with staged(file.parent) as staging:
-        (staging / file.name).write_bytes(data)
+        new = staging / file.name
+        (private(new) if is_private else new).write_bytes(data)
 
 
 def damage_of(file: Path) -> str | None:

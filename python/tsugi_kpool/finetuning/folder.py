@@ -14,6 +14,7 @@ from ..data.examples import is_named
 from ..data.rows.formats import FORMATS
 from ..data.rows.targets.column import PROBLEM_TYPES, Target
 from ..data.rows.trained import Trained
+from ..util.private_files import private
 from ..util.texts import other_setting
 from .config import CONFIG_HEADER, RUN_FORMAT, FinetuneConfig
 from .dataset import Examples
@@ -22,10 +23,13 @@ from .errors import FinetuneError
 
 SETTINGS, RUN = "train_settings.json", "elastic_run.json"
 CONFIG, RESULTS = "train_config.yaml", "train_results.json"
+QUESTIONS = "questions.csv"
 #: What was measured on the untrained model.
 MEASURED = "train_start.json"
 #: Beside an adapter or a merged model: the system prompt and the template's variables that it was trained with.
 CHAT_SETTINGS = "chat_settings.json"
+#: The key in that file of a model that has learned people's messages.
+FROM_DIALOGUE = "from dialogue"
 CHAT_TEMPLATE = "chat_template.jinja"
 #: Beside a classifier: its ``id2label`` and ``label2id``. If they were in a config.json, transformers would take an
 #: adapter's folder for a whole model.
@@ -155,30 +159,46 @@ def note_success(out: Path) -> None:
 
 
 def write_config(config: FinetuneConfig, examples: Examples, held_out: Examples | None, as_table: bool = False) -> None:
-    """Write the config that repeats the run from any directory. Rows that came from memory are saved beside it."""
+    """Write the config that repeats the run from any directory. Rows that came from memory are saved beside it.
+
+    People's messages are never saved, so the config lacks those.
+    """
     import yaml
 
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(config)}
-    if not is_named(config.data) or (held_out and not is_named(values["eval_data"])):
+    # The coordinator's address contains its key, and the others should not happen again unasked.
+    omitted = {"coordinator", "overwrite", "push_to_hub", "hub_public"}
+    sources = {"data": examples, **({"eval_data": held_out} if held_out else {})}
+    in_memory = {name: rows for name, rows in sources.items() if not is_named(values[name])}
+    if any(rows.report.is_private for rows in sources.values()):
+        for name, rows in in_memory.items():
+            values[name] = None if rows.report.is_private else _save_rows(rows, Path(config.out), name, None)
+        omitted |= {name for name in in_memory if values[name] is None}
+    elif in_memory:
         as_table = as_table and not (held_out and held_out.table_columns() is None)
         values["columns"] = examples.table_columns() if as_table else None
         values["assistant"] = None
         if examples.target:  # the saved answers have lost their units and separators
             values["problem_type"] = PROBLEM_TYPES[examples.target.kind]
-        for name, rows in {"data": examples, **({"eval_data": held_out} if held_out else {})}.items():
-            values[name] = Path(config.out, f"train_{name}.jsonl")
-            with values[name].open("w", encoding="utf-8", newline="\n") as file:
-                if values["columns"]:
-                    rows.write_table(file, values["columns"])
-                else:
-                    rows.write_json_lines(file)
+        for name, rows in sources.items():
+            values[name] = _save_rows(rows, Path(config.out), name, values["columns"])
+
     for name in ("model", "base", "data", "out", "eval_data", "chat_template", "diagnostics_dir"):
         if values[name] and os.path.exists(path := os.path.expanduser(values[name])):
             values[name] = os.path.abspath(path)
-    # The coordinator's address contains its key, and the other two should not happen again unasked.
-    kept = {name: value for name, value in values.items() if name not in ("coordinator", "overwrite", "push_to_hub")}
+    kept = {name: value for name, value in values.items() if name not in omitted}
     text = yaml.safe_dump(json.loads(json.dumps(kept)), sort_keys=False, allow_unicode=True)
     write_whole(Path(config.out, CONFIG), f"{CONFIG_HEADER}\n{text}".encode())
+
+
+def _save_rows(rows: Examples, out: Path, name: str, columns: Mapping[str, str] | None) -> Path:
+    path = private(out / f"train_{name}.jsonl")
+    with path.open("w", encoding="utf-8", newline="\n") as file:
+        if columns:
+            rows.write_table(file, columns)
+        else:
+            rows.write_json_lines(file)
+    return path
 
 
 def has_run(out: Path) -> bool:

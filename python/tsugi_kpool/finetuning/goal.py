@@ -82,6 +82,8 @@ def read_content(examples: Examples, goal: str | None = None) -> Content:
     """Describe the rows. ``goal`` is the user's choice."""
     if goal == "answer":
         return Content("passages", 1.0, "of --goal", is_guess=False, passages=len(answers_of(examples)))
+    if examples.report.is_private and examples.format.generalizes_dialogue:
+        return Content("text", 0.0, "the rows are people's messages").with_goal(goal)
 
     rows = sample_rows(range(examples.count), _SAMPLE)
     pairs, is_plain = list[Pair](), True

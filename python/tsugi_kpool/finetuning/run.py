@@ -72,7 +72,9 @@ def _run(
     out = Path(given.out)
     folders = OutputFolders(out, given.save_on_each_node)
     args = build_arguments(plan, folders.saves_results)
-    repository = hub.create(given.push_to_hub) if given.push_to_hub and args.process_index == 0 else None
+    repository = None
+    if given.push_to_hub and args.process_index == 0:
+        repository = hub.create(given.push_to_hub, given.hub_public, plan.is_from_dialogue)
 
     claim = folders.claim(plan.settings, plan.steps, given.overwrite)
     with claim, explaining_failures(out, resume), explaining_full_disk(out), fast_matmuls(), windows.at_full_speed():
@@ -101,6 +103,7 @@ def _run(
             reporter.finish(trainer, result)
         hub.write_card(result, plan, repository)
         console.say("saved", f"adapter in {out}, plot in {out / 'loss.png'}")
+        console.say("to share", _what_to_share(plan, saved))
 
         commands = _next_commands(plan, out)
         if given.merge:
@@ -150,6 +153,12 @@ def _with_gguf_adapter(plan: Plan) -> Plan:
 
     source = dataclasses.replace(plan.source, adapter=str(plan.config.out))
     return dataclasses.replace(plan, convert_adapter=functools.partial(convert_in_place, source))
+
+
+def _what_to_share(plan: Plan, saved: list[str]) -> str:
+    names = sorted({*hub.shareable(saved)}, key=str.lower)
+    caution = ". The adapter itself can repeat messages that it has learned" * plan.is_from_dialogue
+    return f"only {', '.join(names)}. The other files hold your rows or local paths{caution}"
 
 
 def _next_commands(plan: Plan, out: Path) -> list[str]:

@@ -51,7 +51,7 @@ factor = read_number("number of at least 1", lambda value: value >= 1)
 share = read_number("number from 0 to 1", lambda value: 0 <= value <= 1)
 fraction = read_number("number in [0, 1)", lambda value: 0 <= value < 1)
 seed = read_number("whole number from 0 to 2^32 - 1", lambda value: 0 <= value < 2**32, int)
-run_format = read_number("format from 1 to 6", lambda value: 1 <= value <= 6, int)
+run_format = read_number("format from 1 to 7", lambda value: 1 <= value <= 7, int)
 length = read_number("whole number of at least 2", lambda value: 2 <= value < 2**31, int)
 
 

@@ -64,9 +64,15 @@ def test_tokenize_reports_what_it_cuts_and_rejects():
         tokenized(CHAT, TEMPLATE.replace("in messages", "in messages if m.role != 'system'"))
 
 
-def test_long_conversation_is_truncated_or_skipped():
-    assert trained_runs(CHAT, max_length=11) == (["é"], "truncated 1 row: longer than --max-length 11 (line 1)")
-    assert trained_runs(CHAT, max_length=9) == (
+def test_long_conversation_is_split_between_exchanges():
+    runs, remarks = trained_runs(CHAT, max_length=14)
+    assert runs == trained_runs(CHAT)[0] and remarks == "split 1 conversation: longer than --max-length 14 (line 1)"
+
+
+def test_long_exchange_is_truncated_or_skipped():
+    exchange = {"messages": CHAT["messages"][:3]}
+    assert trained_runs(exchange, max_length=11) == (["é"], "truncated 1 row: longer than --max-length 11 (line 1)")
+    assert trained_runs(exchange, max_length=9) == (
         [],
         "skipped 1 row: truncated before the answer by --max-length 9 (line 1)",
     )

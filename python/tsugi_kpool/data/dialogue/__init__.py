@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator, Sequence
 from ..files.tables import NoHeader
 from ..rows.fields import UnknownLayout
 from ..rows.layouts import Example
-from ..rows.messages import UnknownRole
+from ..rows.messages import MEDIA, UnknownRole
 from ..rows.report import DataError, Report, Unrecognized, counted
 from .conversations import PAUSE, conversations_of, without_pauses
-from .utterances import Speakers, Utterance
+from .masks import masked
+from .utterances import Speakers, Utterance, is_private
 
 
 class UnknownSpeaker(DataError):
@@ -16,10 +17,12 @@ class UnknownSpeaker(DataError):
 
 
 def examples_of_dialogue(
-    name: str, utterances: Sequence[Utterance], chosen: str | None, report: Report
+    name: str, utterances: Sequence[Utterance], chosen: str | None, report: Report, keeps_personal_data: bool
 ) -> Iterator[tuple[str, Example]]:
     """Yield the conversations in which the ``chosen`` speaker is the assistant. Roles need no choice."""
     speakers = Speakers(utterances)
+    if not speakers.counts and report.has_cause(MEDIA):
+        raise DataError("; ".join([f"{name} has no examples", *report.pop_remarks()]))
     if not speakers.counts:
         raise UnknownSpeaker(
             f"{name} has no dialogue: expected a chat export, lines such as 'Name: text', or a table with a speaker "
@@ -37,6 +40,10 @@ def examples_of_dialogue(
     if next(conversations_of(utterances, assistant, Report()), None) is None:
         report.warn(f"{assistant!r} never replies within {PAUSE // 3600} hours, so pauses do not end conversations")
         utterances = without_pauses(utterances)
+    report.is_private, report.has_corrected_reader = is_private(utterances), True
+    if report.is_private and not keeps_personal_data:
+        utterances = [each._replace(text=masked(each.text, each.where, report)) for each in utterances]
+
     for row in conversations_of(utterances, assistant, report):
         report.layouts["dialogue"] += 1
         yield row

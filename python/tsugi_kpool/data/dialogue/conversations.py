@@ -12,7 +12,7 @@ from .utterances import Utterance, in_order
 
 #: The seconds of silence after which a new conversation begins.
 PAUSE = 2 * 3600
-#: A conversation is split between exchanges at this many characters, so that it fits any model. A turn's markup counts.
+#: A row ends between exchanges at this many characters, so that some rows can be held out. A turn's markup counts.
 MAX_CHARACTERS, _MARKUP = 4000, 20
 
 

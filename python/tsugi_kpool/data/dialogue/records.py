@@ -3,12 +3,13 @@
 import contextlib
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from ..files.arrow import Row
 from ..rows.columns import Columns, Layout
 from ..rows.fields import Field, UnknownLayout, listed, normalize
+from ..rows.messages import MEDIA, MEDIA_NAME, is_media
 from ..rows.report import DataError, Report
 from ..rows.values import is_blank, parsed
 from .prefixes import read_prefixed
@@ -19,7 +20,8 @@ Record = Mapping[str, object]
 
 #: The names of each field, with the best first.
 NAMES = {
-    "speaker": "user_profile speaker role from sender sender_name author character talker username user name who",
+    "speaker": "user_profile speaker role from sender sender_name sendername author character talker username user "
+    "name who",
     "text": "text content message line utterance msg body value dialogue dialog sentence",
     "time": "date_unixtime timestamp_ms timestamp ts datetime created_at create_time createtime date time",
     "thread": "thread_ts conversation_id conversationid thread thread_id chat_id dialogue_id dialog_id session_id "
@@ -32,6 +34,13 @@ _TREES = ("mapping", "chats", "intents")
 #: What people have written, as opposed to joins, calls and pins: Discord's types, and Slack's subtypes.
 _DISCORD_TYPES = ("Default", "Reply")
 _SLACK_SUBTYPES = (None, "thread_broadcast", "file_share", "me_message", "bot_message")
+#: Messenger writes these in place of a message, and has no key for them.
+_MESSENGER_NOTICE = re.compile(
+    r"Reacted .{1,20} to your message|Liked a message|.{1,80} (sent (an attachment|a (live )?location|a photo)|"
+    r"(created|voted for .{1,200} in|removed .{1,200} in) (a|the) poll.*|pinned a message|unsent a message)\.?"
+)
+#: The keys under which exports list a message's files.
+_ATTACHMENTS = ("photo", "photos", "file", "files", "attachments", "videos", "audio_files", "gifs", "media")
 
 
 class RecordColumns(Columns):
@@ -50,8 +59,16 @@ def read_records(rows: Iterable[Row], chosen: Mapping[str, str], report: Report)
     """Return the utterances of one file. ``chosen`` has the user's names of the fields."""
     utterances, stamps, keys = list[Utterance](), list[str](), dict[str, None]()
     for number, (where, names, values) in enumerate(rows):
-        for place, record, thread in _of_row(where, _normalized(zip(names, values)), chosen, f"{where} {number}"):
-            utterances.append(_utterance(place, record, chosen, thread))
+        row = _normalized(zip(names, values))
+        messages = _of_row(where, row, chosen, f"{where} {number}")
+        if _is_about_media(row, [record for _, record, _ in messages], chosen):
+            report.add("skipped", "row", MEDIA, where)
+            continue
+
+        for place, record, thread in messages:
+            utterances.append(_utterance(place, record, chosen, thread)._replace(is_public="intents" in row))
+            if utterances[-1].text and any(record.get(key) for key in _ATTACHMENTS):
+                report.add("ignored", "attachment", "only the text beside it is trained", place)
             stamps.append(_stamp_of(record, chosen))
             keys |= dict.fromkeys(record)
 
@@ -92,6 +109,15 @@ def _of_row(where: str, row: Record, chosen: Mapping[str, str], own: str) -> lis
     key = _names_of("text", chosen)[0]
     found = read_prefixed(lines, own)
     return [(where, {"speaker": each.speaker, key: each.text}, each.thread) for each in found] or [(where, row, own)]
+
+
+def _is_about_media(row: Record, records: Sequence[Record], chosen: Mapping[str, str]) -> bool:
+    """Return whether a row is for a model that sees or hears. An export's picture is only that of its group."""
+    if any(_field(record, "time", chosen) for record in records):
+        return False
+    parts = (part for record in records for part in _records(_field(record, "text", chosen)))
+    has_part = any(MEDIA_NAME.fullmatch(str(part.get("type"))) for part in parts)
+    return has_part or any(is_media(name, value) for each in (row, *records) for name, value in each.items())
 
 
 def _threads_in(row: Record) -> Iterator[list[Record]]:
@@ -149,7 +175,7 @@ def _utterance(where: str, record: Record, chosen: Mapping[str, str], thread: st
         text = text.replace("&lt;", "<").replace("&gt;", ">").replace("&amp;", "&")
 
     thread += f" {_text_of(_field(record, 'thread', chosen))}"
-    return Utterance(where, speaker, "" if _is_notice(record) else text, None, thread)
+    return Utterance(where, speaker, "" if _is_notice(record, text) else text, None, thread)
 
 
 def _stamp_of(record: Record, chosen: Mapping[str, str]) -> str:
@@ -167,10 +193,20 @@ def _field(record: Record, field: str, chosen: Mapping[str, str]) -> object:
     return next((value for value in values if not is_blank(value)), None)
 
 
-def _is_notice(record: Record) -> bool:
+def _is_notice(record: Record, text: str) -> bool:
     is_discord = isinstance(record.get("author"), dict) and record.get("type", "Default") not in _DISCORD_TYPES
     is_slack = "ts" in record and record.get("subtype") not in _SLACK_SUBTYPES
-    return is_discord or is_slack or record.get("type") == "service"
+    is_marked = record.get("type") == "service" or any(key in record for key in ("forwarded_from", "via_bot"))
+    is_messenger = "sender_name" in record or "sendername" in record
+    return is_discord or is_slack or is_marked or (is_messenger and _is_messengers_notice(record, text))
+
+
+def _is_messengers_notice(record: Record, text: str) -> bool:
+    """A shared link is the sender's own message only if the text has it."""
+    is_shared = "share" in record and str(_record(record["share"]).get("link")) not in text
+    is_unsent = record.get("is_unsent") or record.get("isunsent")
+    is_event = "call_duration" in record or "users" in record
+    return bool(is_shared or is_unsent or is_event or _MESSENGER_NOTICE.fullmatch(text))
 
 
 def _name_of(speaker: object) -> str:

@@ -12,6 +12,8 @@ from ..rows.report import shorten
 #: The speakers whose names say what they are.
 USERS = {"user", "human", "prompter", "q", "question", "instruction", "input", "prompt"}
 ASSISTANTS = {"assistant", "gpt", "chatgpt", "bot", "model", "ai", "a", "answer", "response", "output"}
+#: Nobody in a chat has these names.
+_ASKERS = {"q", "question", "instruction"}
 _LISTED = 8
 
 
@@ -24,6 +26,8 @@ class Utterance(NamedTuple):
     time: float | None = None
     #: Utterances of different threads are never in one conversation.
     thread: str = ""
+    #: Whether it is from a list of questions and answers that were written for everyone.
+    is_public: bool = False
 
 
 def in_order(utterances: Sequence[Utterance]) -> Sequence[Utterance]:
@@ -36,6 +40,13 @@ def named_assistant(names: Collection[str]) -> str | None:
     """Return the assistant, if the names of the speakers are roles."""
     assistants = [name for name in names if normalize(name) in ASSISTANTS]
     return assistants[0] if len(assistants) == 1 and any(normalize(name) in USERS for name in names) else None
+
+
+def is_private(utterances: Sequence[Utterance]) -> bool:
+    """Return False for a FAQ or a chatbot's intents, which only have the form of a dialogue."""
+    speakers = {each.speaker for each in utterances if each.speaker}
+    is_faq = named_assistant(speakers) is not None and any(normalize(name) in _ASKERS for name in speakers)
+    return not (is_faq or all(each.is_public for each in utterances))
 
 
 class Speakers:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from ..rows.report import MAX_ROW, TOO_LONG, DataError, Report, require
+from ..rows.report import MAX_ROW, TOO_LONG, DataError, Report, Unrecognized, require
 
 _CHUNK = 2**16
 _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
@@ -18,25 +18,12 @@ _ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 _COMPRESSED = {b"\x1f\x8b": "gzip", b"\xfd7zXZ": "lzma", b"\x28\xb5\x2f\xfd": _ZSTD, b"\x50\x2a\x4d\x18": _ZSTD}
 #: The first bytes of files that are not text.
 _BINARY = {
-    b"PK\x03\x04": "an OpenDocument, PowerPoint or ZIP file. Save it as .docx, .xlsx, PDF or CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "an old or encrypted Excel or Word file. Save it as .xlsx or .docx, without a password",
     b"BZh91AY": "a bzip2 file. Unpack it",
     b"%PDF-": "a compressed PDF file. Unpack it",
     b"{\\rtf": "an RTF file. Save it as plain text",
     b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
 }
-_CODE_PAGES = [*(f"cp{page}" for page in (*range(1250, 1258), 932, 949, 950)), "gb18030", "euc_jp", "koi8_r"]
-#: The fewest bytes above 127 from which one of these is guessed.
-_MIN_EVIDENCE = 40
-#: Accented letters, typographic punctuation and emoji in UTF-8.
-_UTF8 = re.compile(rb"[\xc2\xc3][\x80-\xbf]|\xe2\x80[\x90-\xa6]|\xf0\x9f")
-#: What other code pages look like when they are decoded as Windows-1252.
-_NOT_WESTERN = re.compile(
-    r"[\ufffd¤¦¨¯¸ƒˆ˜]"  # undefined or hardly used
-    r"|[À-ÿ]{4}|(?<![A-Za-zÀ-ÿ])[À-ÿ]{3}(?![A-Za-z])|[^\x00-\x7f\xa0…–—•]{5}"  # other scripts
-    r"|[a-z][À-ÖØ-ÞŠŒŽŸ‚„†‡‰‹]"  # Mac Roman and DOS accents
-    r"|[A-Za-z][¡-¬±-³¶¹-¿”][a-z]"  # a symbol inside a word
-)
 
 
 def open_binary(path: Path) -> IO[bytes]:
@@ -60,13 +47,18 @@ def open_text(path: Path, encoding: str) -> IO[str]:
 def find_encoding(path: Path, given: str | None, report: Report) -> str:
     """Return an encoding in which the whole file is valid.
 
-    Unicode is recognized. Other files are in the ``given`` encoding, or else in a guessed one, which is reported.
+    Unicode is recognized. Other files are in the ``given`` encoding, or else in the one that chardet names.
     """
     with open_binary(path) as file:
         start = file.read(_CHUNK)
     for magic, kind in _BINARY.items():
         if start.startswith(magic):
             raise DataError(f"{path} is {kind}")
+    if start.startswith(b"PK\x03\x04"):  # which may be the export of a chat
+        raise Unrecognized(
+            f"{path} is an OpenDocument, PowerPoint or ZIP file. Save it as .docx, .xlsx, PDF or CSV, or unpack it"
+        )
+
     encoding = json.detect_encoding(start)
     line = _first_invalid_line(path, encoding)
     if line is None:
@@ -76,12 +68,13 @@ def find_encoding(path: Path, given: str | None, report: Report) -> str:
             return given
         raise DataError(f"{path}, line {line}: not valid in --encoding {given}")
     _first_invalid_line(path, "latin-1")  # reads to the end, and so refuses an endless row before the slow guess
-    guess = _guess_code_page(path) if encoding == "utf-8" else None
+    guess = _code_page_of(path) if encoding == "utf-8" else None
     if guess is not None and _first_invalid_line(path, guess) is None:
         with open_text(path, guess) as text:
             pieces = iter(lambda: text.readline(_CHUNK), "")
             word = next(match[0] for piece in pieces if (match := re.search(r"\w{0,9}[^\x00-\x7f]\w{0,9}", piece)))
         report.add("decoded", "file", f"not Unicode, so {guess} is assumed; see --encoding", f"{path}: {word!r}")
+        report.has_corrected_reader = True
         return guess
     raise DataError(
         f"{path}, line {line}: not valid {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8, or pass its "
@@ -117,28 +110,21 @@ def _first_invalid_line(path: Path, encoding: str) -> int | None:
     return None
 
 
-def _guess_code_page(path: Path) -> str | None:
-    """Return the code page that the file clearly is in, or None. A file that is partly UTF-8 is in none."""
-    sample, is_western, lines, utf8_lines = b"", True, 0, 0
+def _code_page_of(path: Path) -> str | None:
+    """Ask chardet about the lines that are not ASCII. A file that is partly UTF-8 is damaged, and has no code page."""
+    sample, lines, utf8_lines = b"", 0, 0
     with open_binary(path) as file:
         while line := file.readline(_CHUNK):
-            if line.isascii():
-                continue
-            sample += line if len(sample) < _CHUNK else b""
-            lines, utf8_lines = lines + 1, utf8_lines + ("\ufffd" not in line.decode(errors="replace"))
-            if is_western and (_UTF8.search(line) or _NOT_WESTERN.search(line.decode("cp1252", "replace"))):
-                is_western = False
-    if is_western and not utf8_lines:
-        return "cp1252"
-    if utf8_lines > lines / 20 or sum(byte > 127 for byte in sample) < _MIN_EVIDENCE:
+            if not line.isascii():
+                sample += line if len(sample) < _CHUNK else b""
+                lines += 1
+                utf8_lines += "\ufffd" not in line.decode(errors="replace")
+    if utf8_lines > lines / 20:
         return None
-    try:
-        from charset_normalizer import from_bytes
-    except ImportError:
-        return None
-    matches = list(from_bytes(sample, cp_isolation=_CODE_PAGES))
-    if not matches or matches[0].chaos > 0.05:
-        return None
-    best, *others = matches
-    is_clear = all(other.chaos > best.chaos + 0.03 or other.coherence < best.coherence - 0.2 for other in others)
-    return best.encoding if is_clear else None
+
+    chardet = require("chardet", "files that are not Unicode")
+    in_use = chardet.EncodingEra.MODERN_WEB | chardet.EncodingEra.LEGACY_MAC  # as Windows and macOS save files
+    found = chardet.detect(
+        sample, encoding_era=in_use, prefer_superset=True, compat_names=False, no_match_encoding=None
+    )
+    return cast(str | None, found["encoding"])

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from ...util import system
+from ...util.private_files import private
 from ..rows.json_values import Number
 from ..rows.values import WorkbookCell
 from .spreadsheets import write_csv, write_workbook
@@ -25,7 +26,7 @@ def write_rows(file: Path, names: Sequence[str], rows: Iterable[Mapping[str, obj
     cells = itertools.chain[Sequence[object]]([names], ([convert(row.get(name)) for name in names] for row in rows))
     try:
         if suffix == ".jsonl":
-            with partial.open("w", encoding="utf-8", errors="backslashreplace", newline="") as text:
+            with private(partial).open("w", encoding="utf-8", errors="backslashreplace", newline="") as text:
                 text.writelines(f"{_json(row)}\n" for row in rows)
         elif suffix == ".xlsx":
             write_workbook(partial, cells)

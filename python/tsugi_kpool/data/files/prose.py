@@ -11,6 +11,21 @@ from .folders import is_prose
 _PASSAGE = 1500
 
 
+def read_whole(lines: Iterable[tuple[str, str]]) -> Iterator[Row]:
+    """Cut only before a paragraph that is not indented, so that the rows can be joined to the document again."""
+    passage, start, length = list[str](), "", 0
+    for where, line in lines:
+        line = line.rstrip("\0\n").rstrip()
+        if length >= _PASSAGE and line[:1].strip() and not passage[-1]:
+            yield start, ("text",), [Cell("\n".join(passage))]
+            passage, length = [], 0
+        start = start if length else where
+        passage.append(line)
+        length += len(line)
+    if length:
+        yield start, ("text",), [Cell("\n".join(passage))]
+
+
 def read_passages(lines: Iterable[tuple[str, str]]) -> Iterator[Row]:
     passage = start = ""
     for where, line in lines:
@@ -30,8 +45,3 @@ def document_of(where: str) -> str:
     """Return the name of the document from which a passage is. A row of a table is a document of its own."""
     name = where.rpartition(", ")[0]
     return name if is_prose(Path(name)) else where
-
-
-def continues(passage: str) -> bool:
-    """Return whether a passage was cut within a paragraph."""
-    return len(passage) >= 2 * _PASSAGE - 2 and not passage.endswith((".", "!", "?", "。"))

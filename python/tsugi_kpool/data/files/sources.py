@@ -18,7 +18,7 @@ from .arrow import Row
 from .decoding import find_encoding, lines_of, open_binary, open_text
 from .json_files import looks_like_json, read_json
 from .left_out import check_share, unsupported
-from .prose import read_passages
+from .prose import read_passages, read_whole
 from .tables import HEADER_LINES, Header, NoHeader, find_header, is_unquoted, read_table
 from .workbooks import is_workbook, read_workbook
 
@@ -33,6 +33,7 @@ class Sources:
     split: str = "train"
     #: For ``--goal answer``, which reads a folder's documents beside its tables, and its own table of questions.
     is_for_answers: bool = False
+    keeps_personal_data: bool = False
 
     def folder(self, folder: Path, exclude: Path | None) -> Iterator[Row]:
         """Read the data files of the split, in the order of their names."""
@@ -140,7 +141,7 @@ class Sources:
     def _prose(self, lines: Iterable[tuple[str, str]]) -> Iterator[Row]:
         if self.columns.is_for_prompts:
             return ((where, ("text",), [Cell(line.rstrip("\n"))]) for where, line in lines)
-        return read_passages(lines)
+        return read_whole(lines) if self.is_for_answers else read_passages(lines)
 
     def _structured(self, file: IO[str], name: str, kind: str | None, start: str) -> Iterator[Row] | None:
         """Return the rows of a JSON file or a table, or None if the file is neither."""

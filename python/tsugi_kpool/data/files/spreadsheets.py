@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from ...util.private_files import private
 from ..rows.fields import FAILURE_COLUMNS
 from ..rows.report import DataError, require
 from ..rows.values import CsvCell, WorkbookCell
@@ -43,7 +44,7 @@ def is_escaped(names: Sequence[str]) -> bool:
 
 def write_csv(path: Path, rows: Iterable[Sequence[object]], delimiter: str = ",") -> None:
     """Write UTF-8 with the byte order mark that Excel needs."""
-    with path.open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file:
+    with private(path).open("w", encoding="utf-8-sig", errors="backslashreplace", newline="") as file:
         writer = csv.writer(file, delimiter=delimiter)
         writer.writerows([escape(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
 
@@ -73,4 +74,4 @@ def write_workbook(path: Path, rows: Iterable[Sequence[object]]) -> None:
 
     for row in rows:
         sheet.append([*map(cell_of, row)])
-    workbook.save(path)
+    workbook.save(private(path))

@@ -3,7 +3,7 @@
 import itertools
 from collections.abc import Iterable, Iterator
 
-from ..files.prose import continues, document_of
+from ..files.prose import document_of
 from ..rows.layouts import Example
 from ..rows.report import Report, counted
 from .passages import passages_of
@@ -25,21 +25,21 @@ def with_questions(examples: Iterable[Located], report: Report) -> Iterator[Loca
             questions = [question for question in asker.questions(passage) if question not in asked]
             asked.update(questions)
             if questions:
-                answered.add(passage.text)
-            elif passage.text not in answered:
+                answered.add(passage.answer)
+            elif passage.answer not in answered:
                 report.add("skipped", "passage", "another one has the same words and headings", passage.where)
-            yield from ((passage.where, _exchange(question, passage.text)) for question in questions)
+            yield from ((passage.where, _exchange(question, passage.answer)) for question in questions)
 
     report.passages = len(answered)
     if answered:
+        report.has_corrected_reader = True
         report.notes[f"{counted(len(asked), 'question')} ask for its {counted(report.passages, 'passage')}"] = None
 
 
 def _lines(texts: Iterable[Located]) -> Iterator[tuple[str, str]]:
     for where, example in texts:
         yield from ((where, line) for line in example["text"].split("\n"))
-        if not continues(example["text"]):
-            yield where, ""
+        yield where, ""
 
 
 def _exchange(question: str, answer: str) -> Example:

@@ -38,15 +38,15 @@ class Asker:
     """Asks for the passages of one document."""
 
     def __init__(self, passages: Sequence[Passage]):
-        #: For each word, the texts of the passages that have it, also in a heading.
+        #: For each word, the answers of the passages that have it, also in a heading.
         self._texts_with: defaultdict[str, set[str]] = defaultdict(set)
         common = total = 0
         for passage in passages:
             words = _WORD.findall(passage.text.lower())
             common += sum(word in _COMMON for word in words if len(word) > 2)
             total += len(words)
-            for word in (*words, *_WORD.findall(" ".join(passage.headings).lower())):
-                self._texts_with[word].add(passage.text)
+            for word in (*words, *_WORD.findall(" ".join([*passage.headings, *passage.context]).lower())):
+                self._texts_with[word].add(passage.answer)
         self._is_english = common > 0.05 * total
 
     def questions(self, passage: Passage) -> list[str]:
@@ -70,7 +70,7 @@ class Asker:
     def _is_distinct(self, words: Sequence[str], passage: Passage) -> bool:
         """Return whether no other passage has all of these words."""
         sets = sorted((self._texts_with[word.lower()] for word in _content(words)), key=len)
-        return bool(sets) and len(sets[0]) <= _MAX_RIVALS and set.intersection(*sets) <= {passage.text}
+        return bool(sets) and len(sets[0]) <= _MAX_RIVALS and set.intersection(*sets) <= {passage.answer}
 
     def _spelled(self, heading: list[str], opening: str, words: list[str]) -> str:
         question = " ".join([opening] * self._is_english + words) + "?"

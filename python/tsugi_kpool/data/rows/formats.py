@@ -30,12 +30,28 @@ class RunFormat:
     chooses_prompts: bool = True
     #: A folder's PDF, Word and HTML files are read, and it is refused if most of its files would be left out.
     reads_documents: bool = True
+    #: Documents, chats and code pages are read as today. Other runs get today's rows too, unless they stored theirs.
+    has_corrected_readers: bool = True
+    #: People's messages are never memorized by default.
+    generalizes_dialogue: bool = True
+    #: A conversation beyond the maximum length is split between exchanges, instead of being truncated.
+    splits_conversations: bool = True
+    #: With thinking off, answers also follow a prompt that opens the reasoning; see ``training/rehearsal.py``.
+    closes_reasoning: bool = True
 
 
-CURRENT = RunFormat(6)
-_FIFTH = replace(CURRENT, number=5, reads_documents=False)
+CURRENT = RunFormat(7)
+_SIXTH = replace(
+    CURRENT,
+    number=6,
+    has_corrected_readers=False,
+    generalizes_dialogue=False,
+    splits_conversations=False,
+    closes_reasoning=False,
+)
+_FIFTH = replace(_SIXTH, number=5, reads_documents=False)
 _FOURTH = replace(_FIFTH, number=4, reads_targets=False, fits_decisions=False, chooses_prompts=False)
 _THIRD = replace(_FOURTH, number=3, reads_text_pairs=False, has_problem_types=False)
 _SECOND = replace(_THIRD, number=2, reads_tasks=False, reads_splits=False, has_goals=False)
 _FIRST = replace(_SECOND, number=1, is_identified_by_tokens=True, adapts_text_class=True, has_batch_per_rank=True)
-FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, CURRENT)}
+FORMATS = {each.number: each for each in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, CURRENT)}

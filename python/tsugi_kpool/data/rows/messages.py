@@ -22,7 +22,8 @@ _ROLES = {
     **dict.fromkeys(("tool", "function", "function_response", "tool_response", "observation", "ipython"), "tool"),
 }
 MEDIA = "images, audio and video are not supported"
-_MEDIA_KEYS = "image images image_url audio audios video videos".split()
+#: The name of a column, a key or a part of a message that holds them.
+MEDIA_NAME = re.compile(r"(input_)?(image|img|audio|video)s?(_(url|path|file)s?)?")
 #: The flags of OpenAI, axolotl, ms-swift and torchtune, each with the value that makes a turn mere context.
 _FLAGS = {"weight": False, "train": False, "training": False, "loss": False, "masked": True}
 
@@ -51,6 +52,11 @@ class _Keys:
         return first
 
 
+def is_media(name: str, value: object) -> bool:
+    """Return whether a column or a key with this normalized name holds pictures, audio or video."""
+    return bool(MEDIA_NAME.fullmatch(name)) and not (is_blank(value) or (isinstance(value, str) and value == "[]"))
+
+
 def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
     """Return a conversation's messages, and add the keys that were not understood to ``unknown_keys``."""
     messages: list[Message] = []
@@ -71,7 +77,7 @@ def read_messages(value: Any, unknown_keys: set[str]) -> list[Message]:
 
 
 def _message(role: str, keys: _Keys) -> Message:
-    if not keys.values.keys().isdisjoint(_MEDIA_KEYS):
+    if any(is_media(key, values[0]) for key, values in keys.values.items()):
         raise SkipRow(MEDIA)
     content, what = keys.take("content", "value", "text"), f"the content of {keys.what}"
     if role == "tool":
@@ -119,7 +125,9 @@ def _parts(parts: list[dict[str, Any]]) -> tuple[str, str]:
     for part in parts:
         is_reasoning = part.get("type") in ("thinking", "reasoning")
         text = part.get(part["type"], part.get("text")) if is_reasoning else part.get("text")
-        if not isinstance(text, str) or part.get("type") in _MEDIA_KEYS:
+        if MEDIA_NAME.fullmatch(str(part.get("type"))):
+            raise SkipRow(MEDIA)
+        if not isinstance(text, str):
             raise SkipRow("content other than text is not supported")
         texts[is_reasoning].append(text)
     return "\n".join(texts[False]), "\n".join(texts[True])

@@ -25,7 +25,8 @@ class SkipRow(Exception):
 
 
 def counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    ending = "es" if noun.endswith("ss") else "s"
+    return f"{count:,} {noun}{'' if count == 1 else ending}"
 
 
 def shorten(text: str, width: int = 60) -> str:
@@ -52,6 +53,10 @@ class Report:
         self.unused_label, self.label_option = "", ""
         #: The passages of texts for which questions were derived.
         self.passages = 0
+        #: Whether the rows are people's messages, which must be neither memorized nor stored.
+        self.is_private = False
+        #: Whether the text was extracted or decoded in a way that has changed since folders of format 6.
+        self.has_corrected_reader = False
         #: The delimiter of the last CSV file.
         self.delimiter = ","
         self._counts: Counter[tuple[str, str, str]] = Counter()
@@ -72,6 +77,15 @@ class Report:
         self._counts[key] += 1
         if len(self._locations[key]) < _LISTED:
             self._locations[key].append(where)
+
+    def rename(self, old: str, new: str) -> None:
+        """Replace a path in the locations of all remarks."""
+        for locations in self._locations.values():
+            locations[:] = [location.replace(old, new) for location in locations]
+
+    def has_cause(self, start: str) -> bool:
+        """Return whether a remark's cause begins like this."""
+        return any(cause.startswith(start) for _, _, cause in self._counts)
 
     def skip_counted(self, cause: str, where: str) -> None:
         """Skip a row that already counts as an example."""

@@ -5,6 +5,7 @@ conversation becomes several examples where a prompt does not continue the previ
 """
 
 import contextlib
+import copy
 import datetime
 import functools
 import re
@@ -14,7 +15,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from ...util.texts import first_line
-from ..dialogue.conversations import MAX_CHARACTERS
 from ..rows.layouts import Example, trained_turns
 from ..rows.report import DataError, Report
 from .earlier import earlier_tokens
@@ -71,6 +71,7 @@ class Encoder:
         unlearned: Tokens that the model cannot learn to write, and that are therefore left out after an answer.
         thinking: The mode of answers without reasoning, "on" or "off", or None for the template's default.
         avoids_double_space: Whether the template's space before an answer is left out if the tokenizer adds one too.
+        splits: Whether a conversation beyond ``max_length`` is split between exchanges.
     """
 
     def __init__(
@@ -82,7 +83,9 @@ class Encoder:
         unlearned: Collection[str] = (),
         thinking: str | None = None,
         avoids_double_space: bool = False,
+        splits: bool = True,
     ):
+        self._splits = splits
         self._thinking, self._avoids_double_space = thinking, avoids_double_space
         self.has_avoided_space = False
         self.tokenizer, self.max_length, self.report = tokenizer, max_length, report
@@ -100,6 +103,12 @@ class Encoder:
     def template(self) -> ChatTemplate:
         return ChatTemplate(self.tokenizer, self.report.warn)
 
+    def in_mode(self, thinking: str | None) -> "Encoder":
+        """Return a copy for variations of the rows. It reports nothing, because the user does not have those."""
+        other = copy.copy(self)
+        other._thinking, other.report = thinking, Report()
+        return other
+
     def added_tokens_in(self, text: str) -> list[str]:
         return any_of(token for token in self._added if token.strip() and token in text).findall(text)
 
@@ -114,9 +123,26 @@ class Encoder:
                 self.report.add("split", "text", f"longer than --max-length {self.max_length}", where)
             return list(windows(tokens, True, self.max_length))
         self._check_markup(where, [m.get(k, "") for m in example["messages"] for k in ("content", "reasoning_content")])
+        parts = list(self._fitting_parts(where, example))
+        if len(parts) > 1:
+            self.has_cut = True
+            self.report.add("split", "conversation", f"longer than --max-length {self.max_length}", where)
+        return [tokens for part in parts for tokens in part]
+
+    def _fitting_parts(self, where: str, example: Example) -> Iterator[list[Tokens]]:
+        """Halve a conversation until each part fits. Only a single exchange is truncated."""
+        needed_before = self.needed_length
         with _rendering(where):
             whole, is_cut = self._conversation(where, example)
-        return self._truncate(where, whole, is_cut)
+
+        halves = _halves(example) if is_cut and self._splits else []
+        if not halves:
+            yield self._truncate(where, whole, is_cut)
+            return
+
+        self.needed_length = needed_before
+        for half in halves:
+            yield from self._fitting_parts(where, half)
 
     def encode_earlier(self, where: str, example: Example, today: datetime.datetime) -> list[Tokens]:
         """Return the tokens that earlier releases gave on the day ``today``."""
@@ -173,7 +199,6 @@ class Encoder:
             if len(prompt) >= self.max_length or len(turn.prompt) > most:
                 self.needed_length = max(self.needed_length, len(prompt) + len(self._ids(turn.body[:most])) + 4)
                 is_cut = True
-                self._advise_splitting(example, index)
                 break
             if prompt[: len(ids)] != ids:
                 finished.append(Tokens(np.array(ids, np.int32), np.array(trained)))
@@ -192,16 +217,6 @@ class Encoder:
             cause = "the default prompt turns reasoning off, so use enable_thinking=True at inference, as training does"
             self.report.add("kept", "row", cause, where)
         return finished + [Tokens(np.array(ids, np.int32), np.array(trained))] * bool(ids), is_cut
-
-    def _advise_splitting(self, example: Example, index: int) -> None:
-        """A larger length would reach only the next answer. The reader of dialogue knows no tools."""
-        messages = example["messages"]
-        is_plain = "tools" not in example and all(len(message) == 2 for message in messages)
-        is_long = sum(len(message["content"]) for message in messages) > MAX_CHARACTERS
-        if is_plain and is_long and len(messages) > index + 1:
-            self.report.warn(
-                "later answers are cut off too. To split conversations at turns, pass --assistant assistant"
-            )
 
     def _following(self, prompt: str, text: str) -> tuple[list[int], bool]:
         """Return the tokens of ``text`` after those of ``prompt``, and whether the joined strings have the same tokens."""
@@ -244,6 +259,19 @@ class Encoder:
 
     def _learnable(self, markup: str) -> str:
         return any_of(self._unlearned).sub("", markup) if self._unlearned else markup
+
+
+def _halves(example: Example) -> list[Example]:
+    """Cut before the question nearest to the middle, so that both parts have an answer to learn and the system prompt."""
+    messages, answers = example["messages"], trained_turns(example["messages"])
+    between = range(answers[0] + 1, answers[-1]) if answers else ()
+    cuts = [i for i in between if messages[i]["role"] == "user" and messages[i - 1]["role"] == "assistant"]
+    if not cuts:
+        return []
+
+    cut = cuts[len(cuts) // 2]
+    system = [message for message in messages[:1] if message["role"] == "system"]
+    return [example | {"messages": messages[:cut]}, example | {"messages": [*system, *messages[cut:]]}]
 
 
 @contextlib.contextmanager

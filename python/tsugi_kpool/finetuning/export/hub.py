@@ -73,19 +73,30 @@ def _explained(repository: str, remedy: str) -> Iterator[None]:
         ) from error
 
 
-def create(name: str) -> str:
+def create(name: str, is_public: bool, is_from_dialogue: bool) -> str:
     """Create the repository before training, so that a missing login does not cost a run. Return its full name."""
     with _explained(name, ""):
-        repository = HfApi().create_repo(name, private=True, exist_ok=True).repo_id
+        repository = HfApi().create_repo(name, private=not is_public, exist_ok=True).repo_id
         # Any token may "create" a repository that exists. The first step of an upload needs the right to write, and
         # sends no small file.
         HfApi().preupload_lfs_files(repository, [CommitOperationAdd("README.md", _MARK.encode())])
+        is_exposed = is_from_dialogue and not is_public and not HfApi().repo_info(repository).private
+
+    if is_exposed:
+        raise FinetuneError(
+            f"--push-to-hub {name} is a public repository, and an adapter of dialogue can repeat people's messages. "
+            "Name a new or a private repository, or pass --hub-public"
+        )
     return repository
 
 
+def shareable(saved: Sequence[str]) -> list[str]:
+    """Return the card and the ``saved`` files. The others in the folder hold local paths or the user's rows."""
+    return ["README.md", "loss.png", *saved]
+
+
 def upload(repository: str, out: Path, saved: Sequence[str]) -> str:
-    """Upload the card and the ``saved`` files. The others in the folder hold local paths or the user's data."""
-    names = [glob.escape(name) for name in ("README.md", "loss.png", *saved)]
+    names = [glob.escape(name) for name in shareable(saved)]
     with _explained(repository, f". The adapter is saved in {out}, and the same command uploads it"):
         HfApi().upload_folder(
             repo_id=repository, folder_path=out, allow_patterns=names, commit_message="Upload the adapter"

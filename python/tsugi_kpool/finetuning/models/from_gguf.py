@@ -7,6 +7,7 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from ...backend.core.plan import FLOATS
 from ...backend.frozen import read_ahead
+from ...util.warn import warn_user
 from ..errors import loading
 from .decoding import decode_all, decode_if_room
 from .model import choose_dtype
@@ -50,6 +51,9 @@ def load_gguf(
 
     name, device = os.path.expanduser(model), torch.device(device)
     stored = open_gguf(name)
+    for difference in stored.differences:
+        warn_user(difference)
+
     with loading(name):
         base = stored.load(device, dtype or choose_dtype(None, device, stored.config.model_type))
         if decode:

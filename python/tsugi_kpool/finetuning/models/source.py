@@ -29,6 +29,7 @@ from ..config import DefaultLength, FinetuneConfig
 from ..errors import FinetuneError, is_unreachable, loading
 from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, quantizes_experts, settings_in, trained_in
 from ..gguf.errors import UnsupportedError
+from ..gguf.read import store
 from ..gguf.read.chat import begin_with_bos
 from ..gguf.read.location import is_gguf_name
 from ..gguf.text.prompts import has_thinking_switch
@@ -187,7 +188,7 @@ def open_model(
         stored: The base in GGUF, if it is open already.
     """
     name, trust, adapter = os.path.expanduser(options.model), options.trust_remote_code, None
-    with loading(name):
+    with _suggesting_ollama(name), loading(name):
         _go_offline_if_unreachable(name)
         if Path(name).is_file() and not is_gguf_name(name):
             raise FinetuneError(
@@ -203,7 +204,7 @@ def open_model(
     if stored:
         base, config = base_name, stored.config
     else:
-        with _suggesting_base(adapter or (checkpoint and str(checkpoint.folder)), options):
+        with _suggesting_ollama(name), _suggesting_base(adapter or (checkpoint and str(checkpoint.folder)), options):
             revision = earlier.revision_of(base_name) if earlier else ""
             base, config, stored = _open_base(base_name, revision, trust, is_reached=base_name == name)
 
@@ -256,6 +257,18 @@ def _suggesting_base(adapter: str | None, options: FinetuneConfig) -> Iterator[N
         if adapter is None or options.base:
             raise
         raise FinetuneError(f"{error}. If the base model of {adapter} has moved, pass --base with its place") from error
+
+
+@contextlib.contextmanager
+def _suggesting_ollama(name: str) -> Iterator[None]:
+    try:
+        yield
+    except FinetuneError as error:
+        if Path(name).exists() or not store.has(name):
+            raise
+        raise FinetuneError(
+            f"{name} is not a folder, but Ollama has a model of this name. Pass ollama:{name}"
+        ) from error
 
 
 def open_gguf(name: str, revision: str = "") -> "StoredModel":

@@ -14,12 +14,13 @@ from ..config import RUN_FORMAT, DefaultLength, FinetuneConfig, flag_of
 from ..console import Console
 from ..dataset import Examples
 from ..errors import FinetuneError
-from ..folder import last_checkpoint, settings_in, stored_settings
+from ..folder import FROM_DIALOGUE, last_checkpoint, settings_in, stored_settings
 from ..goal import Content
 from ..models.base_location import Recorded, recorded_in
 from ..models.source import ModelSource, open_model
 from ..reading import can_read_again, read_data
 from ..tasks import Task, task_for, writes_text
+from .earlier_rows import rows_to_resume
 from .growth import batch_growth
 from .prompts import choose_prompts
 from .splits import Splits, prepare
@@ -51,12 +52,17 @@ class Plan:
         config = self.config
         names = [*_FIXED, *(("goal", "replay") if self.data.examples.format.has_goals else ())]
         options = json.loads(json.dumps({flag_of(name): getattr(config, name) for name in names}))
-        start = {"format": config.run_format, "model": config.model}
-        return {**start, **self.data.identity, "batch size": batch_size(config), **options}
+        start, earlier = {"format": config.run_format, "model": config.model}, self.data.examples.earlier_settings
+        return {**start, **self.data.identity, "batch size": batch_size(config), **options, **earlier}
 
     @property
     def is_resumed(self) -> bool:
         return bool(stored_settings(dataclasses.replace(self.config, overwrite=False)))
+
+    @property
+    def is_from_dialogue(self) -> bool:
+        """Whether the adapter learns people's messages, or continues a model that has."""
+        return self.data.examples.report.is_private or FROM_DIALOGUE in self.source.chat_settings()
 
     @property
     def steps(self) -> int:
@@ -94,6 +100,7 @@ def make_plan(
     joined: Mapping[str, object] | None = None,
 ) -> Plan:
     """``joined`` has the settings of an elastic run whose prompts are to be kept."""
+    examples = rows_to_resume(given, examples, console)
     source = open_model(given, recorded_checkpoint(given))
     _check(given, source)
     _choose_length(given, source, examples)

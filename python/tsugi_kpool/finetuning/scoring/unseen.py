@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ...data import Example
 from ...data.tokens.store import hash_of
+from ...util.private_files import private
 from ..console import Console
 from . import baselines
 from .metrics import OPEN_KINDS, Kind, Metrics, as_table, labels_table, measure, merit
@@ -28,7 +29,7 @@ class TrainedRows:
     kind: Kind
     #: The hashes of all rows, as ``score.identity_of`` identifies them.
     hashes: frozenset[int]
-    #: A sample for the baselines.
+    #: A sample for the baselines. The file has none of people's messages.
     pairs: Sequence[Pair]
 
     @classmethod
@@ -54,10 +55,10 @@ class TrainedRows:
             stored["kind"], frozenset(stored["hashes"]), [Pair(text, "", answer) for text, answer in stored["pairs"]]
         )
 
-    def save(self, folder: Path) -> None:
-        pairs = [(pair.prompt, pair.answer) for pair in self.pairs]
+    def save(self, folder: Path, with_pairs: bool) -> None:
+        pairs = [(pair.prompt, pair.answer) for pair in self.pairs] if with_pairs else []
         text = json.dumps({"kind": self.kind, "hashes": sorted(self.hashes), "pairs": pairs})
-        (folder / TRAINED_ROWS).write_text(text + "\n", encoding="utf-8")
+        private(folder / TRAINED_ROWS).write_text(text + "\n", encoding="utf-8")
 
     def __contains__(self, example: Example) -> bool:
         return hash_of(identity_of(example, self.kind not in OPEN_KINDS)) in self.hashes
@@ -82,7 +83,7 @@ def best_baseline(kind: Kind, trained: Sequence[Pair], asked: Sequence[Pair]) ->
     return max((measure(name, kind, expected, each) for name, each in answers.items()), key=merit)
 
 
-def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str = "unseen") -> None:
+def show(scores: dict[str, Metrics], kind: Kind, console: Console, label: str) -> None:
     console.say(label, as_table(list(scores.values()), kind), wrap=False)
     if scores["model"].labels:
         console.say("by label", labels_table(scores["model"]), wrap=False)

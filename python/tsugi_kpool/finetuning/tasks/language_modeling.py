@@ -55,7 +55,7 @@ class LanguageModeling(Task):
 
     def _new_encoder(self, report: Report, unlearned: Collection[str] = ()) -> Encoder:
         source = self.source
-        style = source.thinking, source.avoids_double_space
+        style = source.thinking, source.avoids_double_space, self.format.splits_conversations
         return Encoder(source.tokenizer, source.max_length, report, source.stops, unlearned, *style)
 
     def prepare(self, examples: Examples, config: FinetuneConfig) -> Content:

@@ -38,6 +38,6 @@ class Measured:
 
     def _save(self) -> None:
         try:
-            write_whole(self._file, json.dumps(self._values).encode())
+            write_whole(self._file, json.dumps(self._values).encode(), is_private=True)
         except OSError as error:
             warn_user(f"{self._file} could not be written ({error.strerror}), so a resumed run will measure again")

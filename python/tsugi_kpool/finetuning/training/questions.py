@@ -5,9 +5,8 @@ from pathlib import Path
 
 from ...data.files.spreadsheets import QUESTION_COLUMNS, write_csv
 from ..console import Console
+from ..folder import QUESTIONS
 from ..planning.plan import Plan
-
-QUESTIONS = "questions.csv"
 
 
 def save_questions(plan: Plan, console: Console) -> None:

@@ -6,17 +6,23 @@
 - So are its replies with reasoning and with tools, if its template has those and the rows do not.
 
 All of this builds on the model's knowledge of language. A model with random weights would only learn more slowly.
+
+Whatever the goal, half of the rows are trained with thinking on if that prompt opens the reasoning, as Qwen3.5's does.
+Servers turn thinking on by default, and would return an answer that does not close the reasoning as an empty reply.
 """
 
-import copy
 import random
 from collections import defaultdict
 from collections.abc import Sequence
 
-from ...data import DataError, Example, Report
+import numpy as np
+
+from ...data import DataError, Example
 from ...data.rows.messages import Message
 from ...data.tokens.encoder import Encoder, Tokens
+from ...data.tokens.templates import THINKING
 from ..config import FinetuneConfig
+from ..gguf.text.prompts import SAMPLES, render
 from ..planning.plan import Plan
 from ..planning.splits import Splits
 from ..scoring import unrelated
@@ -29,6 +35,7 @@ from .trainer import AdapterTrainer
 _VARIED, _DROPPED, _CONTINUED = 0.5, 0.35, 0.3
 #: The replies with reasoning or tools for each ordinary one. Their prompts are several times as long.
 _ABILITIES = 0.5
+_THINKING = 0.5
 _MAX_WORDS, _MAX_TOKENS = 30, 512
 _PUNCTUATION = '.,:;!?"¿¡？。'
 _FILLERS = (
@@ -47,9 +54,10 @@ class Rehearsal:
         replies: Sequence[Tokens],
         config: FinetuneConfig,
         abilities: Sequence[Tokens] = (),
+        with_thinking: Encoder | None = None,
     ):
         self._data, self._encoder, self._replies = data, encoder, replies
-        self._abilities = abilities
+        self._abilities, self._with_thinking = abilities, with_thinking
         self._seed, self._replay = config.seed, config.replay or 0.0
 
         #: For each word, the rows whose questions have it. The wordings for one passage count as one row.
@@ -64,7 +72,7 @@ class Rehearsal:
     def examples(self, indexes: Sequence[int], step: int) -> list[Tokens]:
         draw = random.Random(f"{self._seed} {step} {list(indexes)}")
         if self._encoder is None:
-            examples = [self._data.train[index] for index in indexes]
+            examples = [self._unvaried(index, self._thinks(draw)) for index in indexes]
         else:
             groups = self._conversations(indexes, draw)
             examples = [tokens for group in groups for tokens in self._encode(self._encoder, group, draw)]
@@ -72,6 +80,20 @@ class Rehearsal:
         expected = self._replay * len(indexes)
         examples += _sample(self._replies, expected, draw)
         return examples + _sample(self._abilities, _ABILITIES * expected, draw)
+
+    def _thinks(self, draw: random.Random) -> Encoder | None:
+        """Draw the mode of an example, and return its encoder if that is thinking."""
+        return self._with_thinking if self._with_thinking and draw.random() < _THINKING else None
+
+    def _unvaried(self, index: int, with_thinking: Encoder | None) -> Tokens:
+        """A row may be several examples. It stays as it is if the other mode divides it otherwise."""
+        train = self._data.train
+        if with_thinking is None:
+            return train[index]
+
+        of_row = np.flatnonzero(train.rows == train.rows[index]).tolist()
+        encoded = with_thinking.encode("", self._example(index))
+        return encoded[of_row.index(index)] if len(encoded) == len(of_row) else train[index]
 
     def _example(self, index: int) -> Example:
         return self._data.examples.row(int(self._data.train.rows[index]))[1]
@@ -93,7 +115,9 @@ class Rehearsal:
     def _encode(self, encoder: Encoder, group: list[int], draw: random.Random) -> list[Tokens]:
         """Return these rows as one conversation, or as they are if the template or the length does not allow that."""
         rows = [self._example(index) for index in group]
-        plain = [self._data.train[index] for index in group]
+        with_thinking = self._thinks(draw)
+        encoder = with_thinking or encoder
+        plain = [self._unvaried(index, with_thinking) for index in group]
         if not _is_one_exchange(rows[0]):
             return plain
 
@@ -151,13 +175,18 @@ def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
     """Return the rehearsal of a run, or None if it trains on its rows as they are."""
     task, data, config, console = plan.task, plan.data, plan.config, trainer.console
     varies = data.content.memorizes and data.examples.format.has_goals
-    if not (isinstance(task, LanguageModeling) and (varies or config.replay)):
+    if not isinstance(task, LanguageModeling):
         return None
+
+    with_thinking = task.encoder.in_mode("on") if _needs_both_modes(plan) else None
+    unvaried = Rehearsal(data, None, (), config, with_thinking=with_thinking) if with_thinking else None
+    if not (varies or config.replay):
+        return unvaried
 
     examiner = task.examiner(trainer.model, config.micro_batch_tokens)
     if not trainer.measured.get("is pretrained", lambda: unrelated.is_pretrained(examiner)):
         console.say("rows", "are not varied, and nothing is replayed, because this model has not learned ordinary text")
-        return None
+        return unvaried
 
     replies = []
     if config.replay:
@@ -166,6 +195,12 @@ def rehearsal_for(plan: Plan, trainer: AdapterTrainer) -> Rehearsal | None:
     abilities = []
     if replies and data.examples.format.chooses_prompts and not data.content.is_closed:
         abilities = ability_replies(trainer, examiner, unused_prompts(plan, task.encoder.template))
-    encoder = copy.copy(task.encoder)
-    encoder.report = Report()  # its remarks would be about rows that the user does not have
-    return Rehearsal(data, encoder if varies else None, replies, config, abilities)
+    encoder = task.encoder.in_mode(plan.source.thinking) if varies else None
+    return Rehearsal(data, encoder, replies, config, abilities, with_thinking)
+
+
+def _needs_both_modes(plan: Plan) -> bool:
+    source = plan.source
+    if not (plan.data.examples.format.closes_reasoning and source.thinking == "off" and not source.reasons):
+        return False
+    return render(source.tokenizer, SAMPLES[0], None, **THINKING).rstrip().endswith("<think>")

@@ -47,8 +47,8 @@ _GENERATED, _GOOD_SHARE = 8, 0.9
 _MERGED_TOLERANCE = 0.02
 _OWN_QUESTIONS = "on the questions of --eval-data. A reply counts if it contains all words of the expected answer"
 _DERIVED_QUESTIONS = (
-    "on held-out wordings of trained passages, which are easier than a person's questions. To measure those, pass a "
-    "table of questions and short answers as --eval-data"
+    "this counts the recall of trained passages from held-out derived questions, which are easier than a person's. To "
+    "measure those, pass a table of questions and short answers as --eval-data"
 )
 
 
@@ -70,6 +70,7 @@ class Reporter:
         self._max_tokens, self._memorizes = plan.config.micro_batch_tokens, data.content.memorizes
         rows = data.trained_rows
         self._budget = allowance
+        self._is_private = any(each.report.is_private for each in (data.examples, data.eval_examples) if each)
         count = self._budget.rows(budget.AFTER, len(rows) if self._memorizes else _SAMPLE)
         self._rows = list(data.examples.select(sample_rows(rows, count)))
         self._is_sample = len(self._rows) < len(rows)
@@ -102,7 +103,7 @@ class Reporter:
         def measure() -> _Start:
             score = self._score(trainer, self._affordable(self._conversations(), budget.BEFORE))
             exchange = self._first_exchange(trainer.model)
-            reply = exchange[2] if exchange else None
+            reply = exchange[2] if exchange and not self._is_private else None  # it is stored, and may quote the row
             # An earlier release has stored nothing, and has used all examples.
             held_out = self._plan.data.held_out if trainer.state.global_step else trainer.eval_dataset
             return _Start(score.answers, score.reproduced, reply, len(held_out or ()))
@@ -204,7 +205,7 @@ class Reporter:
             for label, text in zip(("prompt", "expected", "before", "after"), texts):
                 if text is not None:
                     say(label, shorten(text.strip(), 300))
-        where = _write_failures(score, result.out / _FAILED)
+        where = self._write_failures(score, result.out / _FAILED)
         if score.answers:
             counts = f"{score.reproduced} of {score.answers} {'sampled ' * self._is_sample}trained answers reproduced"
             sample = "" if self._before.answers == score.answers else f" of {self._before.answers}"
@@ -246,16 +247,18 @@ class Reporter:
     def _score_unseen(self, model: Model, result: FinetuneResult) -> str | None:
         data, task, kind = self._plan.data, self._task, self._plan.data.content.kind
         trained, rows, score = self._trained, self._unseen_rows, self._unseen
-        trained.save(result.out)
-        where = _write_failures(score, result.out / _ERRORS)
+        trained.save(result.out, with_pairs=not self._is_private)
+        where = self._write_failures(score, result.out / _ERRORS)
 
         if score.answers:
             untrained = self._budget.rows(budget.UNTRAINED, len(rows))
             with self._console.phase("scoring", "the untrained model and the baselines"):
                 result.scores = task.compare(model, rows, score, kind, trained.pairs, self._max_tokens, untrained)
-            unseen.show(result.scores, kind, self._console)
             if kind == "passages":
+                unseen.show(result.scores, kind, self._console, "scores" if data.eval_examples else "recall")
                 self._console.say("", _OWN_QUESTIONS if data.eval_examples else _DERIVED_QUESTIONS)
+            else:
+                unseen.show(result.scores, kind, self._console, "unseen")
             self._console.warn(*doubts.about(score, kind, trained.pairs))
             if where and data.content.is_closed:
                 self._console.say("errors", str(result.out / _ERRORS))
@@ -308,11 +311,10 @@ class Reporter:
         elif not loss <= adapter_loss * (1 + _MERGED_TOLERANCE) + _MERGED_TOLERANCE:
             self._console.warn(f"merging {rise}, which rounding does not explain. Use the adapter in {out} instead")
 
-
-def _write_failures(score: Score, file: Path) -> str:
-    """Write the wrong answers, and return a line that says where they are."""
-    file.unlink(missing_ok=True)
-    if not score.failures:
-        return ""
-    write_csv(file, [FAILURE_COLUMNS, *map(dataclasses.astuple, score.failures)])
-    return f"\nthe others are in {file}"
+    def _write_failures(self, score: Score, file: Path) -> str:
+        """Write the wrong answers, and return a line that says where they are."""
+        file.unlink(missing_ok=True)
+        if self._is_private or not score.failures:
+            return ""
+        write_csv(file, [FAILURE_COLUMNS, *map(dataclasses.astuple, score.failures)])
+        return f"\nthe others are in {file}"

@@ -10,7 +10,7 @@ from transformers import TrainerState
 from ...comm.base_record import RECORD
 from ...hf_trainer.shared_run import run_step_of
 from ..console import Console
-from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, LABELS, checkpoints_in
+from ..folder import CHAT_SETTINGS, CHAT_TEMPLATE, FROM_DIALOGUE, LABELS, checkpoints_in
 from ..planning.plan import Plan
 from .trainer import AdapterTrainer
 
@@ -28,6 +28,7 @@ def inference_files(plan: Plan, model: PeftModel) -> dict[str, str]:
         "format": task.format.number,
         "dtype": plan.config.dtype,
         "layouts": examples.layouts,
+        **({FROM_DIALOGUE: True} if plan.is_from_dialogue else {}),
         **task.answer_settings(),
     }
     files = {CHAT_SETTINGS: json.dumps(settings) + "\n", RECORD: model.base_record.to_json(), **task.files()}

@@ -25,6 +25,7 @@ def kind_of(path: Path, start: bytes) -> str | None:
 
 def read_document(path: Path, kind: str, encoding: str | None, report: Report) -> Iterator[tuple[str, str]]:
     """Yield the location and the text of each line."""
+    report.has_corrected_reader = True
     size = path.stat().st_size
     if size > _MAX_BYTES[kind]:
         raise DataError(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from ...rows.report import DataError, Report, counted, require
 from .page_layout import Line, paragraphs_of, without_margins
+from .superscripts import superscript
 
 if TYPE_CHECKING:
     from pypdfium2 import PdfDocument, PdfPage, PdfTextPage
@@ -23,6 +24,9 @@ _MIN_CHARACTERS = 40
 _UNREADABLE = re.compile(r"[\x00\x01\x03-\x08\x0e-\x1f\ud800-\udfff\ue000-\uf8ff\ufffd]")
 #: PDFium joins a word that is hyphenated at the end of a line, and marks the place.
 _LINE = re.compile(r"[^\r\n\x02\ufffe]+[\x02\ufffe]?")
+_DIGITS = re.compile(r"\d+")
+#: The largest size of a superscript, relative to that of its line.
+_RAISED_SIZE = 0.8
 _LIGATURE = re.compile("[\ufb00-\ufb06]")
 _BOLD = re.compile(rb"bold|black|heavy|medi\b|CMBX", re.IGNORECASE)
 
@@ -49,7 +53,7 @@ def read_pdf(path: Path, report: Report) -> Iterator[tuple[str, str]]:
         report.add("ignored", "page", "a picture without text", f"{path}, page {number}")
 
     for number, line in paragraphs_of(without_margins(pages)):
-        yield f"{path}, page {number}", _UNREADABLE.sub("", re.sub(r"^[\ue000-\uf8ff]\s*", "- ", line))
+        yield f"{path}, page {number}", _UNREADABLE.sub("", line)
 
 
 def _pages_of(document: PdfDocument, path: Path) -> tuple[list[list[Line]], list[int]]:
@@ -86,7 +90,27 @@ def _lines_of(page: PdfPage, number: int) -> Iterator[Line]:
         fonts = [_font_at(characters, index) for index in (shown[0], shown[len(shown) // 2], shown[-1])]
         _, bottom, _, _ = characters.get_charbox(shown[len(shown) // 2], loose=True)
         size, is_bold = sorted(size for size, _ in fonts)[1], all(is_bold for _, is_bold in fonts)
-        yield Line(number, _cleaned(match[0]), bottom, size, is_bold)
+        left = characters.get_charbox(shown[0], loose=True)[0]
+        if line := _cleaned(_with_superscripts(characters, text, match, size)):
+            yield Line(number, line, bottom, size, is_bold, left)
+
+
+def _with_superscripts(characters: PdfTextPage, text: str, line: re.Match[str], size: float) -> str:
+    """Return a line in which the digits that are small and raised no longer join the number before them."""
+    pieces, start = list[str](), line.start()
+    for digits in _DIGITS.finditer(text, line.start() + 1, line.end()):
+        if _font_at(characters, digits.end() - 1)[0] > _RAISED_SIZE * size:
+            continue
+
+        first = next(i for i in range(*digits.span()) if _font_at(characters, i)[0] <= _RAISED_SIZE * size)
+        before = first - 1 - text[first - 1].isspace()
+        if characters.get_charbox(first)[1] > characters.get_charbox(before)[1] + 0.2 * size:
+            pieces += [
+                text[start : before + 1],
+                superscript(text[max(before - 3, 0) : before + 1], text[first : digits.end()]),
+            ]
+            start = digits.end()
+    return "".join(pieces) + text[start : line.end()]
 
 
 def _font_at(characters: PdfTextPage, index: int) -> tuple[float, bool]:

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import codecs
 import re
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...rows.report import DataError, Report
 from ..decoding import find_encoding, open_text
-from .markup import markdown_of, parse
+from .elements import parse, remove, remove_hidden, select
+from .markup import markdown_of
 
 if TYPE_CHECKING:
-    from bs4 import Tag
+    from justhtml import Node
 
 _CHARSET = re.compile(rb"""<meta[^<>]{0,200}charset=["']?([\w-]+)""", re.IGNORECASE)
 _CHAT_EXPORTS = {'class="message default clearfix': "Telegram", 'class="chatlog__message': "Discord"}
-_HIDDEN = "head, script, style, noscript, template, svg, iframe, button, select, dialog, [hidden], [aria-hidden=true]"
 _AROUND = (
     "nav, aside, footer, body > header, [role=navigation], [role=banner], [role=contentinfo], [role=search], "
     "#footer, #sidebar, #toc, #comments, .footer, .sidebar, .navbar, .navbox, .toc, .breadcrumb, .sr-only, "
@@ -32,15 +33,13 @@ def read_web_page(path: Path, encoding: str | None, report: Report) -> list[str]
             raise DataError(f"{path} is a chat from {program} in HTML. Export it as JSON, and pass --assistant SPEAKER")
 
     page = parse(text)
-    title = " ".join(page.title.get_text().split()) if page.title else ""
-    for element in page.select(_HIDDEN):
-        element.extract()
+    title = " ".join("".join(each.to_text() for each in select(page, "head > title")).split())
+    remove_hidden(page)
 
-    article = _article_of(page)
-    length = _length(article)
-    for element in article.select(_AROUND):
-        if 2 * _length(element) < length:  # a site may give such a class to its whole page
-            element.extract()
+    lengths = _lengths(page)
+    article = _article_of(page, lengths)
+    # A site may give such a class to its whole page.
+    remove(each for each in select(article, _AROUND) if 2 * lengths[id(each)] < lengths[id(article)])
 
     blocks = markdown_of(article)
     has_title = any(block.startswith("# ") for block in blocks)
@@ -57,14 +56,21 @@ def _declared_encoding(path: Path) -> str | None:
     return {"iso8859-1": "cp1252", "ascii": None, "utf-8": None}.get(name or "", name)  # as browsers read them
 
 
-def _article_of(page: Tag) -> Tag:
+def _article_of(page: Node, lengths: Counter[int]) -> Node:
     """Return the one element that is marked as the content, if it has much of the text."""
     for selector in ("article", "main, [role=main]"):
-        found = page.select(selector, limit=2)
-        if len(found) == 1 and 3 * _length(found[0]) > _length(page):
+        found = select(page, selector)
+        if len(found) == 1 and 3 * lengths[id(found[0])] > lengths[id(page)]:
             return found[0]
     return page
 
 
-def _length(element: Tag) -> int:
-    return sum(map(len, element.stripped_strings))
+def _lengths(page: Node) -> Counter[int]:
+    """Return the number of characters within each element, by its ID."""
+    from justhtml import Text
+
+    lengths = Counter[int]()
+    for element in reversed([page, *select(page, "*")]):
+        for child in element.children or ():
+            lengths[id(element)] += len((child.data or "").strip()) if isinstance(child, Text) else lengths[id(child)]
+    return lengths

@@ -54,13 +54,14 @@ class _Names:
             yield from self._below(child, depth - 1) if depth > 1 else [child]
 
 
+def has(name: str) -> bool:
+    """Return whether a store on this machine has the model. The server is not asked."""
+    return _parsed(name) in _Names().paths
+
+
 def find(name: str) -> Entry:
     """``name`` is as ``ollama run`` takes it."""
-    *folders, last = name.split("/")
-    model, _, tag = last.partition(":")
-    wanted = _normalized((*_LIBRARY[: max(2 - len(folders), 0)], *folders, model, tag or "latest"))
-
-    names = _Names()
+    wanted, names = _parsed(name), _Names()
     if wanted in names.paths:
         return _read_entry(names.paths[wanted])
     try:
@@ -102,6 +103,12 @@ def _with_blob(blob: str, current: Entry | None) -> Entry | None:
 def _stores() -> list[Path]:
     chosen = os.environ.get("OLLAMA_MODELS", "").strip("\"' ")
     return [Path(each).expanduser() for each in ([chosen] if chosen else _STORES)]
+
+
+def _parsed(name: str) -> _Name:
+    *folders, last = name.split("/")
+    model, _, tag = last.partition(":")
+    return _normalized((*_LIBRARY[: max(2 - len(folders), 0)], *folders, model, tag or "latest"))
 
 
 def _normalized(name: _Name) -> _Name:
