@@ -77,15 +77,6 @@ SUBJECTS = {
     },
 }
 PYTHON = {name: module for modules in SUBJECTS.values() for name, module in modules.items()}
-#: Benchmarks of earlier releases, and the commands that succeed them.
-RETIRED = {
-    **dict.fromkeys(("dora", "experts", "moe"), "python -m benches models"),
-    **dict.fromkeys(("cost", "pool"), "python -m benches link"),
-    **dict.fromkeys(("machines", "momentum"), "python -m benches elastic-loss"),
-    "buffer": "tsugi-kpool bench --operators sideband_accumulate_ sideband_stats sideband_drain_ buffer_variance",
-    "grid": "python -m benches layer",
-    "elastic-train": "python -m benches workers",
-}
 
 
 def rust() -> dict[str, str]:
@@ -100,8 +91,6 @@ def main(arguments: list[str] | None = None) -> int:
     if not arguments or arguments[0] in ("-h", "--help"):
         print_list()
         return 0
-    if arguments[0].startswith("-"):  # earlier releases ran `layer` without a name
-        arguments = ["layer", *arguments]
     name, *others = arguments
     if name in PYTHON:
         try:
@@ -114,9 +103,7 @@ def main(arguments: list[str] | None = None) -> int:
             return 1
         status = module.main(others)
         return status if isinstance(status, int) else 0
-    if name in RETIRED:
-        print(f"benches: {name} was retired; run `{RETIRED[name]}` instead", file=sys.stderr)
-    elif name in rust():
+    if name in rust():
         print(f"{name} is run by cargo: cargo bench --bench {name}", file=sys.stderr)
     else:
         print(f"benches: unknown benchmark {name!r}; run `python -m benches` for the list", file=sys.stderr)

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from tsugi_kpool import KPoolLoraConfig, ops
 from tsugi_kpool.pool.attach import sync_config
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 from tsugi_kpool.sync.collective import CollectiveSync
 from tsugi_kpool.sync.fragments import split_parameters
 from tsugi_kpool.sync.variance import VarianceSync
@@ -243,7 +243,7 @@ def run(
     for p in model.parameters():
         p.requires_grad_(id(p) in trainable)
     opt = torch.optim.AdamW([p for params in adapters for p in params], lr=lr, betas=(beta1, 0.999), weight_decay=0.0)
-    aggregator: Aggregator | CollectiveSync | None = None
+    aggregator: StepwiseAggregator | CollectiveSync | None = None
     stats = SyncStats()
     together = other is not None if fields is None else fields.pop("together", False)  # like one adapter of rank N r
     if fields:
@@ -254,7 +254,7 @@ def run(
             settings = dataclasses.replace(sync_config(config), **sync_fields)
             aggregator = VarianceSync(fragments, settings, optimizer=opt, diagnostics=stats)
         else:
-            aggregator = Aggregator(adapters, config, optimizer=None if waits else opt, diagnostics=stats)
+            aggregator = StepwiseAggregator(adapters, config, optimizer=None if waits else opt, diagnostics=stats)
     context = nullcontext() if other is None else other(rank, ranks, to_fragments(adapters), opt)
     generator = torch.Generator().manual_seed(1000 * seed + rank)
     fires = holds = 0

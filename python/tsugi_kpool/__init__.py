@@ -32,8 +32,7 @@ _HOMES = {
     ".finetuning.result": "FinetuneResult",
     ".finetuning.config": "FinetuneConfig",
     ".finetuning.errors": "FinetuneError",
-    ".compat.legacy": "apply_kpool_step get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
-    ".ops": "_native",  # the library needs torch to be loaded first
+    ".step_functions": "apply_kpool_step get_runtime plesio_init plesio_shutdown post_backward_step pre_forward_step",
     ".pool.config": "recommend_buffer_convergence_eps",
     ".pool.export": "export",
     ".pool.tuner": "KPoolLoraConfig",  # registers the PEFT method
@@ -101,21 +100,9 @@ def __getattr__(name: str) -> object:
     elif name in _HOME:
         found = getattr(_importlib.import_module(_HOME[name], __name__), name)
     else:
-        return _submodule(name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = found
     return found
-
-
-def _submodule(name: str) -> object:
-    """Import a submodule on attribute access, because released versions imported theirs eagerly."""
-    module = f"{__name__}.{name}"
-    try:
-        if not name.startswith("_"):
-            return _importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if error.name != module:
-            raise
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

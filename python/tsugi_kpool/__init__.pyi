@@ -14,12 +14,6 @@ from .backend import use_backend as use_backend
 from .backend.frozen.quantizer import fast_quantization as fast_quantization
 from .comm.errors import NonFiniteError as NonFiniteError
 from .comm.errors import SyncError as SyncError
-from .compat.legacy import apply_kpool_step as apply_kpool_step
-from .compat.legacy import get_runtime as get_runtime
-from .compat.legacy import plesio_init as plesio_init
-from .compat.legacy import plesio_shutdown as plesio_shutdown
-from .compat.legacy import post_backward_step as post_backward_step
-from .compat.legacy import pre_forward_step as pre_forward_step
 from .data.rows.report import DataError as DataError
 from .finetuning.api import finetune as finetune
 from .finetuning.config import FinetuneConfig as FinetuneConfig
@@ -40,5 +34,11 @@ from .pool.whole import whole_pool as whole_pool
 from .runlog.reader import Run as Run
 from .runlog.reader import open_run as open_run
 from .sideband import Sideband as Sideband
+from .step_functions import apply_kpool_step as apply_kpool_step
+from .step_functions import get_runtime as get_runtime
+from .step_functions import plesio_init as plesio_init
+from .step_functions import plesio_shutdown as plesio_shutdown
+from .step_functions import post_backward_step as post_backward_step
+from .step_functions import pre_forward_step as pre_forward_step
 from .sync.config import SyncConfig as SyncConfig
 from .sync.sampler import BalancedBatchSampler as BalancedBatchSampler

@@ -24,10 +24,9 @@ def main(arguments: list[str] | None = None) -> int:
         os.environ.setdefault("FOR_DISABLE_CONSOLE_CTRL_HANDLER", "1")
     try:
         options = read_options(arguments)
-        name = "coordinator" if options.command == "meet" else options.command
         try:
             with handling(exit_interrupted, signal.SIGINT), status_line("importing torch and PEFT ..."):
-                command = importlib.import_module(f".cli.{name}", __package__)
+                command = importlib.import_module(f".cli.{options.command}", __package__)
             return command.main(options)
         except BrokenPipeError:
             raise

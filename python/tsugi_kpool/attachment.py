@@ -16,7 +16,7 @@ from . import ops
 from .comm.ddp import keep_local
 from .handle.base import Pool, is_number
 from .handle.registry import find_pool
-from .runlog import COORDINATOR_VARIABLES
+from .runlog import COORDINATOR_VARIABLE
 from .sync.config import SyncConfig
 from .sync.handle import Sync
 from .util.launchers import size_variable
@@ -35,11 +35,6 @@ class Coordinator(NamedTuple):
     source: str
     text: str
 
-    @property
-    def has_old_name(self) -> bool:
-        """Whether the program expects the behavior from before runs were stored; see docs/migrating.md."""
-        return self.source.lower().endswith("meet")
-
 
 def attach(
     model: nn.Module,
@@ -48,7 +43,6 @@ def attach(
     group: Any = None,
     max_grad_norm: float | None = None,
     config: SyncConfig | LoraConfig | None = None,
-    meet: str | None = None,
     coordinator: str | None = None,
 ) -> Pool:
     """Set up distributed training of a PEFT adapter, in place of DistributedDataParallel.
@@ -64,8 +58,6 @@ def attach(
         group: The process group; the default group if None.
         max_grad_norm: For pools only: clip each adapter's aggregated gradient to this norm.
         config: A :class:`SyncConfig` for an ordinary adapter, or the ``KPoolLoraConfig`` of a manually built pool.
-            ``KPoolLoraConfig(all_learn=True)`` is accepted in place of a ``SyncConfig``.
-        meet: The earlier name of ``coordinator``. With it, a worker without a checkpoint does not continue a stopped run.
         coordinator: The address of an elastic run, which workers can join and leave at any time: ``host:port#key`` as
             printed by ``tsugi-kpool coordinator``, ``host:port/run#key`` or ``s3://bucket/run#key``. Defaults to
             ``TSUGI_KPOOL_COORDINATOR``; without either, ``torch.distributed`` is used.
@@ -87,7 +79,7 @@ def attach(
         ...     opt.zero_grad()
         >>> sync.close()
     """
-    return attach_with(model, optimizer, group, max_grad_norm, config, find_coordinator(coordinator, meet), None)
+    return attach_with(model, optimizer, group, max_grad_norm, config, find_coordinator(coordinator), None)
 
 
 def attach_with(
@@ -126,17 +118,14 @@ def attach_with(
     if coordinator is not None:
         from .runlog.joining import Intent
 
-        intent = intent or Intent(continues=not coordinator.has_old_name)
-        address = _coordinator_address(coordinator, is_local_sgd, group), intent
-    if is_ordinary(inner, config) and not isinstance(config, LoraConfig):
+        address = _coordinator_address(coordinator, is_local_sgd, group), intent or Intent()
+    if is_ordinary(inner, config):
+        assert not isinstance(config, LoraConfig)
         handle: Pool = Sync(inner, config or SyncConfig(), unwrap_optimizer(optimizer), group, address)
     else:
-        from .pool.attach import attach_ordinary, attach_pool
+        from .pool.attach import attach_pool
 
-        if is_ordinary(inner, config):
-            handle = attach_ordinary(inner, config, optimizer, group, address)
-        else:
-            handle = attach_pool(model, config, optimizer, group, address, max_grad_norm)
+        handle = attach_pool(model, config, optimizer, group, address, max_grad_norm)
     _warn_if_not_training(handle, address)
     return handle
 
@@ -174,7 +163,12 @@ def is_ordinary(model: nn.Module, config: Any) -> bool:
     if isinstance(config, SyncConfig):
         return True
     is_manual_pool = any("adapter_0" in layer._get_available_adapters() for layer in layers)
-    return not is_manual_pool and (config is None or config.all_learn)
+    if not is_manual_pool and config is not None and config.all_learn:
+        raise ValueError(
+            "attach: config is a KPoolLoraConfig with all_learn=True, but the model has one ordinary adapter. Pass a "
+            "SyncConfig instead, with num_fragments for n_adapters and fragments_per_sync for k_active"
+        )
+    return not is_manual_pool and config is None
 
 
 def uses_local_sgd(model: nn.Module, config: Any) -> bool:
@@ -190,12 +184,11 @@ def _has_pool_tuner(model: nn.Module) -> bool:
     return any(hasattr(type(module), "active_pool") for module in model.modules())
 
 
-def find_coordinator(coordinator: str | None, meet: str | None = None) -> Coordinator | None:
-    if None not in (coordinator, meet) and coordinator != meet:
-        raise ValueError("attach: coordinator and its alias meet have different values; pass only coordinator")
-    sources = {"attach: coordinator": coordinator, "attach: meet": meet}
-    sources |= {name: os.environ.get(name) or None for name in COORDINATOR_VARIABLES}
-    return next((Coordinator(name, text) for name, text in sources.items() if text is not None), None)
+def find_coordinator(coordinator: str | None) -> Coordinator | None:
+    if coordinator is not None:
+        return Coordinator("attach: coordinator", coordinator)
+    text = os.environ.get(COORDINATOR_VARIABLE)
+    return Coordinator(COORDINATOR_VARIABLE, text) if text else None
 
 
 def _coordinator_address(coordinator: Coordinator, is_local_sgd: bool, group: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Import hooks that let PEFT load pools, apply ``TSUGI_KPOOL_BACKEND``, and resolve the module paths of earlier releases.
+"""Import hooks that let PEFT load pools, and apply ``TSUGI_KPOOL_BACKEND``.
 
 torch calls ``autoload`` on import, through a ``torch.backends`` entry point. Every program that uses torch therefore runs this
 module, so it imports neither torch nor PEFT, and defers its work until they are imported.
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from typing import Any
 
 VARIABLE = "TSUGI_KPOOL_BACKEND"
-PACKAGE = "tsugi_kpool"
 
 
 @functools.cache  # called by both the package and torch
@@ -33,8 +32,6 @@ def autoload() -> None:
     # Accept any case, and the whitespace and quotes that .env files leave in.
     if backend := os.environ.get(VARIABLE, "").strip(" \t\r\n'\"").lower():
         _after_import("peft.tuners.tuners_utils", functools.partial(_enable_backend, backend))
-    sys.meta_path.append(_MovedModuleFinder)
-    sys.modules[PACKAGE].__class__ = _Package
 
 
 def _isolate_restart(rendezvous: Any, is_new: bool) -> None:
@@ -116,24 +113,6 @@ def _print_summary(setting: str, report: Any) -> None:
         f"calls under torch.compile){reasons}",
         file=sys.stderr,
     )
-
-
-class _MovedModuleFinder:
-    """A last-resort finder for modules that have moved; see ``compat/moved.py``."""
-
-    @staticmethod
-    def find_spec(name: str, path: Any = None, target: Any = None) -> Any:
-        if name.startswith(f"{PACKAGE}."):
-            return importlib.import_module(f"{PACKAGE}.compat.moved").find_spec(name)
-        return None
-
-
-class _Package(ModuleType):
-    """Keeps ``tsugi_kpool.export`` a function when the former module of that name is imported."""
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if name != "export" or not isinstance(value, ModuleType):
-            super().__setattr__(name, value)
 
 
 def _after_import(name: str, callback: Callable[[Any, bool], None]) -> None:

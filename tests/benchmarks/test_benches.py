@@ -120,17 +120,6 @@ def test_unknown_benchmark_is_rejected(capsys):
     assert "unknown benchmark 'nothing'" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("name, successor", benches.RETIRED.items())
-def test_retired_benchmark_names_its_successor(name, successor, capsys):
-    assert benches.main([name]) == 2
-    assert f"`{successor}`" in capsys.readouterr().err
-    program, _, operators = successor.partition(" --operators ")
-    if operators:
-        assert program == "tsugi-kpool bench" and set(operators.split()) <= set(ops.OPERATIONS)
-    else:
-        assert program.removeprefix("python -m benches ") in benches.PYTHON
-
-
 def test_cli_runs_benchmark(capsys):
     assert main(["bench", "layer", *SMALL["layer"]]) == 0
     assert "peft_over_ours " in capsys.readouterr().out

@@ -141,11 +141,8 @@ def test_every_command_has_a_module_and_is_documented():
     parser = options.make_parser()
     commands = next(action for action in parser._actions if action.dest == "command").choices
     reference = (ROOT / "docs" / "options.md").read_text()
-    aliases = (ROOT / "docs" / "migrating.md").read_text()
     assert {"demo", "doctor"} <= set(commands)
     for name, command in commands.items():
         assert command.format_help().count(f"\n  {command.prog}") == 2, f"{name} --help must end with two examples"
         assert callable(importlib.import_module(f"tsugi_kpool.cli.{name}").main)
-        current_name = command.prog.split()[-1]
-        assert f"\n## {current_name}\n" in reference, name
-        assert name == current_name or f"`tsugi-kpool {name}`" in aliases, name
+        assert f"\n## {name}\n" in reference, name

@@ -238,3 +238,16 @@ def test_each_check_is_announced_first():
     results = list(doctor.run_checks("cpu"))
     assert [bool(each.says) for each in results] == [False, True] * len(doctor.DTYPE_PAIRS)
     assert all(each.good for each in results[1::2])
+
+
+def test_doctor_keeps_its_keys():
+    released = {"tsugi-kpool", "native", "CUDA kernels", "python", "torch", "peft", "transformers", "accelerate"}
+    released |= {"numpy", "processor", "features", "bfloat16", "float16", "int16 GEMM", "threads", "GPU"}
+    assert dict(doctor.facts()).keys() >= released
+
+
+def test_doctor_says_where_the_int16_gemm_runs():
+    kernels = {"float32": "int16 GEMM (AVX2)", "bfloat16": "torch", "float16": "int16 GEMM (AVX2)"}
+    where = 'float32 with matmul precision "high", float16'
+    assert doctor.int16_gemm(kernels) == f"int16 GEMM (AVX2); runs the frozen matmuls for {where}"
+    assert doctor.int16_gemm({"float32": "torch", "bfloat16": "float32 GEMM"}).startswith("not used: ")

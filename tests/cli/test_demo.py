@@ -297,8 +297,7 @@ def test_timing_noise_is_not_reported_as_speedup():
     assert speedup(0.5, 0.5, 0.6, 0.6) == "0.55x"
 
 
-def test_load_defaults_and_gguf(tmp_path, monkeypatch):
-    """Earlier releases accepted "built-in" for the defaults, and a GGUF file as the model."""
+def test_load_defaults_and_gguf(tmp_path):
     from tokenizers import Tokenizer, models, pre_tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -306,10 +305,9 @@ def test_load_defaults_and_gguf(tmp_path, monkeypatch):
     words.pre_tokenizer = pre_tokenizers.Whitespace()
     PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(tmp_path)
     tiny_llama().bfloat16().save_pretrained(tmp_path)
-    monkeypatch.setattr(workload, "MODEL", str(tmp_path))
-    model, plays, titles = workload.load("built-in", ["built-in"], "cpu", "float32")
+    model, plays, titles = workload.load(str(tmp_path), None, "cpu", "float32")
     assert titles == (tmp_path.name, "Hamlet") and list(plays) == list(workload.PLAYS)
-    assert (model.dtype, workload.load("built-in", None, "cpu", None)[0].dtype) == (torch.float32, torch.bfloat16)
+    assert (model.dtype, workload.load(str(tmp_path), None, "cpu", None)[0].dtype) == (torch.float32, torch.bfloat16)
     assert model.config.hidden_size == tiny_llama().config.hidden_size
     (tmp_path / "model.gguf").write_bytes(b"text" * 20)
     with pytest.raises(workload.CommandError, match="--model .*model.gguf could not be loaded: .*(gguf|GGUF)"):

@@ -39,7 +39,7 @@ def test_predicts_measured_runs(mbit, rtt_ms):
         fleet |= dict(lifetime_s=math.inf, repair_s=0.0, restart_s=0.0)
         windows = [int(length) for length, count in result["windows"].items() for _ in range(count)]
         method = {"windows": windows, "hidden": "waited" not in name}
-        found = ops._native.simulate(
+        found = ops.native.simulate(
             fleet, {"adapters": result["settings"]["adapters"], "active": 2, "bytes": sent}, method, 0
         )
         errors[name] = steps * step_s / found.goodput / result["seconds"] - 1

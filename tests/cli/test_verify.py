@@ -448,7 +448,7 @@ http.server.HTTPServer(("127.0.0.1", int(sys.argv[sys.argv.index("--port") + 1])
 """
 USES_LLAMA_SERVER = """
 import pathlib, signal, time
-from tsugi_kpool.cli import llama
+from tsugi_kpool.cli.verify import llama
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 llama.STOP_TIMEOUT_S = 0.5
 with llama.llama_server(pathlib.Path("model.gguf"), "base", {"mine": pathlib.Path("mine")}):

@@ -25,7 +25,7 @@ from tsugi_kpool.comm.fingerprint import adapter_fingerprint, as_record_field
 from tsugi_kpool.comm.fingerprint import fingerprint as bits_of
 from tsugi_kpool.comm.stored_values import stored_bits
 from tsugi_kpool.pool import aggregator as aggregator_
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 pytestmark = pytest.mark.long("starts ranks")
 
@@ -446,7 +446,7 @@ class Driven:
         self.model = Toy()
         self.opt = make_optimizer(self.model.trained(), lr=lr)
         self.attached = attached
-        self.aggregator = Aggregator(
+        self.aggregator = StepwiseAggregator(
             self.model.adapters(),
             config(**fields),
             optimizer=make_optimizer(self.model.trained()) if attached else None,

@@ -16,7 +16,7 @@ from tsugi_kpool.diagnostics.journal import Journal
 from tsugi_kpool.diagnostics.metrics import Diagnostics
 from tsugi_kpool.pool.buffers import Decision
 from tsugi_kpool.pool.records import row_of
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 
 def row(step=0, decision="FIRE"):
@@ -132,7 +132,7 @@ def test_full_disk_does_not_affect_training(tmp_path):
     def trained(log):
         model = Toy()
         opt = make_optimizer(model.trained())
-        aggregator = Aggregator(model.adapters(), config(trigger="noise_scale"), optimizer=opt, diagnostics=log)
+        aggregator = StepwiseAggregator(model.adapters(), config(trigger="noise_scale"), optimizer=opt, diagnostics=log)
         for step in range(6):
             advance(aggregator, model, step)
         aggregator.flush()

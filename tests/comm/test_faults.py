@@ -52,15 +52,8 @@ def test_matrix_covers_every_fault_mode_and_setting():
     assert {c.fault for c in cases if c.mode == LOCAL_SGD} >= set(LOCAL_SGD_FAULTS)
     for mode in MODES:
         settings = other_settings(mode)
-        assert {
-            "k_active",
-            "routing_seed",
-            "trigger",
-            "wire_dtype",
-            "stagger",
-            "lora_alpha",
-        } <= set(settings)
-        # These modes reject the sideband.
-        assert ("sideband_enabled" in settings) == (mode not in ("synchronous", LOCAL_SGD))
+        own = {"fragments_per_sync"} if mode == LOCAL_SGD else {"k_active", "routing_seed", "stagger"}
+        assert own | {"trigger", "wire_dtype", "lora_alpha"} <= set(settings)
+        assert ("sideband_enabled" in settings) == (mode != "synchronous")  # which rejects the sideband
         assert {f"differ in {name}" for name in settings} <= {c.fault for c in cases if c.mode == mode}
     assert {c.fault for c in all_cases(quick=True)} == {c.fault for c in cases}

@@ -29,15 +29,15 @@ from tsugi_kpool.comm.liveness import (
 )
 from tsugi_kpool.comm.ranks import LABEL_BYTES, Ranks, _notify_exit
 from tsugi_kpool.comm.rendezvous import RendezvousError
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 pytestmark = pytest.mark.long("starts ranks")
 
 
 def aggregator_at(step, **fields):
-    """Return an Aggregator and its Toy model after ``step`` steps."""
+    """Return an aggregator and its Toy model after ``step`` steps."""
     model, rank = Toy(), dist.get_rank()
-    aggregator = Aggregator(model.adapters(), config(**fields))
+    aggregator = StepwiseAggregator(model.adapters(), config(**fields))
     for s in range(step):
         advance(aggregator, model, s, rank)
     return aggregator, model

@@ -4,7 +4,6 @@ import random
 
 import pytest
 import torch
-import torch.nn.functional as F
 
 from tsugi_kpool.backend.rewrites.generation.program import (
     SIGMOID,
@@ -56,41 +55,6 @@ def every_step():
     shapes = [(1, 4), (1, 4), (1, 5, 8), (1, 5, 8), (6,), (48,), (2, 3, 5), (1, 10)]
     inputs = [torch.randn(ROWS, *shape) for shape in shapes]
     return [torch.randn(ROWS, 1, WIDTH), program.code, program.numbers, program.weights, inputs, [1, 2] * program.draws]
-
-
-def llama_layer():
-    torch.manual_seed(0)
-    weights = [torch.randn(WIDTH, WIDTH) / 5 for _ in range(7)]
-    adapters = [torch.randn(3, WIDTH)], [torch.randn(WIDTH, 3)], [0.1], [2]
-    of_layer = (
-        [*torch.rand(2, WIDTH), *torch.rand(2, 8)],
-        [1e-3] * 4,
-        weights,
-        [torch.randn(WIDTH)],
-        [0],
-        *adapters,
-        0.3,
-    )
-    of_step = *torch.randn(2, ROWS, 1, 8), *torch.randn(2, ROWS, 3, 5, 8), torch.randn(ROWS, 6)
-    return [torch.randn(ROWS, 1, WIDTH), *of_layer, *of_step, [0.5, *[0.0] * 6], [1, 2]]
-
-
-def test_the_released_operator_computes_a_llama_layer():
-    arguments = llama_layer()[:-2]
-    x, norms, _, (q, k, v, o, gate, up, down), (bias,), _, (A,), (B,), *_, cos, sin, keys, values, mask = arguments
-
-    def norm(x, index):
-        return F.rms_norm(x, norms[index].shape, norms[index], 1e-3)
-
-    def rotate(x):
-        return x * cos[:, None] + torch.cat([-x[..., 4:], x[..., :4]], -1) * sin[:, None]
-
-    q, k, v = (F.linear(norm(x, 0), *each).view(ROWS, 3, 1, 8) for each in ([q, bias], [k], [v + 0.1 * B @ A]))
-    keys, values = torch.cat([keys, rotate(norm(k, 3))], 2), torch.cat([values, v], 2)
-    attended = F.scaled_dot_product_attention(rotate(norm(q, 2)), keys, values, mask[:, None, None], scale=0.3)
-    x = x + attended.reshape(x.shape) @ o.T
-    x = x + (F.silu(norm(x, 1) @ gate.T) * (norm(x, 1) @ up.T)) @ down.T
-    torch.testing.assert_close(torch.ops.tsugi._decode_layer(*arguments), (x, keys, values))
 
 
 def test_the_thread_count_changes_no_bit_and_no_argument_changes():

@@ -302,12 +302,6 @@ def test_opcheck(dtype):
         ("lora_shrink", (args.x, args.A, *drop)),
         ("_lora_backward", (*backward, True, False, True)),
         ("_lora_backward_onto_", (x.clone(), *backward, False, True)),
-        ("_lora_expand_over_", (grad.clone(), plain.bias, h, B, s)),
-        *(
-            ("_lora_expand_backward", (grad, of_b, B, s, need_h))
-            for need_h, of_b in ((True, h), (False, h), (True, None))
-        ),
-        ("_lora_shrink_backward_", (x.clone(), True, h, x, A)),
         ("_lora_apply", (None, x, weight, None, A, B, s, *drop)),
     ]
     for name, arguments_ in calls:

@@ -20,7 +20,6 @@ def pure(monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(ops, "unavailable_reason", ops._PURE_PYTHON)
             patch.setattr(ops, "native", None)
-            patch.setattr(ops, "_native", None)
             patch.setattr(torch.ops, "tsugi", None)
             return function(*args)
 

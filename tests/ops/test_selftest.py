@@ -212,7 +212,7 @@ def test_thread_start_failure_is_transient(monkeypatch):
 def test_gpu_cases_wrap_the_ring_buffers(ranks, float32_adapters):
     """The self-test plans for few multiprocessors, however many the GPU has."""
     rows, inputs, outputs = selftest_cases.LARGE
-    launched = ops._native.kernel_launches(
+    launched = ops.native.kernel_launches(
         rows, inputs, outputs, list(ranks), 0.0, float32_adapters, selftest_cases.MULTIPROCESSORS, 228 * 1024
     )
     steps = {"shrink": -(-inputs // 64), "dy_pass": -(-rows // 64), "x_pass": -(-rows // 64)}

@@ -1,4 +1,4 @@
-"""Single-process tests of how an Aggregator applies and saves FIREs."""
+"""Single-process tests of how an aggregator applies and saves FIREs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tsugi_kpool.pool import aggregator as aggregator_
 from tsugi_kpool.pool.buffers import AdapterBuffer, Contribution, Decision, PendingFire, Residual
 from tsugi_kpool.pool.checkpoint import saved_adapter
 from tsugi_kpool.pool.records import AdapterStats, FireRecord, FireResult, unpack_fires
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 MOMENT = StepInfo(epoch=0, step=3, active=(0, 2), router=0, drift_ms=math.nan, scaled=1.0)
 PART = AdapterStats(m=2.0, n=2.0, n2=2.0, q=9.0, norm2=6.0, left_out=0.0, sent=2.0)
@@ -26,7 +26,7 @@ PART = AdapterStats(m=2.0, n=2.0, n2=2.0, q=9.0, norm2=6.0, left_out=0.0, sent=2
 @pytest.fixture
 def aggregator():
     model = Toy()
-    made = Aggregator(model.adapters(), config(hold_steps=4), optimizer=make_optimizer(model.trained()))
+    made = StepwiseAggregator(model.adapters(), config(hold_steps=4), optimizer=make_optimizer(model.trained()))
     made._adapters[0].held = 2
     return made
 
@@ -81,7 +81,7 @@ def test_buffer_reuse_respects_rollback(aggregator):
 
 @pytest.mark.parametrize(("wire_dtype", "same"), [("float32", True), ("int4", False)])
 def test_flush_uses_exact_wire(wire_dtype, same):
-    flushing = Aggregator(Toy().adapters(), config())
+    flushing = StepwiseAggregator(Toy().adapters(), config())
     flushing.world_size = 2
     flushing.use_wire(wire_dtype)
     assert flushing._flush_wire.exact and (flushing._flush_wire is flushing._wire) == same

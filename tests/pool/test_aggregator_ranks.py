@@ -27,7 +27,7 @@ from support.sync_worker import (
 from tsugi_kpool.diagnostics.metrics import Diagnostics
 from tsugi_kpool.ops.statistics import BufferSums
 from tsugi_kpool.pool.config import TRIGGERS
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 LONG = os.environ.get("TSUGI_LONG") == "1"
 STEPS = 1000 if LONG else 40
@@ -383,7 +383,7 @@ def test_held_parameters_do_not_move_under_adamw():
     model = Toy()
     opt = make_optimizer(model.trained())
     fields = {"lr_scaling": "none", "buffer_convergence_eps": NEVER, "stagger": False}
-    aggregator = Aggregator(model.adapters(), config(**fields))
+    aggregator = StepwiseAggregator(model.adapters(), config(**fields))
     # Build up momentum first, which would move parameters that have a zero gradient.
     one_step(model, aggregator, 0)
     aggregator.flush()
@@ -404,7 +404,7 @@ def test_held_parameters_do_not_move_under_adamw():
 def test_flush_includes_inactive_adapters():
     model = Toy()
     opt = make_optimizer(model.trained())
-    aggregator = Aggregator(model.adapters(), config(buffer_convergence_eps=NEVER), optimizer=opt)
+    aggregator = StepwiseAggregator(model.adapters(), config(buffer_convergence_eps=NEVER), optimizer=opt)
     one_step(model, aggregator, 0, (2, 3))
     for step in range(1, 4):
         one_step(model, aggregator, step, (0, 1))
@@ -421,7 +421,7 @@ def test_fire_uses_scaled_lr_of_its_step():
         model = Toy()
         opt = torch.optim.SGD(model.trained(), lr=0.5)
         fields = {"lr_scaling": scaling, "buffer_capacity": 3, "buffer_convergence_eps": NEVER, "stagger": False}
-        aggregator = Aggregator(model.adapters(), config(**fields), optimizer=opt)
+        aggregator = StepwiseAggregator(model.adapters(), config(**fields), optimizer=opt)
         start = [p.detach().clone() for p in model.adapters()[0]]
         gradients = []
         for step in range(3):
@@ -447,7 +447,7 @@ def test_adam_scaling_matches_formula(kind, amsgrad):
     lr, (b1, b2), decay, eps = 0.02, (0.8, 0.95), 0.1, 1e-8
     p = nn.Parameter(torch.linspace(-1.0, 1.0, 12).reshape(3, 4))
     opt = kind([p], lr=lr, betas=(b1, b2), weight_decay=decay, eps=eps, amsgrad=amsgrad)
-    aggregator = Aggregator(
+    aggregator = StepwiseAggregator(
         [[p]], config(buffer_capacity=3, buffer_convergence_eps=NEVER, stagger=False), optimizer=opt
     )
     want, first, second, highest, t = p.detach().double(), 0.0, 0.0, torch.zeros(3, 4, dtype=torch.float64), 0
@@ -482,7 +482,7 @@ def test_adam_scaling_preserves_mean_and_spread():
     def moved(**fields):
         p = nn.Parameter(torch.zeros(5_000))
         opt = torch.optim.AdamW([p], lr=1e-3, betas=(0.9, 0.99), weight_decay=0.0)
-        aggregator = Aggregator([[p]], config(**fields), optimizer=opt)
+        aggregator = StepwiseAggregator([[p]], config(**fields), optimizer=opt)
         generator = torch.Generator().manual_seed(0)
         for step in range(240):
             aggregator.before_step(step, (0,))
@@ -505,21 +505,25 @@ def test_lr_scaling_depends_on_optimizer():
     model = Toy()
     held = {"buffer_capacity": 3, "buffer_convergence_eps": NEVER, "stagger": False}
     for optimizer, factor in ((torch.optim.AdamW, math.sqrt(3.0)), (torch.optim.SGD, 3.0)):
-        aggregator = Aggregator(model.adapters(), config(**held), optimizer=optimizer(model.trained(), lr=0.1))
+        aggregator = StepwiseAggregator(model.adapters(), config(**held), optimizer=optimizer(model.trained(), lr=0.1))
         for step in range(3):
             one_step(model, aggregator, step)
         aggregator.flush()
         assert aggregator.lr_factors[0] == factor
     with pytest.raises(ValueError, match="lr_scaling is 'adam'.* but got SGD"):
-        Aggregator(model.adapters(), config(lr_scaling="adam"), optimizer=torch.optim.SGD(model.trained(), lr=0.1))
+        StepwiseAggregator(
+            model.adapters(), config(lr_scaling="adam"), optimizer=torch.optim.SGD(model.trained(), lr=0.1)
+        )
     with pytest.raises(ValueError, match="lr_scaling is 'adam'.* but the caller steps the optimizer"):
-        Aggregator(model.adapters(), config(lr_scaling="adam"))
+        StepwiseAggregator(model.adapters(), config(lr_scaling="adam"))
 
 
 def test_clipping_is_per_adapter():
     model = Toy()
     opt = torch.optim.SGD(model.trained(), lr=1.0)
-    aggregator = Aggregator(model.adapters(), config(aggregation_mode="synchronous"), optimizer=opt, max_grad_norm=1e-3)
+    aggregator = StepwiseAggregator(
+        model.adapters(), config(aggregation_mode="synchronous"), optimizer=opt, max_grad_norm=1e-3
+    )
     start = [p.detach().clone() for p in model.trained()]
     one_step(model, aggregator, 0)
     opt.step()  # one rank, nothing in flight
@@ -531,7 +535,7 @@ def test_clipping_is_per_adapter():
 
 def test_nonfinite_step_is_skipped():
     model = Toy()
-    aggregator = Aggregator(model.adapters(), config(lr_scaling="none", buffer_convergence_eps=NEVER))
+    aggregator = StepwiseAggregator(model.adapters(), config(lr_scaling="none", buffer_convergence_eps=NEVER))
     one_step(model, aggregator, 0)
     held = [a.flat.clone() for a in aggregator._adapters]
     found = torch.tensor(1.0)
@@ -557,7 +561,7 @@ def test_nonfinite_step_is_skipped():
 
 def test_single_rank_passes_gradients_through():
     model, heard = Toy(), []
-    aggregator = Aggregator(model.adapters(), config(aggregation_mode="synchronous"))
+    aggregator = StepwiseAggregator(model.adapters(), config(aggregation_mode="synchronous"))
     aggregator.on_agreed_loss = lambda *said: heard.append(said)
     assert [d.reason for d in one_step(model, aggregator, 0, loss=1.5)] == ["fire"] * 2
     assert [d.reason for d in one_step(model, aggregator, 1, loss=math.nan)] == ["fire"] * 2
@@ -582,12 +586,12 @@ def test_invalid_arguments_raise():
         ((adapters, config(hold_action="local")), "pass optimizer="),
     ]:
         with pytest.raises(ValueError, match=said):
-            Aggregator(*arguments)
+            StepwiseAggregator(*arguments)
     with pytest.raises(ValueError, match=r"adapters\[2\] has parameters that the optimizer does not hold"):
-        Aggregator(adapters, config(), optimizer=make_optimizer(adapters[0] + adapters[1]))
+        StepwiseAggregator(adapters, config(), optimizer=make_optimizer(adapters[0] + adapters[1]))
     with pytest.raises(ValueError, match="max_grad_norm is -1"):
-        Aggregator(adapters, config(), optimizer=opt, max_grad_norm=-1.0)
-    aggregator = Aggregator(adapters, config(max_hold_steps=1), optimizer=opt)  # fires at every step
+        StepwiseAggregator(adapters, config(), optimizer=opt, max_grad_norm=-1.0)
+    aggregator = StepwiseAggregator(adapters, config(max_hold_steps=1), optimizer=opt)  # fires at every step
     with pytest.raises(ValueError, match="no duplicate indices"):
         aggregator.before_step(0, (1, 1))
     with pytest.raises(ValueError, match="adapter indices from 0 to 3"):
@@ -604,14 +608,14 @@ def test_invalid_arguments_raise():
 @pytest.mark.filterwarnings("default:lr_scaling is")
 def test_unapplied_lr_scaling_warns():
     with pytest.warns(UserWarning, match="lr_scaling is 'linear', but it has no effect when the caller steps"):
-        Aggregator(Toy().adapters(), config())
+        StepwiseAggregator(Toy().adapters(), config())
 
 
 def test_diagnostics_log_decisions(tmp_path):
     model = Toy()
     log = Diagnostics(tmp_path, rank=3)
     fields = {"buffer_capacity": 3, "buffer_convergence_eps": NEVER, "stagger": False}
-    aggregator = Aggregator(
+    aggregator = StepwiseAggregator(
         model.adapters(), config(**fields), optimizer=make_optimizer(model.trained()), diagnostics=log
     )
     for step in range(4):

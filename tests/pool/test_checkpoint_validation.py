@@ -13,14 +13,14 @@ from support.sync_worker import Toy, advance, config
 from tsugi_kpool.checkpoints import checks as shared_checkpoint
 from tsugi_kpool.checkpoints.checks import validate_across_ranks
 from tsugi_kpool.pool import checkpoint
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 
 @pytest.fixture(scope="module")
 def one():
     """An aggregator with accumulated gradients, and its state."""
     model = Toy()
-    aggregator = Aggregator(model.adapters(), config())
+    aggregator = StepwiseAggregator(model.adapters(), config())
     for step in range(3):
         advance(aggregator, model, step, 0)
     aggregator.finish()
@@ -72,7 +72,7 @@ def test_state_of_other_rank_raises(one, saved, size, rank, ranks):
 
 def test_adapter_size_mismatch_raises(one):
     with pytest.raises(ValueError, match="state has adapters of"):
-        Aggregator(Toy(r=3).adapters(), config()).load_state_dict(one[1])
+        StepwiseAggregator(Toy(r=3).adapters(), config()).load_state_dict(one[1])
 
 
 @pytest.mark.parametrize(("saved", "size"), [([1, 0], 2), ([0, 2], 3), ([0, 1], 3)])

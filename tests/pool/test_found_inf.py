@@ -12,7 +12,7 @@ from support.sync_worker import Toy, config
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.comm.records import StepInfo
 from tsugi_kpool.pool.nonfinite import _FINITE, _NO_DATA, _NO_TENSOR, _OVERFLOW, ScaledStep, Scalers
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 NAN = math.nan
 
@@ -95,7 +95,9 @@ def test_single_rank_scaler():
 
 
 def test_step_metadata():
-    aggregator = Aggregator(Toy().adapters(), config(), router_digest=lambda step: 100 + step, drift_ms=lambda: 4.5)
+    aggregator = StepwiseAggregator(
+        Toy().adapters(), config(), router_digest=lambda step: 100 + step, drift_ms=lambda: 4.5
+    )
     said = aggregator._step_info(3, (0, 1), 0.5, torch.zeros(1))
     assert (said.scaled, said.router, said.drift_ms) == (1.0, 103, 4.5)
     assert aggregator._step_info(0, (0,), 0.5).router == 100

@@ -10,7 +10,7 @@ import torch
 
 from support.sync_worker import Toy, config, make_optimizer
 from tsugi_kpool.pool.holding import Deferred, Local, check_choices, kind_of
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 SYNCHRONOUS = {"aggregation_mode": "synchronous"}
 
@@ -55,9 +55,9 @@ def test_local_steps_require_optimizer():
 )
 def test_steps_itself_and_is_alone(fields, steps, alone):
     model = Toy()
-    aggregator = Aggregator(model.adapters(), config(**fields), optimizer=make_optimizer(model.trained()))
+    aggregator = StepwiseAggregator(model.adapters(), config(**fields), optimizer=make_optimizer(model.trained()))
     assert (aggregator.steps_itself, aggregator.is_alone) == (steps, alone)
-    assert not Aggregator(Toy().adapters(), config(**fields)).steps_itself
+    assert not StepwiseAggregator(Toy().adapters(), config(**fields)).steps_itself
 
 
 @pytest.mark.parametrize("kind", ["AdamW", "SGD", "NAdam"])

@@ -19,7 +19,7 @@ from torch import nn
 import tsugi_kpool
 from support.sync_worker import config
 from tsugi_kpool.pool.stepping import learning_rates, step_optimizer
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 from tsugi_kpool.util.rollback import atomic, backup_optimizer
 
 NUMEL, COUNT, STEPS = 3, 3, 6
@@ -73,7 +73,9 @@ class Run:
         self.fields = {"lr_scaling": "linear", "buffer_capacity": 3, **fields}
         self.params = params or [nn.Parameter(torch.zeros(NUMEL)) for _ in range(COUNT)]
         self.optimizer = torch.optim.SGD(self.params, lr=1.0)
-        self.aggregator = Aggregator([[p] for p in self.params], config(**self.fields), optimizer=self.optimizer)
+        self.aggregator = StepwiseAggregator(
+            [[p] for p in self.params], config(**self.fields), optimizer=self.optimizer
+        )
         if state is not None:
             self.aggregator.load_state_dict(state)
 

@@ -9,7 +9,7 @@ import torch
 
 from support.sync_worker import Toy, batch, config, launch, make_optimizer, round_robin
 from tsugi_kpool.comm.errors import NonFiniteError, SyncError
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 # name -> (fields, whether the optimizer is passed)
 MODES = {
@@ -42,7 +42,7 @@ def run(rank: int, mode: str, steps: int, bad_at, *, bad="nan", adapters=None, l
     model = Toy()
     opt = make_optimizer(model.trained(), "sgd" if fields.get("hold_action") == "discard" else "adamw")
     log = Log()
-    aggregator = Aggregator(
+    aggregator = StepwiseAggregator(
         model.adapters(),
         config(**{"nonfinite_limit": limit, **fields}),
         optimizer=opt if handed_over else None,
@@ -155,7 +155,7 @@ def test_late_unscale_detects_overflow():
     """In single-rank synchronous mode, the caller owns the gradients, scaled or not."""
     model, scaler = Toy(), torch.amp.GradScaler("cpu", init_scale=4.0)
     opt = make_optimizer(model.trained())
-    aggregator = Aggregator(model.adapters(), config(aggregation_mode="synchronous"), optimizer=opt)
+    aggregator = StepwiseAggregator(model.adapters(), config(aggregation_mode="synchronous"), optimizer=opt)
     for step in range(4):
         active = round_robin(step)
         model.active = list(active)
@@ -200,7 +200,9 @@ def several(rank: int) -> dict:
 def one_scaler(rank: int, first: int) -> str:
     """Rank 0 passes found_inf from step ``first`` on; rank 1 never does."""
     model = Toy()
-    aggregator = Aggregator(model.adapters(), config(trigger="noise_scale", lr_scaling="none", sync_timeout_s=60.0))
+    aggregator = StepwiseAggregator(
+        model.adapters(), config(trigger="noise_scale", lr_scaling="none", sync_timeout_s=60.0)
+    )
     try:
         for step in range(12):
             active = round_robin(step)

@@ -13,7 +13,7 @@ from tsugi_kpool.comm.records import StepInfo
 from tsugi_kpool.pool.buffers import Contribution, WindowStats
 from tsugi_kpool.pool.holding import Deferred, Local
 from tsugi_kpool.pool.stepping import SCALINGS
-from tsugi_kpool.pool.stepwise import Discard, LegacyAggregator, Stepwise, _upgrade_record
+from tsugi_kpool.pool.stepwise import Discard, Stepwise, StepwiseAggregator, _upgrade_record
 from tsugi_kpool.pool.windows import Planned, Synchronous
 
 SYNCHRONOUS = {"aggregation_mode": "synchronous"}
@@ -22,7 +22,7 @@ MOMENT = StepInfo(epoch=2, step=7, active=(1, 3), router=99, drift_ms=4.5, scale
 
 def made(**fields):
     model = Toy()
-    return LegacyAggregator(model.adapters(), config(**fields), optimizer=make_optimizer(model.trained()))
+    return StepwiseAggregator(model.adapters(), config(**fields), optimizer=make_optimizer(model.trained()))
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_record_reflects_buffers_and_is_consumed():
 
 def test_discard_applies_only_last_step():
     model = Toy()
-    aggregator = LegacyAggregator(
+    aggregator = StepwiseAggregator(
         model.adapters(), config(trigger="steps", hold_steps=3, hold_action="discard", stagger=False)
     )
     applied = []

@@ -10,7 +10,7 @@ import torch
 
 from tsugi_kpool import KPoolLoraConfig, _native, ops
 from tsugi_kpool.pool.config import TRIGGERS
-from tsugi_kpool.sync import Aggregator
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 
 PAGE = Path(__file__).parents[2] / "docs" / "triggers.md"
 
@@ -90,7 +90,7 @@ def test_every_trigger_runs_and_is_documented():
     assert sorted(heading.split('"')[1] for heading in headings) == sorted(TRIGGERS)
     for trigger in TRIGGERS:
         config = KPoolLoraConfig(aggregation_mode="buffer_convergence", trigger=trigger, lr_scaling="none")
-        aggregator = Aggregator([[torch.nn.Parameter(torch.zeros(3))]], config)
+        aggregator = StepwiseAggregator([[torch.nn.Parameter(torch.zeros(3))]], config)
         aggregator.before_step(0, [0])
         assert [decision.adapter_idx for decision in aggregator.after_backward(0, [0])] == [0]
         aggregator.close()
@@ -103,7 +103,7 @@ def test_steps_trigger_follows_optimizer_lr(given, windows):
         [{"params": [torch.nn.Parameter(torch.ones(1))], "lr": 9.0}, {"params": [parameter]}], lr=0.4
     )
     config = KPoolLoraConfig(aggregation_mode="buffer_convergence", trigger="steps", stagger=False, lr_scaling="none")
-    aggregator = Aggregator([[parameter]], config, optimizer=optimizer if given else None)
+    aggregator = StepwiseAggregator([[parameter]], config, optimizer=optimizer if given else None)
     fired = []
     for step in range(20):
         optimizer.param_groups[1]["lr"] = 0.4 if step < 5 else 0.1

@@ -328,4 +328,4 @@ def test_version_comes_from_cargo_toml():
     assert tsugi_kpool.__version__ == cargo["version"]
     assert [package["version"] for package in lock if package["name"] == cargo["name"]] == [cargo["version"]]
     if tsugi_kpool.ops.available():
-        assert tsugi_kpool.ops._native.build_info()["version"] == cargo["version"]
+        assert tsugi_kpool.ops.native.build_info()["version"] == cargo["version"]

@@ -1,12 +1,10 @@
-"""Lazy imports, registration with PEFT, old import paths, and compatibility with sibling packages."""
+"""Lazy imports, registration with PEFT, and compatibility with sibling packages."""
 
 from __future__ import annotations
 
 import ast
-import importlib
 import json
 import os
-import pickle
 import subprocess
 import sys
 import warnings
@@ -20,7 +18,6 @@ from torch import nn
 
 import tsugi_kpool
 from tsugi_kpool import autoload
-from tsugi_kpool.compat import moved
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -71,7 +68,7 @@ def test_lazy_exports_match_the_stub():
     block = ast.parse(Path(tsugi_kpool.__file__).with_suffix(".pyi").read_text())
     declared = {f"{line.module}.{alias.name}" for line in block.body for alias in line.names if line.module}
     homes = {f"{module}.{name}".lstrip(".") for name, module in tsugi_kpool._HOME.items()}
-    assert declared - homes == {"ops.reference"} and homes - declared == {"ops._native"}
+    assert declared - homes == {"ops.reference"} and homes <= declared
     assert {alias.name for line in block.body for alias in line.names} == set(tsugi_kpool.__all__)
 
 
@@ -162,25 +159,3 @@ def test_works_with_sibling_packages(capsys):
     finally:
         mend.mend_shutdown(model)
     assert any(not torch.equal(a, b) for a, b in zip(before, model.parameters()))
-
-
-@pytest.mark.parametrize("old", [old for old, homes in moved.HOMES.items() if homes])
-def test_moved_module_has_the_classes_and_functions_of_its_home(old):
-    module, home = (importlib.import_module(f"tsugi_kpool.{name}") for name in (old, moved.HOMES[old][0]))
-    defined = {name: value for name, value in vars(home).items() if getattr(value, "__module__", "") == home.__name__}
-    assert defined and all(getattr(module, name) is value for name, value in defined.items())
-    exec(f"from tsugi_kpool.{old} import *", imported := {})
-    assert imported.keys() - {"__builtins__"} == set(module.__all__) != set()
-
-
-@pytest.mark.parametrize(
-    "path",
-    [
-        "distributed.departures.SyncError", "distributed.overflow.NonFiniteError", "distributed.aggregator.AggregationDecision",
-        "pool.attach.attach", "pool.trainer.KPoolCallback", "pool.training.Pool", "pool.wrapping.keep_ddp_local",
-        "pool.legacy.get_runtime", "sync.SyncError",
-    ],
-)  # fmt: skip
-def test_public_name_unpickles_from_its_old_module(path):
-    module, _, name = path.rpartition(".")
-    assert pickle.loads(f"ctsugi_kpool.{module}\n{name}\n.".encode()) is getattr(tsugi_kpool, name)

@@ -22,13 +22,10 @@ from released.examples import released_examples
 
 ROOT = Path(__file__).resolve().parents[2]
 RAY = ROOT / "build" / "ray"
-#: The example, and its released versions that differ from it.
+#: The example, and its released version if that differs.
 VERSIONS = {"current": (ROOT / "examples" / "ray_train.py").read_bytes()}
-VERSIONS |= {
-    name: source
-    for name, source in released_examples().items()
-    if name.endswith("/ray_train") and source != VERSIONS["current"]
-}
+if (released := released_examples()["ray_train"]) != VERSIONS["current"]:
+    VERSIONS["released"] = released
 # From netdevice(7). Using them directly saves a dependency on iproute2.
 SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP = 0x8913, 0x8914, 1
 INTERFACE_FLAGS = struct.Struct("16sH22x")

@@ -1,4 +1,7 @@
-"""The unchanged examples of every release run, and give the results that they promise. test_ray.py runs Ray's."""
+"""The unchanged examples of the last release run, and give the results that they promise.
+
+test_examples.py runs those that have not changed since, and test_ray.py runs Ray's.
+"""
 
 from __future__ import annotations
 
@@ -10,17 +13,21 @@ import pytest
 import torch
 import transformers
 
-from released.examples import HERE, released_examples
+from released.examples import released_examples
 from support import forked
 from support.causal_models import save_model
 from support.chat_models import byte_tokenizer
 
-EXAMPLES = {name: source for name, source in released_examples().items() if not name.endswith("/ray_train")}
+CURRENT = Path(__file__).parents[2] / "examples"
+EXAMPLES = {
+    name: source
+    for name, source in released_examples().items()
+    if name != "ray_train" and source != (CURRENT / f"{name}.py").read_bytes()
+}
 
 
 def check_accelerate_loop(example):
-    result = example.main(steps=8)  # whether the resumed run is equal, or its distance
-    assert result is True or (result is not False and result < 1e-9)
+    assert example.main(steps=8) < 1e-9  # the distance of the resumed run
 
 
 def check_decode(example):
@@ -45,13 +52,9 @@ def check_instruct(example):
     tokenizer.pad_token = "<pad>"
     tokenizer.save_pretrained(example.MODEL)
 
-    if hasattr(example, "finetune"):
-        merged = example.main(max_steps=20, learning_rate=1e-3, dtype="float32").merged
-    else:
-        example.main(steps=20)
-        merged = "my-model"
+    merged = example.main(max_steps=20, learning_rate=1e-3, dtype="float32").merged
 
-    question, answer = next(iter((getattr(example, "ROWS", None) or example.FACTS).items()))
+    question, answer = next(iter(example.FACTS.items()))
     messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
     ids = tokenizer.apply_chat_template(messages, return_dict=True, return_tensors="pt")["input_ids"]
     models = [transformers.AutoModelForCausalLM.from_pretrained(folder) for folder in (example.MODEL, merged)]
@@ -80,18 +83,11 @@ def check(name):
     globals()[f"check_{name}"](importlib.import_module("example"))
 
 
-@pytest.mark.sample(7)
-@pytest.mark.long("trains with each version of each example")
+@pytest.mark.long("trains with each example")
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_released_example_runs(name, tmp_path, monkeypatch):
     if name.endswith("lightning_module"):
         pytest.importorskip("lightning_utilities", reason="Lightning is pinned for Python 3.11 and newer")
     monkeypatch.chdir(tmp_path)
     Path("example.py").write_bytes(EXAMPLES[name])
-    forked.call(check, name.partition("/")[2])
-
-
-def test_every_release_has_its_examples():
-    releases = {path.parent for path in HERE.glob("*/surface.json")}
-    assert {path.parent for path in HERE.glob("*/examples.tar.xz")} == releases
-    assert len(EXAMPLES) >= 24
+    forked.call(check, name)

@@ -21,7 +21,8 @@ BELOW = {
     "cli": {"finetuning", "data", "attachment", "pool", "sync", "runlog", "comm", "adapters", "backend", "ops"},
     "finetuning": {"data", "hf_trainer", "attachment", "sync", "runlog", *DISTRIBUTED, "backend", "ops"},
     "hf_trainer": {"attachment", "pool", "sync", "runlog", *DISTRIBUTED},
-    "compat": {"attachment", "handle"},
+    "step_functions": {"attachment", "handle"},
+    "config": {"pool"},
     "attachment": {"pool", "sync", "runlog", *DISTRIBUTED, "ops"},
     "pool": {"sideband", "sync", *DISTRIBUTED, "adapters", "backend", "ops"},
     "sideband": {"comm", "ops"},
@@ -48,8 +49,6 @@ PARTS = {
     "ops::": "scratch arguments activations lora layers experts head decode sync",
 }
 UTILITIES = {"util", "_version"}
-#: The modules of ``compat`` that import nothing else, so that any package may use them.
-FORWARDING = {"compat.moved", "compat.decode_layer", "compat.linears", "compat.lora_parts"}
 #: Modules that nothing in the package imports.
 ENTRY_POINTS = {"__init__", "__main__", "autoload"}
 #: Members of named tuples, torch and PEFT, whose names begin with an underscore too.
@@ -63,14 +62,14 @@ def violations(graph: dict[str, set[str]]) -> list[str]:
         if name in ENTRY_POINTS:
             continue
         allowed = {package_name, *UTILITIES, *BELOW.get(package_name, ())} if package_name in BELOW else {"util"}
-        found += [f"{name} imports {other}" for other in others - FORWARDING if other.partition(".")[0] not in allowed]
+        found += [f"{name} imports {other}" for other in others if other.partition(".")[0] not in allowed]
     return found
 
 
 def test_modules_import_only_lower_layers():
     graph = imports.python_graph(ROOT)
     assert {name.partition(".")[0] for name in graph} == {*BELOW, *UTILITIES, *ENTRY_POINTS}
-    assert violations(graph) == [] and not any(graph[name] for name in FORWARDING)
+    assert violations(graph) == []
 
 
 @pytest.mark.parametrize("package", PARTS)

@@ -17,12 +17,12 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from torch import Tensor, nn
 
 import tsugi_kpool
-from tsugi_kpool import KPoolLoraConfig
+from tsugi_kpool import KPoolLoraConfig, SyncConfig
 
 SAVED, END = 8, 14
 LORA = {"r": 4, "lora_alpha": 8, "target_modules": ["a", "b"]}
-OVERLAPPED = {"all_learn": True}
-BLOCKING = {"all_learn": True, "overlap": False}
+OVERLAPPED = {"trigger": "round_robin"}  # the only trigger of that release
+BLOCKING = {**OVERLAPPED, "overlap": False}
 #: Folder: world size, and the config passed to ``attach``.
 LOOPS = {
     "adapter-1": (1, OVERLAPPED),
@@ -73,11 +73,11 @@ def trained(model: nn.Module) -> Tensor:
     return torch.cat([p.detach().flatten() for name, p in named if "lora_" in name or "to_save" in name])
 
 
-def resume(rank: int, folder: str, fields: dict | None, state: str | None = "files", meet: str | None = None) -> dict:
+def resume(rank: int, folder: str, fields: dict | None, state: str | None = "files", address: str | None = None):
     """Train for ``END - SAVED`` steps from a folder. ``state`` is "files", "all_ranks.pt", or None for the adapter alone."""
     model = PeftModel.from_pretrained(Net(), folder, is_trainable=True)
     optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=5e-3)
-    pool = tsugi_kpool.attach(model, optimizer=optimizer, config=fields and KPoolLoraConfig(**fields), meet=meet)
+    pool = tsugi_kpool.attach(model, optimizer=optimizer, config=fields and SyncConfig(**fields), coordinator=address)
     if state is not None:
         file = Path(folder, f"optimizer{pool.rank}.pt")
         optimizer.load_state_dict(load(file if file.exists() else Path(folder, "optimizer0.pt")))
@@ -110,7 +110,7 @@ def resume_trainer(rank: int, folder: str) -> dict:
     )  # fmt: skip
     torch.manual_seed(0)
     model = get_peft_model(Net(), (KPoolLoraConfig if "n_adapters" in adapter else LoraConfig)(**adapter))
-    callback = tsugi_kpool.KPoolCallback(fields and KPoolLoraConfig(**fields))
+    callback = tsugi_kpool.KPoolCallback(fields and SyncConfig(**fields))
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[callback])
     trainer.train(resume_from_checkpoint=f"{folder}/checkpoint-{SAVED}")
     return {"step": trainer.state.global_step, "end": trained(model)}
@@ -121,7 +121,7 @@ def resume_worker(rank: int, address: str) -> dict:
     dist.destroy_process_group()
     name = list(WORKERS)[rank]
     socket.gethostname = lambda: name
-    return resume(rank, f"meet/{name}", OVERLAPPED, meet=address)
+    return resume(rank, f"meet/{name}", OVERLAPPED, address=address)
 
 
 def run_all(rank: int, archive: str, calls: dict[str, tuple]) -> dict[str, dict]:

@@ -1,6 +1,6 @@
-"""The public surface of a release: names, import paths, signatures, op schemas, CLI options and environment variables.
+"""The public surface of a release: names, signatures, op schemas, CLI options and environment variables.
 
-``write.py`` stores it for a release, and a test compares every later version with it.
+``write.py`` stores it for the last release, and a test compares the current version with it.
 """
 
 from __future__ import annotations
@@ -9,31 +9,22 @@ import argparse
 import dataclasses
 import importlib
 import inspect
-import pkgutil
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-#: Modules of any release. "" is the top-level package.
-MODULES = (
-    "", "backend", "config", "diagnostics", "export", "ops", "pool", "reference", "runtime", "selftest", "sideband", "sync", "trainer",
-)  # fmt: skip
-
+#: The modules that the manual shows. "" is the top-level package.
+MODULES = ("", "ops", "reference")
 
 #: Classes that users receive but never construct, and their internal methods.
 GIVEN = {
     "AggregationDecision", "BackendReport", "DataError", "Exported", "FinetuneError", "FinetuneResult",
-    "KPoolModel", "LayerReport", "Members", "NonFiniteError", "Pool",
+    "LayerReport", "NonFiniteError", "Pool",
 }  # fmt: skip
 INTERNAL = {
     "abandon", "activate", "begin", "drop_gradients", "end", "has_gradients_for_the_caller", "holds_what_is_saved_nowhere", "let_go",
     "name_sender", "see_output", "watched_by",
-}  # fmt: skip
-#: Helpers of the package's own modules that show up in ``tsugi_kpool.pool.__all__``. They were never documented.
-HELPERS = {
-    "Around", "FSDP1", "Members", "PoolTuner", "collect", "end_evaluation", "evaluate_active", "evaluate_whole", "find_members",
-    "find_tuner", "keep_local", "member_names", "names_and_shapes", "unwrap", "unwrap_optimizer", "without_evaluation",
 }  # fmt: skip
 
 
@@ -42,7 +33,6 @@ def surface() -> dict[str, dict[str, Any]]:
 
     return {
         "names": {name: sorted(module.__all__) for name, module in _modules().items()},
-        "paths": _paths(),
         "arguments": dict(sorted(_callables())),
         "fields": _fields(tsugi_kpool.KPoolLoraConfig),
         "schemas": _schemas(),
@@ -53,14 +43,15 @@ def surface() -> dict[str, dict[str, Any]]:
 
 def lost(old: dict[str, dict[str, Any]], new: dict[str, dict[str, Any]]) -> list[str]:
     """List the entries of the old surface that the new one lacks."""
-    old = dict(old)
-    found = [f"path {path}" for path, public in old.pop("paths", {}).items() if not _resolves_to(path, public)]
-    found += [f"{kind} {name}" for kind, entries in old.items() for name in entries if name not in new[kind]]
+    found = [f"{kind} {name}" for kind, entries in old.items() for name in entries if name not in new[kind]]
     shared = {kind: [name for name in entries if name in new[kind]] for kind, entries in old.items()}
     for kind in ("names", "variables"):
         found += [f"{name}.{each}" for name in shared[kind] for each in old[kind][name] if each not in new[kind][name]]
     for name in shared["arguments"]:
         before, now = old["arguments"][name], new["arguments"][name]
+        missing = [each for each in before if each[0] not in {argument[0] for argument in now}]
+        found += [f"{name} has no argument {each[0]}" for each in missing]
+        before = [each for each in before if each not in missing]
         if now[: len(before)] != before and not _is_compatible(before, now):
             found.append(f"{name}({', '.join(map(''.join, before))}) is ({', '.join(map(''.join, now))})")
     for name in shared["fields"]:
@@ -84,25 +75,6 @@ def lost(old: dict[str, dict[str, Any]], new: dict[str, dict[str, Any]]) -> list
     return found
 
 
-def _paths() -> dict[str, str]:
-    """Map the path at which each public class or function is defined, which pickle stores, to its public path."""
-    found: dict[str, str] = {}
-    for prefix, module in _modules().items():
-        for name in module.__all__:
-            value = getattr(module, name)
-            if (inspect.isclass(value) or inspect.isfunction(value)) and value.__module__.startswith("tsugi_kpool"):
-                public = f"tsugi_kpool.{prefix}".rstrip(".")
-                found.setdefault(f"{value.__module__}:{value.__qualname__}", f"{public}:{name}")
-    return {path: public for path, public in sorted(found.items()) if path != public and "<locals>" not in path}
-
-
-def _resolves_to(path: str, public: str) -> bool:
-    try:
-        return pkgutil.resolve_name(path) is pkgutil.resolve_name(public)
-    except (ImportError, AttributeError):
-        return False
-
-
 def _is_compatible(before: list[list[str]], now: list[list[str]]) -> bool:
     """Return whether every call that was valid for the old signature means the same for the new one."""
     now = [a[:1] if a[:1] in before else a for a in now]  # a required argument may gain a default
@@ -116,17 +88,9 @@ def _is_compatible(before: list[list[str]], now: list[list[str]]) -> bool:
 
 
 def _modules() -> dict[str, Any]:
-    """Return the modules that exist in the installed release."""
     import tsugi_kpool
 
-    found = {"": tsugi_kpool}
-    for name in MODULES[1:]:
-        try:
-            found[name] = importlib.import_module(f"tsugi_kpool.{name}")
-        except ModuleNotFoundError:
-            if inspect.ismodule(module := getattr(tsugi_kpool, name, None)):
-                found[name] = module
-    return {name: module for name, module in found.items() if hasattr(module, "__all__")}
+    return {name: getattr(tsugi_kpool, name) if name else tsugi_kpool for name in MODULES}
 
 
 def _callables() -> Iterator[tuple[str, list[list[str]]]]:

@@ -1,6 +1,7 @@
-"""``python tests/released/write.py NAME`` stores this release's API, examples and files in tests/released/NAME.
+"""``python tests/released/write.py NAME`` stores this release's files in tests/released/NAME.
 
-Run it once per release, with that release installed. The folder is never modified afterwards.
+Run it once per release, with that release installed. The folder is never modified afterwards. The release's API and
+examples replace those of the release before.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from peft import PeftModel  # noqa: E402
 
 import tsugi_kpool  # noqa: E402
 from released import runs  # noqa: E402
-from released.surface import HELPERS, surface  # noqa: E402
+from released.surface import surface  # noqa: E402
 
 
 def in_ranks(size: int, function: Callable, *arguments: Any) -> list[Any]:
@@ -55,14 +56,6 @@ def is_supported(fields: dict) -> bool:
     except (TypeError, ValueError):
         return False
     return True
-
-
-def without_helpers(surface: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    surface["names"]["pool"] = [name for name in surface["names"]["pool"] if name not in HELPERS]
-    return {
-        kind: {name: value for name, value in entries.items() if name.rpartition(":")[2] not in HELPERS}
-        for kind, entries in surface.items()
-    }
 
 
 def lines_of(surface: dict[str, dict[str, Any]]) -> str:
@@ -114,8 +107,8 @@ def main() -> None:
     runs.stored(0, {})  # import what the forks need
     target = HERE / sys.argv[1]
     target.mkdir()
-    (target / "surface.json").write_text(lines_of(without_helpers(in_ranks(1, lambda rank: surface())[0])))
-    with tarfile.open(target / "examples.tar.xz", "w:xz") as archive:
+    (HERE / "surface.json").write_text(lines_of(in_ranks(1, lambda rank: surface())[0]))
+    with tarfile.open(HERE / "examples.tar.xz", "w:xz") as archive:
         for example in sorted(HERE.parents[1].glob("examples/*.py")):
             archive.add(example, f"examples/{example.name}")
     stored = {}

@@ -19,9 +19,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
 from torch import nn
 
 from support.stalls import reach, stall_until
+from tsugi_kpool import KPoolLoraConfig, SyncConfig, attach
 from tsugi_kpool.comm.consistency import LOCAL_FIELDS
 from tsugi_kpool.comm.ranks import Ranks
 
@@ -29,9 +31,10 @@ LIMIT_S = 6.0  # sync_timeout_s of every case
 FAULT_STEP = 15
 LORA_FIELDS = ("target_modules", "r", "lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")
 
+POOL = {"n_adapters": 4, "k_active": 2, "aggregation_mode": "buffer_convergence", "buffer_capacity": 6}
 LOCAL_SGD = "local SGD"  # of one ordinary adapter; the other modes are those of pools
 MODES: dict[str, dict[str, Any]] = {
-    LOCAL_SGD: {"all_learn": True, "aggregation_mode": "synchronous", "buffer_capacity": 32},
+    LOCAL_SGD: {"trigger": "round_robin", "num_fragments": 4},
     "synchronous": {"aggregation_mode": "synchronous"},
     "steps": {"trigger": "steps"},
     "variance stepwise": {"trigger": "variance", "agreement": "stepwise", "buffer_convergence_eps": 1e-2},
@@ -157,25 +160,28 @@ def hash_of(*what: Any) -> int:
 
 
 def other_settings(mode: str) -> dict[str, dict[str, Any]]:
-    """Return field -> the culprit's differing setting, for all fields of a pool and the main ones of LoRA."""
-    from peft import LoraConfig
-
-    from tsugi_kpool import KPoolLoraConfig
-
+    """Return field -> the culprit's differing setting, for all fields of the mode and the main ones of LoRA."""
     known = {f.name for f in dataclasses.fields(LoraConfig)}
-    names = [f.name for f in dataclasses.fields(KPoolLoraConfig) if f.name not in known]
+    names = [f.name for f in dataclasses.fields(configs_of(mode)[1]) if f.name not in known]
     names += LORA_FIELDS[1:]
-    plain = {**base_fields(), **MODES[mode]}
+    return {name: {name: value} for name in names if (value := _other_value(name, mode)) is not None}
+
+
+def configs_of(mode: str, **changes: Any) -> tuple[LoraConfig, Any]:
+    """Return the configurations for ``get_peft_model`` and for ``attach``."""
+    lora = {"r": 4, "target_modules": ["0", "2"]} | {name: changes.pop(name) for name in LORA_FIELDS if name in changes}
+    fields = {"sync_timeout_s": LIMIT_S, **MODES[mode], **changes}
     if mode == LOCAL_SGD:
-        names.remove("all_learn")  # without it, an ordinary adapter is refused before ranks are compared
-    return {name: {name: value} for name in names if (value := _other_value(name, plain)) is not None}
+        return LoraConfig(**lora), SyncConfig(**fields)
+    pool = KPoolLoraConfig(**lora | POOL | fields)
+    return pool, pool
 
 
-def _other_value(name: str, plain: dict[str, Any]) -> Any:
+def _other_value(name: str, mode: str) -> Any:
     """Return a valid value of this field other than the current one, or None."""
-    from tsugi_kpool import KPoolLoraConfig
-
-    now = getattr(KPoolLoraConfig(**plain), name)
+    index = 0 if name in LORA_FIELDS else 1
+    config = configs_of(mode)[index]
+    now = getattr(config, name)
     tries: list[Any] = []
     if name.endswith(("_dir", "_file")):
         tries = [os.path.join(tempfile.gettempdir(), "tsugi-faults-elsewhere")]
@@ -184,10 +190,10 @@ def _other_value(name: str, plain: dict[str, Any]) -> Any:
     elif isinstance(now, (int, float)):
         tries = [now / 2 or 0.5] if isinstance(now, float) else [now + 1, now * 2, now - 1]
     elif isinstance(now, str) or now is None:
-        tries = [*_listed(typing.get_type_hints(KPoolLoraConfig)[name]), 3, "tcp://127.0.0.1:1"]
+        tries = [*_listed(typing.get_type_hints(type(config))[name]), 3, "tcp://127.0.0.1:1"]
     for value in tries:
         try:
-            if value != now and getattr(KPoolLoraConfig(**{**plain, name: value}), name) == value:
+            if value != now and getattr(configs_of(mode, **{name: value})[index], name) == value:
                 return value
         except (ValueError, TypeError):
             continue
@@ -197,18 +203,6 @@ def _other_value(name: str, plain: dict[str, Any]) -> Any:
 def _listed(hint: Any) -> list[str]:
     """The strings of the Literal in a type."""
     return [s for each in typing.get_args(hint) for s in ([each] if isinstance(each, str) else _listed(each))]
-
-
-def base_fields() -> dict[str, Any]:
-    return {
-        "r": 4,
-        "target_modules": ["0", "2"],
-        "n_adapters": 4,
-        "k_active": 2,
-        "aggregation_mode": "buffer_convergence",
-        "buffer_capacity": 6,
-        "sync_timeout_s": LIMIT_S,
-    }
 
 
 # ---- one rank --------------------------------------------------------------------------------------------------------
@@ -252,12 +246,8 @@ class _Run:
         self.folder.joinpath(f"rank{self.rank}.part").rename(self.folder / f"rank{self.rank}.json")
 
     def train(self) -> None:
-        from peft import LoraConfig, get_peft_model
-
-        import tsugi_kpool
-
         case, different = self.case, self._difference()
-        fields = {**base_fields(), **MODES[case.mode], **different.get("config", {})}
+        fields = dict(different.get("config", {}))
         if case.fault == "disk full":
             fields["diagnostics_dir"] = str(self.folder)
         torch.manual_seed(0)
@@ -267,9 +257,8 @@ class _Run:
                 base[0].weight[0, 0] += 1.0
         base[0].weight.data = base[0].weight.data.to(different.get("base dtype", torch.float32))
         torch.manual_seed(different.get("seed", 0))
-        config = tsugi_kpool.KPoolLoraConfig(**fields)
-        lora = LoraConfig(**{name: getattr(config, name) for name in LORA_FIELDS})
-        self.model = get_peft_model(base, lora if case.mode == LOCAL_SGD else config)
+        lora, config = configs_of(case.mode, **fields)
+        self.model = get_peft_model(base, lora)
         trained = [p for p in self.model.parameters() if p.requires_grad]
         if "order of parameters" in different:
             trained.reverse()
@@ -281,9 +270,7 @@ class _Run:
         )
         if case.is_different:
             self.fault_at = time.monotonic()
-        self.pool = tsugi_kpool.attach(
-            self.model, optimizer=optimizer, config=config, max_grad_norm=different.get("max_grad_norm")
-        )
+        self.pool = attach(self.model, optimizer=optimizer, config=config, max_grad_norm=different.get("max_grad_norm"))
         try:
             for step in range(case.kind.steps):
                 self._keep_apart(step)

@@ -165,5 +165,4 @@ class _Family:
 
 
 #: Operators that are composed of others, and have no kernel of their own.
-COMPOSED = ("_lora_linear", "_lora_linears", "_lora_linears_backward")
-COMPOSED += ("_decode_layer", "_lora_expand_over_", "_lora_expand_backward", "_lora_shrink_backward_")
+COMPOSED = ("_lora_linear",)

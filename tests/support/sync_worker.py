@@ -27,8 +27,8 @@ from tsugi_kpool.comm import wire
 from tsugi_kpool.comm.background import Transfer
 from tsugi_kpool.comm.errors import SyncError
 from tsugi_kpool.pool.buffers import AdapterBuffer
+from tsugi_kpool.pool.stepwise import StepwiseAggregator
 from tsugi_kpool.pool.windows import rule_of
-from tsugi_kpool.sync import Aggregator
 
 DEFAULTS = {
     "wire_dtype": "float32",  # for exact comparison with references
@@ -146,7 +146,7 @@ def train(
     model = model or Toy()
     opt = make_optimizer(model.trained(), optimizer)
     scheduler = torch.optim.lr_scheduler.LinearLR(opt, 1.0, 0.2, steps) if schedule else None
-    aggregator = Aggregator(
+    aggregator = StepwiseAggregator(
         model.adapters(),
         config(**fields),
         optimizer=opt if attached else None,
@@ -400,7 +400,9 @@ def failing(rank, how, timeout_s, fields):
 def mismatched(rank, fields):
     """Rank 1's router digest differs from step 3 on."""
     model = Toy()
-    aggregator = Aggregator(model.adapters(), config(**fields), router_digest=lambda step: int(rank == 1 and step >= 3))
+    aggregator = StepwiseAggregator(
+        model.adapters(), config(**fields), router_digest=lambda step: int(rank == 1 and step >= 3)
+    )
     for step in range(10):
         active = round_robin(step)
         model.active = list(active)
@@ -420,7 +422,7 @@ def different_configs(rank):
     messages = []
     for fields in ({"buffer_capacity": 6 + rank}, {"wire_dtype": ("int4", "int8")[rank]}):
         try:
-            Aggregator(Toy().adapters(), config(**fields))
+            StepwiseAggregator(Toy().adapters(), config(**fields))
             messages.append("no error")
         except ValueError as error:
             messages.append(str(error))
@@ -435,7 +437,7 @@ def flushed_at_once(rank, wires, hold_action):
         model = Toy(width=40, r=8)
         opt = torch.optim.SGD(model.trained(), lr=0.1)
         fields = {"wire_dtype": name, "hold_action": hold_action, "lr_scaling": "none", "stagger": False}
-        aggregator = Aggregator(model.adapters(), config(buffer_capacity=2, **fields), optimizer=opt)
+        aggregator = StepwiseAggregator(model.adapters(), config(buffer_capacity=2, **fields), optimizer=opt)
         for step in range(2):
             model.active = [0, 1]
             aggregator.before_step(step, (0, 1))
@@ -461,7 +463,7 @@ def with_ddp(rank, steps):
         model = Toy()
         opt = make_optimizer(model.trained())
         call = DistributedDataParallel(model, find_unused_parameters=True) if wrapped else model
-        aggregator = None if wrapped else Aggregator(model.adapters(), config(aggregation_mode="synchronous"))
+        aggregator = None if wrapped else StepwiseAggregator(model.adapters(), config(aggregation_mode="synchronous"))
         for step in range(steps):
             active = round_robin(step)
             model.active = list(active)
@@ -487,7 +489,8 @@ def ddp_kept_local(rank, steps):
     """Train with and without a DDP wrapper that is kept local."""
     from torch.nn.parallel import DistributedDataParallel
 
-    from tsugi_kpool.sync import check_wrapping, keep_ddp_local
+    from tsugi_kpool import keep_ddp_local
+    from tsugi_kpool.pool.attach import check_wrapping
 
     results, refusals = [], []
     for wrapped in (True, False):
@@ -506,7 +509,7 @@ def ddp_kept_local(rank, steps):
                 refusals.append(str(error))
             keep_ddp_local(call)
             check_wrapping(call)
-        aggregator = Aggregator(model.adapters(), config(trigger="noise_scale"), optimizer=opt)
+        aggregator = StepwiseAggregator(model.adapters(), config(trigger="noise_scale"), optimizer=opt)
         for step in range(steps):
             advance(aggregator, model, step, rank, call)
             opt.zero_grad()
@@ -520,7 +523,7 @@ def with_fsdp2(rank, steps):
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
-    from tsugi_kpool.sync import check_wrapping
+    from tsugi_kpool.pool.attach import check_wrapping
 
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     plain = train({"trigger": "noise_scale"}, steps=steps)
@@ -536,7 +539,7 @@ def with_fsdp2(rank, steps):
     whole = Toy()
     fully_shard(whole, mesh=mesh)
     for make in (
-        lambda: Aggregator(whole.adapters(), config()),
+        lambda: StepwiseAggregator(whole.adapters(), config()),
         lambda: check_wrapping(FullyShardedDataParallel(Toy(), use_orig_params=True, device_id=torch.device("cpu"))),
     ):
         try:
@@ -567,7 +570,7 @@ def resumed(rank, keywords, states):
     first = states[0]
     model = Toy()
     opt = make_optimizer(model.trained())
-    aggregator = Aggregator(model.adapters(), config(**keywords["fields"]), optimizer=opt)
+    aggregator = StepwiseAggregator(model.adapters(), config(**keywords["fields"]), optimizer=opt)
     aggregator.load_state_dict([s["aggregator"] for s in states])
     sums = [a.flat.clone() for a in aggregator._adapters]
     stats = [a.stats.clone() for a in aggregator._adapters]

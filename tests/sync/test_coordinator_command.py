@@ -109,11 +109,10 @@ def adapter(trained):
 
 
 @pytest.mark.long("trains at a coordinator")
-@pytest.mark.parametrize("alias", ["coordinator", "meet"])
-def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch, alias):
+def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch):
     server, key = Server("127.0.0.1", 0, bytes(16)), "0" * 32
     value = f"127.0.0.1:{server.port}#{key}"
-    monkeypatch.setenv(f"TSUGI_KPOOL_{alias.upper()}", value)
+    monkeypatch.setenv("TSUGI_KPOOL_COORDINATOR", value)
     trained, other = model(), model()
     optimizer = torch.optim.AdamW([p for p in trained.parameters() if p.requires_grad], lr=0.1)
     with tsugi_kpool.attach(trained, optimizer=optimizer) as pool:
@@ -125,8 +124,8 @@ def test_joining_worker_gets_the_global_adapter_bitwise(monkeypatch, alias):
         assert any(pool.held)
         pool.flush()
         assert not any(pool.held)
-        monkeypatch.delenv(f"TSUGI_KPOOL_{alias.upper()}")
-        with tsugi_kpool.attach(other, **{alias: value}):
+        monkeypatch.delenv("TSUGI_KPOOL_COORDINATOR")
+        with tsugi_kpool.attach(other, coordinator=value):
             assert torch.equal(adapter(other), adapter(trained))
     server.close()
     assert not torch.equal(adapter(other), adapter(model()))
@@ -160,12 +159,10 @@ def test_loss_is_reported_for_a_model_without_logits(writes_diagnostics, tmp_pat
 def test_invalid_coordinator_arguments_raise(monkeypatch):
     config = tsugi_kpool.KPoolLoraConfig(r=4, n_adapters=4, k_active=2, target_modules="all-linear")
     rotating = get_peft_model(tiny_llama(), config)
-    with pytest.raises(ValueError, match="attach: meet is set, but a K-of-N pool cannot use a coordinator"):
-        tsugi_kpool.attach(rotating, meet="desktop:1#" + "a" * 32)
-    with pytest.raises(ValueError, match="coordinator and its alias meet have different values"):
-        tsugi_kpool.attach(model(), meet="a:1", coordinator="b:1")
-    monkeypatch.setenv("TSUGI_KPOOL_MEET", "desktop")
-    with pytest.raises(ValueError, match="TSUGI_KPOOL_MEET is 'desktop', expected host:port#key"):
+    with pytest.raises(ValueError, match="attach: coordinator is set, but a K-of-N pool cannot use a coordinator"):
+        tsugi_kpool.attach(rotating, coordinator="desktop:1#" + "a" * 32)
+    monkeypatch.setenv("TSUGI_KPOOL_COORDINATOR", "desktop")
+    with pytest.raises(ValueError, match="TSUGI_KPOOL_COORDINATOR is 'desktop', expected host:port#key"):
         tsugi_kpool.attach(model())
 
 
@@ -187,23 +184,16 @@ def test_default_key_outlives_the_cache(monkeypatch, tmp_path, released_key):
 def test_coordinator_survives_output_that_cannot_be_written(monkeypatch, tmp_path):
     monkeypatch.setattr("builtins.print", mock.Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
     monkeypatch.setattr("tsugi_kpool.cli.coordinator.time", mock.Mock(sleep=mock.Mock(side_effect=ZeroDivisionError)))
-    options = argparse.Namespace(
-        command="meet", bucket=None, host="127.0.0.1", port=0, key_file=None, state=tmp_path, log=None
-    )
+    options = argparse.Namespace(bucket=None, host="127.0.0.1", port=0, key_file=None, state=tmp_path, log=None)
     with pytest.raises(ZeroDivisionError):  # it has reached its main loop
         serve(options)
 
 
-def test_meet_runs_without_a_writable_home(monkeypatch, tmp_path, capsys):
+def test_coordinator_without_a_writable_home_asks_for_a_folder(monkeypatch, tmp_path):
     (tmp_path / "home").touch()  # no folder can be created below a file, not even by root
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text("ab" * 32)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr("tsugi_kpool.cli.coordinator.time", mock.Mock(sleep=mock.Mock(side_effect=ZeroDivisionError)))
     settings = dict(bucket=None, host="127.0.0.1", port=0, key_file=tmp_path / "key", state=None, log=None)
-    with pytest.raises(ZeroDivisionError):  # it has reached its main loop
-        serve(argparse.Namespace(command="meet", **settings))
-    said = capsys.readouterr().out
-    assert "so runs are lost on exit" in said and "export TSUGI_KPOOL_MEET='127.0.0.1:" in said
     with pytest.raises(CommandError, match="cannot be used.*Choose another with --state"):
-        serve(argparse.Namespace(command="coordinator", **settings))
+        serve(argparse.Namespace(**settings))

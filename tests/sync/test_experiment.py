@@ -143,39 +143,23 @@ def test_slow_download_of_the_adapter_is_not_a_timeout(world, tmp_path, monkeypa
         assert error in str(late.error)
 
 
-# ---- Programs of the release that had only the name `meet` ---------------------------------------------------------------
-
-
-@pytest.fixture(params=["TSUGI_KPOOL_MEET", "TSUGI_KPOOL_COORDINATOR"])
-def variable(request, world, monkeypatch):
-    monkeypatch.delenv("TSUGI_KPOOL_COORDINATOR")
-    monkeypatch.setenv(request.param, "memory")
-    return request.param
-
-
-def test_late_worker_with_its_own_data_takes_its_own_steps(world, variable, tmp_path, recwarn):
+def test_late_worker_with_its_own_data_takes_its_own_steps(world, tmp_path, recwarn):
     desk, laptop = run(world, Worker(tmp_path, max_steps=60), Worker(tmp_path, rows(90), max_steps=20), delays=(0, 6))
     assert len(laptop.rates) == 20 and laptop.rates[0] == desk.rates[0]
-    assert any("counts this worker's own steps" in str(each.message) for each in recwarn) == ("MEET" not in variable)
+    assert any("counts this worker's own steps" in str(each.message) for each in recwarn)
 
 
-def test_only_the_old_name_starts_anew_after_a_stop(world, variable, tmp_path):
+def test_new_worker_continues_a_stopped_run(world, tmp_path):
     run(world, Worker(tmp_path, max_steps=30, fail_at=20))
     (again,) = run(world, Worker(tmp_path, max_steps=30))
-    assert (len(again.rates) == 30) == ("MEET" in variable)
-    assert [each.steps >= 18 for each in status(world).runs] == [True] * (1 + ("MEET" in variable))
+    assert len(again.rates) < 30
+    assert [each.steps >= 18 for each in status(world).runs] == [True]
 
 
-def test_pickled_callback_of_that_release_trains(world, tmp_path):
+def test_pickled_callback_of_3cd9813_trains(world, tmp_path):
     old = SyncCallback.__new__(SyncCallback)
     vars(old).update(config=None, flush_on_save=True, flush_on_evaluate=True, evaluate_whole_pool=True, pool=None)
     assert len(run(world, Worker(tmp_path, sync=lambda: pickle.loads(pickle.dumps(old)), max_steps=3))[0].rates) == 3
-
-
-def test_old_names_of_the_config_can_be_assigned():
-    config = SyncConfig()
-    config.k_active, config.n_adapters = 1, 4
-    assert (config.fragments_per_sync, config.num_fragments, config.k_active) == (1, 4, 1)
 
 
 def test_worker_refuses_an_aggregator_that_leases_no_rows(world, tmp_path, monkeypatch):

@@ -54,6 +54,8 @@ def test_pickles_of_earlier_versions_get_the_new_defaults():
 def test_pool_rejects_it():
     with pytest.raises(ValueError, match="config is a SyncConfig, but the model is a pool"):
         attach(pool_model(), config=SyncConfig())
+    with pytest.raises(ValueError, match="the model has one ordinary adapter. Pass a SyncConfig"):
+        attach(lora_model(), config=KPoolLoraConfig(all_learn=True))
 
 
 def test_handle_keeps_the_interface_of_a_pool():
@@ -61,7 +63,6 @@ def test_handle_keeps_the_interface_of_a_pool():
     with attach(lora_model(), config=config) as sync:
         assert isinstance(sync, Pool) and sync.sideband is None
         assert (sync.config.num_fragments, sync.config.fragments_per_sync) == (4, 4)
-        assert (sync.config.n_adapters, sync.config.k_active, sync.config.all_learn) == (4, 4, True)
         with sync.step() as active:
             assert active == sync.active == sync.select(0) == tuple(sync.adapter_params) == (0, 1, 2, 3)
     assert config == SyncConfig(fragments_per_sync=6) == pickle.loads(pickle.dumps(config)) == copy.deepcopy(config)
@@ -85,13 +86,11 @@ def different(rank):
 
 
 @pytest.mark.long("starts ranks")
-def test_two_ranks_train_as_with_the_equivalent_pool_config():
-    same = dict(overlap=False, wire_dtype="int8")
-    new = SyncConfig(num_fragments=2, fragments_per_sync=1, **same)
-    old = KPoolLoraConfig(all_learn=True, n_adapters=2, k_active=1, **same)
-    results = together(2, {"new": (run, new), "old": (run, old), "different": (different,)})
-    (weights, checksum, flushed), (old_weights, old_checksum, _) = results["new"][0], results["old"][0]
-    assert torch.equal(weights, old_weights) and checksum == old_checksum
+def test_two_ranks_end_equal_and_name_a_setting_that_differs():
+    config = SyncConfig(num_fragments=2, fragments_per_sync=1, overlap=False, wire_dtype="int8")
+    results = together(2, {"same": (run, config), "different": (different,)})
+    (weights, checksum, flushed), (other_weights, other_checksum, _) = results["same"]
+    assert torch.equal(weights, other_weights) and checksum == other_checksum
     assert flushed == [AggregationDecision(i, True, math.inf, "fire_flush") for i in (0, 1)]
     assert "differ in fragments_per_sync: rank 0 has 1, rank 1 has 2" in results["different"][0]
     assert "max_mbit_s" not in results["different"][0]

@@ -19,7 +19,7 @@ from support.peft_models import tiny_llama
 from support.pool_models import pool_model, two_linears
 from support.sines import adamw, batch, loss_of, train, trained
 from support.sync_worker import together, without_lead
-from tsugi_kpool import KPoolLoraConfig, SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
+from tsugi_kpool import SyncCallback, SyncConfig, SyncError, attach, keep_ddp_local
 from tsugi_kpool.runlog.server import Server
 
 pytestmark = pytest.mark.long("starts ranks")
@@ -114,15 +114,14 @@ def test_adalora_saves_what_it_trained(loops):
 
 
 @pytest.mark.parametrize("name, value", [("trigger", "steps"), ("hold_action", "local"), ("buffer_capacity", 4)])
-@pytest.mark.parametrize("is_pool", [False, True])
-def test_ignored_setting_is_named(name, value, is_pool):
+def test_ignored_setting_is_named(name, value):
     fields = {"all_learn": True, name: value}
     with pytest.warns(UserWarning, match=f"no effect with all_learn=True: {name}={value!r}\\."):
-        (attach(pool_model(**fields)) if is_pool else attach(lora_model(), config=KPoolLoraConfig(**fields))).close()
+        attach(pool_model(**fields)).close()
 
 
 def test_effective_settings_do_not_warn(recwarn):
-    attach(lora_model(), config=KPoolLoraConfig(all_learn=True, k_active=1, max_mbit_s=5, wire_dtype="int8")).close()
+    attach(pool_model(all_learn=True, k=1, max_mbit_s=5, wire_dtype="int8")).close()
     attach(pool_model(all_learn=True)).close()
     assert not recwarn
 
@@ -132,10 +131,10 @@ def test_effective_settings_do_not_warn(recwarn):
 )
 def test_setting_that_a_coordinator_ignores_is_named(name, value):
     server = Server("127.0.0.1", 0, bytes(16))
-    config = KPoolLoraConfig(all_learn=True, **{name: value})
+    model = pool_model(all_learn=True, **{name: value})
     try:
         with pytest.warns(UserWarning, match=f"{name}={value!r}.* coordinator"):
-            attach(lora_model(), config=config, coordinator=f"127.0.0.1:{server.port}#{'0' * 32}").close()
+            attach(model, coordinator=f"127.0.0.1:{server.port}#{'0' * 32}").close()
     finally:
         server.close()
 

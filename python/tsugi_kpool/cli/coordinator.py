@@ -1,25 +1,24 @@
-"""``tsugi-kpool coordinator``, or ``meet``: run the coordinator for elastic training."""
+"""``tsugi-kpool coordinator``: run the coordinator for elastic training."""
 
 import argparse
 import contextlib
 import ipaddress
 import json
 import socket
-import tempfile
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from ..comm.errors import SyncError
-from ..runlog.address import BucketAddress, load_key, parse_address, state_home
+from ..runlog import COORDINATOR_VARIABLE
+from ..runlog.address import BucketAddress, load_key, parse_address
 from ..runlog.clock import Clock
 from ..runlog.ledger import Ledger
 from ..runlog.server import Server
 from ..runlog.service import AggregationService
 from ..runlog.status import metrics_of
 from ..runlog.store import check_conditional_writes
-from ..util import system
 from .common import CommandError, shell_assignment
 
 #: Interval between lines of --log.
@@ -72,7 +71,7 @@ def _serve_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> S
     except SyncError as error:
         raise CommandError(str(error)) from error
     try:
-        server = Server(options.host, options.port, bytes.fromhex(key), _announce, _state_folder(options, stack))
+        server = Server(options.host, options.port, bytes.fromhex(key), _announce, options.state)
     except SyncError as error:
         raise CommandError(f"{error}. Choose another with --state.") from error
     except OSError as error:
@@ -82,26 +81,11 @@ def _serve_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> S
     stack.callback(server.close)
     host, where = advertised_host(options.host)
     _say(f"The coordinator is running. Before starting a training script, run this on {where}:\n")
-    variable = "TSUGI_KPOOL_MEET" if options.command == "meet" else "TSUGI_KPOOL_COORDINATOR"
     address = f"{f'[{host}]' if ':' in host else host}:{server.port}#{key}"
-    is_parsed = options.command == "meet" and not system.is_windows()  # scripts that start it may look for `export`
-    line = f"export {variable}='{address}'" if is_parsed else shell_assignment(variable, address)
-    _say(f"    {line}\n")
+    _say(f"    {shell_assignment(COORDINATOR_VARIABLE, address)}\n")
     _say("The part after # is the key; anyone who has it can join and read the adapter.")
     _say(f"Runs are stored in {server.folder}.")
     return server.services.values
-
-
-def _state_folder(options: argparse.Namespace, stack: contextlib.ExitStack) -> Any:
-    """Return the folder that replaces the default one. ``meet`` used to write nothing, and so ran without a home folder."""
-    if options.command == "meet" and options.state is None:
-        try:
-            state_home().mkdir(parents=True, exist_ok=True)
-            tempfile.TemporaryFile(dir=state_home()).close()
-        except (OSError, RuntimeError) as error:
-            _say(f"The default state folder cannot be used ({error}), so runs are lost on exit. --state keeps them.")
-            return stack.enter_context(tempfile.TemporaryDirectory(prefix="tsugi-kpool-"))
-    return options.state
 
 
 def _serve_bucket(options: argparse.Namespace, stack: contextlib.ExitStack) -> Services:

@@ -57,7 +57,6 @@ class Command(NamedTuple):
     #: The arguments of two calls.
     examples: Sequence[str]
     usage: str | None
-    aliases: Sequence[str]
     add_options: AddOptions
 
 
@@ -72,12 +71,11 @@ def command(
     description: str,
     examples: Sequence[str],
     usage: str | None = None,
-    aliases: Sequence[str] = (),
 ) -> Callable[[AddOptions], AddOptions]:
     """Declare a command, whose options the decorated function adds."""
 
     def declare(add_options: AddOptions) -> AddOptions:
-        COMMANDS.append(Command(name, summary, description, examples, usage, aliases, add_options))
+        COMMANDS.append(Command(name, summary, description, examples, usage, add_options))
         return add_options
 
     return declare
@@ -96,7 +94,6 @@ def make_parser() -> argparse.ArgumentParser:
     for each in COMMANDS:
         subparser = subparsers.add_parser(
             each.name,
-            aliases=each.aliases,
             help=each.summary,
             usage=each.usage,
             description=each.description,
@@ -322,7 +319,6 @@ def add_doctor(parser: argparse.ArgumentParser) -> None:
     description="Run the coordinator until Ctrl-C, and print the setting that workers need to connect. Workers can "
     "join and leave at any time, and each trains at its own speed.",
     examples=["--host 0.0.0.0 --state runs", "s3://bucket/run"],
-    aliases=["meet"],
 )
 def add_coordinator(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(

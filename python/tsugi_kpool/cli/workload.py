@@ -21,7 +21,6 @@ from ..finetuning.gguf.errors import UnsupportedError
 from ..finetuning.gguf.read.location import is_gguf_name, locate
 from ..util.texts import read_text
 from .common import CommandError, first_line
-from .options import MODEL
 
 PLAYS = {
     "Hamlet": "hamlet_gut.txt",
@@ -45,7 +44,6 @@ def load(
 
     silence_transformers()
 
-    texts = None if texts == ["built-in"] else texts
     path, source, gguf = _locate(model_name)
     print(f"loading {path.name} ...", flush=True)
     # Show progress bars only on a terminal. Failures still raise.
@@ -71,15 +69,14 @@ def load(
     return model, tokens, (path.name, compared)
 
 
-def _locate(model_name: str) -> tuple[Path, str | Path, dict[str, str]]:
-    """Return the model's path, and the arguments that load it. Earlier releases called the defaults "built-in"."""
-    name = MODEL if model_name == "built-in" else model_name
+def _locate(name: str) -> tuple[Path, str | Path, dict[str, str]]:
+    """Return the model's path, and the arguments that load it."""
     path = Path(name)
     if is_gguf_name(name) and not path.is_file():  # transformers decodes it, as it would for plain PEFT
         try:
             file = locate(name).path
         except (UnsupportedError, OSError) as error:
-            raise CommandError(f"--model {model_name} could not be loaded: {first_line(error)}") from error
+            raise CommandError(f"--model {name} could not be loaded: {first_line(error)}") from error
         return path, file.parent, {"gguf_file": file.name}
     return (path, path.parent, {"gguf_file": path.name}) if path.suffix == ".gguf" else (path, name, {})
 

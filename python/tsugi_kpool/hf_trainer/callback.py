@@ -200,8 +200,8 @@ class SyncCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, loader: Any, at: Coordinator | None
     ) -> Intent | None:
         """Return the plan that this worker shares with the others, or None if it counts only its own steps."""
-        is_elastic = at is not None and (self.is_binding or self.balance_batches or not at.has_old_name)
-        if not (is_elastic or self.global_batch or (state.global_step and at is None)):
+        is_elastic = at is not None
+        if not (is_elastic or self.global_batch or state.global_step):
             return None
         from ..runlog.joining import Intent
         from .data_loader import plan_of

@@ -32,7 +32,6 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import is_fake
 from torch.utils._pytree import tree_map_only
 
-from ..compat import decode_layer, linears, lora_parts
 from ..util import system
 from . import autocast, autograd, experts, fakes, fallback, reference, selftest
 
@@ -70,7 +69,6 @@ except ImportError as error:
     unavailable_reason = f"the native library of tsugi-kpool could not be loaded: {error}"
     if not system.has_native_library(Path(__file__).parents[1]):
         unavailable_reason = _PURE_PYTHON
-_native = native  # its earlier name
 
 
 def available() -> bool:
@@ -417,8 +415,6 @@ def sparse_add_(sum: Tensor, message: Tensor, factor: float = 1.0) -> None:
 def _register() -> torch.library.Library:
     library = torch.library.Library("tsugi", "FRAGMENT")
 
-    for released in (decode_layer, linears, lora_parts):
-        released.define(library)
     # lora_linear for the backend, which alone may allow int8.
     arguments = str(torch.ops.tsugi.lora_linear.default._schema).partition("(")[2].replace(")", ', str int8="off")')
     library.impl(library.define(f"_lora_linear({arguments}"), autograd.lora_linear, "CompositeImplicitAutograd")

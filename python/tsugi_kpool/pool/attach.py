@@ -1,7 +1,5 @@
 """The part of ``attach`` that needs a ``KPoolLoraConfig``."""
 
-import copy
-import importlib
 from typing import Any
 
 import torch
@@ -9,7 +7,6 @@ from torch import nn
 
 from ..handle.base import Pool
 from ..sync.config import SyncConfig
-from ..sync.handle import Sync
 from ..sync.optimizers import parameter_ids
 from ..util.warn import warn_user
 from ..util.wrappers import check_not_fsdp1, unwrap, unwrap_optimizer
@@ -20,18 +17,6 @@ from .members import Members, find_members, find_tuner
 from .rotating import RotatingPool
 from .watch import watch
 from .whole import config_of, end_evaluation
-
-__all__ = ["check_wrapping"]
-
-
-def attach_ordinary(model: nn.Module, config: Any, optimizer: Any, group: Any, address: Any) -> Pool:
-    """Attach an ordinary adapter whose settings are given as ``KPoolLoraConfig(all_learn=True)``."""
-    config = copy.copy(config)
-    settings = _checked_sync_config(config, address, is_ordinary=True)
-    handle = Sync(model, settings, unwrap_optimizer(optimizer), group, address, config)
-    config.n_adapters = len(handle.adapter_params)
-    config.k_active = min(config.k_active, config.n_adapters)
-    return handle
 
 
 def attach_pool(
@@ -51,7 +36,7 @@ def attach_pool(
         _check_holds_all(optimizer, members)
     pool: LocalPool | RotatingPool
     if config.all_learn:
-        settings = _checked_sync_config(config, address, is_ordinary=False)
+        settings = _checked_sync_config(config, address)
         pool = LocalPool(model, settings, optimizer, group, address, config, members)
     else:
         pool = RotatingPool(model, config, members, optimizer=optimizer, group=group, max_grad_norm=max_grad_norm)
@@ -101,9 +86,9 @@ def resolve_config(model: nn.Module, given: Any) -> KPoolLoraConfig:
     return config
 
 
-def _checked_sync_config(config: KPoolLoraConfig, address: Any, is_ordinary: bool) -> SyncConfig:
+def _checked_sync_config(config: KPoolLoraConfig, address: Any) -> SyncConfig:
     """Return :func:`sync_config`, and warn about the fields that have no effect."""
-    if names := config.ignored_fields(is_ordinary):
+    if names := config.ignored_fields():
         ignored = ", ".join(f"{name}={getattr(config, name)!r}" for name in names)
         warn_user(f"attach: these settings have no effect with all_learn=True: {ignored}. Leave them out")
     if address is not None and config.routing_strategy != "round_robin":
@@ -140,10 +125,3 @@ def _check_holds_all(optimizer: torch.optim.Optimizer, members: Members) -> None
             f"attach: the optimizer does not hold all parameters of {len(missing)} of {len(members.names)} adapters "
             f"(first: {missing[0]!r}). {remedy}"
         )
-
-
-def __getattr__(name: str) -> Any:
-    """Resolve ``attach``, which this module used to define."""
-    if name != "attach":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return importlib.import_module("tsugi_kpool").attach

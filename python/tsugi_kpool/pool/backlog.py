@@ -30,7 +30,7 @@ from ..util.tensors import outside_autograd
 from .buffers import AdapterBuffer, Contribution, Decision, PendingFire, Residual, WindowStats
 from .records import FireRecord, FireResult
 from .stepping import learning_rates
-from .stepwise import LegacyAggregator
+from .stepwise import StepwiseAggregator
 from .windows import Planned
 
 _POLL_S = 1e-3
@@ -69,7 +69,7 @@ class CatchingUp(Planned):
         a.drift_ms = None
 
 
-class BacklogAggregator(LegacyAggregator):
+class BacklogAggregator(StepwiseAggregator):
     """Behaves like its base class until :meth:`use_backlog`."""
 
     _unsent: Sequence[AdapterBuffer] = ()  # per adapter, the steps since this rank's last FIRE

@@ -71,7 +71,7 @@ class KPoolLoraConfig(LoraConfig):
         n_adapters: N, the number of adapters.
         k_active: K, the number of active adapters in a step.
         all_learn: Train all N adapters with local SGD, and synchronize K at a time. The trigger, HOLD and sideband fields
-            then have no effect. ``attach`` also accepts such a configuration in place of a ``SyncConfig``.
+            then have no effect.
         routing_strategy: ``"round_robin"``, ``"random"`` or ``"loss_aware"``.
         routing_seed: The seed of ``"random"``, from 0 to 2^64 - 1.
         aggregation_mode: ``"synchronous"`` averages the active adapters' gradients in every step.
@@ -211,9 +211,9 @@ class KPoolLoraConfig(LoraConfig):
         """Return the fields as PEFT stores them."""
         return super().to_dict() | {"wire_dtype": self.wire_dtype and str(self.wire_dtype)}
 
-    def ignored_fields(self, of_ordinary_adapter: bool) -> list[str]:
+    def ignored_fields(self) -> list[str]:
         """Return the fields that were set although they have no effect with ``all_learn=True``."""
-        skipped = {*_LOCAL_SGD_FIELDS, *(() if of_ordinary_adapter else (f.name for f in fields(LoraConfig)))}
+        skipped = {*_LOCAL_SGD_FIELDS, *(f.name for f in fields(LoraConfig))}
         default = vars(KPoolLoraConfig())
         return [f.name for f in fields(self) if f.name not in skipped and getattr(self, f.name) != default[f.name]]
 

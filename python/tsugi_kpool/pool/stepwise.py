@@ -1,4 +1,4 @@
-"""Backward-compatible modes: ``agreement="stepwise"`` and ``hold_action="discard"``.
+"""The options ``agreement="stepwise"`` and ``hold_action="discard"``.
 
 With stepwise agreement, every rank sends a record in every step. It covers all adapters, so its length cannot differ
 between ranks. Decisions use the previous step's record, or the current one with ``decision_delay=0``.
@@ -81,7 +81,7 @@ class StepRecord:
         return [AdapterStats(*row[start : start + _PART]) for row in self.rows.tolist()]
 
 
-class LegacyAggregator(Aggregator):
+class StepwiseAggregator(Aggregator):
     """Accumulate and synchronize gradients like :class:`Aggregator`, adding the stepwise and discard modes."""
 
     _stepwise: Stepwise | None = None  # None unless agreement is stepwise

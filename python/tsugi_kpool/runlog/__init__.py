@@ -4,5 +4,5 @@
 a worker, and ``reader.py`` for everyone else. The store is a bucket, or a folder behind ``server.py``.
 """
 
-#: The variables with the address of a run. The first one that is set counts.
-COORDINATOR_VARIABLES = ("TSUGI_KPOOL_COORDINATOR", "TSUGI_KPOOL_MEET")
+#: The environment variable with the address of a run.
+COORDINATOR_VARIABLE = "TSUGI_KPOOL_COORDINATOR"

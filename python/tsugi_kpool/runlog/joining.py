@@ -41,7 +41,6 @@ class Intent(NamedTuple):
 
     experiment: Experiment | None = None
     start: Ledger | None = None  # the progress of its weights, if they come from a checkpoint
-    continues: bool = True  # whether a new worker continues a stopped run. Under the name ``meet``, it does not
     files: Mapping[str, str] | None = None  # the texts that ``pull`` writes beside the adapter, by their file names
 
     @property
@@ -171,7 +170,7 @@ def _should_join(log: RunLog, description: Head, own: Ledger, intent: Intent) ->
 def _is_unwanted(log: RunLog, intent: Intent) -> bool:
     """Return whether a new worker would rather start its own run than continue this one alone."""
     run, own = Experiment.stored_in(log.description), intent.experiment
-    if not intent.continues or (own is not None and own.is_restart):
+    if own is not None and own.is_restart:
         return True
     if run is None or own is None or intent.start is not None or not (run.dataset and own.dataset):
         return False

@@ -10,7 +10,7 @@ from typing import Any
 from ..comm.errors import SyncError
 from ..util.texts import is_run_address, without_key
 from ..util.warn import warn_user
-from . import COORDINATOR_VARIABLES
+from . import COORDINATOR_VARIABLE
 from .address import DEFAULT_RUN, RUN_NAME, Address, default_state_folder, load_key, parse_address
 from .calibration import StoredCalibration
 from .catalog import Catalog
@@ -125,9 +125,9 @@ def open_run(
         >>> with tsugi_kpool.open_run("s3://my-bucket/first#4188fb6dc4b0...") as run:
         ...     print(run.status().steps)
     """
-    name = "ADDRESS" if address else next((each for each in COORDINATOR_VARIABLES if os.environ.get(each)), None)
-    if name is None:
-        raise ValueError(f"pass the run's ADDRESS, or set {COORDINATOR_VARIABLES[0]}")
+    if not (address or os.environ.get(COORDINATOR_VARIABLE)):
+        raise ValueError(f"pass the run's ADDRESS, or set {COORDINATOR_VARIABLE}")
+    name = "ADDRESS" if address else COORDINATOR_VARIABLE
     text = os.fspath(address or os.environ[name]).strip()
     location, _, key = (text, "", "") if os.path.isdir(text) else text.partition("#")
     if not (is_run_address(location) or os.path.isdir(location)):

@@ -4,13 +4,4 @@
 ``coordinator/worker.py`` through a coordinator. Start reading at ``collective.py``.
 """
 
-from typing import Any
-
 from .config import SyncConfig as SyncConfig
-
-
-def __getattr__(name: str) -> Any:
-    """Resolve the names that the former module ``tsugi_kpool.sync`` exported, such as ``Aggregator``."""
-    from ..compat.moved import look_up
-
-    return look_up(__name__, name)

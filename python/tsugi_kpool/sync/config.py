@@ -6,32 +6,15 @@ import functools
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from ..util.validation import check_fields, is_finite, is_positive, is_whole
 
 WireDtype = Literal["float32", "bfloat16", "int8", "int4"]
 Trigger = Literal["auto", "variance", "round_robin"]
 _OPTIONAL = ("compression", "max_mbit_s", "nonfinite_limit", "diagnostics_dir", "sideband_psk_file")
-#: The names that two fields had when ``attach(model).config`` was a ``KPoolLoraConfig``.
-_RENAMED = {"k_active": "fragments_per_sync", "n_adapters": "num_fragments"}
-_Class = TypeVar("_Class", bound=type[Any])
 
 
-def _accepts_old_names(cls: _Class) -> _Class:
-    """Let the constructor take the old names. They win, because ``dataclasses.replace`` passes the new ones too."""
-    generated = cls.__init__
-
-    @functools.wraps(generated)
-    def init(self: object, *args: object, **fields: object) -> None:
-        renamed = {new: fields.pop(old) for old, new in _RENAMED.items() if old in fields}
-        generated(self, *args, **fields | renamed)
-
-    cls.__init__ = init
-    return cls
-
-
-@_accepts_old_names
 @dataclass(kw_only=True)
 class SyncConfig:
     """Settings for training one ordinary PEFT adapter with local SGD.
@@ -94,14 +77,3 @@ class SyncConfig:
         check("sideband_peers", lambda value: isinstance(value, (tuple, list)), "a list of tcp://host:port")
         if self.trigger == "variance":
             check("wire_dtype", "int4".__eq__, "the default, because trigger='variance' has its own format")
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> Any:
-            """Answer programs that read ``attach(model).config`` as the ``KPoolLoraConfig`` that it used to be."""
-            from ..compat.moved import pool_config_attribute
-
-            return pool_config_attribute(self, name)
-
-        def __setattr__(self, name: str, value: Any) -> None:
-            super().__setattr__(_RENAMED.get(name, name), value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import itertools
 
 import numpy as np
@@ -45,18 +46,18 @@ def test_all_assistant_turns_are_trained_with_their_end_token(template):
 
 
 def tokenized(example: dict, template: str = TEMPLATE, max_length: int = 99) -> tuple[list[str], str]:
-    """Return the trained text of each example that ``tokenize`` yields, and its remarks."""
+    """Return the trained text of each example of a run of format 1, and its remarks."""
     tokenizer, report = byte_tokenizer(template), Report()
-    examples = tokens.tokenize([("line 1", example)], tokenizer, max_length, report)
+    examples = Encoder(tokenizer, max_length, report, ()).encode_earlier("line 1", example, datetime.datetime.now())
     return [tokenizer.decode(ids[trained]) for ids, trained in examples], "\n".join(report.pop_remarks())
 
 
 @pytest.mark.parametrize("template", [TEMPLATE, UNSTABLE["prompts for reasoning"]], ids=["stable", "unstable"])
-def test_tokenize_gives_one_example_for_a_conversation(template):
+def test_format_1_gives_one_example_for_a_conversation(template):
     assert tokenized(CHAT, template) == (["é?<end>A<end>"], "")
 
 
-def test_tokenize_reports_what_it_cuts_and_rejects():
+def test_format_1_reports_what_it_cuts_and_rejects():
     assert tokenized(CHAT, max_length=11) == (["é"], "truncated 1 row: longer than --max-length 11 (line 1)")
     assert tokenized(CHAT, max_length=9)[1].startswith("skipped 1 row")
     assert tokenized({"text": "abcde"}, max_length=4)[0] == ["bcd", "e<end>"]

@@ -24,7 +24,7 @@ from .turns import Turn, split_turn
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-__all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "tokenize", "windows"]
+__all__ = ["PLAIN_TEMPLATE", "Encoder", "Tokens", "windows"]
 
 #: The most characters that are tokenized at once. Tokenizers need over 100 bytes for each.
 _PIECE = 2**18
@@ -35,16 +35,6 @@ class Tokens(NamedTuple):
     ids: np.ndarray
     #: For each token, whether the loss includes its prediction.
     trained: np.ndarray
-
-
-def tokenize(
-    examples: Iterable[tuple[str, Example]], tokenizer: Any, max_length: int, report: Report
-) -> Iterator[Tokens]:
-    """Tokenize located examples as earlier releases did. A conversation is never split, but a long text is."""
-    encoder = Encoder(tokenizer, max_length, report, stops=())
-    today = datetime.datetime.now()
-    for where, example in examples:
-        yield from encoder.encode_earlier(where, example, today)
 
 
 def windows(tokens: Tokens, is_text: bool, max_length: int) -> Iterator[Tokens]:

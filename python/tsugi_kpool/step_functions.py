@@ -1,4 +1,4 @@
-"""The version 0.1 API, implemented on top of ``attach`` and ``Pool``."""
+"""A pool's training step as plain functions of the model. The umbrella package ``tsugi`` exports them."""
 
 import contextlib
 from collections.abc import Sequence
@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from peft import LoraConfig
 from torch import nn
 
-from ..attachment import attach
-from ..handle.base import AggregationDecision, Pool
-from ..handle.registry import find_pool
+from .attachment import attach
+from .handle.base import AggregationDecision, Pool
+from .handle.registry import find_pool
 
 __all__ = [
     "apply_kpool_step",
